@@ -60,11 +60,11 @@ class BackupCapture:
         self._next_version = 0
         """The lowest catalogue version for which nodes should send their list of groups."""
         self._addresses: dict[int, str] = {}
-        self._known: dict[str, int] = {}
+        self._node_by_address: dict[str, int] = {}
         self._groups: dict[int, Group] = {}
         self._logs: dict[int, LogCopy] = {}
         self._registers: dict[int, RegisterCopy] = {}
-        self._renewing: LogCopy | RegisterCopy | None = None
+        self._snapshotting_copy: LogCopy | RegisterCopy | None = None
 
     @property
     def _copies(self) -> dict[int, LogCopy | RegisterCopy]:
@@ -75,7 +75,7 @@ class BackupCapture:
 
         Return the replies, by address, of the nodes that are configured for this backup run.
         """
-        seeded = {self._known.get(seed, seed): seed for seed in self.seeds}
+        seeded = {self._node_by_address.get(seed, seed): seed for seed in self.seeds}
         addresses = {
             *seeded.values(),
             *(at for node, at in self._addresses.items() if at and node not in seeded),
@@ -85,7 +85,7 @@ class BackupCapture:
         greetings: dict[str, Greeting] = self.nodes.request(
             same_request(self.nodes.connect_to(addresses), request), Greeting, POLL_TIMEOUT_S
         )
-        self._known |= {at: each.node for at, each in greetings.items()}
+        self._node_by_address |= {at: each.node for at, each in greetings.items()}
         ours = {at: each for at, each in greetings.items() if each.run == self.packer.run}
         self.dismissed = not ours if greetings else self.dismissed
         return ours
@@ -154,7 +154,7 @@ class BackupCapture:
             )
             for number, copy in self._copies.items()
         }
-        return self._pack(RestorePoint(since_ms, cut_ms, at_ms, shares))
+        return self._store_recovery_point(RestorePoint(since_ms, cut_ms, at_ms, shares))
 
     def _barrier(self, present: Collection[str]) -> dict[str, dict[int, LogPosition]]:
         held = dict.fromkeys(present, True)
@@ -188,7 +188,7 @@ class BackupCapture:
         for log in self._logs.values():
             log.on_fetch_timeout()
 
-    def _pack(self, moment: RestorePoint) -> bool:
+    def _store_recovery_point(self, moment: RestorePoint) -> bool:
         now_s = self.nodes.now_s()
         behind = sorted(
             {share.group.name.partition(":")[0] for share in moment.groups.values() if not share.exact}
@@ -212,10 +212,12 @@ class BackupCapture:
 
     def step(self) -> int | None:
         """Fetch the next piece of a snapshot. Return its size in bytes, or None if no snapshot is pending."""
-        copy = self._renewing
+        copy = self._snapshotting_copy
         if copy is None or not copy.snapshot_pending or copy.number not in self._groups:
             waiting = [each for each in self._copies.values() if each.snapshot_pending]
-            copy = self._renewing = min(waiting, key=lambda each: each.base is not None, default=None)
+            copy = self._snapshotting_copy = min(
+                waiting, key=lambda each: each.base is not None, default=None
+            )
         # A node serves one log snapshot at a time, but can scan leaderless keyspaces alongside it.
         copy = next(
             (each for each in self._registers.values() if each.base is None and each.snapshot_pending), copy

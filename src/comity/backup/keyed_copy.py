@@ -46,7 +46,7 @@ class RegisterCopy:
         self.exact = False
         self._poll_counts: Counter[str] = Counter()
         self._replicas: list[str] = []
-        self._needed = 1
+        self._required_responses = 1
         """The number of replicas that must respond to include a majority of every key's replicas."""
         self._lost_changes: set[str] = set()
         """Replicas that have lost their list of changed keys since enough replicas last responded."""
@@ -54,11 +54,11 @@ class RegisterCopy:
         self._pending_keys: dict[bytes, None] = {}
         self.answered: set[str] = set()
         """The replicas that responded to the last poll for changed keys."""
-        self._known: set[str] = set()
+        self._replicas_with_full_changes: set[str] = set()
         """The responding replicas whose list of changed keys was complete."""
-        self._last: set[bytes] = set()
+        self._last_changed_keys: set[bytes] = set()
         """The changed keys reported in the last poll."""
-        self._recent: deque[tuple[float, set[bytes]]] = deque()
+        self._recent_changed_keys: deque[tuple[float, set[bytes]]] = deque()
         """The time and the changed keys of each recent poll."""
 
     def follow(self, group: Group, replicas: Sequence[str], until_s: float) -> None:
@@ -76,11 +76,13 @@ class RegisterCopy:
         self._queue_keys(
             {key for keys in changed_keys.values() for key in keys or ()}, known, len(group.nodes)
         )
-        self._needed = len(group.nodes) - (min(group.holders, len(group.nodes)) - 1) // 2
-        self._replicas = list(changed_keys) if len(changed_keys) >= self._needed else []
+        self._required_responses = len(group.nodes) - (min(group.holders, len(group.nodes)) - 1) // 2
+        self._replicas = list(changed_keys) if len(changed_keys) >= self._required_responses else []
         if self._replicas:
             self._lost_changes.clear()
-        if (self._replicas and len(known) < self._needed) or len(self._pending_keys) > MAX_PENDING_KEYS:
+        if (self._replicas and len(known) < self._required_responses) or len(
+            self._pending_keys
+        ) > MAX_PENDING_KEYS:
             self.base, self.snapshot, self._pending_keys = None, FullScan(self.packer.start_pack()), {}
         if changed_keys and (self._reader not in changed_keys or len(known) < len(changed_keys)):
             self._reader = self._reader if self._reader in changed_keys else next(iter(changed_keys))
@@ -100,14 +102,14 @@ class RegisterCopy:
         accepts, the write is acknowledged, and B fails before it reports. A and C are a majority and have
         nothing to report, so the key has to be read again unprompted.
         """
-        now_s, recent = self.nodes.now_s(), self._recent
-        if self._known - known:
+        now_s, recent = self.nodes.now_s(), self._recent_changed_keys
+        if self._replicas_with_full_changes - known:
             again = [keys for _, keys in recent]
         else:  # A holder that this process cannot reach may still serve its peers.
-            again = [self._last] if len(known) < replica_count else []
+            again = [self._last_changed_keys] if len(known) < replica_count else []
         for keys in (reported, *again):
             self._pending_keys.update(dict.fromkeys(sorted(keys)))
-        self._known, self._last = known, reported
+        self._replicas_with_full_changes, self._last_changed_keys = known, reported
         if reported:
             recent.append((now_s, reported))
         while recent and (
@@ -146,7 +148,7 @@ class RegisterCopy:
         pages: list[KeyPage] = list(
             self.nodes.request(same_request(self._replicas, request), KeyPage).values()
         )
-        if len(pages) < self._needed:
+        if len(pages) < self._required_responses:
             self._replicas = []
             return 0
         end = self.snapshot.position = min((end for _, end in pages if end is not None), default=None)

@@ -65,9 +65,9 @@ class LogCopy:
         self.sources: list[str] = []
         """The replicas that may have the next entries, best first."""
         self._replicas: list[str] = []
-        self._applied: Position = START
-        self._barrier: Position | None = None
-        self._missed = False
+        self._highest_applied: Position = START
+        self._barrier_position: Position | None = None
+        self._next_entry_compacted = False
         """Whether a replica has reported that the next entry was compacted."""
         self._serial = 0
         self._sampled_s = -SAMPLE_INTERVAL_S
@@ -75,17 +75,17 @@ class LogCopy:
     @property
     def exact(self) -> bool:
         """Whether the copy is restorable and ends exactly where the log did at the last recovery point."""
-        return self.base is not None and self.position == self._barrier
+        return self.base is not None and self.position == self._barrier_position
 
     def set_target(self, end: Position | None, positions: Mapping[str, LogPosition]) -> None:
         """Set the position to fetch up to: `end`, or else the highest that any replica has applied."""
         # Former replicas keep their logs but never advance.
         recent = [at for at, each in positions.items() if each.end >= self.position]
         self._replicas = sorted(recent, key=lambda at: (positions[at].leads, -positions[at].applied[1]))
-        self._missed = False
+        self._next_entry_compacted = False
         self.sources = list(self._replicas)
-        self._applied = max((each.applied for each in positions.values()), default=self.position)
-        self._barrier, self.goal = end, end or self._applied
+        self._highest_applied = max((each.applied for each in positions.values()), default=self.position)
+        self._barrier_position, self.goal = end, end or self._highest_applied
         if end is not None and end[0] > self.position[0] and end[1] <= self.position[1]:
             # An asynchronous primary failed and lost entries that are already packed.
             self._restart_from_snapshot()
@@ -100,20 +100,20 @@ class LogCopy:
         """Add entries fetched from `sources[0]` to the backup. None means that it no longer has them."""
         if entries is None:
             del self.sources[0]
-            self._missed = True
+            self._next_entry_compacted = True
             if not self.sources:
                 self._restart_from_snapshot()
         elif entries:
             self.packer.add(Entries(self.number, entries), sum([len(each.payload) for each in entries]))
             self.position = entries[-1].term, entries[-1].index
-            self._missed = False
+            self._next_entry_compacted = False
             if self.snapshot is not None:
                 self.snapshot.ends.update({each.term: each.index for each in entries})
             self._finish_snapshot()
 
     def on_fetch_timeout(self) -> None:
         """Stop waiting for lagging replicas, and fall back to a snapshot if the others have compacted."""
-        if self._missed and self.position < self._applied:
+        if self._next_entry_compacted and self.position < self._highest_applied:
             self._restart_from_snapshot()
 
     def sample(self) -> bool:
@@ -132,7 +132,7 @@ class LogCopy:
 
     def _restart_from_snapshot(self) -> None:
         """Start over with a snapshot, because no replica has the next entries."""
-        self.base, self.snapshot, self.position = None, None, self._applied
+        self.base, self.snapshot, self.position = None, None, self._highest_applied
         self.sources = list(self._replicas)
         self.request_snapshot()
 

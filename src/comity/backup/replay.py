@@ -37,10 +37,10 @@ class Replay:
     def __init__(self, moment: RestorePoint, engine: Engine, aside: IO[bytes]) -> None:
         self.image = Image({number: share.group for number, share in moment.groups.items()})
         self.bases = {number: share.base for number, share in moment.groups.items() if share.base}
-        self._awaited = {number for number, base in self.bases.items() if base.serial}
-        self._aside, self._cipher = aside, ephemeral_cipher()
-        self._samples: dict[tuple[int, Position], bytes] = {}
-        self._size = 0
+        self._groups_awaiting_snapshot = {number for number, base in self.bases.items() if base.serial}
+        self._deferred_file, self._cipher = aside, ephemeral_cipher()
+        self._expected_digests: dict[tuple[int, Position], bytes] = {}
+        self._dirty_bytes = 0
         limits = StoreLimits(cache_bytes=CACHE_BYTES // len(moment.groups))
         for number in self.bases:
             group = self.image.groups[number]
@@ -58,9 +58,9 @@ class Replay:
         if isinstance(piece, Chunk):
             if piece.serial == base.serial:
                 self._stage(piece)
-        elif self._awaited:
+        elif self._groups_awaiting_snapshot:
             data = self._cipher.encrypt(msgspec.msgpack.encode(piece))
-            self._aside.write(len(data).to_bytes(8, "big") + data)
+            self._deferred_file.write(len(data).to_bytes(8, "big") + data)
         else:
             self._apply(piece)
 
@@ -71,20 +71,20 @@ class Replay:
         )
         if not chunk.next_cursor:
             machine.install_staged()
-            self._awaited.discard(piece.group)
-            for waiting in () if self._awaited else self._read_deferred():
+            self._groups_awaiting_snapshot.discard(piece.group)
+            for waiting in () if self._groups_awaiting_snapshot else self._read_deferred():
                 self._apply(waiting)
 
     def _read_deferred(self) -> Iterator[AnyPiece]:
-        self._aside.seek(0)
-        while size := int.from_bytes(self._aside.read(8), "big"):
-            yield msgspec.msgpack.decode(self._cipher.decrypt(self._aside.read(size)), type=AnyPiece)
+        self._deferred_file.seek(0)
+        while size := int.from_bytes(self._deferred_file.read(8), "big"):
+            yield msgspec.msgpack.decode(self._cipher.decrypt(self._deferred_file.read(size)), type=AnyPiece)
 
     def _apply(self, piece: AnyPiece) -> None:
         machine = self.image.machines[piece.group]
         match piece:
             case DigestSample():
-                self._samples[piece.group, piece.position] = piece.digest
+                self._expected_digests[piece.group, piece.position] = piece.digest
                 self._verify_digest(machine)
             case KeyedValues():
                 apply_commands(machine, [args for commands in piece.values.values() for args in commands])
@@ -97,16 +97,16 @@ class Replay:
                         self._count_dirty_bytes(len(entry.payload) + machine.generated_bytes)
 
     def _verify_digest(self, machine: StateMachine) -> None:
-        digest = self._samples.pop((machine.group, (machine.applied_term, machine.applied)), None)
+        digest = self._expected_digests.pop((machine.group, (machine.applied_term, machine.applied)), None)
         if digest is not None and digest != sample_of(machine.context, machine.applied):
             name = self.image.groups[machine.group].name
             raise StateError(f"{name} does not match the live replica's digest at entry {machine.applied}")
         self.image.samples += digest is not None
 
     def _count_dirty_bytes(self, size: int) -> None:
-        self._size += size
-        if self._size > FLUSH_BYTES:
-            self._size = 0
+        self._dirty_bytes += size
+        if self._dirty_bytes > FLUSH_BYTES:
+            self._dirty_bytes = 0
             for machine in self.image.machines.values():
                 flush(machine)
 

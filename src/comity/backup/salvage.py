@@ -71,13 +71,13 @@ def _apply_all(replica: Replica) -> None:
             apply(machine, Committed(index, entry.term, entry.kind, entry.payload))
 
 
-def _length(replica: LogReplicaBase) -> tuple[int, int]:
+def _applied_position(replica: LogReplicaBase) -> tuple[int, int]:
     return replica.machine.applied_term, replica.machine.applied
 
 
 def most_recent_host(hosts: Sequence[Host]) -> Host:
     """Return the host with the most advanced metadata log."""
-    return max(hosts, key=lambda host: _length(host.default))
+    return max(hosts, key=lambda host: _applied_position(host.default))
 
 
 def has_uncatalogued_groups(host: Host) -> bool:
@@ -110,13 +110,13 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
             lost = f"writes that had not reached node {replicas[0].context.node}"
             lost += "; keys with no surviving replica" if group.holders < len(group.nodes) else ""
         else:
-            longest = max((each for each in replicas if each.has_log), key=_length)
+            longest = max((each for each in replicas if each.has_log), key=_applied_position)
             replicas = [longest]
             machine = image.machines[number] = longest.machine
             index, stamp_ms = machine.applied, machine.stamp_ms
             filled = index and index >= int.from_bytes(floors.get(number, b""), "big")
             lost = "writes after that entry" if filled else "ANY data: this replica was still catching up"
-            if number and _may_be_cleared(image, machine):
+            if number and _may_have_deleted_migrated_keys(image, machine):
                 lost += "; keys of any age that migrated to a keyspace unknown to the survivors"
         nodes = tuple(replica.context.node for replica in replicas)
         remains.append(SalvagedGroup(group.name, group.replication, nodes, index, stamp_ms, lost))
@@ -124,7 +124,7 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
     return image, remains
 
 
-def _may_be_cleared(image: Image, machine: StateMachine) -> bool:
+def _may_have_deleted_migrated_keys(image: Image, machine: StateMachine) -> bool:
     """Return True if this group may have deleted keys after migrating them to a keyspace that the salvaged
     catalogue does not route them to.
     """

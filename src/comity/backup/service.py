@@ -17,7 +17,7 @@ from comity.backup.node_client import Nodes
 from comity.backup.spool import Spool
 from comity.node.runtime.backup_messages import Progress
 
-EARLY_MS = 100
+CAPTURE_LEAD_MS = 100
 """How long before each full second a recovery point is captured, so that `--at` with that second
 selects it.
 """
@@ -58,7 +58,7 @@ class Service:
         self.nodes, self.spool, self.plan, self.verify, self.report = nodes, spool, plan, verify, report
         self.capture = BackupCapture(nodes, seeds, Packer(run, spool.add), self.progress)
         self.stopping = False
-        self._renew_s = time.monotonic() + plan.snapshot_s
+        self._next_snapshot_s = time.monotonic() + plan.snapshot_s
         self._throttled_until_s = 0.0
         self._verified_ms = 0
         self._verify_error = ""
@@ -91,7 +91,7 @@ class Service:
                     raise BackupError(f"a segment in {spool.path} is corrupt or missing; restart the backup")
                 taken = bool(taker.poll_nodes()) if spool.full else taker.capture()
                 wanted_s = wanted_s if taker.dismissed else time.monotonic()
-                pause_s = (-self.nodes.wall_ms() - EARLY_MS) % 1000 / 1000 if taken else 0.0
+                pause_s = (-self.nodes.wall_ms() - CAPTURE_LEAD_MS) % 1000 / 1000 if taken else 0.0
                 self._fetch_snapshots(time.monotonic() + max(RETRY_S, pause_s))
                 each_time(self.progress())
             if self.stopping and not spool.full:
@@ -106,8 +106,8 @@ class Service:
 
     def _fetch_snapshots(self, until_s: float) -> None:
         """Fetch snapshots until `until_s`, limited by the plan's rate and by the upload backlog."""
-        if time.monotonic() >= self._renew_s:
-            self._renew_s = time.monotonic() + self.plan.snapshot_s
+        if time.monotonic() >= self._next_snapshot_s:
+            self._next_snapshot_s = time.monotonic() + self.plan.snapshot_s
             self.capture.request_snapshots()
         while max(time.monotonic(), self._throttled_until_s) < until_s:
             self.nodes.sleep(self._throttled_until_s - time.monotonic())
@@ -137,6 +137,6 @@ class Service:
             self._verify_error = self.verify()
             self.report(self._verify_error or "verified")
             if self._verify_error:
-                self._renew_s = 0.0
+                self._next_snapshot_s = 0.0
             else:
                 self._verified_ms = self.nodes.wall_ms()

@@ -37,7 +37,7 @@ class Spool:
         self._waiting = deque(sorted(left.items()))
         self._unwritten: dict[PackName, bytes] = {}
         """Packs held in memory because writing them to the local disk failed."""
-        self._added, self._delivered = sum(left.values()), 0
+        self._added_bytes, self._uploaded_bytes = sum(left.values()), 0
         self._wakeup = threading.Event()
         self._closed = threading.Event()
         self.newest_ms = 0
@@ -49,7 +49,7 @@ class Spool:
     @property
     def size(self) -> int:
         """The bytes that await upload."""
-        return self._added - self._delivered
+        return self._added_bytes - self._uploaded_bytes
 
     @property
     def full(self) -> bool:
@@ -63,7 +63,7 @@ class Spool:
             (self.path / str(name)).write_bytes(data)
         except OSError:
             self._unwritten[name] = data
-        self._added += len(data)
+        self._added_bytes += len(data)
         self._waiting.append((name, len(data)))
         self._wakeup.set()
 
@@ -87,7 +87,7 @@ class Spool:
                 file.unlink()
             self._unwritten.pop(name, None)
             self._waiting.popleft()
-            self._delivered += size
+            self._uploaded_bytes += size
         return True
 
     def keep_delivering(self) -> None:

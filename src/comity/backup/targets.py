@@ -53,13 +53,13 @@ class Folder:
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
         self.url = self.path.as_uri()
-        self._seen = False
+        self._directory_created = False
 
     def put(self, name: str, data: bytes) -> None:
         with _as_target_error(self.url):
-            if not self._seen:
+            if not self._directory_created:
                 self.path.mkdir(0o700, parents=True, exist_ok=True)
-                self._seen = True
+                self._directory_created = True
             write(self.path / name, data)
             sync_directory(self.path)
 

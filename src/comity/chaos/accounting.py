@@ -59,10 +59,10 @@ def account_for(history: History, final: Mapping[str, str | None]) -> Account:
 def _problems(key: str, writes: Sequence[Operation], found: str | None) -> Iterator[str]:
     kind = kind_of(key)
     if kind is Kind.COUNTER:
-        return _counter(key, writes, found)
+        return _counter_problems(key, writes, found)
     if kind is Kind.LOG:
         return _log(key, writes, found or "")
-    return _register(key, writes, found)
+    return _register_problems(key, writes, found)
 
 
 def written_value(operation: Operation) -> str:
@@ -70,7 +70,7 @@ def written_value(operation: Operation) -> str:
     return str(operation.value[1] if operation.f == "cas" else operation.value)
 
 
-def _register(key: str, writes: Sequence[Operation], found: str | None) -> Iterator[str]:
+def _register_problems(key: str, writes: Sequence[Operation], found: str | None) -> Iterator[str]:
     possible = {written_value(write) for write in writes if write.outcome is not Outcome.FAIL}
     acknowledged = [write for write in writes if write.outcome is Outcome.OK]
     if found is None:
@@ -117,7 +117,7 @@ def _log(key: str, writes: Sequence[Operation], found: str) -> Iterator[str]:
         yield f"{key}: the log contains {word!r}, which was never appended"
 
 
-def _counter(key: str, writes: Sequence[Operation], found: str | None) -> Iterator[str]:
+def _counter_problems(key: str, writes: Sequence[Operation], found: str | None) -> Iterator[str]:
     counts = Counter(write.outcome for write in writes)
     value = int(found or 0)
     least, most = counts[Outcome.OK], counts[Outcome.OK] + counts[Outcome.INFO]

@@ -147,7 +147,7 @@ class Cluster(Servers):
         self.directory = directory or Path(tempfile.mkdtemp(prefix="comity-cluster-"))
         self.directory.mkdir(parents=True, exist_ok=True)
         self.endpoints = [self.network.endpoint(node) for node in numbers]
-        self._advertised = [
+        self._advertised_endpoints = [
             replace(each, peer_port=proxy_ports[each.node]) if proxy_ports else each
             for each in self.endpoints
         ]
@@ -166,7 +166,7 @@ class Cluster(Servers):
     def _node(self, endpoint: Endpoint, engine: str, keyspaces: Sequence[str]) -> Node:
         data = self.directory / f"node-{endpoint.node}"
         log = self.directory / f"node-{endpoint.node}.log"
-        command = serve_command(endpoint, self._advertised, data, engine, keyspaces) + self.options
+        command = serve_command(endpoint, self._advertised_endpoints, data, engine, keyspaces) + self.options
         if self.login.secure:
             command += ["--secrets", str(self.directory / "secrets" / data.name)]
         return Node(endpoint, self.network.command_prefix(endpoint.node) + command, log, data, self.login)
@@ -186,7 +186,7 @@ class Cluster(Servers):
     @property
     def members(self) -> str:
         """The value of the --members option."""
-        return _members(self._advertised)
+        return _members(self._advertised_endpoints)
 
     def start(self, timeout_s: float = 30.0) -> None:
         """Start every node and wait until all are healthy."""

@@ -230,15 +230,15 @@ class Nemesis(threading.Thread):
         self.error: Exception | None = None
         self._cluster = cluster
         self._families = list(families)
-        self._known = known or FAMILIES
+        self._faults_by_family = known or FAMILIES
         self._rng = random.Random(f"nemesis {seed}")
         self._on_event = on_event or _ignore
-        self._finish = threading.Event()
+        self._stop_requested = threading.Event()
 
     def run(self) -> None:
         """Inject faults until `finish` is called. All faults are healed on return."""
         try:
-            while not self._finish.wait(self._rng.uniform(0.5, 3.0)):
+            while not self._stop_requested.wait(self._rng.uniform(0.5, 3.0)):
                 self._one_round()
         except Exception as error:  # noqa: BLE001  # the caller re-raises it
             self.error = error
@@ -247,18 +247,18 @@ class Nemesis(threading.Thread):
 
     def finish(self) -> None:
         """Ask the thread to stop, and wait until it has healed all faults and exited."""
-        self._finish.set()
+        self._stop_requested.set()
         self.join()
 
     def _one_round(self) -> None:
         self._record_crashes()
-        fault = draw_fault(self._families, self._rng, self._known)
+        fault = draw_fault(self._families, self._rng, self._faults_by_family)
         events = [self._inject(fault)]
         if self._rng.random() < 0.2:
-            events.append(self._inject(draw_fault(self._families, self._rng, self._known)))
-        for _ in self._hold(fault):
+            events.append(self._inject(draw_fault(self._families, self._rng, self._faults_by_family)))
+        for _ in self._hold_fault(fault):
             self._cluster.network.heal()
-            self._finish.wait(FLAP_PAUSE_S)
+            self._stop_requested.wait(FLAP_PAUSE_S)
             fault.inject(self._cluster, self._rng)
         self._record_crashes()
         self._cluster.restore()
@@ -266,7 +266,7 @@ class Nemesis(threading.Thread):
             event.healed_ns = time.monotonic_ns()
             self._on_event(event)
         if self._rng.random() < 0.8:
-            self._recover(events)
+            self._wait_for_recovery(events)
 
     def _inject(self, fault: Fault) -> FaultEvent:
         event = FaultEvent(fault.kind, "", time.monotonic_ns())
@@ -279,16 +279,16 @@ class Nemesis(threading.Thread):
         self._on_event(event)
         return event
 
-    def _hold(self, fault: Fault) -> Iterator[None]:
+    def _hold_fault(self, fault: Fault) -> Iterator[None]:
         """Wait for the fault's duration. For a flapping fault, yield each time it should flap."""
         deadline = time.monotonic() + self._rng.uniform(*fault.hold_s)
         while (left := deadline - time.monotonic()) > 0:
-            if self._finish.wait(min(left, FLAP_PAUSE_S) if fault.flaps else left):
+            if self._stop_requested.wait(min(left, FLAP_PAUSE_S) if fault.flaps else left):
                 return
             if fault.flaps:
                 yield
 
-    def _recover(self, events: Sequence[FaultEvent]) -> None:
+    def _wait_for_recovery(self, events: Sequence[FaultEvent]) -> None:
         try:
             self._cluster.wait_ready(READY_TIMEOUT_S)
         except NotConverged as late:

@@ -50,7 +50,7 @@ class Worker(threading.Thread):
         self._addresses = list(addresses)
         self._timeout_s = timeout_s
         self._level = level
-        self._finish = threading.Event()
+        self._stop_requested = threading.Event()
 
     @abstractmethod
     def run_operation(self, client: redis.Redis) -> bool:
@@ -58,12 +58,12 @@ class Worker(threading.Thread):
 
     def run(self) -> None:
         try:
-            while not self._finish.is_set():
+            while not self._stop_requested.is_set():
                 self.sessions += 1
                 host, port = self.rng.choice(self._addresses)
                 with connect(host, port, self._timeout_s) as client:
                     self._one_session(client)
-                self._finish.wait(PACE_S)
+                self._stop_requested.wait(PACE_S)
         except Exception as error:  # noqa: BLE001  # the caller re-raises it
             self.error = error
 
@@ -73,15 +73,15 @@ class Worker(threading.Thread):
                 client.execute_command("COMITY.CONSISTENCY", self._level)  # type: ignore[no-untyped-call]
         except redis.RedisError:
             return
-        while not self._finish.is_set() and self.run_operation(client):
-            self._finish.wait(self.rng.expovariate(1 / PACE_S))
+        while not self._stop_requested.is_set() and self.run_operation(client):
+            self._stop_requested.wait(self.rng.expovariate(1 / PACE_S))
 
     def finish(self) -> None:
         """Ask the thread to stop after its current operation."""
-        self._finish.set()
+        self._stop_requested.set()
 
 
-class _Register(Worker):
+class _RegisterClient(Worker):
     """A client that reads a few keys and writes unique values to them."""
 
     def __init__(self, prefix: str, number: int, recorder: Recorder, *session: Any) -> None:
@@ -89,14 +89,14 @@ class _Register(Worker):
         self.prefix = prefix
         self.number = number
         self._recorder = recorder
-        self._written = 0
+        self._write_count = 0
 
     def run_operation(self, client: redis.Redis) -> bool:
         key = f"{self.prefix}{self.rng.randrange(KEYS)}"
         writes = self.rng.random() < 0.4
         if writes:
-            self._written += 1
-        value = f"{self.number}.{self._written}" if writes else None
+            self._write_count += 1
+        value = f"{self.number}.{self._write_count}" if writes else None
         process = self._recorder.process_of((self.number, self.sessions))
         self._recorder.invoke(process, "write" if writes else "read", key, value, time_ns=time.monotonic_ns())
         try:
@@ -111,7 +111,7 @@ class _Register(Worker):
         return True
 
 
-class _Counter(Worker):
+class _CounterClient(Worker):
     """A client that increments a private counter, to measure how many acknowledged writes a
     keyspace loses.
     """
@@ -190,7 +190,7 @@ class LevelWorkload(RecordedWorkload):
     def __init__(self, addresses: Addresses, seed: int) -> None:
         super().__init__(list(LEVELS))
         self.clients = [
-            _Register(f"{level}-", number, recorder, addresses, seed, LEVEL_TIMEOUT_S, level)
+            _RegisterClient(f"{level}-", number, recorder, addresses, seed, LEVEL_TIMEOUT_S, level)
             for level, recorder in self.recorders.items()
             for number in range(CLIENTS)
         ]
@@ -204,10 +204,12 @@ class KeyspaceWorkload(RecordedWorkload):
         self.address = addresses[0]
         session = addresses, seed, KEYSPACE_TIMEOUT_S
         lossy = [name for name, trial in TRIALS.items() if trial.loses]
-        self.counters = [_Counter(name, number, *session) for name in lossy for number in range(CLIENTS)]
+        self.counters = [
+            _CounterClient(name, number, *session) for name in lossy for number in range(CLIENTS)
+        ]
         self.clients = [
             *(
-                _Register(f"{name}:key-", number, recorder, *session)
+                _RegisterClient(f"{name}:key-", number, recorder, *session)
                 for name, recorder in self.recorders.items()
                 for number in range(CLIENTS)
             ),
@@ -265,17 +267,19 @@ def check_guarantees(histories: Mapping[str, History]) -> dict[str, Analysis]:
     """Check each history against the consistency models that its level or keyspace guarantees."""
     limits = Limits(time_ns=CHECK_LIMIT_NS)
     return {
-        name: analyse(history, TYPES.get(name, "register"), models=_models(name), limits=limits)
+        name: analyse(
+            history, DATA_TYPE_BY_HISTORY.get(name, "register"), models=_models(name), limits=limits
+        )
         for name, history in histories.items()
     }
 
 
-TYPES = {"transactions": "list-append"}
+DATA_TYPE_BY_HISTORY = {"transactions": "list-append"}
 """The data type of each history that is not a register history."""
 
 
 def _models(name: str) -> Sequence[str]:
-    if name in TYPES:
+    if name in DATA_TYPE_BY_HISTORY:
         return ("strict-serializable",)
     level = TRIALS[name].level if name in TRIALS else name
     return LEVELS.get(level, (level,))

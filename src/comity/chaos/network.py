@@ -137,7 +137,7 @@ class Namespaces:
         self._label = f"{os.getpid():x}"
         self._bridge = f"{NAME_PREFIX}{self._label}"
         self._subnet = _unused_subnet()
-        self._dropped: set[tuple[int, int]] = set()
+        self._cut_links: set[tuple[int, int]] = set()
         try:
             self._build()
         except BaseException:
@@ -179,15 +179,15 @@ class Namespaces:
 
     def cut(self, source: int, target: int) -> None:
         """Add an iptables rule to the target's namespace that drops packets from the source."""
-        if (source, target) not in self._dropped:
-            self._dropped.add((source, target))
+        if (source, target) not in self._cut_links:
+            self._cut_links.add((source, target))
             self._iptables(target, "-I", "INPUT", "-s", self._host(source), "-j", "DROP")
 
     def heal(self) -> None:
         """Flush the iptables INPUT rules of every namespace in which a link was cut."""
-        for target in sorted({target for _, target in self._dropped}):
+        for target in sorted({target for _, target in self._cut_links}):
             self._iptables(target, "-F", "INPUT")
-        self._dropped.clear()
+        self._cut_links.clear()
 
     def close(self) -> None:
         """Remove the namespaces, veth pairs and bridge, ignoring errors."""

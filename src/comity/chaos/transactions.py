@@ -31,7 +31,7 @@ class _Teller(Worker):
         self.number = number
         self.violations: list[str] = []
         self._recorder = recorder
-        self._appended = 0
+        self._append_count = 0
 
     def run_operation(self, client: redis.Redis) -> bool:
         """Run one random transaction. Return False if the session must end."""
@@ -42,7 +42,7 @@ class _Teller(Worker):
             elif what < 0.6:
                 self._count(client)
             else:
-                return self._lists(client)
+                return self._run_list_transaction(client)
         except redis.RedisError as error:
             return outcome_of(error) is Outcome.FAIL
         return True
@@ -62,13 +62,13 @@ class _Teller(Worker):
         if sum(int(each or 0) for each in found):
             self.violations.append(f"the account balances must sum to zero, but a client read {found}")
 
-    def _lists(self, client: redis.Redis) -> bool:
+    def _run_list_transaction(self, client: redis.Redis) -> bool:
         steps: list[list[Any]] = []
         with client.pipeline(transaction=True) as pipe:
             for key in self.rng.sample(LISTS, self.rng.randint(1, 3)):
                 if self.rng.random() < 0.5:
-                    self._appended += 1
-                    steps.append(["append", key, self.number * 1_000_000 + self._appended])
+                    self._append_count += 1
+                    steps.append(["append", key, self.number * 1_000_000 + self._append_count])
                     pipe.rpush(key, steps[-1][2])
                 else:
                     steps.append(["r", key, None])

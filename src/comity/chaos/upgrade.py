@@ -21,7 +21,7 @@ BUILD_TIMEOUT_S = 300.0
 FINALIZE_TIMEOUT_S = 10.0
 RESTART_PAUSE_S = 0.5
 """The minimum pause between node restarts, so that clients can reconnect to the restarted node."""
-PAUSE_MS = 15_000
+CLIENT_PAUSE_MS = 15_000
 TRANSIENT_ERROR = "LOADING"
 """The error code that a starting node returns, as Redis does. Clients treat it as a failed connection."""
 
@@ -80,33 +80,33 @@ class UpgradeNemesis(Nemesis):
         self, cluster: Cluster, families: Sequence[str], seed: int, on_event: Callable[[FaultEvent], None]
     ) -> None:
         super().__init__(cluster, families, seed, on_event)
-        self._earlier = cluster.nodes[0].package
+        self._earlier_package = cluster.nodes[0].package
         self._format = max(self._formats())
         self._passes = 0
-        self._remaining: list[Node] = []
+        self._remaining_nodes: list[Node] = []
         """The nodes that the current pass has not switched yet."""
 
     def _one_round(self) -> None:
-        self._change_one()
+        self._switch_next_node()
         if self._families:
             super()._one_round()
 
     def finish(self) -> None:
         """Stop injecting faults, complete the remaining passes, and finalize the upgrade."""
         super().finish()
-        self._recover(self.events[-1:])
+        self._wait_for_recovery(self.events[-1:])
         while not (self.error or self.crashes or self.recoveries_missed):
             time.sleep(RESTART_PAUSE_S)
-            if not self._remaining and self._passes >= 3 and self._passes % 2:
+            if not self._remaining_nodes and self._passes >= 3 and self._passes % 2:
                 self._finalize()
                 return
-            self._change_one()
+            self._switch_next_node()
 
-    def _change_one(self) -> None:
-        if not self._remaining:
+    def _switch_next_node(self) -> None:
+        if not self._remaining_nodes:
             self._passes += 1
-            self._remaining = self._rng.sample(self._cluster.nodes, len(self._cluster.nodes))
-        node, forth = self._remaining.pop(), self._passes % 2
+            self._remaining_nodes = self._rng.sample(self._cluster.nodes, len(self._cluster.nodes))
+        node, forth = self._remaining_nodes.pop(), self._passes % 2
         self._record_crashes()
         event = self._begin("upgrade" if forth else "roll back", node.name)
         if self._families and self._rng.random() < 0.5:
@@ -115,12 +115,12 @@ class UpgradeNemesis(Nemesis):
             # Before cluster format version 6, nodes reject commands during shutdown, so pause the clients.
             if node.package is not None and self._format < WITH_REVISIONS:
                 with suppress(redis.RedisError), node.client() as client:
-                    client.client_pause(PAUSE_MS)
+                    client.client_pause(CLIENT_PAUSE_MS)
             node.stop()
-        node.package = None if forth else self._earlier
+        node.package = None if forth else self._earlier_package
         node.start()
-        self._recover([event])
-        self._end(event)
+        self._wait_for_recovery([event])
+        self._end_event(event)
         if self._formats() - {self._format}:
             self.recoveries_missed.append(
                 f"the cluster format version changed from {self._format} before the upgrade was finalized"
@@ -139,14 +139,14 @@ class UpgradeNemesis(Nemesis):
             except redis.RedisError as error:
                 last_error = str(error)
             time.sleep(RESTART_PAUSE_S)
-        self._end(event)
+        self._end_event(event)
 
     def _begin(self, kind: str, detail: str) -> FaultEvent:
         self.events.append(FaultEvent(kind, detail, time.monotonic_ns()))
         self._on_event(self.events[-1])
         return self.events[-1]
 
-    def _end(self, event: FaultEvent) -> None:
+    def _end_event(self, event: FaultEvent) -> None:
         event.healed_ns = time.monotonic_ns()
         self._on_event(event)
 

@@ -13,7 +13,7 @@ from comity.chaos.guarantees import check_guarantees, violation_messages
 from comity.checkers import Analysis, History, Limits, Report, Status, check_history
 
 CHECK_LIMIT_NS = 300_000_000_000
-EXITS = {
+EXIT_CODE_BY_STATUS = {
     Status.VALID: exit_codes.HELD,
     Status.VIOLATION: exit_codes.BROKEN,
     Status.UNKNOWN: exit_codes.UNDECIDED,
@@ -58,7 +58,7 @@ class RunVerdict:
     @property
     def exit_status(self) -> int:
         """The exit code for this result (see `exit_codes`)."""
-        return EXITS[self.status]
+        return EXIT_CODE_BY_STATUS[self.status]
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable values."""

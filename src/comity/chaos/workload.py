@@ -75,43 +75,43 @@ class Client(threading.Thread):
         self._pace_s = pace_s
         self._timeout_s = timeout_s
         self._on_outcome = on_outcome
-        self._finish = threading.Event()
+        self._stop_requested = threading.Event()
         self._client: redis.Redis | None = None
-        self._left_on_connection = 0
-        self._written = 0
+        self._operations_until_reconnect = 0
+        self._write_count = 0
 
     def run(self) -> None:
         try:
-            while not self._finish.is_set():
-                client = self._connected()
+            while not self._stop_requested.is_set():
+                client = self._ensure_connected()
                 if client is None:
-                    self._finish.wait(RECONNECT_PAUSE_S)
+                    self._stop_requested.wait(RECONNECT_PAUSE_S)
                     continue
                 try:
                     self._run_operation(client)
                 except redis.RedisError:
                     # redis-py failed during cleanup, after the operation was already recorded.
-                    self._drop()
-                self._finish.wait(self._rng.expovariate(1 / self._pace_s))
+                    self._disconnect()
+                self._stop_requested.wait(self._rng.expovariate(1 / self._pace_s))
         except Exception as error:  # noqa: BLE001  # the caller re-raises it
             self.error = error
         finally:
-            self._drop()
+            self._disconnect()
 
     def finish(self) -> None:
         """Ask the thread to stop after its current operation. This does not wait."""
-        self._finish.set()
+        self._stop_requested.set()
 
     # -- connections
 
-    def _connected(self) -> redis.Redis | None:
+    def _ensure_connected(self) -> redis.Redis | None:
         """Return a connected client, or None. Connecting first keeps connection failures out of the
         history.
         """
-        if self._client is not None and self._left_on_connection > 0:
-            self._left_on_connection -= 1
+        if self._client is not None and self._operations_until_reconnect > 0:
+            self._operations_until_reconnect -= 1
             return self._client
-        self._drop()
+        self._disconnect()
         host, port = self._addresses[self._address_index]
         client = connect(host, port, self._timeout_s)
         try:
@@ -121,10 +121,10 @@ class Client(threading.Thread):
             self._address_index = self._rng.randrange(len(self._addresses))
             return None
         self._client = client
-        self._left_on_connection = self._rng.randrange(1, OPERATIONS_PER_CONNECTION)
+        self._operations_until_reconnect = self._rng.randrange(1, OPERATIONS_PER_CONNECTION)
         return client
 
-    def _drop(self) -> None:
+    def _disconnect(self) -> None:
         if self._client is not None:
             self._client.close()
             self._client = None
@@ -149,15 +149,15 @@ class Client(threading.Thread):
             return Step("GET", key, None, ("GET", key))
         if kind is Kind.COUNTER:
             return Step("INCR", key, None, ("INCR", key))
-        value = self._unique()
+        value = self._unique_value()
         if kind is Kind.LOG:
             word = f"{value};"
             return Step("APPEND", key, word, ("APPEND", key, word))
         return Step("SET", key, value, ("SET", key, value))
 
-    def _unique(self) -> str:
-        self._written += 1
-        return f"{self.number}.{self._written}"
+    def _unique_value(self) -> str:
+        self._write_count += 1
+        return f"{self.number}.{self._write_count}"
 
     def _process(self, slot: int = 0) -> int:
         return self._recorder.process_of((self.number, slot))
@@ -175,7 +175,7 @@ class Client(threading.Thread):
             if not found:
                 return
             old = seen.decode() if isinstance(seen, bytes) else None
-            new = self._unique()
+            new = self._unique_value()
 
             def execute() -> Any:
                 pipe.multi()
@@ -231,7 +231,7 @@ class Client(threading.Thread):
         if strange is not None:
             self.unexpected[strange] += 1
         if not connection_usable(answer):
-            self._drop()
+            self._disconnect()
 
 
 def _send(client: redis.Redis, command: Sequence[str]) -> Any:

@@ -41,14 +41,14 @@ class Keys:
         self._lock = threading.Lock()
         self._numbers = itertools.count(1)
         self._operations_per_key = operations_per_key
-        self._used: dict[str, int] = {}
-        self._active = {
-            kind: [self._new(kind) for _ in range(active)] for kind in Kind if kind is not Kind.LEDGER
+        self._uses_by_key: dict[str, int] = {}
+        self._active_keys = {
+            kind: [self._new_key(kind) for _ in range(active)] for kind in Kind if kind is not Kind.LEDGER
         }
 
-    def _new(self, kind: Kind) -> str:
+    def _new_key(self, kind: Kind) -> str:
         key = f"{self._prefix}{kind}:{next(self._numbers)}"
-        self._used[key] = 0
+        self._uses_by_key[key] = 0
         return key
 
     def pick(self, kind: Kind, rng: random.Random) -> str:
@@ -58,10 +58,10 @@ class Keys:
         with self._lock:
             if kind is Kind.LEDGER:
                 return f"{self._prefix}{kind}:{next(self._numbers)}"
-            keys = self._active[kind]
+            keys = self._active_keys[kind]
             place = rng.randrange(len(keys))
             key = keys[place]
-            self._used[key] += 1
-            if self._used[key] >= self._operations_per_key:
-                keys[place] = self._new(kind)
+            self._uses_by_key[key] += 1
+            if self._uses_by_key[key] >= self._operations_per_key:
+                keys[place] = self._new_key(kind)
             return key

@@ -97,7 +97,7 @@ def models_for(history: History, data_type: str | DataType, semantics: Semantics
     """Return the consistency models that apply to a history of the given data type."""
     if data_type in TRANSACTION_TYPES:
         return TRANSACTIONAL
-    if _is_plain(data_type) and registers.applies(history, semantics):
+    if _is_register_like(data_type) and registers.applies(history, semantics):
         return ("linearizable", *registers.MODELS)
     return ("linearizable", "sequential")
 
@@ -158,10 +158,10 @@ class _Analysis:
                     "values)"
                 )
         if self.data_type in TRANSACTION_TYPES:
-            return self._transactions(wanted)
-        return self._objects(wanted, applying)
+            return self._analyse_transactions(wanted)
+        return self._analyse_objects(wanted, applying)
 
-    def _transactions(self, wanted: Sequence[str]) -> Analysis:
+    def _analyse_transactions(self, wanted: Sequence[str]) -> Analysis:
         name = str(self.data_type)
         found = transactions.check(self.history, name, self.limits, self.deadline_ns, self.semantics)
         models = {model: found.models[model] for model in wanted}
@@ -169,11 +169,15 @@ class _Analysis:
         verdicts = [
             verdict
             for verdict in found.anomalies
-            if any(model in weaker_than(requested) for requested in wanted for model in _broken_by(verdict))
+            if any(
+                model in weaker_than(requested)
+                for requested in wanted
+                for model in _models_broken_by(verdict)
+            )
         ]
         return self._report(name, models, verdicts, 1)
 
-    def _objects(self, wanted: Sequence[str], applying: Sequence[str]) -> Analysis:
+    def _analyse_objects(self, wanted: Sequence[str], applying: Sequence[str]) -> Analysis:
         data_type = (
             data_type_named(self.data_type, self.semantics)
             if isinstance(self.data_type, str)
@@ -184,7 +188,7 @@ class _Analysis:
         keys = 1
         plain = len(applying) > 2
         if "linearizable" in wanted or not plain:
-            report = self._linearizable(data_type)
+            report = self._check_linearizable(data_type)
             models["linearizable"] = report.status
             verdicts["linearizable"] = list(report.verdicts)
             keys = report.keys
@@ -228,7 +232,7 @@ class _Analysis:
                 self.history, self.semantics, self.limits, self.deadline_ns
             )
 
-    def _linearizable(self, data_type: DataType) -> Report:
+    def _check_linearizable(self, data_type: DataType) -> Report:
         limits = self.limits
         if self.backend == "loky" and (self.jobs == 1 or len(self.history) < MIN_PARALLEL_OPERATIONS):
             return linearizability.check(self.history, data_type, limits)
@@ -291,12 +295,12 @@ def _summary(models: dict[str, Status], holds: list[str]) -> str:
     return "; ".join(phrases)
 
 
-def _is_plain(data_type: str | DataType) -> bool:
+def _is_register_like(data_type: str | DataType) -> bool:
     name = data_type if isinstance(data_type, str) else data_type.name
     return name in {"register", "cas-register", "kv", "commands"}
 
 
-def _broken_by(verdict: Verdict) -> Sequence[str]:
+def _models_broken_by(verdict: Verdict) -> Sequence[str]:
     return transactions.breaks(verdict)
 
 

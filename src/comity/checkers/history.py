@@ -205,7 +205,7 @@ class History:
         return History.of(events)
 
 
-class _Open(msgspec.Struct, gc=False):
+class _PendingInvocation(msgspec.Struct, gc=False):
     """An operation that has no completion yet."""
 
     index: int
@@ -222,11 +222,11 @@ class HistoryBuilder:
 
     def __init__(self, reuse: bool = False) -> None:
         self._operations: list[Operation] = []
-        self._invoked = 0
+        self._invocation_count = 0
         self._faults: list[tuple[int, Event]] = []
-        self._open: dict[Process, _Open] = {}
+        self._pending_by_process: dict[Process, _PendingInvocation] = {}
         self._indeterminate: set[Process] = set()
-        self._reuse = reuse
+        self._allows_process_reuse = reuse
         self._count = 0
 
     def add(self, event: Event) -> None:
@@ -237,9 +237,9 @@ class HistoryBuilder:
         if process == NEMESIS:
             self._faults.append((self._count, event))
         elif event.type is EventType.INVOKE:
-            if process in self._open:
+            if process in self._pending_by_process:
                 raise HistoryError(
-                    f"process {process} invokes {event.f} while its {self._open[process].event.f} is "
+                    f"process {process} invokes {event.f} while its {self._pending_by_process[process].event.f} is "
                     "still pending"
                 )
             if process in self._indeterminate:
@@ -247,15 +247,15 @@ class HistoryBuilder:
                     f"process {process} invokes {event.f} after an operation of unknown outcome: use a "
                     "new process ID"
                 )
-            self._open[process] = _Open(self._invoked, event, self._count)
-            self._invoked += 1
+            self._pending_by_process[process] = _PendingInvocation(self._invocation_count, event, self._count)
+            self._invocation_count += 1
         else:
             self._complete(event)
         self._count += 1
 
     def _complete(self, event: Event) -> None:
         process = event.process
-        begun = self._open.get(process)
+        begun = self._pending_by_process.get(process)
         if begun is None:
             raise HistoryError(f"process {process} completes {event.f} without having invoked it")
         invocation = begun.event
@@ -266,9 +266,9 @@ class HistoryBuilder:
                 f"process {process} completes {event.f} on key {event.key!r} but invoked it on key "
                 f"{invocation.key!r}"
             )
-        del self._open[process]
+        del self._pending_by_process[process]
         outcome = _OUTCOMES[event.type]
-        if outcome is Outcome.INFO and not self._reuse:
+        if outcome is Outcome.INFO and not self._allows_process_reuse:
             self._indeterminate.add(process)
         operation = Operation(
             begun.index,
@@ -293,7 +293,7 @@ class HistoryBuilder:
     def build(self) -> History:
         """Return the history so far. Pending operations become indeterminate."""
         operations = list(self._operations)
-        for process, begun in self._open.items():
+        for process, begun in self._pending_by_process.items():
             invocation = begun.event
             operation = Operation(
                 begun.index,

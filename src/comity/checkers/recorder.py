@@ -24,17 +24,17 @@ class Recorder:
         self._builder = HistoryBuilder()
         self._sink = sink
         self._lock = threading.Lock()
-        self._open: dict[Process, Event] = {}
-        self._acting: dict[Hashable, int] = {}
+        self._pending_invocations: dict[Process, Event] = {}
+        self._process_by_client: dict[Hashable, int] = {}
         self._client_of: dict[Process, Hashable] = {}
         self._next_process = 0
 
     def process_of(self, client: Hashable) -> int:
         """Return the current process ID of `client`. A new one is assigned after each `info`."""
         with self._lock:
-            process = self._acting.get(client)
+            process = self._process_by_client.get(client)
             if process is None:
-                process = self._acting[client] = self._next_process
+                process = self._process_by_client[client] = self._next_process
                 self._client_of[process] = client
                 self._next_process += 1
             return process
@@ -46,19 +46,19 @@ class Recorder:
         event = Event(process, EventType.INVOKE, f, freeze(key), freeze(value), time_ns)
         with self._lock:
             self._add(event)
-            self._open[process] = event
+            self._pending_invocations[process] = event
 
     def ok(self, process: Process, value: Any = None, *, time_ns: int | None = None) -> None:
         """Record that the pending operation of `process` succeeded and returned `value`."""
-        self._end(process, EventType.OK, freeze(value), time_ns)
+        self._complete(process, EventType.OK, freeze(value), time_ns)
 
     def fail(self, process: Process, *, time_ns: int | None = None) -> None:
         """Record that the pending operation of `process` did not take effect and never will."""
-        self._end(process, EventType.FAIL, None, time_ns)
+        self._complete(process, EventType.FAIL, None, time_ns)
 
     def info(self, process: Process, *, time_ns: int | None = None) -> None:
         """Record that the outcome of the pending operation of `process` is indeterminate."""
-        self._end(process, EventType.INFO, None, time_ns)
+        self._complete(process, EventType.INFO, None, time_ns)
 
     def fault(self, f: str, value: Any = None, *, time_ns: int | None = None) -> None:
         """Record a nemesis event, such as f="kill", value="node 2"."""
@@ -71,18 +71,18 @@ class Recorder:
         with self._lock:
             return self._builder.build()
 
-    def _end(self, process: Process, kind: EventType, value: Any, time_ns: int | None) -> None:
+    def _complete(self, process: Process, kind: EventType, value: Any, time_ns: int | None) -> None:
         with self._lock:
-            invocation = self._open.get(process)
+            invocation = self._pending_invocations.get(process)
             if invocation is None:
                 self._add(Event(process, kind, "an operation", None, value, time_ns))
                 return
             if kind is not EventType.OK:
                 value = invocation.value
             self._add(Event(process, kind, invocation.f, invocation.key, value, time_ns))
-            del self._open[process]
+            del self._pending_invocations[process]
             if kind is EventType.INFO and process in self._client_of:
-                self._acting.pop(self._client_of.pop(process), None)
+                self._process_by_client.pop(self._client_of.pop(process), None)
 
     def _add(self, event: Event) -> None:
         self._builder.add(event)

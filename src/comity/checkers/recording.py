@@ -133,7 +133,7 @@ class Recording:
 
         A method with a value argument, such as a write, is recorded as returning that value.
         """
-        return _Wrapped(self, client, dict(methods))
+        return _RecordingProxy(self, client, dict(methods))
 
     def fault(self, name: str, value: Any = None) -> None:
         """Record a nemesis event. The name "quiesce" marks all later reads as final reads."""
@@ -168,7 +168,7 @@ class Recording:
             raise PromiseBroken(f"the history is not {model} ({analysis.explanation})", analysis)
 
 
-class _Wrapped:
+class _RecordingProxy:
     """A client proxy that records calls to selected methods."""
 
     def __init__(self, recording: Recording, client: Any, methods: dict[str, Method]) -> None:

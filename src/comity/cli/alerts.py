@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from comity.cli.errors import execute_or_exit, fail
-from comity.cli.options import AsJson, Url, among, seconds_of
+from comity.cli.options import AsJson, Url, complete_from, seconds_of
 from comity.observe.messages import shown_subject
 
 SETTING = "comity-alerts-off"
@@ -31,7 +31,9 @@ def alerts(
     duration: Annotated[
         str,
         typer.Option(
-            "--for", help="Duration of the silence: 30m, 2h, 7d.", autocompletion=among("30m", "2h", "1d")
+            "--for",
+            help="Duration of the silence: 30m, 2h, 7d.",
+            autocompletion=complete_from("30m", "2h", "1d"),
         ),
     ] = "2h",
     hear: Annotated[
@@ -56,7 +58,7 @@ def alerts(
         comity alerts --silence slow-disk --for 2h
     """
     if silence or hear:
-        _change(url, silence, duration, hear)
+        _update_silences(url, silence, duration, hear)
     status: dict[str, Any] = json.loads(execute_or_exit("alerts", url, "COMITY.CLUSTER"))
     if as_json:
         typer.echo(json.dumps({"alerts": status["alerts"], "silences": status["silences"]}))
@@ -75,7 +77,7 @@ def alerts(
     raise typer.Exit(1 if status["alerts"] else 0)
 
 
-def _change(url: str, silence: str, duration: str, hear: str) -> None:
+def _update_silences(url: str, silence: str, duration: str, hear: str) -> None:
     """Add or remove a silence in the cluster's settings."""
     for rule in filter(None, (silence, hear)):
         if rule not in _rules():

@@ -17,11 +17,11 @@ from comity.backup.archive import restorable_spans
 from comity.backup.errors import BackupError, format_time
 from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
-from comity.cli.backup_options import At, Key, Place, exit_on_backup_error, progress_bar
+from comity.cli.backup_options import At, BackupUrl, Key, exit_on_backup_error, progress_bar
 from comity.cli.detached import detach
 from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, Url, seconds_of
-from comity.node.runtime.alert_rules import BACKUP_S
+from comity.node.runtime.alert_rules import MAX_BACKUP_AGE_S
 from comity.node.runtime.backup_messages import Progress
 from comity.node.runtime.dynamic_config import SettingError, memory
 from comity.ops.backup.common import archive_at
@@ -34,7 +34,7 @@ from comity.ops.backup.control import (
     verify_in_subprocess,
 )
 
-ALIVE_MS = 5000
+MAX_HEALTHY_AGE_MS = 5000
 
 app = typer.Typer(add_completion=False)
 
@@ -75,7 +75,7 @@ def _progress(command: str, url: str) -> Progress | None:
 )
 def start(
     context: typer.Context,
-    place: Place,
+    place: BackupUrl,
     url: Url = "",
     encryption_key: Key = "",
     keep: Annotated[str, typer.Option(help="Retention period for point-in-time recovery.")] = "7d",
@@ -138,15 +138,15 @@ def _serve(service: Service) -> None:
 
     def each_time(progress: Progress) -> None:
         nonlocal ready, last_problem
-        problem = progress.trouble if progress.age_ms > ALIVE_MS else ""
+        problem = progress.trouble if progress.age_ms > MAX_HEALTHY_AGE_MS else ""
         if not ready and (
-            progress.age_ms <= ALIVE_MS or time.monotonic() > began_s + RECOVERY_POINT_TIMEOUT_S
+            progress.age_ms <= MAX_HEALTHY_AGE_MS or time.monotonic() > began_s + RECOVERY_POINT_TIMEOUT_S
         ):
             ready = True
             service.capture.poll_nodes()
             state = (
                 f"nothing can be restored yet: {problem}"
-                if progress.age_ms > ALIVE_MS
+                if progress.age_ms > MAX_HEALTHY_AGE_MS
                 else f"recovery points start at {format_time(progress.newest_ms)} UTC"
             )
             typer.echo(f"ready: process {os.getpid()} is backing up to {progress.target}; {state}")
@@ -183,7 +183,7 @@ def stop(url: Url = "") -> None:
 
 
 @app.command()
-def status(place: Place = "", url: Url = "", encryption_key: Key = "", as_json: AsJson = False) -> None:
+def status(place: BackupUrl = "", url: Url = "", encryption_key: Key = "", as_json: AsJson = False) -> None:
     """Show the state of the backup and its latest recovery point.
 
     With a URL, list the recovery points at that target; this needs no cluster. Exits with status 1 if
@@ -217,7 +217,9 @@ def status(place: Place = "", url: Url = "", encryption_key: Key = "", as_json: 
             "warning": progress.warning,
         }
         typer.echo("\n".join(f"{name:9} {text}" for name, text in rows.items() if text))
-    well = progress and progress.newest_ms and progress.age_ms < 1000 * BACKUP_S and not progress.refuted
+    well = (
+        progress and progress.newest_ms and progress.age_ms < 1000 * MAX_BACKUP_AGE_S and not progress.refuted
+    )
     raise typer.Exit(0 if well else 1)
 
 
@@ -238,7 +240,7 @@ def _status_at(place: str, key: str, as_json: bool) -> None:
 
 @app.command()
 def verify(
-    place: Place = "",
+    place: BackupUrl = "",
     url: Url = "",
     encryption_key: Key = "",
     at: At = "",

@@ -17,7 +17,7 @@ from comity.server.encryption import SOURCES
 from comity.server.errors import StartError
 from comity.store.errors import StoreError
 
-Place = Annotated[
+BackupUrl = Annotated[
     str,
     typer.Argument(
         metavar="URL", help="Backup location: file:///PATH, s3://BUCKET/PREFIX, gs://... or az://..."

@@ -27,7 +27,7 @@ from comity.ops.charter import (
 from comity.protocols.byzantine import PROTOCOL, ByzantineOptions
 from comity.protocols.byzantine.charter import Charter
 from comity.protocols.byzantine.messages import DoubleVote
-from comity.server.charters import charter_at
+from comity.server.charters import read_charter_file
 from comity.server.errors import SettingsError
 
 app = typer.Typer(
@@ -61,7 +61,7 @@ def create(
     Example:
       comity charter create vault --members 1=a:6479/a:6379,2=b:6479/b:6379,3=c:6479/c:6379,4=d:6479/d:6379
     """
-    with _reported():
+    with _exit_on_charter_error():
         words = dict(each.partition("=")[::2] for each in option or ())
         options = ByzantineOptions(**checked_options(PROTOCOL, words))
         path = create_charter(out, name, members, client or ["app"], open_, options)
@@ -91,7 +91,7 @@ def amend(
     Example:
       comity charter amend charters/vault.charter --remove 4 --add 5=e:6479/e:6379
     """
-    with _reported():
+    with _exit_on_charter_error():
         version = amend_charter(
             file,
             add=add,
@@ -113,8 +113,8 @@ def apply(file: File) -> None:
     Example:
       comity charter apply charters/vault.charter
     """
-    with _reported():
-        versions = charter_at(file)
+    with _exit_on_charter_error():
+        versions = read_charter_file(file)
     version = versions[-1].version
     if (replies := activate(versions)) is not None:
         details = "; ".join(f"node {node}: {each}" for node, each in replies.items())
@@ -137,8 +137,8 @@ def show(file: File, as_json: AsJson = False) -> None:
     Example:
       comity charter show charters/vault.charter
     """
-    with _reported():
-        last = charter_at(file)[-1]
+    with _exit_on_charter_error():
+        last = read_charter_file(file)[-1]
     statuses = replica_statuses(last)
     proofs = double_votes(last, statuses)
     if as_json:
@@ -168,7 +168,7 @@ def _lines(
 
 
 @contextmanager
-def _reported() -> Iterator[None]:
+def _exit_on_charter_error() -> Iterator[None]:
     try:
         yield
     except (ValueError, KeyspaceError, SettingsError, OSError) as error:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 MEMORY_FACTOR = 6
 """The approximate ratio of a parsed history's memory use to its file size."""
-COMPRESSION = 10
+GZIP_RATIO = 10
 
 
 def _models() -> list[str]:
@@ -134,7 +134,7 @@ def _check_file(file: Path, request: _CheckOptions, by_key: bool | None, as_json
     from comity.checkers import CheckerError
 
     try:
-        needed = _size(file) * MEMORY_FACTOR * (COMPRESSION if file.suffix == ".gz" else 1)
+        needed = _size(file) * MEMORY_FACTOR * (GZIP_RATIO if file.suffix == ".gz" else 1)
         if by_key is None and needed > request.limits.memory_bytes:
             by_key = True
             _warn(f"{file} needs about {needed >> 20:,} MiB, more than --memory: splitting it by key")
@@ -157,9 +157,9 @@ def _check_file(file: Path, request: _CheckOptions, by_key: bool | None, as_json
 def _check_whole(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis, dict[str, int] | None]:
     from comity.checkers import analyse, open_history
 
-    with _reading(file, request.progress) as on_progress:
+    with _reading_progress(file, request.progress) as on_progress:
         reading = open_history(str(file), request.format_name, on_progress)
-    with _checking(request.progress):
+    with _checking_spinner(request.progress):
         semantics = _semantics(reading, request.options)
         analysis = analyse(
             reading.history,
@@ -192,7 +192,7 @@ def _check_by_key(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis
         )
     progress = partial(progress_of, console=Console(stderr=True)) if request.progress else no_progress
     with ExitStack() as bar:
-        on_progress = bar.enter_context(_reading(file, request.progress))
+        on_progress = bar.enter_context(_reading_progress(file, request.progress))
         with stream_history(file, request.format_name, on_progress) as (reading, batches):
 
             def until_read() -> Iterator[Any]:
@@ -253,7 +253,7 @@ def _semantics(reading: Reading, options: dict[str, str | None]) -> Any:
 
 
 @contextmanager
-def _reading(file: Path, wanted: bool) -> Iterator[Callable[[int], None] | None]:
+def _reading_progress(file: Path, wanted: bool) -> Iterator[Callable[[int], None] | None]:
     """Show a progress bar for reading a file, and yield a callback that takes the total bytes read so far.
     Yield None if no bar is wanted or the file is under 1 MiB.
     """
@@ -272,7 +272,7 @@ def _reading(file: Path, wanted: bool) -> Iterator[Callable[[int], None] | None]
 
 
 @contextmanager
-def _checking(wanted: bool) -> Iterator[None]:
+def _checking_spinner(wanted: bool) -> Iterator[None]:
     console = Console(stderr=True)
     if not wanted or not console.is_terminal:
         yield

@@ -48,7 +48,7 @@ def get(
         typer.echo(json.dumps(found))
         return
     rows = [
-        (name, node, _shown(value), _shown(each["default"]))
+        (name, node, _format_value(value), _format_value(each["default"]))
         for name, each in found.items()
         for node, value in {"all": each["value"], **each["exceptions"]}.items()
     ]
@@ -108,9 +108,10 @@ def history(url: Url = "", as_json: AsJson = False) -> None:
         (
             each["number"],
             f"{datetime.fromtimestamp(each['at_ms'] // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}",
-            _shown(f"{each['user']}@{each['address']}"),
+            _format_value(f"{each['user']}@{each['address']}"),
             each["node"] or "all",
-            _steps(each["before"], each["after"]) + (f" (undoes {each['undoes']})" if each["undoes"] else ""),
+            _format_changes(each["before"], each["after"])
+            + (f" (undoes {each['undoes']})" if each["undoes"] else ""),
         )
         for each in changes
     ]
@@ -137,13 +138,13 @@ def undo(
       comity config undo 12
     """
     changes = json.loads(execute_or_exit("config", url, "CONFIG", "HISTORY"))
-    number = change or _last(changes)
+    number = change or _last_undoable_change(changes)
     execute_or_exit("config", url, "CONFIG", "UNDO", str(number))
-    steps = [_steps(each["after"], each["before"]) for each in changes if each["number"] == number]
+    steps = [_format_changes(each["after"], each["before"]) for each in changes if each["number"] == number]
     typer.echo(": ".join([f"undid change {number}", *steps]))
 
 
-def _last(changes: list[dict[str, Any]]) -> int:
+def _last_undoable_change(changes: list[dict[str, Any]]) -> int:
     """Return the number of the newest change that is not an undo and has not been undone, so that repeated
     undos go further back.
     """
@@ -156,11 +157,13 @@ def _last(changes: list[dict[str, Any]]) -> int:
     return fail("config", "no change is left to undo; see comity config history", 2)
 
 
-def _steps(before: dict[str, str | None], after: dict[str, str | None]) -> str:
-    return ", ".join(f"{name} {_shown(before[name])} -> {_shown(value)}" for name, value in after.items())
+def _format_changes(before: dict[str, str | None], after: dict[str, str | None]) -> str:
+    return ", ".join(
+        f"{name} {_format_value(before[name])} -> {_format_value(value)}" for name, value in after.items()
+    )
 
 
-def _shown(value: str | None) -> str:
+def _format_value(value: str | None) -> str:
     if value is None:
         return "(not set)"
     return value if value and value.isprintable() else json.dumps(value)

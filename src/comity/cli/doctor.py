@@ -119,7 +119,7 @@ def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: 
         ("ports", machine.ports([at for each in here if not processes[each.place] for at in each.addresses])),
         ("limits", machine.limits(max(processes.values(), default=0), clients)),
         ("disk", machine.disk(data)),
-        ("leftovers", machine.large_logs(data)),
+        ("leftovers", machine.check_log_sizes(data)),
     ]
     for each in here:
         rebuild = f"comity rebuild {each.place} --data {data}"

@@ -9,7 +9,15 @@ from typing import Annotated
 import typer
 
 from comity.cli.errors import execute_or_exit, fail
-from comity.cli.options import AsJson, Consistency, KeyspaceName, ProtocolOption, Replication, Sources, Url
+from comity.cli.options import (
+    AsJson,
+    Consistency,
+    KeyspaceName,
+    ProtocolOption,
+    ProtocolSources,
+    Replication,
+    Url,
+)
 from comity.ops.redis_connection import parse_options
 
 
@@ -17,7 +25,7 @@ def explain(
     keyspace: KeyspaceName = "",
     url: Url = "",
     replication: Replication = "",
-    protocol: Sources = None,
+    protocol: ProtocolSources = None,
     consistency: Consistency = "",
     replicas: Annotated[
         int,
@@ -61,13 +69,13 @@ def explain(
         )
         text = answer if as_json else "\n".join(answer)
     else:
-        text = _described(
+        text = _explain_configuration(
             replication.lower(), replicas, voters, option, consistency.lower(), as_json, protocol
         )
     typer.echo(text.rstrip())
 
 
-def _described(
+def _explain_configuration(
     replication: str,
     replicas: int,
     voters: int,

@@ -18,7 +18,7 @@ from rich.console import Console
 
 from comity.chaos import exit_codes
 from comity.cli.errors import fail
-from comity.cli.options import AsJson, ProtocolOption, among, ending_in
+from comity.cli.options import AsJson, ProtocolOption, complete_from, ending_in
 from comity.cli.progress import pluralize
 from comity.explorer import Model, Result, Unexplorable, counterexample, search
 from comity.explorer.cores import CoreModel
@@ -40,7 +40,9 @@ CODES = {
     search.NOTHING_TESTED: exit_codes.NOTHING_TESTED,
 }
 INTERRUPT = "Ctrl-C"
-LARGER = "A bug may need larger bounds: try --operations 3 --duplicates 1, or more --crashes or --timeouts."
+LARGER_BOUNDS_HINT = (
+    "A bug may need larger bounds: try --operations 3 --duplicates 1, or more --crashes or --timeouts."
+)
 GUARD_SECONDS = 0.25
 
 
@@ -86,7 +88,7 @@ class SearchMonitor:
         )
 
     @contextmanager
-    def guarding(self) -> Iterator[None]:
+    def enforce_limits(self) -> Iterator[None]:
         """Enforce the limits with a CPU timer, so that they also interrupt a model step that never returns.
 
         After a limit is exceeded, the search has `GUARD_SECONDS` to stop by itself before `LimitExceeded` is
@@ -115,7 +117,7 @@ def explore(
         str,
         typer.Argument(
             help=f"{', '.join(MODELS)}, or a Python file that sets MODEL (default: all built-in models).",
-            autocompletion=among(*MODELS),
+            autocompletion=complete_from(*MODELS),
         ),
     ] = "",
     protocol: Annotated[
@@ -189,7 +191,7 @@ def explore(
         gc.collect()
         watch = SearchMonitor(seconds, memory)
         try:
-            with inserted(subject.bug), watch.status, watch.guarding():
+            with inserted(subject.bug), watch.status, watch.enforce_limits():
                 result = search.explore(
                     subject.model,
                     bounds,
@@ -230,7 +232,7 @@ def explore(
     elif mutants:
         typer.echo(f"{codes.count(exit_codes.HELD)} of {len(subjects)} mutants were found.")
         if exit_codes.BROKEN in codes:
-            typer.echo(LARGER)
+            typer.echo(LARGER_BOUNDS_HINT)
     if diagram:
         _write(diagram, picture)
     raise typer.Exit(exit_codes.worst(codes))

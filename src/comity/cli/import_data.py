@@ -13,7 +13,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.formats.errors import FormatError
-from comity.ops.importer.live_source import SAMPLE, ChangeTracker, LiveImport
+from comity.ops.importer.live_source import SAMPLE_KEYS, ChangeTracker, LiveImport
 from comity.ops.importer.rdb_source import RdbImport
 from comity.ops.importer.target import WORKERS, Target
 from comity.ops.login import current
@@ -70,7 +70,7 @@ def import_(
             copy.prepare()
             changed = _passes(copy, passes, as_json)
             if not changed and not as_json:
-                typer.echo(f"comparing {min(SAMPLE, len(copy.copied)):,} keys")
+                typer.echo(f"comparing {min(SAMPLE_KEYS, len(copy.copied)):,} keys")
             keys, different = len(copy.copied), copy.differences() if not changed else []
         else:
             file = RdbImport(Path(source), target, match, database)

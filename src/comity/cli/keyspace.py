@@ -10,7 +10,15 @@ from typing import Annotated
 import typer
 
 from comity.cli.errors import execute_or_exit, exit_on_error, fail
-from comity.cli.options import AsJson, Consistency, KeyspaceName, ProtocolOption, Replication, Url, among
+from comity.cli.options import (
+    AsJson,
+    Consistency,
+    KeyspaceName,
+    ProtocolOption,
+    Replication,
+    Url,
+    complete_from,
+)
 from comity.observe.tables import aligned
 from comity.ops.keyspace_status import format_progress, is_interactive, overview, poll_change
 from comity.ops.redis_connection import parse_options, url_argument
@@ -28,7 +36,7 @@ Partition = Annotated[
     str,
     typer.Option(
         help="How to shard the keys: by 'hash' slot or by key 'range'.",
-        autocompletion=among("hash", "range"),
+        autocompletion=complete_from("hash", "range"),
     ),
 ]
 ShardCount = Annotated[int, typer.Option("--shards", min=0, help="Number of shards.", show_default=False)]

@@ -18,7 +18,7 @@ from rich.progress import Progress
 
 from comity.chaos import exit_codes
 from comity.cli.errors import fail
-from comity.cli.options import AsJson, among, ending_in
+from comity.cli.options import AsJson, complete_from, ending_in
 from comity.learn.lab import clocks, flp, generals, hashing, pictures, split_brain
 from comity.learn.lab.adversary import Bivalent
 from comity.learn.lab.system import Event, Refuted, System
@@ -44,7 +44,7 @@ def run_flp(
         list[str] | None,
         typer.Argument(
             help=f"Experiments to run: {', '.join(flp.EXPERIMENTS)} (default: all).",
-            autocompletion=among(*flp.EXPERIMENTS),
+            autocompletion=complete_from(*flp.EXPERIMENTS),
         ),
     ] = None,
     steps: Annotated[
@@ -75,10 +75,10 @@ def run_flp(
     Example:
       comity lab flp deterministic coins --steps 1000 --seeds 5
     """
-    chosen = {name: _named(name, list(flp.EXPERIMENTS)) for name in experiments or flp.EXPERIMENTS}
+    chosen = {name: _find_experiment(name, list(flp.EXPERIMENTS)) for name in experiments or flp.EXPERIMENTS}
     make: Callable[[], flp.Adversary] = partial(_load, adversary) if adversary else Bivalent
     rows, unmet = [], []
-    with _working(as_json) as bar:
+    with _experiment_progress(as_json) as bar:
         for name, experiment in chosen.items():
             most = min(steps, CONTROL_STEPS) if "-" in name and not experiments else steps
             if experiment.way_out:
@@ -111,7 +111,7 @@ def run_flp(
 @app.command()
 def replay(
     experiment: Annotated[
-        str, typer.Argument(help=f"One of {', '.join(PROVABLE)}.", autocompletion=among(*PROVABLE))
+        str, typer.Argument(help=f"One of {', '.join(PROVABLE)}.", autocompletion=complete_from(*PROVABLE))
     ] = "deterministic",
     step: Annotated[int, typer.Option(min=1, help="Step of `comity lab flp` to examine.")] = 6,
     seed: Seed = 0,
@@ -125,8 +125,8 @@ def replay(
       comity lab replay --step 6 --diagram bivalent.svg
     """
     adversary, witnesses, panels = Bivalent(), [], []
-    with _working(as_json) as bar:
-        run = flp.Run(_named(experiment, PROVABLE), seed, adversary)
+    with _experiment_progress(as_json) as bar:
+        run = flp.Run(_find_experiment(experiment, PROVABLE), seed, adversary)
         run.play(step, partial(bar.advance, bar.add_task(experiment, total=step)))
     if run.proved != step:
         fail("lab", f"only {run.proved} of {step} steps have two witnesses", exit_codes.UNDECIDED)
@@ -169,7 +169,7 @@ def two_phase(seeds: Seeds = 200, seed: Seed = 0, as_json: AsJson = False) -> No
       comity lab two-phase --seeds 20
     """
     rows, note = [], "Blocked: keys stayed locked until the coordinator restarted."
-    with _working(as_json) as bar:
+    with _experiment_progress(as_json) as bar:
         for kind in commitment.KINDS:
             numbers = bar.track(range(seed, seed + seeds), description=kind)
             summary = commitment.summary(kind, commitment.run(kind, numbers))
@@ -258,7 +258,7 @@ def run_hashing(
     _report(rows, as_json, f"The new node's fair share is {hashing.KEYS // (nodes + 1):,}.")
 
 
-def _named(name: str, names: list[str]) -> flp.Experiment:
+def _find_experiment(name: str, names: list[str]) -> flp.Experiment:
     if name not in names:
         raise typer.BadParameter(f"{name!r} is not one of {', '.join(names)}")
     return flp.EXPERIMENTS[name]
@@ -293,7 +293,7 @@ def _load(file: Path) -> flp.Adversary:
 
 
 @contextmanager
-def _working(as_json: bool) -> Iterator[Progress]:
+def _experiment_progress(as_json: bool) -> Iterator[Progress]:
     console = Console(stderr=True)
     try:
         with Progress(console=console, transient=True, disable=as_json or not console.is_terminal) as bar:

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from comity.cli.errors import fail
-from comity.cli.options import AsJson, Keyspace, Url, among, seconds_of
+from comity.cli.options import AsJson, Keyspace, Url, complete_from, seconds_of
 from comity.observe.log import LEVELS
 from comity.observe.messages import message_of, shown_fields
 from comity.ops.node_status import NoNodeReachableError, query_members
@@ -28,7 +28,7 @@ def logs(
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
     log_level: Annotated[
         str,
-        typer.Option(help="Minimum level: info, warning or error.", autocompletion=among(*LEVELS)),
+        typer.Option(help="Minimum level: info, warning or error.", autocompletion=complete_from(*LEVELS)),
     ] = "info",
     keyspace: Keyspace = "",
     since: Annotated[

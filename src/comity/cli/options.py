@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 
-def among(*words: str) -> Callable[[], list[str]]:
+def complete_from(*words: str) -> Callable[[], list[str]]:
     """Return a shell-completion callback that offers these values."""
     return lambda: list(words)
 
@@ -94,15 +94,16 @@ ProtocolOption = Annotated[
     typer.Option("--option", metavar="NAME=VALUE", help="An option of the replication mode. Repeatable."),
 ]
 ENGINE = typer.Option(
-    help="Storage engine: rocksdb, or memory (not persistent).", autocompletion=among("rocksdb", "memory")
+    help="Storage engine: rocksdb, or memory (not persistent).",
+    autocompletion=complete_from("rocksdb", "memory"),
 )
 Engine = Annotated[str, ENGINE]
 Config = Annotated[str | None, typer.Option(help="TOML configuration file.")]
-RaftLogs = Annotated[
+StaticKeyspaces = Annotated[
     str | None,
     typer.Option("--keyspaces", help="Static Raft keyspaces in addition to 'default', comma-separated."),
 ]
-Wanted = Annotated[
+ConfiguredKeyspaces = Annotated[
     list[str] | None,
     typer.Option(
         "--keyspace",
@@ -110,7 +111,7 @@ Wanted = Annotated[
         help="Create this keyspace if it is missing, such as carts=gossip:causal. Repeatable.",
     ),
 ]
-Sources = Annotated[
+ProtocolSources = Annotated[
     list[str] | None,
     typer.Option(
         "--protocol",
@@ -123,7 +124,7 @@ Backend = Annotated[
     str,
     typer.Option(
         help="Where workers run: loky (this machine), dask or ray.",
-        autocompletion=among("loky", "dask", "ray"),
+        autocompletion=complete_from("loky", "dask", "ray"),
     ),
 ]
 Address = Annotated[

@@ -13,7 +13,7 @@ import typer
 
 from comity.cli.backup_options import exit_on_backup_error, progress_bar
 from comity.cli.errors import fail
-from comity.cli.options import AsJson, RaftLogs, Sources
+from comity.cli.options import AsJson, ProtocolSources, StaticKeyspaces
 from comity.ops.backup.recovery import Recovery
 from comity.server.config import ServerConfig
 
@@ -33,8 +33,8 @@ def recover(
     encryption_key: Annotated[
         str, typer.Option(metavar="SOURCE", help="The nodes' key for encryption at rest.")
     ] = "",
-    keyspaces: RaftLogs = None,
-    protocol: Sources = None,
+    keyspaces: StaticKeyspaces = None,
+    protocol: ProtocolSources = None,
     as_json: AsJson = False,
 ) -> None:
     """Recover from permanent loss of quorum by creating a new single-node cluster.

@@ -9,14 +9,14 @@ from typing import Annotated
 import typer
 
 from comity.backup.errors import format_time
-from comity.cli.backup_options import At, Key, Place, exit_on_backup_error, progress_bar
+from comity.cli.backup_options import At, BackupUrl, Key, exit_on_backup_error, progress_bar
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.ops.backup.restore import RestoreRequest, restore_backup
 
 
 def restore(
-    place: Place,
+    place: BackupUrl,
     at: At = "",
     data: Annotated[Path | None, typer.Option(help="Create a single-node cluster in DATA/node-1.")] = None,
     keyspace: Annotated[

@@ -8,7 +8,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from comity.cli.options import ENGINE, Config, RaftLogs, Sources, Wanted, among
+from comity.cli.options import (
+    ENGINE,
+    Config,
+    ConfiguredKeyspaces,
+    ProtocolSources,
+    StaticKeyspaces,
+    complete_from,
+)
 from comity.server.errors import StartError
 
 if TYPE_CHECKING:
@@ -60,7 +67,7 @@ def serve(
         str | None,
         typer.Option(
             help="'on' requires TLS. 'optional' also accepts plaintext, for migrating a cluster to TLS.",
-            autocompletion=among("on", "optional"),
+            autocompletion=complete_from("on", "optional"),
         ),
     ] = None,
     insecure: Annotated[
@@ -122,20 +129,20 @@ def serve(
     client_key: Annotated[
         str, typer.Option(help="With --charter: the key file of a client that the charter lists.")
     ] = "",
-    keyspaces: RaftLogs = None,
-    keyspace: Wanted = None,
-    protocol: Sources = None,
+    keyspaces: StaticKeyspaces = None,
+    keyspace: ConfiguredKeyspaces = None,
+    protocol: ProtocolSources = None,
     log_level: Annotated[
         str | None,
         typer.Option(
             help="Log level: debug, info, warning or error.",
-            autocompletion=among("debug", "info", "warning", "error"),
+            autocompletion=complete_from("debug", "info", "warning", "error"),
         ),
     ] = None,
     log_format: Annotated[
         str | None,
         typer.Option(
-            help="Log format: auto, json or console.", autocompletion=among("auto", "json", "console")
+            help="Log format: auto, json or console.", autocompletion=complete_from("auto", "json", "console")
         ),
     ] = None,
     stop_with_stdin: Annotated[

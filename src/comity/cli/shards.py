@@ -33,7 +33,7 @@ def shards(keyspace: KeyspaceName = "", url: Url = "", as_json: AsJson = False) 
     if keyspace and not known[0].state:
         fail("shards", known[0].info["trouble"], 2)
     if as_json:
-        typer.echo(json.dumps([_described(each) for each in known], indent=1))
+        typer.echo(json.dumps([_to_json(each) for each in known], indent=1))
         return
     rows = [row for each in known for row in _rows(each)]
     headings, *lines = aligned([HEADINGS, *rows])
@@ -42,7 +42,7 @@ def shards(keyspace: KeyspaceName = "", url: Url = "", as_json: AsJson = False) 
         typer.echo(line)
 
 
-def _described(known: KeyspaceStatus) -> dict[str, Any]:
+def _to_json(known: KeyspaceStatus) -> dict[str, Any]:
     words: dict[str, Any] = {
         "name": known.name,
         "replication": known.replication,

@@ -123,14 +123,14 @@ def simulate(
     if transactions:
         replication = "raft-transactions"
     simulations = Simulations(replication or "raft", start_seed, jobs, backend, out, not no_shrink, as_json)
-    simulations.run_at(address)
+    simulations.set_scheduler_address(address)
     if refused:
         simulations.usage_error("--transactions uses several replication modes; omit --replication")
     if protocol:
         if everything or transactions or replication in KINDS:
             simulations.usage_error("--protocol cannot be combined with --all, --transactions or two-phase")
         simulations.source = protocol
-        simulations.protocol = replication or simulations.included().trials[0]
+        simulations.protocol = replication or simulations.load_custom_protocol().trials[0]
     simulations.scenario = ScenarioOptions(faults, without, topology, schedule)
     if (chosen := simulations.scenario.words) and (mutants or replay is not None or replication in KINDS):
         simulations.usage_error(f"{chosen[0]} cannot be combined with --mutants, --replay or two-phase")

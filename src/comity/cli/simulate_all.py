@@ -11,7 +11,7 @@ from rich.table import Table
 
 from comity.cli.progress import seed_summary
 from comity.cli.simulate_mutants import TABLE_WIDTH
-from comity.cli.simulate_report import SHRUNK_FAILURES, Simulations, exit_of
+from comity.cli.simulate_report import MAX_SHRUNK_FAILURES, Simulations, exit_of
 
 
 def simulate_every_kind(
@@ -42,7 +42,7 @@ def simulate_every_kind(
     for trial, plan, summary in zip(TRIALS.values(), plans, summaries, strict=True):
         codes.append(exit_of(summary))
         outcomes[trial.name] = {"level": trial.level, **summary.to_json()}
-        for number in list(summary.failures)[:SHRUNK_FAILURES]:
+        for number in list(summary.failures)[:MAX_SHRUNK_FAILURES]:
             violation = summary.failures[number]
             saved = simulations.save(plan.case(number))
             if not simulations.as_json:

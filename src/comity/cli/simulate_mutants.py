@@ -32,7 +32,7 @@ def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
     from comity.simulator.campaign import Plan, hunts
     from comity.simulator.mutants import MUTANTS, mutant_named
 
-    known = map(mutant_named, simulations.included().mutants) if simulations.source else MUTANTS
+    known = map(mutant_named, simulations.load_custom_protocol().mutants) if simulations.source else MUTANTS
     names = [mutant.name for mutant in known if protocol in ("", mutant.protocol, mutant.trial)]
     if simulations.source and not names:
         simulations.usage_error(f"{simulations.source} declares no MUTANTS for {simulations.protocol}")
@@ -44,7 +44,7 @@ def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
 
     def take(hunted: MutantSearch) -> str:
         found[hunted.mutant] = hunted
-        return f"{hunted.mutant}: {_word(hunted)}"
+        return f"{hunted.mutant}: {_format_outcome(hunted)}"
 
     before = time.perf_counter()
     running = hunts(
@@ -96,7 +96,7 @@ def _show(console: Console, hunted_all: Iterable[MutantSearch]) -> None:
     table.add_column("caught by", no_wrap=True)
     for hunted in hunted_all:
         mutant = mutant_named(hunted.mutant)
-        table.add_row(mutant.name, mutant.wrong, mutant.rule, _word(hunted))
+        table.add_row(mutant.name, mutant.wrong, mutant.rule, _format_outcome(hunted))
     width = None if console.is_terminal else TABLE_WIDTH
     Console(highlight=False, markup=False, width=width).print(table)
     for hunted in hunted_all:
@@ -107,7 +107,7 @@ def _show(console: Console, hunted_all: Iterable[MutantSearch]) -> None:
             )
 
 
-def _word(hunted: MutantSearch) -> str:
+def _format_outcome(hunted: MutantSearch) -> str:
     if hunted.violation is None:
         return f"SURVIVED {pluralize(hunted.seeds, 'seed')}"
     return f"{hunted.violation.kind}, seed {hunted.seed}"

@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 SHRINK_RUNS = 400
 SHRINK_SECONDS = 120
-SHRUNK_FAILURES = 3
+MAX_SHRUNK_FAILURES = 3
 SHOWN_SEEDS = 10
 Found = TypeVar("Found")
 
-MEANING = {
+SUMMARY_BY_EXIT_CODE = {
     exit_codes.HELD: "no violation, and every seed recovered",
     exit_codes.BROKEN: "a guarantee was violated",
     exit_codes.UNDECIDED: "no violation, but the checker could not decide some keys",
@@ -77,7 +77,7 @@ class Simulations:
         self.scenario = ScenarioOptions()
         self.interrupted = False
         self.schedule_unmatched = False
-        self.shrunk_to: dict[int, Violation] = {}
+        self.shrunk_violations: dict[int, Violation] = {}
         """For each seed whose failing case was shrunk, the violation that the shrunk case produces."""
         self.console = Console(highlight=False, markup=False, soft_wrap=True)
         self.progress_console = Console(stderr=True, highlight=False)
@@ -89,7 +89,7 @@ class Simulations:
             typer.echo(f"comity simulate: {reason}", err=True)
         raise typer.Exit(exit_codes.UNUSABLE)
 
-    def run_at(self, address: str) -> None:
+    def set_scheduler_address(self, address: str) -> None:
         from comity.workers import backend_at
 
         try:
@@ -97,7 +97,7 @@ class Simulations:
         except ValueError as error:
             self.usage_error(str(error))
 
-    def included(self, advice: str = "") -> Included:
+    def load_custom_protocol(self, advice: str = "") -> Included:
         """Load the custom protocol, and return the simulation profiles and mutants that it defines."""
         from comity.protocols.plugins import UnusableProtocol
         from comity.simulator.plugins import include
@@ -113,7 +113,7 @@ class Simulations:
         from comity.simulator.mutants import mutant_named
         from comity.simulator.sim_profiles import TRIALS, VARIANTS
 
-        own = self.included()
+        own = self.load_custom_protocol()
         if self.source and mutant and mutant not in own.mutants:
             self.usage_error(
                 f"{self.source} has no mutant {mutant!r}; it has {', '.join(own.mutants) or 'none'}"
@@ -199,7 +199,7 @@ class Simulations:
             self.usage_error(f"{path} is not a saved case: {error}")
         self.protocol = case.protocol
         self.source = self.source or case.source
-        self.included("; pass --protocol with the current path of this case's protocol")
+        self.load_custom_protocol("; pass --protocol with the current path of this case's protocol")
         self.validate(case.mutant)
         return msgspec.structs.replace(case, source=self.source)
 
@@ -263,7 +263,7 @@ class Simulations:
     def meaning(self, code: int) -> str:
         if self.schedule_unmatched and code == exit_codes.NOTHING_TESTED:
             return "the schedule was not tested: one of its delays or losses matched nothing"
-        return MEANING[code]
+        return SUMMARY_BY_EXIT_CODE[code]
 
     def window(self, words: str) -> Any:
         from comity.simulator.diagrams.space_time import Window
@@ -300,7 +300,7 @@ class Simulations:
         self.console.print(f"  trace hash: {result.trace_hash}")
         if result.violation is None:
             self.console.print("no violations found" if code == exit_codes.HELD else self.meaning(code))
-        elif case.seed in self.shrunk_to:
+        elif case.seed in self.shrunk_violations:
             self.print_violation(case.seed, result.violation)
         else:
             violation = result.violation
@@ -313,9 +313,9 @@ class Simulations:
         """Print a seed's violation. If its case was shrunk, print the shrunk case's details, which match the
         saved files.
         """
-        when = "in the shrunk case" if seed in self.shrunk_to else f"after {violation.time_ms} ms"
+        when = "in the shrunk case" if seed in self.shrunk_violations else f"after {violation.time_ms} ms"
         self.console.print(f"{before}VIOLATION of {violation.kind} {when} of seed {seed}")
-        self.console.print(self.shrunk_to.get(seed, violation).detail)
+        self.console.print(self.shrunk_violations.get(seed, violation).detail)
 
     def print_schedule(self, case: Case) -> None:
         from comity.simulator.schedule_text import describe_case
@@ -327,9 +327,9 @@ class Simulations:
 
     def save(self, case: Case) -> dict[str, str]:
         """Shrink a failing case if enabled, write its files, and return their paths (see `write_case`)."""
-        return write_case(self.shrunk(case) if self.shrinks else case, self.out)
+        return write_case(self.shrink_case(case) if self.shrinks else case, self.out)
 
-    def shrunk(self, case: Case) -> Case:
+    def shrink_case(self, case: Case) -> Case:
         from rich.progress import BarColumn, Progress, TextColumn
 
         from comity.simulator.shrinking.shrinker import shrink
@@ -357,7 +357,7 @@ class Simulations:
                 f"seed {case.seed} shrunk in {result.runs} runs: {_size(case)} -> {_size(result.case)}{rest}"
             )
             self.print_schedule(result.case)
-        self.shrunk_to[case.seed] = result.violation
+        self.shrunk_violations[case.seed] = result.violation
         return result.case
 
     def print_paths(self, saved: dict[str, str]) -> None:
@@ -370,7 +370,9 @@ class Simulations:
         """Run all seeds of a plan, print the summary, and exit."""
         self.require_startup(plan.case(self.start_seed))
         [summary] = self.run([plan], seeds)
-        saved = {number: self.save(plan.case(number)) for number in list(summary.failures)[:SHRUNK_FAILURES]}
+        saved = {
+            number: self.save(plan.case(number)) for number in list(summary.failures)[:MAX_SHRUNK_FAILURES]
+        }
         if self.as_json:
             outcome = summary.to_json()
             for failure in outcome["failures"]:
@@ -396,7 +398,7 @@ class Simulations:
             place, result, cpu_ns = found
             summaries[place].add(result, cpu_ns)
             done[place].add(result.seed)
-            if result.violation is not None and len(summaries[place].failures) <= SHRUNK_FAILURES:
+            if result.violation is not None and len(summaries[place].failures) <= MAX_SHRUNK_FAILURES:
                 self.warn(f"{plans[place].protocol}, seed {result.seed} fails: {result.violation.kind}")
             return f"seeds, {sum(len(each.failures) for each in summaries)} with a violation"
 

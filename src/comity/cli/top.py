@@ -93,12 +93,14 @@ def _page(*tables: Sequence[Row]) -> Any:
         table = Table(*(HEADINGS.get(name, name) for name in rows[0]), box=None)
         for row in rows:
             wrong = row.get("state", "serves") != "serves" or str(row.get("held", "")).startswith(BROKEN)
-            table.add_row(*(escape(_shown(*cell)) for cell in row.items()), style="red" if wrong else "")
+            table.add_row(
+                *(escape(_format_cell(*cell)) for cell in row.items()), style="red" if wrong else ""
+            )
         shown += [table, ""]
     return Group(*shown)
 
 
-def _shown(column: str, value: object) -> str:
+def _format_cell(column: str, value: object) -> str:
     text = str(value)
     return VALUES.get(text, text).replace(BROKEN, "VIOLATED", 1) if column in ("state", "held") else text
 
@@ -156,9 +158,11 @@ def _elapsed_s(before: Cluster, earlier: Row, now: Cluster, each: Row) -> float:
 
 def _figures(last: Row, sight: Row, edges_ns: Sequence[int], passed_s: float) -> dict[str, str]:
     """Return a node's command rate, latency percentiles, WAL fsync latency and CPU utilization."""
-    changes = [_change(last["latency"].get(name, ()), counts) for name, counts in sight["latency"].items()]
+    changes = [
+        _histogram_delta(last["latency"].get(name, ()), counts) for name, counts in sight["latency"].items()
+    ]
     buckets = [sum(column) for column in zip(*changes, strict=True)]
-    sync = _change(last["sync"], sight["sync"])
+    sync = _histogram_delta(last["sync"], sight["sync"])
     busy = max(0, sight["spent_ns"] - last["spent_ns"]) / 1e9 / passed_s
     found = (
         f"{sum(buckets) / passed_s:,.0f}",
@@ -169,7 +173,7 @@ def _figures(last: Row, sight: Row, edges_ns: Sequence[int], passed_s: float) ->
     return dict(zip(FIGURES, found, strict=True))
 
 
-def _change(before: Sequence[int], now: Sequence[int]) -> list[int]:
+def _histogram_delta(before: Sequence[int], now: Sequence[int]) -> list[int]:
     """Return a histogram's increase per bucket. The first element of each input is the sum of all latencies,
     and is dropped.
     """

@@ -20,7 +20,7 @@ from rich.segment import ControlType
 
 from comity.chaos import exit_codes
 from comity.cli.errors import fail
-from comity.cli.options import AsJson, among
+from comity.cli.options import AsJson, complete_from
 from comity.learn.tour.playground import Playground
 from comity.learn.tour.steps import LESSONS, Step
 from comity.ops.processes import ProcessFailed
@@ -41,7 +41,7 @@ def tour(
     stops: Annotated[
         list[str] | None,
         typer.Argument(
-            help="Steps to run, by name or number (default: all).", autocompletion=among(*LESSONS)
+            help="Steps to run, by name or number (default: all).", autocompletion=complete_from(*LESSONS)
         ),
     ] = None,
     listing: Annotated[
@@ -63,7 +63,7 @@ def tour(
       comity tour
       comity tour cap raft --unattended
     """
-    wanted = {_named(word) for word in stops or LESSONS}
+    wanted = {_lesson_name(word) for word in stops or LESSONS}
     names = [name for name in LESSONS if name in wanted]
     if listing:
         rows = [{"number": NUMBERS[name], "name": name, "title": LESSONS[name].title} for name in names]
@@ -73,7 +73,7 @@ def tour(
     for variable in [name for name in os.environ if name.startswith("COMITY_")]:
         del os.environ[variable]  # These settings are for another cluster.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else _end)
+        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else _exit_on_signal)
     console = Console(stderr=as_json, highlight=False, markup=False, emoji=False)
     try:
         with TemporaryDirectory(prefix="comity-tour-") as place, closing(Playground(Path(place))) as cluster:
@@ -90,7 +90,7 @@ def tour(
     raise typer.Exit(guide.exit_status)
 
 
-def _named(word: str) -> str:
+def _lesson_name(word: str) -> str:
     for name, number in NUMBERS.items():
         if word in (name, str(number)):
             return name
@@ -99,7 +99,7 @@ def _named(word: str) -> str:
     )
 
 
-def _end(number: int, frame: object) -> None:
+def _exit_on_signal(number: int, frame: object) -> None:
     raise SystemExit(128 + number)
 
 

@@ -22,7 +22,7 @@ POLLS, POLL_S = 4, 0.25
 """How many times, and at what interval, to fetch the spans. Once is not enough: a node fetches its peers'
 spans on demand, and some spans end after the reply.
 """
-BAR = 36
+BAR_WIDTH = 36
 
 Span = dict[str, Any]
 
@@ -80,7 +80,7 @@ def waterfall(spans: Sequence[Span]) -> Iterator[str]:
     while waiting:
         indent, span = waiting.pop(0)
         waiting[:0] = [(indent + "  ", each) for each in spans if each["parent"] == span["span"]]
-        bar = " " * (BAR * (span["began_us"] - first_us) // whole_us)
-        bar += "━" * max(1, BAR * span["took_us"] // whole_us)
+        bar = " " * (BAR_WIDTH * (span["began_us"] - first_us) // whole_us)
+        bar += "━" * max(1, BAR_WIDTH * span["took_us"] // whole_us)
         line = f"{indent + span['name']:24} {span['node']:4} {span['took_us'] / 1000:8.2f}"
         yield f"{line}  {bar} {span['failed']}".rstrip()

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from comity.cli import detached
-from comity.cli.options import Config, Engine, RaftLogs, Sources, Wanted
+from comity.cli.options import Config, ConfiguredKeyspaces, Engine, ProtocolSources, StaticKeyspaces
 from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE, LocalCluster, print_status
 from comity.ops.local.data_dir import DISK_KEY, LOG, current_node_id, node_directories, supervisor_pid
 from comity.ops.login import Login, use
@@ -32,9 +32,9 @@ def up(
     ] = DEFAULT_BASE_PORT,
     data: Annotated[Path, typer.Option(help="Directory for the nodes' data and logs.")] = Path("comity-data"),
     engine: Engine = "rocksdb",
-    keyspaces: RaftLogs = None,
-    keyspace: Wanted = None,
-    protocol: Sources = None,
+    keyspaces: StaticKeyspaces = None,
+    keyspace: ConfiguredKeyspaces = None,
+    protocol: ProtocolSources = None,
     byzantine: Annotated[
         str,
         typer.Option(
@@ -96,7 +96,7 @@ def up(
         raise typer.Exit(_detach(context, data))
     if engine == "memory":
         print_status("the memory engine loses all data when a node stops")
-    _check(config, keyspaces, keyspace, protocol)
+    _validate_settings(config, keyspaces, keyspace, protocol)
     shared = ["--engine", engine]
     if keyspaces:
         shared += ["--keyspaces", keyspaces]
@@ -199,7 +199,7 @@ def _secrets(data: Path, numbers: list[int], host: str) -> Path:
     return path
 
 
-def _check(
+def _validate_settings(
     config: str | None, keyspaces: str | None, keyspace: list[str] | None, protocol: list[str] | None
 ) -> None:
     """Validate the settings before starting, so that an error is reported once rather than by every node."""

@@ -19,7 +19,7 @@ from comity.server.config import is_externally_reachable, load
 from comity.server.errors import SettingsError
 from comity.server.listener import bind
 
-CALL_S = 5.0
+CALL_TIMEOUT_S = 5.0
 
 
 def verify(config: str | None, flags: dict[str, Any], charter: str, key: str, stop_with_stdin: bool) -> None:
@@ -35,7 +35,7 @@ def verify(config: str | None, flags: dict[str, Any], charter: str, key: str, st
             "bind --redis to a loopback address",
         )
     try:
-        quorum = quorum_of(charter, key, CALL_S, os.environ.get("COMITY_CA", ""))
+        quorum = quorum_of(charter, key, CALL_TIMEOUT_S, os.environ.get("COMITY_CA", ""))
     except (OSError, ValueError) as error:
         raise SettingsError(str(error)) from None
     listeners = bind(settings.redis, "redis", "--redis")

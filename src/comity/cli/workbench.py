@@ -14,7 +14,7 @@ import typer
 from comity import workbench
 from comity.chaos import exit_codes
 from comity.cli.errors import fail
-from comity.cli.options import AsJson, among
+from comity.cli.options import AsJson, complete_from
 from comity.workbench import WORKLOADS, Settings, Unusable
 from comity.workbench.report import PAGE
 from comity.workbench.settings import CLOCKS, DISTRIBUTIONS, FAULTS
@@ -26,7 +26,7 @@ DEFAULT = Settings()
 
 
 def _choice(words: str, names: Collection[str]) -> Any:
-    return typer.Option(help=f"{words}: {', '.join(names)}.", autocompletion=among(*names))
+    return typer.Option(help=f"{words}: {', '.join(names)}.", autocompletion=complete_from(*names))
 
 
 @app.command()

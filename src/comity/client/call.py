@@ -138,7 +138,7 @@ class Call:
         if (
             self.pinned
             or (self.outcome_unknown and not self.has_request_ids)
-            or self._was_overtaken(at, replies)
+            or self._later_write_may_have_run(at, replies)
         ):
             if self.outcome_unknown:
                 raise self.failure(error)
@@ -168,7 +168,7 @@ class Call:
             reply_code(error) == CROSSSLOT or any(part in str(error) for part in REQUEST_ID_REJECTIONS)
         )
 
-    def _was_overtaken(self, at: int, replies: list[Any]) -> bool:
+    def _later_write_may_have_run(self, at: int, replies: list[Any]) -> bool:
         """Return True if a retry from command `at` is unsafe, because a later write may have been
         executed.
         """

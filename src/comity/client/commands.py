@@ -61,15 +61,17 @@ class CommandRouter:
 
     def __init__(self, members: ClusterTopology, level: str, encode: Callable[[Any], Any]) -> None:
         self.members, self.level = members, level
-        self.learned = False
+        self.table_loaded = False
         self._encode = encode
-        self._known = dict.fromkeys(IDEMPOTENT_COMMANDS, CommandInfo(idempotent=True, accesses_data=False))
+        self._info_by_name = dict.fromkeys(
+            IDEMPOTENT_COMMANDS, CommandInfo(idempotent=True, accesses_data=False)
+        )
 
     def learn(self, entries: Iterable[Sequence[Any]]) -> None:
         """Load the table from the reply to COMMAND."""
         for name, _, flags, first, last, step, *_ in entries:
             flag_names, title = set(map(str_if_bytes, flags)), str_if_bytes(name).upper()
-            self._known[title] = CommandInfo(
+            self._info_by_name[title] = CommandInfo(
                 idempotent="readonly" in flag_names or title in IDEMPOTENT_COMMANDS,
                 takes_request_id="write" in flag_names and flag_names.isdisjoint({"noscript", "blocking"}),
                 accesses_data=not flag_names.isdisjoint({"readonly", "write", "movablekeys"})
@@ -80,15 +82,15 @@ class CommandRouter:
                 if first and "movablekeys" not in flag_names
                 else slice(0),
             )
-        self.learned = True
+        self.table_loaded = True
 
     def request(self, args: CommandArgs, raw: bool = False) -> Request:
         """Return a command as a `Request`, with its keys and the replication group that stores them."""
-        facts = self._known.get(args[0])
+        facts = self._info_by_name.get(args[0])
         if facts is None:
             title = str_if_bytes(args[0])
             args = (*title.split(), *args[1:])  # redis-py gives a sub-command in the first word.
-            facts = self._known.get(title.partition(" ")[0].upper(), UNKNOWN)
+            facts = self._info_by_name.get(title.partition(" ")[0].upper(), UNKNOWN)
         members = self.members
         keys = [bytes(self._encode(key)) for key in args[facts.keys]]
         if not keys:

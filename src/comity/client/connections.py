@@ -23,14 +23,14 @@ from comity.client.sessions import Session
 
 class _Waiter:
     def __init__(self) -> None:
-        self._silent = threading.Lock()
-        self._silent.acquire()
+        self._wakeup_lock = threading.Lock()
+        self._wakeup_lock.acquire()
 
     def wake(self) -> None:
-        self._silent.release()
+        self._wakeup_lock.release()
 
     async def wait(self, seconds: float) -> None:
-        self._silent.acquire(timeout=min(seconds, threading.TIMEOUT_MAX))
+        self._wakeup_lock.acquire(timeout=min(seconds, threading.TIMEOUT_MAX))
 
 
 class _Plain(FailoverMixin, adapter.Connection):

@@ -21,7 +21,7 @@ MIN_REFRESH_INTERVAL_S = 0.1
 """The minimum time between refreshes, however many calls request one."""
 REPLY_TIMEOUT_S = 1.0
 """A node that takes longer than this to reply counts as unreachable."""
-LOGIN = ("username", "password", "credential_provider")
+LOGIN_OPTIONS = ("username", "password", "credential_provider")
 """The client options, besides TLS, that the refresher's own connections inherit."""
 
 
@@ -44,9 +44,11 @@ class TopologyRefresher:
         self.members, self.commands = members, commands
         self._refreshed = False
         """Whether a node has returned the routes, or all nodes have been tried."""
-        self._kind: Any = redis.SSLConnection if secure else redis.Connection
-        self._options = {name: like[name] for name in like if name in LOGIN or name.startswith("ssl_")}
-        self._loads = loads
+        self._connection_class: Any = redis.SSLConnection if secure else redis.Connection
+        self._options = {
+            name: like[name] for name in like if name in LOGIN_OPTIONS or name.startswith("ssl_")
+        }
+        self._polls_latency = loads
         self._lock = threading.Lock()
         self._closed = threading.Event()
         """Set to stop the current thread, and while no thread is running."""
@@ -80,7 +82,7 @@ class TopologyRefresher:
         max_up, settled = -1, False
         for member in sorted(members.all_nodes(), key=lambda member: (member.unavailable, member.suspected)):
             suspect = member.suspected or (member.unreachable and member.name in members.known)
-            if settled and (member.down or not (suspect or self._loads)):
+            if settled and (member.down or not (suspect or self._polls_latency)):
                 continue
             routes = self._fetch_routes(member, connections)
             if routes is None or settled:
@@ -91,7 +93,7 @@ class TopologyRefresher:
             if up > max_up:
                 max_up = up
                 members.update(nodes, keyspaces)
-                members.hints_followed = hints
+                members.change_hints_handled = hints
                 self._refreshed = True
         self._refreshed = True
         for gone in connections.keys() - members.all_nodes():
@@ -99,20 +101,22 @@ class TopologyRefresher:
         leaderless = any(
             each.logged and len(each.leaders) < len(each.replicas) for each in members.keyspaces.values()
         )
-        alert = self._loads or leaderless or any(member.unavailable for member in members.known.values())
+        alert = (
+            self._polls_latency or leaderless or any(member.unavailable for member in members.known.values())
+        )
         return FAST_REFRESH_INTERVAL_S if alert else REFRESH_INTERVAL_S
 
     def _fetch_routes(self, member: Member, connections: dict[Member, Any]) -> tuple[Any, Any] | None:
         """Return the nodes and keyspaces as this node sees them, or None if it does not respond."""
         if member not in connections:
             times = {"socket_timeout": REPLY_TIMEOUT_S, "socket_connect_timeout": REPLY_TIMEOUT_S}
-            connections[member] = self._kind(
+            connections[member] = self._connection_class(
                 host=member.host, port=member.port, protocol=2, **times, **self._options
             )
         connection, member.suspected = connections[member], False
         try:
             routes = _query(connection, "COMITY.ROUTES")
-            if not self.commands.learned:
+            if not self.commands.table_loaded:
                 self._learn_commands(connection)
         except NoPermissionError:
             routes = None

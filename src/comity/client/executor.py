@@ -27,9 +27,9 @@ POLL_INTERVAL_S = 0.002
 """How often a call polls for the first topology refresh, or for a permit to connect."""
 FAILOVER_ERRORS = frozenset({"CLUSTERDOWN", "LOADING"})
 """Error codes after which the retry goes to another node."""
-CANNOT_JOIN = "give the token to a new connection"
+CANNOT_MERGE_TOKENS = "give the token to a new connection"
 """Part of the error from a node that cannot merge two session tokens because it lacks a replica."""
-NO_ANSWER = (redis.ConnectionError, redis.TimeoutError)
+NO_REPLY_ERRORS = (redis.ConnectionError, redis.TimeoutError)
 
 Parse = Callable[[Any], Awaitable[Any]]
 """Turns a reply into what redis-py returns or raises."""
@@ -223,8 +223,8 @@ class CommandExecutor:
                 replies = await self._replies(call, connection)
         except redis.RedisError as error:
             code = reply_code(error)
-            lost = code is None and isinstance(error, NO_ANSWER)
-            if not (lost or code in TRANSIENT_ERRORS or CANNOT_JOIN in str(error)):
+            lost = code is None and isinstance(error, NO_REPLY_ERRORS)
+            if not (lost or code in TRANSIENT_ERRORS or CANNOT_MERGE_TOKENS in str(error)):
                 if call.outcome_unknown or (call.sent and call.writes):
                     call.outcome_unknown = True
                     raise call.failure(error) from error

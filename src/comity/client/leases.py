@@ -95,11 +95,11 @@ class Lease:
         self.lease_s = lease_s
         self.number = 0
         """The fencing token: higher than every earlier holder's. 0 before `acquire` and after `release`."""
-        self._counter = f"{tagged}.number"
+        self._token_counter_key = f"{tagged}.number"
         self._permit_keys = [f"{tagged}.{place}" for place in range(count)]
         self._label = holder.replace(" ", "_")
         self._owner = ""
-        self._ends_s = 0.0
+        self._valid_until_s = 0.0
         self._released = threading.Event()
 
     @property
@@ -108,7 +108,7 @@ class Lease:
 
         It can expire right after this check, so protect writes with the fencing token `number`.
         """
-        return bool(self.number) and elapsed_s() < self._ends_s
+        return bool(self.number) and elapsed_s() < self._valid_until_s
 
     def acquire(self, timeout_s: float | None = None) -> bool:
         """Wait for the lease. Return True, or False after `timeout_s` seconds (None: wait forever)."""
@@ -118,7 +118,9 @@ class Lease:
         owner = f"{secrets.token_hex(8)} {self._label}".rstrip()
         while True:
             sent_s = elapsed_s()
-            number, left_ms = self._run(ACQUIRE, [self._counter, *self._permit_keys], owner, self._lease_ms)
+            number, left_ms = self._run(
+                ACQUIRE, [self._token_counter_key, *self._permit_keys], owner, self._lease_ms
+            )
             if number:
                 break
             rest_s = random.uniform(*PAUSE_S)
@@ -127,7 +129,7 @@ class Lease:
                 return False
             time.sleep(rest_s)
         self._owner, self.number = owner, number
-        self._count_from(sent_s)
+        self._extend_validity_from(sent_s)
         self._released = threading.Event()
         threading.Thread(target=self._renew, args=(self._released, owner), daemon=True).start()
         return True
@@ -137,7 +139,9 @@ class Lease:
         owner, self._owner, self.number = self._owner, "", 0
         self._released.set()
         # A retried release finds its slot already free, although the lease had not expired.
-        if not owner or not (self._run(KEEP, self._permit_keys, owner, 0) or elapsed_s() < self._ends_s):
+        if not owner or not (
+            self._run(KEEP, self._permit_keys, owner, 0) or elapsed_s() < self._valid_until_s
+        ):
             raise NotHeldError(
                 f"lease {self.name!r} is not held: it expired, was released, or was never acquired"
             )
@@ -167,8 +171,8 @@ class Lease:
     def _lease_ms(self) -> int:
         return max(1, int(1000 * self.lease_s))
 
-    def _count_from(self, sent_s: float) -> None:
-        self._ends_s = sent_s + self.lease_s * (1 - DRIFT)
+    def _extend_validity_from(self, sent_s: float) -> None:
+        self._valid_until_s = sent_s + self.lease_s * (1 - DRIFT)
 
     def _renew(self, released: threading.Event, owner: str) -> None:
         while not released.wait(self.lease_s / RENEWALS):
@@ -180,9 +184,9 @@ class Lease:
             if released.is_set():
                 return
             if not kept:
-                self._ends_s = 0.0
+                self._valid_until_s = 0.0
                 return
-            self._count_from(sent_s)
+            self._extend_validity_from(sent_s)
 
     def _run(self, script: str, keys: list[str], *args: Any) -> Any:
         """Run an idempotent script, retrying connection errors for up to one lease period."""

@@ -53,11 +53,11 @@ class NearCache:
         self._entries: OrderedDict[CommandArgs, _Entry] = OrderedDict()
         self._requests: dict[bytes, set[CommandArgs]] = {}
         """The cached requests for each key."""
-        self._versions: dict[int | None, int] = {}
+        self._session_version_by_group: dict[int | None, int] = {}
         """For each replication group, the `Session.version` that the node is known to have caught up with."""
         self._layout = members.layout_version
         self._last_reply_s = self._fresh_until_s = 0.0
-        self._arriving: bytes | None = None
+        self._arriving_key: bytes | None = None
         """The key of the reply that was just read; None if it has been invalidated since."""
 
     def __len__(self) -> int:
@@ -81,7 +81,11 @@ class NearCache:
         """Return the cached reply, or `MISSING` if there is none or it needs revalidation."""
         version = self._session.version
         kept = self._entries.get(args)
-        if kept is None or self._versions.get(kept.group) != version or elapsed_s() > self._fresh_until_s:
+        if (
+            kept is None
+            or self._session_version_by_group.get(kept.group) != version
+            or elapsed_s() > self._fresh_until_s
+        ):
             return MISSING
         if self._entries.get(args) is not kept:
             return MISSING  # Another thread made the node catch up between the two checks above.
@@ -98,7 +102,7 @@ class NearCache:
 
     def on_reply(self, request: Request) -> None:
         """Note the key of a reply that was just read, so that `store` skips it if it is invalidated first."""
-        self._arriving = request.keys[0]
+        self._arriving_key = request.keys[0]
 
     def store(self, request: Request, answer: Any, version: int) -> None:
         """Cache a reply, unless it is too large or already invalid.
@@ -108,11 +112,15 @@ class NearCache:
         self.misses += 1
         self._last_reply_s = elapsed_s()
         self.mark_fresh()
-        self._versions[request.group] = version
+        self._session_version_by_group[request.group] = version
         args, key = request.args, request.keys[0]
         size = sys.getsizeof(answer) + sum(map(sys.getsizeof, args))
         self._remove(args)
-        if self._arriving != key or size > self._options.near_cache_bytes or not self.is_cacheable(request):
+        if (
+            self._arriving_key != key
+            or size > self._options.near_cache_bytes
+            or not self.is_cacheable(request)
+        ):
             return
         self._entries[args] = _Entry(answer, key, request.group, size)
         self._requests.setdefault(key, set()).add(args)
@@ -127,14 +135,14 @@ class NearCache:
             self._members.mark_outdated()
             return
         for key in map(self._encoder.encode, keys):
-            if key == self._arriving:
-                self._arriving = None
+            if key == self._arriving_key:
+                self._arriving_key = None
             for args in list(self._requests.get(key, ())):
                 self._remove(args)
 
     def clear(self) -> None:
-        self._entries, self._requests, self._versions = OrderedDict(), {}, {}
-        self.size, self._arriving, self._layout = 0, None, self._members.layout_version
+        self._entries, self._requests, self._session_version_by_group = OrderedDict(), {}, {}
+        self.size, self._arriving_key, self._layout = 0, None, self._members.layout_version
 
     def _remove(self, args: CommandArgs) -> None:
         kept = self._entries.pop(args, None)

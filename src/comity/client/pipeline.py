@@ -15,7 +15,7 @@ from redis.exceptions import ExecAbortError
 from comity.client.call import Call
 from comity.client.commands import CommandArgs
 from comity.client.errors import UnknownOutcomeError
-from comity.client.executor import NO_ANSWER, CommandExecutor
+from comity.client.executor import NO_REPLY_ERRORS, CommandExecutor
 
 Queued = Sequence[tuple[CommandArgs, Mapping[str, Any]]]
 """The commands of a pipeline, each with redis-py's options for its reply."""
@@ -113,7 +113,11 @@ class PipelineMixin:
             caller.pool.release(self.connection)
             self.connection = None
             # Applications retry after a WatchError, so it must mean that nothing was executed.
-            if call.pinned and isinstance(error, NO_ANSWER) and not isinstance(error, UnknownOutcomeError):
+            if (
+                call.pinned
+                and isinstance(error, NO_REPLY_ERRORS)
+                and not isinstance(error, UnknownOutcomeError)
+            ):
                 raise redis.WatchError(
                     f"A {type(error).__name__} occurred while watching one or more keys"
                 ) from error

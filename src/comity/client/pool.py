@@ -45,11 +45,11 @@ class Pool:
         self.members, self.max_connections = members, max_connections
         self.free: list[FailoverMixin] = []
         self.in_use: set[FailoverMixin] = set()
-        self._make, self._waiter_class = make, waiter_class
+        self._new_connection, self._waiter_class = make, waiter_class
         # Reentrant, because a garbage-collected pipeline can release its connection at any time.
         self._lock = threading.RLock()
         self._waiting: OrderedDict[PoolWaiter, None] = OrderedDict()
-        self._handed: dict[PoolWaiter, FailoverMixin] = {}
+        self._connection_by_waiter: dict[PoolWaiter, FailoverMixin] = {}
         self._longest_wait_s = 0.0
 
     @property
@@ -69,7 +69,7 @@ class Pool:
         With `moves`, a connection to another node may be closed and redirected to `member`.
         """
         with self._lock:
-            connection = self._unused(member)
+            connection = self._idle_or_new_connection(member)
             if connection is None:
                 waiter = self._waiter_class()
                 self._waiting[waiter] = None
@@ -86,13 +86,13 @@ class Pool:
             connection.switch_to(member)
         return connection
 
-    def _unused(self, member: Member) -> FailoverMixin | None:
+    def _idle_or_new_connection(self, member: Member) -> FailoverMixin | None:
         free = self.free
         for at in range(len(free) - 1, -1, -1):
             if free[at].member is member:
                 return free.pop(at)
         if len(free) + len(self.in_use) < self.max_connections:
-            connection = self._make()
+            connection = self._new_connection()
             connection.member = member
             return connection
         return free.pop(0) if free else None
@@ -119,7 +119,7 @@ class Pool:
         with self._lock:
             self._longest_wait_s = max(self._longest_wait_s, time.monotonic() - began_s)
             self._waiting.pop(waiter, None)
-            return self._handed.pop(waiter, None)
+            return self._connection_by_waiter.pop(waiter, None)
 
     def close(self, in_use: bool) -> None:
         """Close the sockets of the idle connections, or of all with `in_use`."""
@@ -136,7 +136,7 @@ class Pool:
                 connection.drop()
             if self._waiting:
                 waiter, _ = self._waiting.popitem(last=False)
-                self._handed[waiter] = connection
+                self._connection_by_waiter[waiter] = connection
                 waiter.wake()
                 return
             self.in_use.remove(connection)

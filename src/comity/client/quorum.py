@@ -49,8 +49,8 @@ class Quorum:
         self._waiting: deque[QueuedCommand] = deque()
         self._submitted = asyncio.Event()
         self._request = b""
-        self._due = {node: asyncio.Event() for node in charter.replicas}
-        self._verified: asyncio.Future[SignedReply] | None = None
+        self._send_due_by_node = {node: asyncio.Event() for node in charter.replicas}
+        self._verified_reply: asyncio.Future[SignedReply] | None = None
         self._fresh_until_s = 0.0
 
     def submit(self, args: list[bytes], protocol: Literal[2, 3]) -> asyncio.Future[bytes]:
@@ -112,15 +112,15 @@ class Quorum:
         if time.monotonic() >= until_s:
             return None
         self._request = _packed(self.bft_client.order(commands, protocol))
-        self._verified = asyncio.get_running_loop().create_future()
-        for due in self._due.values():
+        self._verified_reply = asyncio.get_running_loop().create_future()
+        for due in self._send_due_by_node.values():
             due.set()
-        await asyncio.wait([self._verified], timeout=until_s - time.monotonic())
+        await asyncio.wait([self._verified_reply], timeout=until_s - time.monotonic())
         self._request = b""
-        if not self._verified.done():
+        if not self._verified_reply.done():
             return None
         self._fresh_until_s = time.monotonic() + FRESH_S
-        return self._verified.result().replies
+        return self._verified_reply.result().replies
 
     def _error(self, code: str, outcome: str) -> bytes:
         details = "".join(f"; node {node}: {text}" for node, text in sorted(self.last_errors.items()))
@@ -132,16 +132,16 @@ class Quorum:
     async def _maintain_connection(self, node: int) -> None:
         """Keep a connection to one replica, and send it the newest request once it has answered the last."""
         silent = "no response" if self.tls else "no response (if the node uses TLS, pass its CA certificate)"
-        while await self._due[node].wait():
+        while await self._send_due_by_node[node].wait():
             try:
                 await self._run_connection(node)
             except (OSError, EOFError, ValueError) as error:
                 self.last_errors[node] = ascii(str(error) or silent)[1:-1][:200]
             await asyncio.sleep(RETRY_S)
             if self._request:
-                self._due[node].set()
+                self._send_due_by_node[node].set()
             else:
-                self._due[node].clear()
+                self._send_due_by_node[node].clear()
 
     async def _run_connection(self, node: int) -> None:
         async with asyncio.timeout(self.call_s):
@@ -163,14 +163,14 @@ class Quorum:
         try:
             await call(_packed(self.bft_client.greeting))
             self.last_errors.pop(node, None)
-            while await self._due[node].wait():
-                self._due[node].clear()
+            while await self._send_due_by_node[node].wait():
+                self._send_due_by_node[node].clear()
                 if (
                     self._request
                     and (believed := self.bft_client.on_reply(await call(self._request)))
-                    and self._verified
+                    and self._verified_reply
                 ):
-                    self._verified.set_result(believed)
+                    self._verified_reply.set_result(believed)
         finally:
             writer.transport.abort()
 

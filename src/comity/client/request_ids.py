@@ -30,18 +30,18 @@ class RequestIds:
     """The request ID generator of one connection."""
 
     def __init__(self) -> None:
-        self._names: dict[int, _ClientId] = {}
+        self._client_id_by_group: dict[int, _ClientId] = {}
 
     def next(self, group: int) -> RequestId:
         """Return a new request ID for a write to this group."""
         now_s = time.monotonic()
-        name = self._names.get(group)
+        name = self._client_id_by_group.get(group)
         if name is None or now_s - name.used_s > MAX_IDLE_S:
-            name = self._names[group] = _ClientId()
+            name = self._client_id_by_group[group] = _ClientId()
         name.last += 1
         name.used_s = now_s
         return (*ONCE, name.text, name.last)
 
     def reset(self) -> None:
         """Use new client IDs from now on, for example after a group has expired one."""
-        self._names.clear()
+        self._client_id_by_group.clear()

@@ -24,29 +24,29 @@ class RetryBudget:
     """A token bucket of fast retries, shared by all calls of a client."""
 
     def __init__(self) -> None:
-        self._left = MAX_BUDGET
+        self._tokens = MAX_BUDGET
 
     def earn(self) -> None:
         """Credit the budget for a new call."""
-        if self._left < MAX_BUDGET:
-            self._left += BUDGET_PER_CALL
+        if self._tokens < MAX_BUDGET:
+            self._tokens += BUDGET_PER_CALL
 
     def spend(self) -> bool:
         """Consume one retry. Return False if the budget is empty."""
-        if self._left < 1.0:
+        if self._tokens < 1.0:
             return False
-        self._left -= 1.0
+        self._tokens -= 1.0
         return True
 
 
 class RetryState:
     """The deadline and the retries of one call."""
 
-    __slots__ = ("_budget", "_ends_s", "_pause_s", "_retries", "options")
+    __slots__ = ("_budget", "_deadline_s", "_pause_s", "_retries", "options")
 
     def __init__(self, options: Options, budget: RetryBudget) -> None:
         self.options = options
-        self._ends_s = time.monotonic() + options.call_s
+        self._deadline_s = time.monotonic() + options.call_s
         self._budget = budget
         self._retries = 0
         self._pause_s = INITIAL_BACKOFF_S
@@ -54,11 +54,11 @@ class RetryState:
 
     def left_s(self) -> float:
         """Return the seconds until the deadline, negative once it has passed."""
-        return self._ends_s - time.monotonic()
+        return self._deadline_s - time.monotonic()
 
     def reset_deadline(self) -> None:
         """Restart the deadline, so that the time that a command such as BLPOP blocks does not count."""
-        self._ends_s = time.monotonic() + self.options.call_s
+        self._deadline_s = time.monotonic() + self.options.call_s
 
     def pause_s(self) -> float | None:
         """Count a retry and return its backoff, or None if time or retries have run out."""

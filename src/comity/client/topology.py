@@ -111,11 +111,11 @@ class ClusterTopology:
         """Incremented when a keyspace is created or dropped, or changes its level or shards."""
         self.hints = 0
         """The number of indications so far that a keyspace may have changed."""
-        self.hints_followed = 0
+        self.change_hints_handled = 0
         """The number of those indications that had arrived when the last successful refresh began."""
         self.refresh_requested = threading.Event()
         """Set to request an early topology refresh."""
-        self._choosing = threading.RLock()
+        self._balancer_lock = threading.RLock()
 
     def update(self, nodes: Sequence[Any], keyspaces: Sequence[Any]) -> None:
         """Replace the routing table with the nodes and keyspaces from a COMITY.ROUTES reply."""
@@ -177,7 +177,7 @@ class ClusterTopology:
     @property
     def outdated(self) -> bool:
         """Whether a keyspace may have changed since the routes were learned."""
-        return self.hints != self.hints_followed
+        return self.hints != self.change_hints_handled
 
     # -- node selection
 
@@ -203,7 +203,7 @@ class ClusterTopology:
             there = [member for member in there if member.zone == self.zone] or there
         if len(there) == 1:
             return there[0]
-        with self._choosing:
+        with self._balancer_lock:
             return self.balancer.choose(there, key)
 
     def leader(self, keyspace: Keyspace, group: int, key: bytes = b"") -> Member:
@@ -217,7 +217,7 @@ class ClusterTopology:
 
     def adjust_in_flight(self, member: Member, connections: int) -> None:
         """Add `connections`, which may be negative, to a node's count of connections in use."""
-        with self._choosing:
+        with self._balancer_lock:
             member.in_flight += connections
 
 

@@ -116,7 +116,7 @@ class VersionSet(msgspec.Struct, Generic[V], frozen=True):
         merged: list[tuple[int, int, tuple[V, ...]]] = []
         for node, count, values in self.entries:
             if node in theirs:
-                merged.append((node, *_newer(count, values, *theirs.pop(node))))
+                merged.append((node, *_merge_node_entries(count, values, *theirs.pop(node))))
             else:
                 merged.append((node, count, values))
         merged.extend((node, count, values) for node, (count, values) in theirs.items())
@@ -150,7 +150,7 @@ def _node_of(entry: tuple[int, int, tuple[V, ...]]) -> int:
     return entry[0]
 
 
-def _newer(
+def _merge_node_entries(
     count: int, values: tuple[V, ...], other_count: int, other_values: tuple[V, ...]
 ) -> tuple[int, tuple[V, ...]]:
     if count < other_count:

@@ -64,10 +64,10 @@ class HybridTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fa
 
         The physical time `now_ns` may stall or go backwards, but the result always increases.
         """
-        wall_ns = _floor(now_ns)
+        wall_ns = _floor_to_tick(now_ns)
         if wall_ns > self.wall_ns:
             return HybridTime(wall_ns, 0)
-        return _carried(self.wall_ns, self.counter + 1)
+        return _with_counter_carry(self.wall_ns, self.counter + 1)
 
     def receive(self, now_ns: int, sent: HybridTime, max_drift_ns: int) -> HybridTime:
         """Return the timestamp for receiving a message with the timestamp `sent`.
@@ -76,14 +76,14 @@ class HybridTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fa
         """
         if sent.wall_ns > now_ns + max_drift_ns:
             raise ClockDriftExceeded(sent, now_ns, max_drift_ns)
-        wall_ns = _floor(now_ns)
+        wall_ns = _floor_to_tick(now_ns)
         if wall_ns > self.wall_ns and wall_ns > sent.wall_ns:
             return HybridTime(wall_ns, 0)
         if self.wall_ns == sent.wall_ns:
-            return _carried(self.wall_ns, max(self.counter, sent.counter) + 1)
+            return _with_counter_carry(self.wall_ns, max(self.counter, sent.counter) + 1)
         if self.wall_ns > sent.wall_ns:
-            return _carried(self.wall_ns, self.counter + 1)
-        return _carried(sent.wall_ns, sent.counter + 1)
+            return _with_counter_carry(self.wall_ns, self.counter + 1)
+        return _with_counter_carry(sent.wall_ns, sent.counter + 1)
 
     def drift_ns(self, now_ns: int) -> int:
         """Return how far the wall part is ahead of a physical clock; negative if it is behind."""
@@ -103,11 +103,11 @@ class HybridTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fa
         return cls(packed & ~(COUNTER_LIMIT - 1), packed & (COUNTER_LIMIT - 1))
 
 
-def _floor(now_ns: int) -> int:
+def _floor_to_tick(now_ns: int) -> int:
     return now_ns - now_ns % TICK_NS
 
 
-def _carried(wall_ns: int, counter: int) -> HybridTime:
+def _with_counter_carry(wall_ns: int, counter: int) -> HybridTime:
     if counter < COUNTER_LIMIT:
         return HybridTime(wall_ns, counter)
     return HybridTime(wall_ns + TICK_NS, 0)

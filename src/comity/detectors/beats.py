@@ -58,9 +58,9 @@ class BeatDetector(Detector):
         self._initial_members = sorted({*members} - {node})
         self._peers: dict[NodeId, Peer] = {}
         self._members: tuple[NodeId, ...] = ()
-        self._queue: list[tuple[int, NodeId]] = []
+        self._timeout_heap: list[tuple[int, NodeId]] = []
         self._sequence = 0
-        self._beat_ns = NEVER
+        self._next_heartbeat_ns = NEVER
 
     @abc.abstractmethod
     def timeouts(self, node: NodeId) -> tuple[int, int]:
@@ -75,24 +75,26 @@ class BeatDetector(Detector):
     # -- lifecycle
 
     def start(self, now_ns: int) -> None:
-        self._beat_ns = now_ns + self.stream.below(self.interval_ns)
+        self._next_heartbeat_ns = now_ns + self.stream.below(self.interval_ns)
         for node in self._initial_members:
             self.add_member(now_ns, node)
         self._schedule()
 
     def on_timer(self, now_ns: int) -> None:
-        if now_ns >= self._beat_ns:
-            self._beat(now_ns)
-        while self._queue and self._queue[0][0] <= now_ns:
-            deadline_ns, node = heapq.heappop(self._queue)
+        if now_ns >= self._next_heartbeat_ns:
+            self._send_heartbeats(now_ns)
+        while self._timeout_heap and self._timeout_heap[0][0] <= now_ns:
+            deadline_ns, node = heapq.heappop(self._timeout_heap)
             peer = self._peers.get(node)
             if peer is not None and peer.deadline_ns == deadline_ns:
                 self._on_timeout(now_ns, node, peer)
         self._schedule()
 
-    def _beat(self, now_ns: int) -> None:
+    def _send_heartbeats(self, now_ns: int) -> None:
         # Skip the intervals missed during a pause, instead of sending a burst.
-        self._beat_ns += self.interval_ns * ((now_ns - self._beat_ns) // self.interval_ns + 1)
+        self._next_heartbeat_ns += self.interval_ns * (
+            (now_ns - self._next_heartbeat_ns) // self.interval_ns + 1
+        )
         self._sequence += 1
         message = Heartbeat(self.incarnation, self._sequence)
         self._send.extend(Send(node, message) for node in self._members)
@@ -105,7 +107,7 @@ class BeatDetector(Detector):
         found = Status.DEAD if silence_ns >= dead_ns else Status(int(silence_ns >= suspect_ns))
         if found > peer.status:
             peer.status = found
-            self._change(node, found, peer.incarnation)
+            self._report_transition(node, found, peer.incarnation)
         if peer.status is not Status.DEAD:
             self._set_timeout(node, peer)
 
@@ -114,15 +116,17 @@ class BeatDetector(Detector):
         deadline_ns = peer.last_contact_ns + (suspect_ns if peer.status is Status.ALIVE else dead_ns)
         if deadline_ns < peer.deadline_ns:
             peer.deadline_ns = deadline_ns
-            heapq.heappush(self._queue, (deadline_ns, node))
+            heapq.heappush(self._timeout_heap, (deadline_ns, node))
 
     def _schedule(self) -> None:
-        if len(self._queue) > 4 * len(self._peers) + 64:
-            self._queue = [
+        if len(self._timeout_heap) > 4 * len(self._peers) + 64:
+            self._timeout_heap = [
                 (peer.deadline_ns, node) for node, peer in self._peers.items() if peer.deadline_ns != NEVER
             ]
-            heapq.heapify(self._queue)
-        self.deadline_ns = min(self._beat_ns, self._queue[0][0] if self._queue else NEVER)
+            heapq.heapify(self._timeout_heap)
+        self.deadline_ns = min(
+            self._next_heartbeat_ns, self._timeout_heap[0][0] if self._timeout_heap else NEVER
+        )
 
     # -- evidence
 
@@ -152,7 +156,7 @@ class BeatDetector(Detector):
         peer.last_contact_ns = max(peer.last_contact_ns, now_ns)
         if peer.status is not Status.ALIVE:
             peer.status = Status.ALIVE
-            self._change(node, Status.ALIVE, peer.incarnation)
+            self._report_transition(node, Status.ALIVE, peer.incarnation)
         self._set_timeout(node, peer)
         self._schedule()
 
@@ -193,26 +197,28 @@ class BeatDetector(Detector):
         if peer is None:
             return 2.0
         suspect_ns, dead_ns = self.timeouts(node)
-        return self.accrued(node, max(0, now_ns - peer.last_contact_ns), suspect_ns, dead_ns)
+        return self.level_after_silence(node, max(0, now_ns - peer.last_contact_ns), suspect_ns, dead_ns)
 
-    def accrued(self, node: NodeId, silence_ns: int, suspect_ns: int, dead_ns: int) -> float:
+    def level_after_silence(self, node: NodeId, silence_ns: int, suspect_ns: int, dead_ns: int) -> float:
         """Return the suspicion level after this much silence, interpolated linearly between the timeouts."""
         if silence_ns < suspect_ns:
             return silence_ns / suspect_ns
         return 1 + (silence_ns - suspect_ns) / max(1, dead_ns - suspect_ns) if silence_ns < dead_ns else 2.0
 
     def check(self) -> None:
-        queued = set(self._queue)
+        queued = set(self._timeout_heap)
         for node, peer in self._peers.items():
             suspect_ns, dead_ns = self.timeouts(node)
             if not 0 < suspect_ns <= dead_ns:
-                raise self._broken(f"limits of node {node} are {suspect_ns} and {dead_ns}")
+                raise self._invariant_error(f"limits of node {node} are {suspect_ns} and {dead_ns}")
             if (peer.deadline_ns == NEVER) is not (peer.status is Status.DEAD):
-                raise self._broken(f"node {node} is {peer.status.name} and queued for {peer.deadline_ns}")
+                raise self._invariant_error(
+                    f"node {node} is {peer.status.name} and queued for {peer.deadline_ns}"
+                )
             if peer.deadline_ns != NEVER and (peer.deadline_ns, node) not in queued:
-                raise self._broken(f"node {node} is not in the queue")
-        if self._queue and self.deadline_ns > self._queue[0][0]:
-            raise self._broken(f"the deadline {self.deadline_ns} is after {self._queue[0]}")
+                raise self._invariant_error(f"node {node} is not in the queue")
+        if self._timeout_heap and self.deadline_ns > self._timeout_heap[0][0]:
+            raise self._invariant_error(f"the deadline {self.deadline_ns} is after {self._timeout_heap[0]}")
 
     def status(self) -> Mapping[str, Any]:
         return {

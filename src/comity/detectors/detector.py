@@ -149,9 +149,9 @@ class Detector(abc.ABC):
         self.dropped += 1
         self.log_event("dropped", why=why, sender=sender)
 
-    def _change(self, node: NodeId, status: Status, incarnation: int) -> None:
+    def _report_transition(self, node: NodeId, status: Status, incarnation: int) -> None:
         self._transitions.append(Transition(node, status, incarnation))
         self.log_event(status.name.lower(), node=node, incarnation=incarnation)
 
-    def _broken(self, what: str) -> InvariantBroken:
+    def _invariant_error(self, what: str) -> InvariantBroken:
         return InvariantBroken(f"detector of node {self.node}: {what}")

@@ -46,30 +46,30 @@ class UpdateBuffer:
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
-        self._rows: list[dict[_Key, Item]] = [{}]
+        self._items_by_send_count: list[dict[_Key, Item]] = [{}]
         """The updates that were sent 0, 1, 2, ... times, each in FIFO order."""
-        self._items: dict[NodeId, dict[NodeId, Item]] = {}
+        self._items_by_member: dict[NodeId, dict[NodeId, Item]] = {}
 
     def __len__(self) -> int:
-        return sum(len(row) for row in self._rows)
+        return sum(len(row) for row in self._items_by_send_count)
 
     def add(self, update: Update) -> None:
         """Buffer an update, replacing earlier ones about its member.
 
         If it is a suspicion, other sources' suspicions of the same incarnation stay, as confirmations.
         """
-        for source, item in list(self._items.get(update.node, {}).items()):
+        for source, item in list(self._items_by_member.get(update.node, {}).items()):
             held = item.update
             same = held.status == update.status == Status.SUSPECT
             if not same or held.incarnation != update.incarnation or source == update.source:
                 self._discard(update.node, source)
         item = Item(update)
-        self._rows[0][update.node, update.source] = item
-        self._items.setdefault(update.node, {})[update.source] = item
+        self._items_by_send_count[0][update.node, update.source] = item
+        self._items_by_member.setdefault(update.node, {})[update.source] = item
 
     def forget(self, node: NodeId) -> None:
         """Drop all updates about a member."""
-        for source in list(self._items.get(node, ())):
+        for source in list(self._items_by_member.get(node, ())):
             self._discard(node, source)
 
     def pick(self, first: tuple[Update, ...], times: int) -> tuple[Update, ...]:
@@ -77,13 +77,13 @@ class UpdateBuffer:
 
         A buffered update is dropped after it has been sent `times` times.
         """
-        if not first and not self._items:
+        if not first and not self._items_by_member:
             return ()
         chosen = list(first)
         room = self.max_bytes - sum(size(update) for update in first)
         included = [(update.node, update.source) for update in first]
         moved: list[_Key] = []
-        for row in self._rows:
+        for row in self._items_by_send_count:
             if room < MIN_UPDATE_BYTES or len(chosen) >= MAX_UPDATES:
                 break
             for key, item in row.items():
@@ -98,29 +98,29 @@ class UpdateBuffer:
         return tuple(chosen)
 
     def _sent(self, key: _Key, times: int) -> None:
-        item = self._items[key[0]][key[1]]
-        del self._rows[item.sent][key]
+        item = self._items_by_member[key[0]][key[1]]
+        del self._items_by_send_count[item.sent][key]
         item.sent += 1
         if item.sent < times:
-            if item.sent == len(self._rows):
-                self._rows.append({})
-            self._rows[item.sent][key] = item
+            if item.sent == len(self._items_by_send_count):
+                self._items_by_send_count.append({})
+            self._items_by_send_count[item.sent][key] = item
         else:
-            self._drop(*key)
+            self._remove_from_member_index(*key)
 
     def _discard(self, node: NodeId, source: NodeId) -> None:
-        del self._rows[self._items[node][source].sent][node, source]
-        self._drop(node, source)
+        del self._items_by_send_count[self._items_by_member[node][source].sent][node, source]
+        self._remove_from_member_index(node, source)
 
-    def _drop(self, node: NodeId, source: NodeId) -> None:
-        items = self._items[node]
+    def _remove_from_member_index(self, node: NodeId, source: NodeId) -> None:
+        items = self._items_by_member[node]
         del items[source]
         if not items:
-            del self._items[node]
+            del self._items_by_member[node]
 
     def updates(self) -> tuple[Update, ...]:
         """Return all buffered updates, least-sent first."""
-        return tuple(item.update for row in self._rows for item in row.values())
+        return tuple(item.update for row in self._items_by_send_count for item in row.values())
 
 
 def size(update: Update) -> int:

@@ -36,7 +36,7 @@ class HeartbeatDetector(BeatDetector):
             incarnation=incarnation,
             note=note,
         )
-        self._limits = (self.options.suspect_ns, self.options.dead_ns)
+        self._timeouts = (self.options.suspect_ns, self.options.dead_ns)
 
     def timeouts(self, node: NodeId) -> tuple[int, int]:
-        return self._limits
+        return self._timeouts

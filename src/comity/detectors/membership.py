@@ -38,7 +38,7 @@ class MemberTable:
         self.stream = stream
         self.rows: dict[NodeId, MemberState] = {}
         self.dead = 0
-        self._order: list[NodeId] = []
+        self._probe_order: list[NodeId] = []
         self._next = 0
 
     def __len__(self) -> int:
@@ -47,12 +47,12 @@ class MemberTable:
     def add(self, node: NodeId) -> None:
         """Add a member as alive."""
         self.rows[node] = MemberState()
-        self._order.append(node)
+        self._probe_order.append(node)
 
     def remove(self, node: NodeId) -> None:
         self.dead -= self.rows.pop(node).status is Status.DEAD
-        place = self._order.index(node)
-        del self._order[place]
+        place = self._probe_order.index(node)
+        del self._probe_order[place]
         if place < self._next:
             self._next -= 1
 
@@ -67,10 +67,10 @@ class MemberTable:
 
     def next_probe_target(self) -> NodeId | None:
         """Return the next member to probe that is not dead, or None if there is none."""
-        for _ in range(2 * len(self._order)):
-            if self._next >= len(self._order):
+        for _ in range(2 * len(self._probe_order)):
+            if self._next >= len(self._probe_order):
                 self._next = 0
-            order, place = self._order, self._next
+            order, place = self._probe_order, self._next
             drawn = self.stream.between(place, len(order) - 1)
             order[place], order[drawn] = order[drawn], order[place]
             node = order[place]
@@ -81,7 +81,9 @@ class MemberTable:
 
     def random_helpers(self, count: int, target: NodeId) -> list[NodeId]:
         """Return up to `count` random members other than `target` that are neither suspect nor dead."""
-        able = [node for node in self._order if self.rows[node].status is Status.ALIVE and node != target]
+        able = [
+            node for node in self._probe_order if self.rows[node].status is Status.ALIVE and node != target
+        ]
         for place in range(min(count, len(able))):
             other = place + self.stream.below(len(able) - place)
             able[place], able[other] = able[other], able[place]
@@ -91,4 +93,4 @@ class MemberTable:
         """Return a random dead member, or None if there is none."""
         if not self.dead:
             return None
-        return self.stream.pick([node for node in self._order if self.rows[node].status is Status.DEAD])
+        return self.stream.pick([node for node in self._probe_order if self.rows[node].status is Status.DEAD])

@@ -21,7 +21,7 @@ class HeartbeatOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     max_members: int = 2000
 
     def __post_init__(self) -> None:
-        _positive(self, "heartbeat")
+        _require_positive(self, "heartbeat")
         if self.suspect_ns <= self.interval_ns:
             raise ValueError(
                 f"heartbeat option suspect_ns ({self.suspect_ns}) must be above interval_ns "
@@ -53,7 +53,7 @@ class PhiOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     max_members: int = 2000
 
     def __post_init__(self) -> None:
-        _positive(self, "phi", but=("pause_ns",))
+        _require_positive(self, "phi", but=("pause_ns",))
         if not 0.5 <= self.suspect <= self.dead <= 10_000:
             raise ValueError(
                 "phi options must have 0.5 <= suspect <= dead <= 10000 (below 0.5 a member that is on time "
@@ -102,7 +102,7 @@ class SwimOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     max_members: int = 2000
 
     def __post_init__(self) -> None:
-        _positive(self, "swim", but=("indirect", "confirmations", "health_max", "reconnect_periods"))
+        _require_positive(self, "swim", but=("indirect", "confirmations", "health_max", "reconnect_periods"))
         for name in ("indirect", "confirmations", "health_max", "reconnect_periods"):
             if getattr(self, name) < 0:
                 raise ValueError(f"swim option {name} must be 0 or more, not {getattr(self, name)}")
@@ -146,7 +146,7 @@ class GrayOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     max_members: int = 128
 
     def __post_init__(self) -> None:
-        _positive(self, "gray")
+        _require_positive(self, "gray")
         if not 1 <= self.well_factor < self.slow_factor:
             raise ValueError(
                 f"gray option well_factor ({self.well_factor}) must be below slow_factor "
@@ -158,7 +158,7 @@ class GrayOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             )
 
 
-def _positive(options: msgspec.Struct, kind: str, but: tuple[str, ...] = ()) -> None:
+def _require_positive(options: msgspec.Struct, kind: str, but: tuple[str, ...] = ()) -> None:
     for name in options.__struct_fields__:
         value = getattr(options, name)
         if type(value) is int and value < 1 and name not in but:

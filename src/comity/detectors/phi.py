@@ -31,7 +31,7 @@ from comity.detectors.options import PhiOptions
 from comity.replica import NodeId, SeededRng
 
 MILLIONTHS = 1_000_000
-_FAR = 25.0
+_ASYMPTOTIC_FROM = 25.0
 
 
 class Window:
@@ -76,7 +76,7 @@ def phi_of(deviations: float) -> float:
     negative.
     """
     x = deviations / math.sqrt(2)
-    if x < _FAR:
+    if x < _ASYMPTOTIC_FROM:
         return max(0.0, -math.log10(math.erfc(x) / 2))
     square = x * x
     series = math.log1p(-1 / (2 * square) + 3 / (4 * square * square))
@@ -120,9 +120,9 @@ class PhiDetector(BeatDetector):
             note=note,
         )
         self._windows: dict[NodeId, Window] = {}
-        self._suspect = deviations_of(self.options.suspect)
-        self._dead = deviations_of(self.options.dead)
-        self._limits: dict[NodeId, tuple[int, int]] = {}
+        self._suspect_deviations = deviations_of(self.options.suspect)
+        self._dead_deviations = deviations_of(self.options.dead)
+        self._cached_timeouts: dict[NodeId, tuple[int, int]] = {}
 
     def phi(self, now_ns: int, node: NodeId) -> float:
         """Return a member's phi, as the paper defines it. Raises `KeyError` for a non-member."""
@@ -137,30 +137,30 @@ class PhiDetector(BeatDetector):
         return window.mean_ns + self.options.pause_ns, max(window.std_ns, self.options.min_std_ns)
 
     def timeouts(self, node: NodeId) -> tuple[int, int]:
-        limits = self._limits.get(node)
+        limits = self._cached_timeouts.get(node)
         if limits is None:
             mean_ns, std_ns = self.estimate(node)
             limits = (
-                max(1, mean_ns - -(std_ns * self._suspect) // MILLIONTHS),
-                max(1, mean_ns - -(std_ns * self._dead) // MILLIONTHS),
+                max(1, mean_ns - -(std_ns * self._suspect_deviations) // MILLIONTHS),
+                max(1, mean_ns - -(std_ns * self._dead_deviations) // MILLIONTHS),
             )
-            self._limits[node] = limits
+            self._cached_timeouts[node] = limits
         return limits
 
     def sample(self, node: NodeId, interval_ns: int) -> None:
         self._windows[node].add(interval_ns)
-        self._limits.pop(node, None)
+        self._cached_timeouts.pop(node, None)
 
     def forget(self, node: NodeId) -> None:
         self._windows[node] = Window(self.options.window, self.options.interval_ns)
-        self._limits.pop(node, None)
+        self._cached_timeouts.pop(node, None)
 
     def remove(self, now_ns: int, node: NodeId) -> None:
         super().remove(now_ns, node)
         self._windows.pop(node, None)
-        self._limits.pop(node, None)
+        self._cached_timeouts.pop(node, None)
 
-    def accrued(self, node: NodeId, silence_ns: int, suspect_ns: int, dead_ns: int) -> float:
+    def level_after_silence(self, node: NodeId, silence_ns: int, suspect_ns: int, dead_ns: int) -> float:
         if silence_ns >= dead_ns:
             return 2.0
         mean_ns, std_ns = self.estimate(node)

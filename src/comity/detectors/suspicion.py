@@ -14,16 +14,16 @@ MILLIONTHS = 1_000_000
 
 def min_timeout(options: SwimOptions, members: int) -> int:
     """Return alpha * max(1, log10(members)) periods, since gossip needs log(members) periods to spread."""
-    return options.alpha * options.interval_ns * _decades(max(1, members)) // THOUSANDTHS
+    return options.alpha * options.interval_ns * _log10_thousandths(max(1, members)) // THOUSANDTHS
 
 
 @functools.lru_cache(maxsize=4096)
-def _decades(members: int) -> int:
+def _log10_thousandths(members: int) -> int:
     return max(THOUSANDTHS, round(THOUSANDTHS * math.log10(members)))
 
 
 @functools.lru_cache(maxsize=1024)
-def _share(confirmations: int, wanted: int) -> int:
+def _confirmation_fraction(confirmations: int, wanted: int) -> int:
     """Return log(C + 1) / log(K + 1), in millionths."""
     return round(MILLIONTHS * math.log(confirmations + 1) / math.log(wanted + 1))
 
@@ -36,7 +36,9 @@ def timeout(min_ns: int, max_ns: int, confirmations: int, wanted: int) -> int:
     """
     if confirmations >= wanted:
         return min_ns
-    return max(min_ns, max_ns - (max_ns - min_ns) * _share(confirmations, wanted) // MILLIONTHS)
+    return max(
+        min_ns, max_ns - (max_ns - min_ns) * _confirmation_fraction(confirmations, wanted) // MILLIONTHS
+    )
 
 
 class Suspicion:

@@ -296,7 +296,7 @@ class Swim(Detector):
             heapq.heappush(self._suspicion_deadlines, (suspicion.expires_ns, node))
         self._compact_deadlines()
         self.updates.add(update)
-        self._change(node, status, update.incarnation)
+        self._report_transition(node, status, update.incarnation)
 
     def _compact_deadlines(self) -> None:
         if len(self._suspicion_deadlines) > 8 * len(self._suspicions) + 64:
@@ -314,7 +314,7 @@ class Swim(Detector):
             return False
         self.add_member(now_ns, node)
         self.updates.add(Update(node, Status.ALIVE, 0, self.node))
-        self._change(node, Status.ALIVE, 0)
+        self._report_transition(node, Status.ALIVE, 0)
         return True
 
     def add_member(self, now_ns: int, node: NodeId) -> None:
@@ -369,31 +369,31 @@ class Swim(Detector):
     def check(self) -> None:
         rows = self.table.rows
         if self.node in rows:
-            raise self._broken("the member table contains the local node")
+            raise self._invariant_error("the member table contains the local node")
         for node, row in rows.items():
             suspicion = self._suspicions.get(node)
             if (suspicion is not None) is not (row.status is Status.SUSPECT):
-                raise self._broken(
+                raise self._invariant_error(
                     f"node {node} is {row.status.name}, suspicion timer running: {suspicion is not None}"
                 )
             if suspicion is not None and suspicion.incarnation != row.incarnation:
-                raise self._broken(
+                raise self._invariant_error(
                     f"node {node} is suspected at incarnation "
                     f"{suspicion.incarnation} but has {row.incarnation}"
                 )
             if suspicion is not None and (suspicion.expires_ns, node) not in self._suspicion_deadlines:
-                raise self._broken(f"the suspicion of node {node} would never expire")
+                raise self._invariant_error(f"the suspicion of node {node} would never expire")
         if self.table.dead != sum(row.status is Status.DEAD for row in rows.values()):
-            raise self._broken(f"the count of dead members ({self.table.dead}) is wrong")
+            raise self._invariant_error(f"the count of dead members ({self.table.dead}) is wrong")
         for update in self.updates.updates():
             held = rows.get(update.node)
             known = update.node == self.node and update.incarnation <= self.incarnation
             if not known and (held is None or held.incarnation != update.incarnation):
-                raise self._broken(f"it gossips {update}, which is not in its member table")
+                raise self._invariant_error(f"it gossips {update}, which is not in its member table")
         if not 0 <= self.health.score <= self.health.max_score:
-            raise self._broken(f"its health score is {self.health.score}")
+            raise self._invariant_error(f"its health score is {self.health.score}")
         if len(self._relays) > self.options.max_relays or len(rows) > self.options.max_members:
-            raise self._broken("its state exceeds the size limits")
+            raise self._invariant_error("its state exceeds the size limits")
 
     def status(self) -> Mapping[str, Any]:
         return {

@@ -50,11 +50,11 @@ class Decision(NamedTuple):
         return f"decides that {self.question} is {self.value}"
 
 
-def _kinds(value: Hashable) -> Hashable:
+def _tuple_types(value: Hashable) -> Hashable:
     """Return the types of the nested tuples in `value`, because named tuples `Commit(1)` and `Abort(1)`
     compare equal.
     """
-    return (type(value).__qualname__, *map(_kinds, value)) if isinstance(value, tuple) else None
+    return (type(value).__qualname__, *map(_tuple_types, value)) if isinstance(value, tuple) else None
 
 
 RegisterState = tuple[int, frozenset[tuple[Operation, int]]]
@@ -77,9 +77,9 @@ class SafetyMonitor(NamedTuple):
     def after(self, fact: Call | Decision) -> SafetyMonitor:
         """Return the monitor's state after observing `fact`. Raises `Violation`."""
         if isinstance(fact, Decision):
-            question_types = _kinds(fact.question)
+            question_types = _tuple_types(fact.question)
             for (question, value), kinds in self.decisions:
-                differs = value != fact.value or _kinds(value) != _kinds(fact.value)
+                differs = value != fact.value or _tuple_types(value) != _tuple_types(fact.value)
                 if (question, kinds) == (fact.question, question_types) and differs:
                     raise Violation(f"agreement violated: {question} was {value}, and now is {fact.value}")
             return self._replace(decisions=self.decisions | {(fact, question_types)})

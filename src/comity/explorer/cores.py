@@ -317,7 +317,7 @@ class CoreModel(Model[HostState]):
         self.bounds = Bounds(clients=1, timeouts=0 if has_managed_membership(protocol) else 1)
         self.fingerprints = Fingerprints()
 
-    def _after(self, turn: Turn, *calls: tuple[Any, ...]) -> HostState:
+    def _replay(self, turn: Turn, *calls: tuple[Any, ...]) -> HostState:
         host = (LogHost if is_log(self.protocol) else RegisterHost)(self, turn)
         try:
             for method, *arguments in calls:
@@ -330,16 +330,16 @@ class CoreModel(Model[HostState]):
         return HostState(self.fingerprints.of(host), host.requests, calls, host.timers(), bool(host.writes))
 
     def start(self, turn: Turn) -> HostState:
-        return self._after(turn, ("start",))
+        return self._replay(turn, ("start",))
 
     def crash(self, turn: Turn, state: HostState) -> HostState:
-        return self._after(turn, *state.calls, ("start",))
+        return self._replay(turn, *state.calls, ("start",))
 
     def receive(self, turn: Turn, state: HostState, sender: Node, message: Any) -> HostState:
-        return self._after(turn, *state.calls, ("receive", sender, message))
+        return self._replay(turn, *state.calls, ("receive", sender, message))
 
     def request(self, turn: Turn, state: HostState, operation: Operation) -> HostState:
-        after = self._after(turn, *state.calls, ("request", operation))
+        after = self._replay(turn, *state.calls, ("request", operation))
         unchanged = after.fingerprint == state.fingerprint and not turn.sent
         if unchanged and turn.facts == [Call(operation, REFUSED)]:
             turn.facts.clear()  # Treat a rejection without effect as if the request had not been made.
@@ -350,10 +350,10 @@ class CoreModel(Model[HostState]):
         return state.timers
 
     def timeout(self, turn: Turn, state: HostState, timer: str) -> HostState:
-        return self._after(turn, *state.calls, ("timeout", timer))
+        return self._replay(turn, *state.calls, ("timeout", timer))
 
     def sync(self, turn: Turn, state: HostState) -> HostState:
-        return self._after(turn, *state.calls, ("sync",)) if state.writing else state
+        return self._replay(turn, *state.calls, ("sync",)) if state.writing else state
 
     def kind(self, message: Frame) -> str:
         return message.kind

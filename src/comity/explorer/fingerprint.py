@@ -16,7 +16,7 @@ from comity.replica import CoreContext
 from comity.replica.logged import DebugTrail
 from comity.replica.registers.report import Report
 
-ATOMS = frozenset({int, bool, float, str, bytes, type(None)})
+ATOMIC_TYPES = frozenset({int, bool, float, str, bytes, type(None)})
 IGNORED_TYPES = (DebugTrail, Report, CoreContext, msgspec.msgpack.Encoder, msgspec.msgpack.Decoder)
 """Types whose contents are left out of fingerprints, because they are diagnostic or constant."""
 
@@ -54,7 +54,7 @@ class Fingerprints:
                 met[id(value)] = (len(met), value)  # Keep a reference, so that the object's id is not reused.
                 parts = self._parts(value)
             number = names.setdefault(kind, len(names))
-            return [number, *[each if type(each) in ATOMS else plain(each) for each in parts]]
+            return [number, *[each if type(each) in ATOMIC_TYPES else plain(each) for each in parts]]
 
         return blake2b(repr(plain(root)).encode(), digest_size=16).digest()
 

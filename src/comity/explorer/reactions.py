@@ -142,7 +142,7 @@ class Reactions:
         self.nodes = tuple(Node(number + 1) for number in range(nodes))
         self.locals: dict[Hashable, LocalState] = {}
         self.events: dict[Hashable, InputEvent] = {}
-        self.computed = 0
+        self.computed_count = 0
         self.first = [self._start(Turn(node, self.nodes)) for node in self.nodes]
         swapped = self.nodes[-MAX_SYMMETRIC_NODES:] if symmetry else ()
         orders = (dict(zip(swapped, order, strict=True)) for order in permutations(swapped))
@@ -200,8 +200,8 @@ class Reactions:
         if event in local.reactions:
             return local.reactions[event]
         own = local.reactions[event] = self._compute(local, event)
-        self.computed += 1
-        if self.computed <= DETERMINISM_CHECKS and self._compute(local, event) != own:
+        self.computed_count += 1
+        if self.computed_count <= DETERMINISM_CHECKS and self._compute(local, event) != own:
             raise Unexplorable(
                 f"`{event.method}` is not deterministic: it must not use a clock, randomness or "
                 "data outside the node's state"

@@ -86,7 +86,7 @@ class StateSpace:
 
     def __init__(self, reactions: Reactions, bounds: Bounds, forgettable: Callable[[str], bool]) -> None:
         self.reactions, self.model, self.bounds = reactions, reactions.model, bounds
-        self.forgettable = forgettable
+        self.is_droppable = forgettable
         """Returns True for message kinds that may be dropped once their recipient ignores them."""
         self.components: dict[Hashable, Component] = {}
         self.shared_states: dict[Hashable, SharedState] = {}
@@ -121,7 +121,7 @@ class StateSpace:
                 continue
             for component in components:
                 if offer not in component.steps:
-                    component.steps[offer] = self._offered(component, *offer)
+                    component.steps[offer] = self._enabled_steps(component, *offer)
                 found += component.steps[offer]
         return found
 
@@ -162,7 +162,7 @@ class StateSpace:
                 return violation_message(error)
         return ""
 
-    def _offered(self, component: Component, cost: str, number: int) -> list[Step]:
+    def _enabled_steps(self, component: Component, cost: str, number: int) -> list[Step]:
         local, node, make = component.local, component.local.node_state.node, self.reactions.event
         if cost == OPERATIONS:
             events = [make(node, REQUEST, Operation(kind, number)) for kind in self.model.requests]
@@ -187,7 +187,7 @@ class StateSpace:
     def _component(self, local: LocalState, messages: Iterable[InputEvent]) -> Component:
         reactions, kept = self.reactions, []
         for message in messages:
-            if self.forgettable(self.model.kind(message.arguments[1])) and not reactions.reaction_to(
+            if self.is_droppable(self.model.kind(message.arguments[1])) and not reactions.reaction_to(
                 local, message
             ):
                 reactions.record_drop(local, message)

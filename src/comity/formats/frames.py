@@ -119,8 +119,8 @@ class FrameParser:
     def __init__(self, max_frame_bytes: int = MAX_FRAME_BYTES) -> None:
         self.max_frame_bytes = max_frame_bytes
         self._parts: list[bytes] = []
-        self._have = 0
-        self._need = HEADER_BYTES
+        self._buffered_bytes = 0
+        self._needed_bytes = HEADER_BYTES
         self._failed = False
 
     def feed(self, data: bytes) -> list[list[Message]]:
@@ -128,22 +128,22 @@ class FrameParser:
         if self._failed:
             raise FrameError("the stream was closed after an earlier error")
         self._parts.append(data)
-        self._have += len(data)
-        if self._have < self._need:
+        self._buffered_bytes += len(data)
+        if self._buffered_bytes < self._needed_bytes:
             return []
         buffer = b"".join(self._parts) if len(self._parts) > 1 else data
         frames: list[list[Message]] = []
         offset = 0
         try:
             while True:
-                self._need = HEADER_BYTES
+                self._needed_bytes = HEADER_BYTES
                 if len(buffer) - offset < HEADER_BYTES:
                     break
                 length, checksum = _HEADER.unpack_from(buffer, offset)
                 if length > self.max_frame_bytes:
                     raise FrameError(f"a frame of {length} bytes is over the limit of {self.max_frame_bytes}")
-                self._need = HEADER_BYTES + length
-                end = offset + self._need
+                self._needed_bytes = HEADER_BYTES + length
+                end = offset + self._needed_bytes
                 if end > len(buffer):
                     break
                 whole, decode = (
@@ -162,14 +162,14 @@ class FrameParser:
         except FrameError:
             self._failed = True
             self._parts = []
-            self._have = 0
+            self._buffered_bytes = 0
             raise
         rest = buffer[offset:] if offset else buffer
         self._parts = [rest] if rest else []
-        self._have = len(rest)
+        self._buffered_bytes = len(rest)
         return frames
 
     @property
     def pending_bytes(self) -> int:
         """The buffered bytes of an incomplete frame."""
-        return self._have
+        return self._buffered_bytes

@@ -73,7 +73,7 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The cluster formats that the listener can read."""
 
 
-class _Opening(msgspec.Struct, frozen=True, array_like=True):
+class _HelloPrefix(msgspec.Struct, frozen=True, array_like=True):
     """The prefix that all versions of `Hello` share."""
 
     version: int
@@ -83,7 +83,7 @@ Part = TypeVar("Part")
 
 _encode = msgspec.msgpack.Encoder().encode
 _hello = msgspec.msgpack.Decoder(Hello)
-_opening = msgspec.msgpack.Decoder(_Opening)
+_opening = msgspec.msgpack.Decoder(_HelloPrefix)
 _challenge = msgspec.msgpack.Decoder(Challenge)
 _proof = msgspec.msgpack.Decoder(bytes)
 _refusal = msgspec.msgpack.Decoder(str)
@@ -121,7 +121,9 @@ def prove(key: bytes, role: bytes, hello: Hello, challenge: Challenge) -> bytes:
 
 def decode_hello(frame: Sequence[Message]) -> Hello:
     """Decode a connection's first frame. Raise `FrameError` unless it is a hello of this protocol version."""
-    body = _only(frame, HELLO_KIND, "the peer did not start with a handshake; is this a comity peer port?")
+    body = _single_message_body(
+        frame, HELLO_KIND, "the peer did not start with a handshake; is this a comity peer port?"
+    )
     version = _read(_opening, body, "hello").version
     if version != PROTOCOL_VERSION:
         raise FrameError(
@@ -134,7 +136,9 @@ def decode_hello(frame: Sequence[Message]) -> Hello:
 def decode_challenge(frame: Sequence[Message]) -> Challenge:
     """Decode the listener's challenge. Raise `FrameError` if it is malformed or a rejection."""
     return _read(
-        _challenge, _only(frame, CHALLENGE_KIND, "the peer did not answer the handshake"), "challenge"
+        _challenge,
+        _single_message_body(frame, CHALLENGE_KIND, "the peer did not answer the handshake"),
+        "challenge",
     )
 
 
@@ -143,7 +147,7 @@ def decode_proof(frame: Sequence[Message]) -> bytes:
 
     Raise `FrameError` if the frame is malformed or a rejection.
     """
-    return _read(_proof, _only(frame, PROOF_KIND, "the peer did not authenticate"), "proof")
+    return _read(_proof, _single_message_body(frame, PROOF_KIND, "the peer did not authenticate"), "proof")
 
 
 def decode_rejection(frame: Sequence[Message]) -> str:
@@ -153,7 +157,7 @@ def decode_rejection(frame: Sequence[Message]) -> str:
     return _read(_refusal, frame[0][2], "refusal")
 
 
-def _only(frame: Sequence[Message], kind: int, error_text: str) -> bytes | memoryview:
+def _single_message_body(frame: Sequence[Message], kind: int, error_text: str) -> bytes | memoryview:
     if reason := decode_rejection(frame):
         raise FrameError(reason)
     if len(frame) != 1 or frame[0][:2] != (0, kind):

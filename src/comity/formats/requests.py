@@ -57,7 +57,7 @@ class RequestParser:
         "_large_count",
         "_large_counts",
         "_missing",
-        "_needed",
+        "_needed_bytes",
         "_position",
         "_reader",
         "_searched",
@@ -82,7 +82,7 @@ class RequestParser:
         self._large_counts = re.compile(rb"\*(\d{%d,19})" % digits).findall
         # The bytes of the incomplete command, and the parser's progress in it.
         self._buffer = bytearray()
-        self._needed = 0  # Parsing cannot continue until the buffer has this many bytes.
+        self._needed_bytes = 0  # Parsing cannot continue until the buffer has this many bytes.
         self._position = 0  # The offset of the next header, or 0 at the start of the command.
         self._searched = 0  # The offset up to which that header was searched for its line end.
         self._missing = 0  # The number of arguments still to read.
@@ -109,7 +109,7 @@ class RequestParser:
                 if lines[1:-1:2] == [_LENGTHS[len(word)] for word in args]:
                     return [args]  # The common case.
         commands: list[list[bytes]] = []
-        easy = data and data[-1] == _NEWLINE and not self._buffer and not _begins_long(data)
+        easy = data and data[-1] == _NEWLINE and not self._buffer and not _first_command_is_long(data)
         if easy and self._parse_fast(data, commands):
             return commands
         if self.error is None:
@@ -178,7 +178,7 @@ class RequestParser:
         """Parse a prefix of `data` into `commands`, and return the unparsed rest."""
         if self._buffer:
             self._buffer += data
-            if len(self._buffer) < self._needed:
+            if len(self._buffer) < self._needed_bytes:
                 return b""
             end = self._parse_command(self._buffer, 0, commands)
             if end < 0:
@@ -186,7 +186,7 @@ class RequestParser:
             rest = bytes(memoryview(self._buffer)[end:])
             self._buffer = bytearray()
             return rest
-        if _begins_long(data):
+        if _first_command_is_long(data):
             end = self._parse_command(data, 0, commands)
             if end < 0:
                 self._buffer += data
@@ -262,7 +262,7 @@ class RequestParser:
             if after > len(buffer):
                 self._missing = missing
                 self._position = self._searched = position - start
-                self._needed = after - start
+                self._needed_bytes = after - start
                 return -1
             if command is not None:
                 command.append(bytes(buffer[begin : after - 2]))
@@ -305,12 +305,12 @@ class RequestParser:
             raise _error(error_text)
         if end < 0 or (stop == b"\r" and end + 1 == len(buffer)):
             self._searched = until - start
-            self._needed = len(buffer) - start + 1
+            self._needed_bytes = len(buffer) - start + 1
             return -1
         return end
 
 
-def _begins_long(data: bytes) -> bool:
+def _first_command_is_long(data: bytes) -> bool:
     """Return True if the first command is so long that skipping by headers is cheaper than scanning its
     bytes.
     """

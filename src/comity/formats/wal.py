@@ -46,7 +46,7 @@ SUFFIX = ".wal"
 
 _HEADER = struct.Struct(">4sIQI")
 _CRC = struct.Struct(">I")
-_PLAIN = 0xF0
+_TRAILER_BASE = 0xF0
 _MASKS = [bytes(byte ^ mask * 0x11 for byte in range(256)) for mask in range(16)]
 _RUNS = [bytes([mask * 0x11]) * BLOCK_BYTES for mask in range(16)]
 _encode = msgspec.msgpack.Encoder().encode
@@ -59,7 +59,7 @@ LogRecord = tuple[int, int, bytes]
 """(group, log index or 0, data)."""
 
 
-Convert = Callable[[bytes, bytes], bytes]
+CipherFunction = Callable[[bytes, bytes], bytes]
 """Encrypts or decrypts its first argument, with the second as associated data."""
 
 
@@ -94,7 +94,7 @@ def first_sequence(name: str) -> int:
     return int(digits)
 
 
-def encode_frame(sequence: int, records: Sequence[LogRecord], encrypt: Convert | None = None) -> bytes:
+def encode_frame(sequence: int, records: Sequence[LogRecord], encrypt: CipherFunction | None = None) -> bytes:
     """Encode records as one frame, encrypted by `encrypt` if given. Raise `ValueError` if they are
     too large.
     """
@@ -105,7 +105,7 @@ def encode_frame(sequence: int, records: Sequence[LogRecord], encrypt: Convert |
     if _RUNS[0] in body:
         mask = next((mask for mask, run in enumerate(_RUNS) if run not in body), 0)
         body = body.translate(_MASKS[mask])
-    end = bytes((_PLAIN + mask,))
+    end = bytes((_TRAILER_BASE + mask,))
     size = len(body) + 1
     if size > MAX_BODY_BYTES:
         raise ValueError(
@@ -119,7 +119,9 @@ def _associated_data(sequence: int) -> bytes:
     return b"frame %d" % sequence
 
 
-def scan(name: str, data: bytes, expected: int | None, is_last: bool, decrypt: Convert | None = None) -> Scan:
+def scan(
+    name: str, data: bytes, expected: int | None, is_last: bool, decrypt: CipherFunction | None = None
+) -> Scan:
     """Read and verify a segment. Raise `CorruptLog` with the file name and offset of any corruption.
 
     `expected` is the sequence of its first frame, or None for the oldest segment. Only the last segment
@@ -167,11 +169,13 @@ def _header_at(data: bytes, offset: int) -> tuple[int, int, int] | None:
     return (length, sequence, checksum) if magic == MAGIC else None
 
 
-def _records(name: str, offset: int, sequence: int, body: bytes, decrypt: Convert | None) -> list[LogRecord]:
+def _records(
+    name: str, offset: int, sequence: int, body: bytes, decrypt: CipherFunction | None
+) -> list[LogRecord]:
     try:
-        if not body or body[-1] < _PLAIN:
+        if not body or body[-1] < _TRAILER_BASE:
             raise msgspec.DecodeError("invalid trailer byte")
-        mask = body[-1] - _PLAIN
+        mask = body[-1] - _TRAILER_BASE
         plain = body[:-1].translate(_MASKS[mask]) if mask else memoryview(body)[:-1]
         if plain[:1] == bytes((_ENCRYPTED,)):
             if decrypt is None:

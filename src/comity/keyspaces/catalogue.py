@@ -222,7 +222,7 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
 
     def shard_maps(self) -> dict[str, Shards]:
         """Return the shard map of each keyspace."""
-        return self.shards if self.format >= WITH_SHARDS else _whole(self.keyspaces)
+        return self.shards if self.format >= WITH_SHARDS else _unsharded_maps(self.keyspaces)
 
     def groups_of(self, name: str) -> list[GroupSpec]:
         """Return the groups that store the keys of a keyspace."""
@@ -231,7 +231,7 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
         return [group for group in self.keyspaces.values() if group.number in numbers]
 
 
-def _whole(groups: dict[str, GroupSpec]) -> dict[str, Shards]:
+def _unsharded_maps(groups: dict[str, GroupSpec]) -> dict[str, Shards]:
     """Derive shard maps for formats that predate sharding, where each active group is a whole keyspace."""
     return {
         name: Shards(WHOLE, (b"",), (group.number,))

@@ -14,11 +14,11 @@ KEY_BY_KEY = frozenset({"DEL", "UNLINK", "EXISTS", "TOUCH", "MGET", "MSET"})
 
 _ONE_KEY = "only one key at a time, because a multi-key command would not be atomic"
 _EACH_KEY = "with several keys, the command runs separately for each key and is not atomic"
-_SEVERAL = "the command needs several keys, and this mode replicates each key independently"
+_NEEDS_SEVERAL_KEYS = "the command needs several keys, and this mode replicates each key independently"
 _SCRIPTS = "scripts need a log-replicated keyspace (raft, chain or primary-backup)"
 _TRANSACTIONS = "transactions need a log-replicated keyspace (raft, chain or primary-backup)"
 _SET_THAT_READS = "SET with NX, XX, GET or KEEPTTL"
-_CONDITIONS = "SET with NX or XX"
+_CONDITIONAL_SET = "SET with NX or XX"
 
 
 class CommandSupport(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +68,7 @@ def _rejection_reason(semantics: Semantics, protocol: KeyedProtocol, entry: Comm
     if reason is None and "script" in entry.flags:
         return _SCRIPTS
     if reason is None and _min_keys(entry) > 1:
-        return _SEVERAL
+        return _NEEDS_SEVERAL_KEYS
     if reason is not None:
         return reason
     return None
@@ -87,6 +87,6 @@ def _min_keys(entry: Command) -> int:
 def _unsupported_set_options(semantics: Semantics, protocol: KeyedProtocol) -> tuple[str, str] | None:
     """Return the SET options that the protocol cannot support and the reason, or None if it supports all."""
     if protocol.semantics == "lattice":
-        return _CONDITIONS, (_rejection_reason(semantics, protocol, TABLE[b"SETNX"]) or "")
+        return _CONDITIONAL_SET, (_rejection_reason(semantics, protocol, TABLE[b"SETNX"]) or "")
     reason = semantics.rejection(protocol.atomic, [b"SET", b"key", b"value", b"NX"])
     return None if reason is None else (_SET_THAT_READS, reason)

@@ -168,23 +168,25 @@ def as_text(explained: Mapping[str, Any]) -> str:
         *_row("mode", explained["summary"]),
     ]
     if explained["options"]:
-        options_text = ", ".join(f"{name} = {_shown(value)}" for name, value in explained["options"].items())
+        options_text = ", ".join(
+            f"{name} = {_format_option_value(value)}" for name, value in explained["options"].items()
+        )
         lines += _row("options", options_text)
-    lines += _row("PACELC", _classes(explained, here))
+    lines += _row("PACELC", _pacelc_text(explained, here))
     if foreign:
-        lines += _engine(explained["engine"]) if "engine" in explained else []
+        lines += _backend_rows(explained["engine"]) if "engine" in explained else []
         lines += _row("round trips", "to the backend: 1 per read, 1 per plain SET, 2 per other write")
         lines += _row("copies", "only in the external backend; the nodes and `comity backup` hold no copy")
     else:
         lines += _row("quorums", _quorums(explained, here))
-        lines += _row("round trips", _costs(here))
+        lines += _row("round trips", _round_trips_text(here))
         lines += _row("tolerates", _faults(explained))
     lines += _row("data loss", _loss(explained))
     lines += _row("stale reads", explained["staleness"])
     lines += _row("during a network partition", "")
     for side in ("minority", "majority"):
         text = explained[side]
-        lines += _row("  " + side, f"{_served(here[side])}. {text[0].upper()}{text[1:]}")
+        lines += _row("  " + side, f"{_availability_text(here[side])}. {text[0].upper()}{text[1:]}")
     if explained["failover_ns"]:
         lines += _row("failover time", _failover_time(explained))
     if explained["clocks"]:
@@ -229,7 +231,7 @@ def _summary(explained: Mapping[str, Any], here: Mapping[str, Any]) -> list[str]
         )
         lines += _row("availability", f"tolerates {faults}")
         if explained["replicas"] > 1:
-            lines += _row("partition", f"minority side: {_served(here['minority'])}")
+            lines += _row("partition", f"minority side: {_availability_text(here['minority'])}")
     lines += _row("commands", _command_counts(explained["commands"]))
     if warnings := explained.get("ineffective_settings"):
         lines += _row("warnings", f"{len(warnings)} about settings that have no effect; see below")
@@ -245,7 +247,7 @@ def _command_counts(commands: Mapping[str, Any]) -> str:
     return f"{len(commands['possible'])} supported, {limited} limited, {refused} not supported"
 
 
-def _engine(found: Mapping[str, Any]) -> list[str]:
+def _backend_rows(found: Mapping[str, Any]) -> list[str]:
     can = found["abilities"]
     settings = ", ".join(f"{name} = {value or 'none'}" for name, value in found["settings"].items())
     caches = "receive invalidations" if can["watch"] else "cache nothing: the backend cannot report changes"
@@ -273,11 +275,11 @@ def _wrapped(text: str, indent: str) -> list[str]:
     return textwrap.wrap(text, WIDTH, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
 
 
-def _shown(value: Any) -> str:
+def _format_option_value(value: Any) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _classes(explained: Mapping[str, Any], here: Mapping[str, Any]) -> str:
+def _pacelc_text(explained: Mapping[str, Any], here: Mapping[str, Any]) -> str:
     labels = {
         "PC": "consistent during a partition",
         "PA": "available during a partition",
@@ -303,7 +305,7 @@ def _quorums(explained: Mapping[str, Any], here: Mapping[str, Any]) -> str:
     return text
 
 
-def _costs(here: Mapping[str, Any]) -> str:
+def _round_trips_text(here: Mapping[str, Any]) -> str:
     return (
         f"{format_range(here['read_round_trips'])} per read and "
         f"{format_range(here['write_round_trips'])} per write, "
@@ -337,7 +339,7 @@ def _loss(explained: Mapping[str, Any]) -> str:
     return loss
 
 
-def _served(side: Mapping[str, str]) -> str:
+def _availability_text(side: Mapping[str, str]) -> str:
     templates = {"yes": "{} served", "no": "{} rejected", "some": "{} sometimes served"}
     if side["reads"] == side["writes"]:
         return templates[side["reads"]].format("reads and writes")

@@ -62,7 +62,7 @@ class _Node:
         self.world, self.number, self.speeds = world, number, speeds
         self.answered = 0
         self.takes = 0.0
-        self._free_ns = 0
+        self._busy_until_ns = 0
 
     @property
     def speed(self) -> float:
@@ -70,9 +70,9 @@ class _Node:
 
     def enqueue(self, cost: float, answer: Callable[[float], None]) -> None:
         """Queue a request, and call `answer` with the node's average latency when it has been served."""
-        began_ns = max(self.world.now_ns, self._free_ns)
-        self._free_ns = began_ns + int(cost * SERVICE_NS / self.speed)
-        self.world.at(self._free_ns, self._done, self.world.now_ns, answer)
+        began_ns = max(self.world.now_ns, self._busy_until_ns)
+        self._busy_until_ns = began_ns + int(cost * SERVICE_NS / self.speed)
+        self.world.at(self._busy_until_ns, self._done, self.world.now_ns, answer)
 
     def _done(self, since_ns: int, answer: Callable[[float], None]) -> None:
         now_ns = self.world.now_ns
@@ -94,21 +94,21 @@ class _NodeView:
         self.name = str(node.number)
         self.in_flight = 0
         self.observed_latency = self.reported_latency = 0.0
-        self.away_until_ns = 0
+        self.avoid_until_ns = 0
 
 
 class _Client:
     def __init__(self, world: EventLoop, nodes: list[_Node], balancer: Balancer, took: list[int]) -> None:
-        self.world, self.balancer, self.took = world, balancer, took
+        self.world, self.balancer, self.latencies_ns = world, balancer, took
         self.seen = [_NodeView(node) for node in nodes]
 
     def send(self, key: bytes, cost: float, since_ns: int) -> None:
         """Send a request to the node that the balancer chooses, retrying on another if it is dead."""
         now_ns = self.world.now_ns
-        there = [each for each in self.seen if each.away_until_ns <= now_ns]
+        there = [each for each in self.seen if each.avoid_until_ns <= now_ns]
         chosen = self.balancer.choose(there, key)
         if not chosen.node.speed:
-            chosen.away_until_ns = now_ns + BACKOFF_NS
+            chosen.avoid_until_ns = now_ns + BACKOFF_NS
             self.send(key, cost, since_ns)
             return
         chosen.in_flight += 1
@@ -120,7 +120,7 @@ class _Client:
                 ewma(chosen.observed_latency, self.world.now_ns - now_ns),
             )
             if since_ns > WARMUP_NS:
-                self.took.append(self.world.now_ns - since_ns)
+                self.latencies_ns.append(self.world.now_ns - since_ns)
 
         chosen.node.enqueue(cost, answered)
 
@@ -183,10 +183,10 @@ def remapped_share(balancer: str, seed: int = 0) -> float:
     )
     keys = [b"%d" % number for number in range(KEYS)]
     before, after = (
-        _placed(BALANCERS[balancer](SeededRng(seed, "moved").unit), nodes, keys) for nodes in (few, more)
+        _node_by_key(BALANCERS[balancer](SeededRng(seed, "moved").unit), nodes, keys) for nodes in (few, more)
     )
     return sum(before[key] != after[key] for key in keys) / KEYS
 
 
-def _placed(balancer: Balancer, nodes: list[_NodeView], keys: list[bytes]) -> Mapping[bytes, str]:
+def _node_by_key(balancer: Balancer, nodes: list[_NodeView], keys: list[bytes]) -> Mapping[bytes, str]:
     return {key: balancer.choose(nodes, key).name for key in keys}

@@ -26,7 +26,7 @@ Outcome = tuple[int, RoundTripCounts | Run | str]
 """(plan index, result). A violation is returned as text, which can be passed between processes."""
 
 
-def _measured(task: tuple[int, Plan, int | None]) -> Outcome:
+def _run_task(task: tuple[int, Plan, int | None]) -> Outcome:
     """Run one plan with a seed, or count its round trips if the seed is None."""
     position, plan, seed = task
     try:
@@ -54,7 +54,7 @@ def measure_all(
     tasks = [(position, plan, seed) for seed in (None, *seeds) for position, plan in enumerate(plans)]
     unfinished: Unfinished | None = None
     try:
-        for position, found in spread(_measured, tasks, jobs=jobs, backend=backend, notify=notify):
+        for position, found in spread(_run_task, tasks, jobs=jobs, backend=backend, notify=notify):
             if isinstance(found, str):
                 raise MeasurementFailed(found)
             if isinstance(found, RoundTripCounts):

@@ -16,8 +16,8 @@ from comity.svg import Markup, circle, document, path, rect, text
 
 READ_COLOUR, WRITE_COLOUR, GAP_COLOURS = "#1971c2", "#e8590c", {PROCESS: "#74b816", MACHINE: "#ae3ec9"}
 NAME_X, LEFT, TOP, ROW = 24, 236, 132, 58
-SCENE_COLOURS = ("#74b816", "#e8590c", "#f59f00", "#ae3ec9")
-MOVED_X = 860
+SCENARIO_COLOURS = ("#74b816", "#e8590c", "#f59f00", "#ae3ec9")
+REMAPPED_COLUMN_X = 860
 STALE_COLOURS = {"minority": "#c2255c", "majority": "#845ef7"}
 
 
@@ -196,7 +196,7 @@ def balancing(found: Sequence[BalancerResult], moved: Mapping[str, float]) -> st
     balancers = list(moved)
     bottom = TOP + ROW * len(balancers)
     axis = _logarithmic(LEFT, 560, 1, 10_000, "p99 latency (ms, log scale)")
-    scenes = dict(zip(dict.fromkeys(each.scene for each in found), SCENE_COLOURS, strict=False))
+    scenes = dict(zip(dict.fromkeys(each.scene for each in found), SCENARIO_COLOURS, strict=False))
     title = "Client-side load balancers: three nodes, sixteen independent clients"
     parts = [
         *axis.draw(TOP, bottom),
@@ -208,13 +208,13 @@ def balancing(found: Sequence[BalancerResult], moved: Mapping[str, float]) -> st
             "small",
         ),
         *_legend(LEFT, TOP - 18, list(scenes.items())),
-        text(MOVED_X, TOP - 14, "keys remapped", "small"),
-        text(MOVED_X, TOP - 2, "when a node joins", "small"),
+        text(REMAPPED_COLUMN_X, TOP - 14, "keys remapped", "small"),
+        text(REMAPPED_COLUMN_X, TOP - 2, "when a node joins", "small"),
     ]
     for position, balancer in enumerate(balancers):
         y = TOP + ROW * position
         parts += [
-            path(f"M{NAME_X} {y:.0f}H{MOVED_X + 110}", stroke="#ced4da"),
+            path(f"M{NAME_X} {y:.0f}H{REMAPPED_COLUMN_X + 110}", stroke="#ced4da"),
             text(NAME_X, y + 33, balancer),
         ]
         for place, each in enumerate(each for each in found if each.balancer == balancer):
@@ -231,8 +231,8 @@ def balancing(found: Sequence[BalancerResult], moved: Mapping[str, float]) -> st
                 )
             )
             parts.append(text(axis.at(each.p99_ms) + 5, line + 8, f"{each.p99_ms:,.0f}", "small"))
-        parts.append(text(MOVED_X, y + 33, f"{moved[balancer]:.0%}"))
-    return document(MOVED_X + 130, bottom + 50, title, parts)
+        parts.append(text(REMAPPED_COLUMN_X, y + 33, f"{moved[balancer]:.0%}"))
+    return document(REMAPPED_COLUMN_X + 130, bottom + 50, title, parts)
 
 
 def _legend(x: float, y: float, entries: Iterable[tuple[str, str]]) -> Iterable[Markup]:

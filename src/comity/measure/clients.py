@@ -56,7 +56,7 @@ class ProbeConnection(RespConnection):
         super().__init__(cluster, node)
         self.level = level
         self.sample: Sample | None = None
-        self._skip = 0
+        self._replies_to_skip = 0
         self._done: Callable[[Sample], None] = _ignore
 
     @property
@@ -77,10 +77,10 @@ class ProbeConnection(RespConnection):
         greeting = b""
         if not self.connection or self.generation != self.cluster.processes[self.node].generation:
             self.open(f"probe{self.node}")
-            self._skip = 0
+            self._replies_to_skip = 0
             if self.level:
                 greeting = encode("COMITY.CONSISTENCY", self.level)
-                self._skip = 1
+                self._replies_to_skip = 1
         self.write(greeting + command)
 
     def received(self, connection: int, data: bytes) -> None:
@@ -88,8 +88,8 @@ class ProbeConnection(RespConnection):
         if connection != self.connection:
             return
         for reply in self.parse_replies(data):
-            if self._skip:
-                self._skip -= 1
+            if self._replies_to_skip:
+                self._replies_to_skip -= 1
             else:
                 self._on_reply(reply)
 
@@ -148,9 +148,9 @@ class Probes:
         detect losses.
         """
         self.keys: dict[int, list[Key]] = {}
-        self.named: dict[str, Key] = {}
+        self.keys_by_name: dict[str, Key] = {}
         self._connections: dict[int, list[ProbeConnection]] = {node: [] for node in cluster.processes}
-        self._turn: dict[tuple[str, int], int] = {}
+        self._round_robin_counts: dict[tuple[str, int], int] = {}
         self._keys_created = 0
         self.reading = self.writing = self.writes_one_time_keys = True
         for node in cluster.processes:
@@ -159,7 +159,7 @@ class Probes:
     def _new_key(self, node: int) -> Key:
         self._keys_created += 1
         key = Key(f"{self.prefix}n{node}.{self._keys_created}")
-        self.named[key.name] = key
+        self.keys_by_name[key.name] = key
         return key
 
     def start(self, period_ns: int) -> None:
@@ -178,8 +178,8 @@ class Probes:
             self.write(node)
 
     def _next(self, kind: str, node: int, count: int) -> int:
-        turn = self._turn.get((kind, node), 0)
-        self._turn[kind, node] = turn + 1
+        turn = self._round_robin_counts.get((kind, node), 0)
+        self._round_robin_counts[kind, node] = turn + 1
         return turn % count
 
     def read(self, node: int) -> Sample:
@@ -205,7 +205,7 @@ class Probes:
         key.version += 1
         key.writing = True
         sample = Sample(kind=WRITE, node=node, key=key.name, sent_ns=self.world.now_ns, version=key.version)
-        self._send(sample, encode("SET", key.name, key.version), self._written)
+        self._send(sample, encode("SET", key.name, key.version), self._on_write_finished)
         return sample
 
     def _write_one_time_key(self, node: int) -> Sample:
@@ -215,8 +215,8 @@ class Probes:
         self._send(sample, encode("SET", name, 1), _ignore)
         return sample
 
-    def _written(self, sample: Sample) -> None:
-        key = self.named[sample.key]
+    def _on_write_finished(self, sample: Sample) -> None:
+        key = self.keys_by_name[sample.key]
         key.writing = False
         if sample.outcome == OK:
             key.acknowledged.append((sample.ended_ns, sample.version))

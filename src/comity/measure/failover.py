@@ -69,9 +69,9 @@ class _Writer:
         self.count += 1
         key = f"{NAME}:all" if self.count % 2 else f"{NAME}:own{self.node}"
         sample = Sample(kind=WRITE, node=self.node, key=key, sent_ns=self.cluster.world.now_ns)
-        self.connection.send(sample, encode("SET", key, self.count), self._written)
+        self.connection.send(sample, encode("SET", key, self.count), self._on_write_finished)
 
-    def _written(self, sample: Sample) -> None:
+    def _on_write_finished(self, sample: Sample) -> None:
         if sample.outcome == OK:
             self.acknowledged_ns.append(sample.ended_ns)
         else:

@@ -275,7 +275,7 @@ def _observations(
 
 def _staleness(probes: Probes, sample: Sample) -> tuple[int, int]:
     """Return a read's (staleness in ns, number of missed versions), or zeros if it is fresh."""
-    key = probes.named.get(sample.key)
+    key = probes.keys_by_name.get(sample.key)
     if sample.kind != READ or sample.outcome != OK or key is None:
         return 0, 0
     return missed_versions(key, sample.sent_ns, sample.version)
@@ -335,7 +335,7 @@ def _count_lost(cluster: MeasuredCluster, probes: Probes, plan: Plan) -> tuple[i
     probes.reading = False
     _wait(cluster, plan, lambda: not probes.waiting)
     wanted = [name for name, sample in probes.one_time_writes.items() if sample.outcome == OK]
-    wanted += [key.name for key in probes.named.values() if key.acknowledged]
+    wanted += [key.name for key in probes.keys_by_name.values() if key.acknowledged]
     shown: dict[str, int] = {}
     for node in cluster.processes:  # One node at a time, because concurrent reads of a key may contend.
         samples = [probes.read_once(node, name) for name in wanted]
@@ -350,7 +350,7 @@ def _count_lost(cluster: MeasuredCluster, probes: Probes, plan: Plan) -> tuple[i
         if name in probes.one_time_writes:
             lost += shown[name] < 1
         else:
-            lost += sum(version > shown[name] for _, version in probes.named[name].acknowledged)
+            lost += sum(version > shown[name] for _, version in probes.keys_by_name[name].acknowledged)
     return lost, len(wanted) - len(shown)
 
 

@@ -129,7 +129,7 @@ class Components:
         self._build_input()
 
     @property
-    def _common(self) -> tuple[NodeContext, ClientManager, KeyRouter, Admission]:
+    def _common_arguments(self) -> tuple[NodeContext, ClientManager, KeyRouter, Admission]:
         """The first four constructor arguments of most executors and command handlers."""
         return self.context, self.clients, self.router, self.admission
 
@@ -183,7 +183,7 @@ class Components:
         self.chartered = [self.factory.create_chartered(charter) for charter in config.charters]
 
     def _build_executors(self, upcalls: _Upcalls) -> None:
-        common, control = self._common, self.control
+        common, control = self._common_arguments, self.control
         self.scatter_gather = ScatterGather(*common, upcalls.dispatch)
         self.blocked = BlockedClients(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
@@ -233,7 +233,7 @@ class Components:
             self.keyspaces,
         )
         self.health, self.status = local.health, local.status
-        self.backup = BackupCommands(*self._common, control, self.jobs, peers)
+        self.backup = BackupCommands(*self._common_arguments, control, self.jobs, peers)
         self.cluster_status = ClusterStatus(
             context,
             config.version,
@@ -250,7 +250,7 @@ class Components:
 
     def _build_commands(self, upcalls: _Upcalls) -> None:
         """Build the table of the commands that the node answers itself."""
-        common, config, control, peers = self._common, self.config, self.control, self.peers
+        common, config, control, peers = self._common_arguments, self.config, self.control, self.peers
         locator = NodeLocator(self.context, self.router, peers, control)
         updates = CatalogueUpdates(*common, control)
         self.sentinel = SentinelCommands(*common, locator, self.slots, self.pubsub)
@@ -312,7 +312,7 @@ class Components:
         )
         dispatcher = Dispatcher(self.admission, self.router, executors)
         self.client_input = ClientInput(self.context, self.clients, self.access, dispatcher)
-        proxy_server = ProxyServer(*self._common, self.client_input.dispatch)
+        proxy_server = ProxyServer(*self._common_arguments, self.client_input.dispatch)
         self.peer_input = PeerInput(self.context, self.router, self.peers, self._peer_handlers(proxy_server))
 
     def _peer_handlers(self, proxy_server: ProxyServer) -> dict[int, PeerHandler]:

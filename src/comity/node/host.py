@@ -201,7 +201,7 @@ class Host(Components):
     def on_disk_space_restored(self) -> None:
         """Accept writes again and retry the postponed storage job, now that the disk reserve is restored."""
         if self.disk.on_space_restored():
-            self.jobs.try_now()
+            self.jobs.retry_now()
 
     def on_job_done(self, number: int, error: str | None = None) -> None:
         """Handle the completion of a storage job. `error` is None if the job succeeded."""

@@ -82,12 +82,12 @@ class EventLog:
         self._stream = stream
         self._render = _json if style == "json" else _plain
         self._threshold = LEVELS[level]
-        self._bound: dict[str, Any] = {}
+        self._bound_fields: dict[str, Any] = {}
         self._limiter = EventRateLimiter()
 
     def bind(self, **fields: Any) -> None:
         """Add fields to every event from now on."""
-        self._bound |= fields
+        self._bound_fields |= fields
 
     def emit(self, level: str, event: str, now_ns: int, /, **fields: Any) -> None:
         """Log an event, unless it is below the log level or over the rate limit, which errors bypass.
@@ -110,7 +110,7 @@ class EventLog:
         own = {"event": event, "message": message_of(event, fields), "level": level, "timestamp": when}
         if self._render is _json and "message_type" in fields:
             own["message"] = fields["message_type"]  # The released meaning of this key in `*.dropped` events.
-        line = self._render({**self._bound, **fields, **own})
+        line = self._render({**self._bound_fields, **fields, **own})
         self._stream.write(line + "\n")
         self._stream.flush()
 

@@ -72,7 +72,7 @@ class LoadGenerator:
             return ("MSET", *(part for _ in range(10) for part in (key(), self._value)))
         return ("PING",)
 
-    def _prepared(self, test: str) -> list[bytes]:
+    def _encode_pipelines(self, test: str) -> list[bytes]:
         """Return encoded pipelines of random commands for a test."""
         rng = random.Random(test)
         count = min(PREPARED_REQUESTS, max(1, PREPARED_REQUESTS * 10 // self._pipeline))
@@ -85,7 +85,7 @@ class LoadGenerator:
         """Run one test. Raise `OSError` if the server is unreachable or disconnects."""
         loop, login = asyncio.get_running_loop(), current()
         rounds = max(1, requests // (self._clients * self._pipeline))
-        prepared = self._prepared(test)
+        prepared = self._encode_pipelines(test)
         connections = []
         try:
             for number in range(self._clients):
@@ -142,11 +142,11 @@ class _Connection(asyncio.Protocol):
         self.latencies_s: list[float] = []
         self.errors = 0
         self.done = done
-        self._prepared = prepared
+        self._encoded_pipelines = prepared
         self._next = start
-        self._left = rounds
+        self._pipelines_left = rounds
         self._pipeline = pipeline
-        self._waiting = 0
+        self._pending_replies = 0
         self._sent_at = 0.0
         self._reader = hiredis.Reader()
         self._transport: asyncio.Transport | None = None
@@ -174,9 +174,9 @@ class _Connection(asyncio.Protocol):
     def send(self) -> None:
         """Send the next pipeline."""
         assert self._transport is not None
-        self._waiting = self._pipeline
+        self._pending_replies = self._pipeline
         self._sent_at = time.perf_counter()
-        self._transport.write(self._prepared[self._next % len(self._prepared)])
+        self._transport.write(self._encoded_pipelines[self._next % len(self._encoded_pipelines)])
         self._next += 1
 
     def data_received(self, data: bytes) -> None:
@@ -186,14 +186,14 @@ class _Connection(asyncio.Protocol):
             if self._auth_reply is not None and not self._auth_reply.done():
                 self._auth_reply.set_result(reply)
                 return
-            self._waiting -= 1
+            self._pending_replies -= 1
             if isinstance(reply, hiredis.ReplyError):
                 self.errors += 1
-        if self._waiting:
+        if self._pending_replies:
             return
         self.latencies_s.append(time.perf_counter() - self._sent_at)
-        self._left -= 1
-        if self._left:
+        self._pipelines_left -= 1
+        if self._pipelines_left:
             self.send()
         elif not self.done.done():
             self.done.set_result(None)

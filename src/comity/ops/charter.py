@@ -24,7 +24,7 @@ from comity.protocols.byzantine import ByzantineOptions
 from comity.protocols.byzantine.charter import Charter, CharterError, Replica, write_charters
 from comity.protocols.byzantine.messages import DoubleVote
 from comity.protocols.byzantine.signatures import KEY_BYTES, key_of
-from comity.server.charters import charter_at, secret_at
+from comity.server.charters import read_charter_file, read_signing_key_file
 from comity.server.config import ServerConfig
 from comity.server.pki_dir import write
 
@@ -84,7 +84,7 @@ def amend_charter(
     `add` has the syntax of `--members`. `open_` sets whether replicas accept unsigned writes; None keeps the
     current setting.
     """
-    versions, directory = charter_at(file), file.parent
+    versions, directory = read_charter_file(file), file.parent
     last = versions[-1]
     is_open = all(each.open for each in last.replicas.values()) if open_ is None else open_
     kept = {node: replace(each, open=is_open) for node, each in last.replicas.items()}
@@ -183,11 +183,11 @@ def _public_key(directory: Path, owner: str) -> bytes:
     path = directory / f"{_safe_file_name(owner)}.key"
     if not path.exists():
         write(path, secrets.token_hex(KEY_BYTES).encode() + b"\n")
-    return key_of(secret_at(path))
+    return key_of(read_signing_key_file(path))
 
 
 def _sign(path: Path, before: list[Charter], charter: Charter) -> None:
-    signed = charter.signed(secret_at(path.parent / "operator.key"))
+    signed = charter.signed(read_signing_key_file(path.parent / "operator.key"))
     if error := signed.invalid_reason(before[-1] if before else None):
         raise CharterError(f"invalid charter: {error}")
     write(path, write_charters([*before, signed]))

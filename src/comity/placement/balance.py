@@ -113,14 +113,14 @@ class _Costs:
         min_work = MIN_SAMPLE_SHARE * max(work.values(), default=0.0)
         self._command = {node: part / work[node] for node, part in busy.items() if work[node] > min_work}
         known = sorted(self._command.values())
-        self._usual = known[len(known) // 2] if known else 0.0
+        self._median_command_cost = known[len(known) // 2] if known else 0.0
 
     def of(self, commands: float, node: int) -> float:
         """Return the CPU utilization that a command rate causes on a node.
 
         A node whose cost per command was not measured gets the median cost.
         """
-        return commands * self._command.get(node, self._usual)
+        return commands * self._command.get(node, self._median_command_cost)
 
 
 def _best_step(

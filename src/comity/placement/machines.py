@@ -36,16 +36,16 @@ class Layout:
     def __init__(self, machines: Mapping[int, Machine] = NONE, groups: Iterable[Sequence[int]] = ()) -> None:
         self.machines = machines
         self._groups: Counter[int] = Counter()
-        self._led: Counter[int] = Counter()
-        self._together: Counter[tuple[int, int]] = Counter()
+        self._leader_counts: Counter[int] = Counter()
+        self._shared_group_counts: Counter[tuple[int, int]] = Counter()
         for nodes in groups:
             self.add(nodes)
 
     def add(self, nodes: Sequence[int]) -> None:
         """Record a group on these nodes, of which the first is its preferred leader."""
         self._groups.update(nodes)
-        self._led[nodes[0]] += 1
-        self._together.update(permutations(nodes, 2))
+        self._leader_counts[nodes[0]] += 1
+        self._shared_group_counts.update(permutations(nodes, 2))
 
     def choose(self, possible: Sequence[int], count: int, beside: Sequence[int] = ()) -> list[int]:
         """Choose `count` of the `possible` nodes for a group that already has replicas on `beside`.
@@ -60,7 +60,7 @@ class Layout:
         def rank(node: int) -> tuple[int, int, int]:
             here, others = self.machines.get(node, UNLABELLED), (*beside, *chosen)
             near = sum(shared_labels(here, self.machines.get(other, UNLABELLED)) for other in others)
-            return near, self._groups[node], -sum(self._together[node, other] for other in others)
+            return near, self._groups[node], -sum(self._shared_group_counts[node, other] for other in others)
 
         while left and len(chosen) < count:
             best = min(left, key=rank)
@@ -70,4 +70,4 @@ class Layout:
 
     def order_for_leadership(self, nodes: Iterable[int]) -> tuple[int, ...]:
         """Return the nodes sorted by how many groups they lead, fewest first."""
-        return tuple(sorted(nodes, key=self._led.__getitem__))
+        return tuple(sorted(nodes, key=self._leader_counts.__getitem__))

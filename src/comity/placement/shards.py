@@ -15,19 +15,23 @@ RANGE = "range"
 SLOT_BYTES = 2
 
 
-def _nowhere(key: bytes) -> bytes:
+def _constant_point(key: bytes) -> bytes:
     return b""
 
 
-def _slot(key: bytes) -> bytes:
+def _slot_point(key: bytes) -> bytes:
     return slot_of(key).to_bytes(SLOT_BYTES, "big")
 
 
-def _itself(key: bytes) -> bytes:
+def _key_point(key: bytes) -> bytes:
     return key
 
 
-PARTITIONS: dict[str, Callable[[bytes], bytes]] = {WHOLE: _nowhere, HASH: _slot, RANGE: _itself}
+PARTITIONS: dict[str, Callable[[bytes], bytes]] = {
+    WHOLE: _constant_point,
+    HASH: _slot_point,
+    RANGE: _key_point,
+}
 """For each partitioning, the function that maps a key to its point (its position in the shard map),
 as bytes.
 """

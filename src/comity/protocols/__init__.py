@@ -18,7 +18,7 @@ from comity.replica import KeyedProtocol, Protocol
 __all__ = ["beside", "load"]
 
 
-def _folders() -> Iterator[tuple[str, Protocol | KeyedProtocol]]:
+def _builtin_protocols() -> Iterator[tuple[str, Protocol | KeyedProtocol]]:
     """Yield (package name, protocol) for each built-in protocol, ordered by package name."""
     for module in sorted(pkgutil.iter_modules(__path__), key=lambda module: module.name):
         folder = f"{__name__}.{module.name}"
@@ -30,7 +30,7 @@ def _folders() -> Iterator[tuple[str, Protocol | KeyedProtocol]]:
 def load() -> dict[str, Protocol | KeyedProtocol]:
     """Return the built-in protocols by name. Raises `ValueError` if two have the same name."""
     found: dict[str, Protocol | KeyedProtocol] = {}
-    for _, protocol in _folders():
+    for _, protocol in _builtin_protocols():
         if protocol.name in found:
             raise ValueError(f"two protocols have the name {protocol.name!r}")
         found[protocol.name] = protocol
@@ -42,6 +42,6 @@ def beside(module: str) -> dict[str, ModuleType]:
     module = {"trials": "sim_profiles", "promise": "guarantees"}.get(module, module)  # Earlier names.
     return {
         protocol.name: importlib.import_module(f"{folder}.{module}")
-        for folder, protocol in _folders()
+        for folder, protocol in _builtin_protocols()
         if find_spec(f"{folder}.{module}") is not None
     }

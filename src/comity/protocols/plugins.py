@@ -75,7 +75,7 @@ def check_name(name: str) -> None:
 def read(source: str) -> Plugin:
     """Import and validate the plugin at `source`. Raises `UnusableProtocol`."""
     with blamed(source):
-        module = from_path(Path(source).resolve()) if is_path(source) else _installed(source)
+        module = from_path(Path(source).resolve()) if is_path(source) else _import_entry_point(source)
         protocol = getattr(module, "PROTOCOL", None)
         if not isinstance(protocol, Protocol | KeyedProtocol):
             raise UnusableProtocol("it must set PROTOCOL to a Protocol or a KeyedProtocol of comity.replica")
@@ -155,7 +155,7 @@ def from_path(path: Path) -> ModuleType:
     return module
 
 
-def _installed(name: str) -> ModuleType:
+def _import_entry_point(name: str) -> ModuleType:
     from importlib.metadata import entry_points
 
     points = entry_points(group=GROUP)

@@ -121,13 +121,15 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
 
     def on_minority(self, level: str, replicas: int, *, writes: bool) -> str:
         """Return whether a minority partition serves reads (or writes) at `level`: `YES`, `NO` or `SOME`."""
-        return self._on(level, range(1, replicas // 2 + 1), replicas, writes, majority=False)
+        return self._availability(level, range(1, replicas // 2 + 1), replicas, writes, majority=False)
 
     def on_majority(self, level: str, replicas: int, *, writes: bool) -> str:
         """Return whether a majority partition serves reads (or writes) at `level`, after failover."""
-        return self._on(level, range(replicas // 2 + 1, replicas + 1), replicas, writes, majority=True)
+        return self._availability(
+            level, range(replicas // 2 + 1, replicas + 1), replicas, writes, majority=True
+        )
 
-    def _on(self, level: str, sizes: range, replicas: int, writes: bool, *, majority: bool) -> str:
+    def _availability(self, level: str, sizes: range, replicas: int, writes: bool, *, majority: bool) -> str:
         service = self.at(level)
         place, quorum = (
             (service.writes, service.write_quorum) if writes else (service.reads, service.read_quorum)

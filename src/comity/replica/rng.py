@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 _WORDS = struct.Struct(">8Q")
 _WORD_VALUES = 1 << 64
-_UNITS = 1 << 53
+_FLOAT_STEPS = 1 << 53
 
 
 class SeededRng:
@@ -54,7 +54,7 @@ class SeededRng:
     def unit(self) -> float:
         """Return a random float in [0, 1) with 53 bits of precision."""
         words = self._words
-        return ((words.pop() if words else self.word()) >> 11) / _UNITS
+        return ((words.pop() if words else self.word()) >> 11) / _FLOAT_STEPS
 
     def chance(self, probability: float) -> bool:
         """Return True with the given probability."""

@@ -18,7 +18,7 @@ ENCRYPTED_MARKER = 0xC1
 KEY_BYTES, NONCE_PREFIX_BYTES, COUNTER_BYTES = 32, 8, 4
 MAX_KEYS = 255
 """The limit on data keys, whose ID is stored in one byte."""
-_HEAD = 2 + NONCE_PREFIX_BYTES + COUNTER_BYTES
+_HEADER_BYTES = 2 + NONCE_PREFIX_BYTES + COUNTER_BYTES
 
 
 class WrongKeyError(ValueError):
@@ -34,7 +34,7 @@ class Cipher:
     """
 
     def __init__(self, keys: Mapping[int, bytes], names: bytes, start: bytes) -> None:
-        self._names = AESSIV(names)
+        self._name_cipher = AESSIV(names)
         self._start = start
         self._count = count()
         self.set_keys(keys)
@@ -42,7 +42,7 @@ class Cipher:
     def set_keys(self, keys: Mapping[int, bytes]) -> None:
         """Replace the value keys. The one with the highest ID encrypts from now on."""
         self._keys = {number: AESGCM(key) for number, key in keys.items()}
-        self._newest = max(keys)
+        self._newest_key_id = max(keys)
 
     def encrypt(self, data: bytes, place: bytes = b"") -> bytes:
         """Encrypt `data`, bound to the location `place` as associated data."""
@@ -50,7 +50,7 @@ class Cipher:
         nonce = (self._nonce_prefix(rounds) if rounds else self._start) + number.to_bytes(
             COUNTER_BYTES, "big"
         )
-        newest = self._newest  # Read once, because another thread may rotate the keys.
+        newest = self._newest_key_id  # Read once, because another thread may rotate the keys.
         return bytes((ENCRYPTED_MARKER, newest)) + nonce + self._keys[newest].encrypt(nonce, data, place)
 
     def _nonce_prefix(self, rounds: int) -> bytes:
@@ -59,11 +59,11 @@ class Cipher:
 
     def decrypt(self, data: bytes, place: bytes = b"") -> bytes:
         """Decrypt and authenticate data that was encrypted for `place`. Raises `WrongKeyError`."""
-        key = self._keys.get(data[1]) if len(data) > _HEAD and data[0] == ENCRYPTED_MARKER else None
+        key = self._keys.get(data[1]) if len(data) > _HEADER_BYTES and data[0] == ENCRYPTED_MARKER else None
         if key is None:
             raise WrongKeyError("the data was encrypted with an unknown key")
         try:
-            return key.decrypt(data[2:_HEAD], data[_HEAD:], place)
+            return key.decrypt(data[2:_HEADER_BYTES], data[_HEADER_BYTES:], place)
         except InvalidTag:
             raise WrongKeyError("the data was modified, or encrypted with a different key") from None
 
@@ -71,11 +71,11 @@ class Cipher:
         """Encrypt a key name deterministically. The result reveals only its length and which names
         are equal.
         """
-        return self._names.encrypt(name, None) if name else b""
+        return self._name_cipher.encrypt(name, None) if name else b""
 
     def decrypt_name(self, hidden: bytes) -> bytes:
         """Decrypt a key name. Raises `WrongKeyError`."""
         try:
-            return self._names.decrypt(hidden, None) if hidden else b""
+            return self._name_cipher.decrypt(hidden, None) if hidden else b""
         except InvalidTag:
             raise WrongKeyError("the key name was encrypted with a different key") from None

@@ -6,7 +6,7 @@ from comity.store.categories import CATEGORIES
 from comity.store.command import Command
 from comity.store.command_table import TABLE
 
-_WITHIN = {
+_ACL_ONLY_SUBCOMMANDS = {
     "memory": "doctor help malloc-stats purge stats usage",
     "object": "encoding freq help idletime refcount",
     "xgroup": "create createconsumer delconsumer destroy help setid",
@@ -22,7 +22,10 @@ UNIMPLEMENTED = frozenset(_UNIMPLEMENTED.split())
 
 
 def _parts() -> dict[str, frozenset[str]]:
-    found = {name: frozenset(f"{name}|{part}" for part in parts.split()) for name, parts in _WITHIN.items()}
+    found = {
+        name: frozenset(f"{name}|{part}" for part in parts.split())
+        for name, parts in _ACL_ONLY_SUBCOMMANDS.items()
+    }
     for entry in TABLE.values():
         if entry.subcommands:
             found[entry.name.decode().lower()] = frozenset(

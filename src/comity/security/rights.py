@@ -21,10 +21,10 @@ _EVERY_KEY = {b"FLUSHALL": WRITES, b"FLUSHDB": WRITES, b"RANDOMKEY": 0, b"COMITY
 """Commands that implicitly access all keys, with the permission that they need."""
 _LISTS_KEYS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."
-_SPECIAL = b"*?[\\"
+_GLOB_CHARACTERS = b"*?[\\"
 _MAX_COMPARED_BYTES = 1024
 """Only this many bytes of a range's bounds are compared."""
-_CHANGES = frozenset({b"SET", b"INCRBY"})
+_BITFIELD_WRITES = frozenset({b"SET", b"INCRBY"})
 
 
 class Denial(NamedTuple):
@@ -180,7 +180,7 @@ class Permissions:
             if denied is None:
                 self._cache_decision(command, scope)
                 return None
-            if worst is None or _weight(denied, args) > _weight(worst, args):
+            if worst is None or _denial_rank(denied, args) > _denial_rank(worst, args):
                 worst = denied
         return worst
 
@@ -210,7 +210,7 @@ class Permissions:
         return any(scope.all_keys or scope.allows_key(key, 0) for scope in self._scopes)
 
 
-def _weight(denied: Denial, args: list[bytes]) -> tuple[int, int]:
+def _denial_rank(denied: Denial, args: list[bytes]) -> tuple[int, int]:
     """Rank a denial. Of several selectors' denials, the one that passed the most checks is reported."""
     place = args.index(denied.name) if denied.name in args else 0
     return (COMMAND, KEY, CHANNEL).index(denied.missing), place
@@ -239,7 +239,7 @@ def _variable_access(name: bytes, args: list[bytes]) -> int:
     options = {word.upper() for word in args[3 if name == b"SET" else 2 :]}
     if name == b"SET":
         return WRITES | (READS if b"GET" in options else 0)
-    return READS | (0 if options.isdisjoint(_CHANGES) else WRITES)
+    return READS | (0 if options.isdisjoint(_BITFIELD_WRITES) else WRITES)
 
 
 def _pattern_of(args: list[bytes]) -> bytes:
@@ -261,10 +261,13 @@ def _range_pattern(start: bytes, end: bytes) -> bytes:
         size = min(len(start), len(end), _MAX_COMPARED_BYTES)
     elif size + 1 == len(end) and start[size] + 1 == end[size]:
         size += 1  # As from `orders:` to `orders;`.
-    return b"".join([b"\\%c" % byte if byte in _SPECIAL else b"%c" % byte for byte in start[:size]]) + b"*"
+    return (
+        b"".join([b"\\%c" % byte if byte in _GLOB_CHARACTERS else b"%c" % byte for byte in start[:size]])
+        + b"*"
+    )
 
 
 def _literal_prefix(pattern: bytes) -> bytes:
     """Return the part of a glob pattern before its first special character."""
-    end = next((at for at, byte in enumerate(pattern) if byte in _SPECIAL), len(pattern))
+    end = next((at for at, byte in enumerate(pattern) if byte in _GLOB_CHARACTERS), len(pattern))
     return pattern[:end]

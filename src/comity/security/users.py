@@ -19,7 +19,9 @@ ANYTHING = READS | WRITES
 
 UNKNOWN = "Unknown command or category name in ACL"
 SYNTAX = "Syntax error"
-NO_HASH = "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
+INVALID_HASH_ERROR = (
+    "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
+)
 MAX_RULES = 1000
 """The limit on a user's rules, because each rule is compared with all the others."""
 _MAX_ARGON2_COSTS = (256 << 10, 16, 16)
@@ -58,7 +60,7 @@ class Selector(msgspec.Struct, frozen=True, kw_only=True):
         """Return the names of the commands that are allowed with any arguments."""
         found = ALL if self.everything else frozenset()
         for rule in self.commands:
-            names = _named(rule[1:])
+            names = _commands_named_by(rule[1:])
             if rule == "-config|set":
                 names |= _CHANGE_SETTINGS
             found = found | names if rule[0] == "+" else found - names
@@ -70,7 +72,7 @@ class Selector(msgspec.Struct, frozen=True, kw_only=True):
         for rule in self.commands:
             name = rule[1:]
             if rule[0] == "-":
-                found -= {each for each in found if each.partition("|")[0] in _named(name)}
+                found -= {each for each in found if each.partition("|")[0] in _commands_named_by(name)}
             elif "|" in name and name not in ALL:
                 found.add(name)
         return frozenset(found)
@@ -135,8 +137,8 @@ def _apply_rule(user: User, rule: bytes) -> User:
     replace = msgspec.structs.replace
     if not rule:
         return user
-    if word in _STATES:
-        return replace(user, **_STATES[word])
+    if word in _USER_FLAG_RULES:
+        return replace(user, **_USER_FLAG_RULES[word])
     if word == b"reset":
         return User()
     if word == b"clearselectors":
@@ -156,7 +158,7 @@ def _apply_rule(user: User, rule: bytes) -> User:
     return replace(user, root=_apply_selector_rule(user.root, rule))
 
 
-_STATES: dict[bytes, dict[str, object]] = {
+_USER_FLAG_RULES: dict[bytes, dict[str, object]] = {
     b"on": {"enabled": True},
     b"off": {"enabled": False},
     b"nopass": {"nopass": True, "passwords": ()},
@@ -182,7 +184,7 @@ def _password(rule: bytes) -> str:
             )
         return rule.decode()
     if not _HASH.fullmatch(rule[1:]):
-        raise RuleError(NO_HASH)
+        raise RuleError(INVALID_HASH_ERROR)
     return rule[1:].decode()
 
 
@@ -190,8 +192,8 @@ def _apply_selector_rule(selector: Selector, rule: bytes) -> Selector:
     """Return the selector with one rule applied."""
     replace = msgspec.structs.replace
     word = _ALIASES.get(rule.lower(), rule.lower())
-    if word in _SCOPES:
-        return replace(selector, **_SCOPES[word])
+    if word in _SELECTOR_FLAG_RULES:
+        return replace(selector, **_SELECTOR_FLAG_RULES[word])
     if rule[:1] in b"~%" and rule:
         return _with_key(selector, rule)
     if rule[:1] == b"&":
@@ -212,7 +214,7 @@ def _apply_selector_rule(selector: Selector, rule: bytes) -> Selector:
     raise RuleError(SYNTAX)
 
 
-_SCOPES: dict[bytes, dict[str, object]] = {
+_SELECTOR_FLAG_RULES: dict[bytes, dict[str, object]] = {
     b"allkeys": {"all_keys": True, "keys": ()},
     b"resetkeys": {"all_keys": False, "keys": ()},
     b"allchannels": {"all_channels": True, "channels": ()},
@@ -264,7 +266,7 @@ def _check_name(sign: str, name: str) -> None:
         raise RuleError(UNKNOWN)
 
 
-def _named(name: str) -> frozenset[str]:
+def _commands_named_by(name: str) -> frozenset[str]:
     """Return the commands that a command name or `@category` covers."""
     if name.startswith("@"):
         return of_category(name[1:]) or frozenset()
@@ -275,7 +277,10 @@ def redact_rule(rule: bytes) -> bytes:
     """Return a rule in a form that is safe to log: a possible password is cut after its first byte."""
     word = rule.lower()
     plain = (
-        rule[:1] in b"~%&+-" or word in _STATES or word in _SCOPES or word in (b"reset", b"clearselectors")
+        rule[:1] in b"~%&+-"
+        or word in _USER_FLAG_RULES
+        or word in _SELECTOR_FLAG_RULES
+        or word in (b"reset", b"clearselectors")
     )
     return rule if plain else rule[:1] + b"..."
 
@@ -287,8 +292,8 @@ def described(user: User) -> bytes:
     """Return the rules that define a user, in the order of ACL LIST."""
     parts = [word.encode() for word in flags_of(user)]
     parts += [(password if password[0] == "$" else f"#{password}").encode() for password in user.passwords]
-    parts.append(_described(user.root))
-    parts += [b"(%b)" % _described(selector) for selector in user.selectors]
+    parts.append(_format_selector(user.root))
+    parts += [b"(%b)" % _format_selector(selector) for selector in user.selectors]
     return b" ".join(parts)
 
 
@@ -311,7 +316,7 @@ def flags_of(user: User) -> list[str]:
     return [*flags, "skip-sanitize-payload" if user.trusted else "sanitize-payload"]
 
 
-def _described(selector: Selector) -> bytes:
+def _format_selector(selector: Selector) -> bytes:
     channels = channels_of(selector)
     if not selector.all_channels:
         channels = b" ".join([b"resetchannels", channels]).rstrip()

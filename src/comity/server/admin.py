@@ -89,7 +89,7 @@ class AdminPort:
         self.driver = driver
         self.allowed_hosts = frozenset(map(_host_name, allowed_hosts))
         self.tls = tls
-        self._checking: set[asyncio.Future[bool]] = set()
+        self._argon2_checks: set[asyncio.Future[bool]] = set()
         self.routes = {
             "/health": AdminRoute(self.health),
             "/status": AdminRoute(self.status, required_command=(b"COMITY.STATUS",)),
@@ -155,13 +155,13 @@ class AdminPort:
             return None
         rights = found.rights
         if found.argon2_hashes:
-            if len(self._checking) >= MAX_ARGON2_CHECKS:
+            if len(self._argon2_checks) >= MAX_ARGON2_CHECKS:
                 return None
             checked = asyncio.get_running_loop().run_in_executor(
                 None, matches_argon2, found.argon2_hashes, password
             )
-            self._checking.add(checked)
-            checked.add_done_callback(self._checking.discard)
+            self._argon2_checks.add(checked)
+            checked.add_done_callback(self._argon2_checks.discard)
             rights = (
                 host.authenticator.permissions_if_unchanged(name, found.argon2_hashes)
                 if await checked

@@ -24,7 +24,7 @@ class BallastFile:
 
     def __init__(self, path: str, max_bytes: int = RESERVE_BYTES) -> None:
         self._path = path
-        self._changing = threading.Lock()
+        self._resize_lock = threading.Lock()
         disk = os.statvfs(os.path.dirname(path))
         self._full_size = min(max_bytes, disk.f_blocks * disk.f_frsize // DISK_DIVISOR)
 
@@ -33,7 +33,7 @@ class BallastFile:
 
         Return False if nothing was freed. The last part of the ballast is freed only for small writes.
         """
-        with self._changing:
+        with self._resize_lock:
             try:
                 size = os.stat(self._path).st_size
                 if wanted > SMALL_BYTES and size <= self._full_size // SMALL_WRITE_DIVISOR:
@@ -48,7 +48,7 @@ class BallastFile:
 
         Return True if it now has its full size.
         """
-        with self._changing:
+        with self._resize_lock:
             fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
             try:
                 size = os.fstat(fd).st_size

@@ -19,7 +19,7 @@ from comity.protocols.byzantine.signatures import key_of
 from comity.server.errors import SettingsError
 
 
-def charter_at(path: Path) -> list[Charter]:
+def read_charter_file(path: Path) -> list[Charter]:
     """Read all versions of a charter from a file. Raises `SettingsError`."""
     try:
         return read_charters(path.read_bytes())
@@ -27,7 +27,7 @@ def charter_at(path: Path) -> list[Charter]:
         raise _unusable(path, error) from None
 
 
-def secret_at(path: Path) -> bytes:
+def read_signing_key_file(path: Path) -> bytes:
     """Read a private signing key from a file. Raises `SettingsError`."""
     try:
         return read_secret(path.read_bytes())
@@ -44,14 +44,14 @@ def charters_in(directory: Path, node: int) -> tuple[tuple[bytes, ...], bytes]:
 
     The key is required if a charter lists the node. Raises `SettingsError`.
     """
-    found = [charter_at(path) for path in sorted(directory.glob("*.charter"))]
+    found = [read_charter_file(path) for path in sorted(directory.glob("*.charter"))]
     if not found:
         raise SettingsError(
             f"charters: found no charter in {directory}", "create one with `comity charter create`"
         )
     path = directory / f"node-{node}.key"
     named = [versions[-1] for versions in found if node in versions[-1].replicas]
-    secret = secret_at(path) if named or path.exists() else b""
+    secret = read_signing_key_file(path) if named or path.exists() else b""
     for charter in named:
         if charter.replicas[node].key != key_of(secret):
             raise SettingsError(

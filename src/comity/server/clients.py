@@ -99,12 +99,12 @@ class Loopback:
         self.written_bytes = 0
         self.transport = self
         self.write = receive
-        self._held: list[bytes] | None = None
+        self._buffered_requests: list[bytes] | None = None
 
     def send(self, data: bytes) -> None:
         """Pass requests to the node, or buffer them while reading is paused."""
-        if self._held is not None:
-            self._held.append(data)
+        if self._buffered_requests is not None:
+            self._buffered_requests.append(data)
             return
         driver = self.port.driver
         if driver.deliver(driver.host.client_input.on_data, self.number, data):
@@ -112,12 +112,12 @@ class Loopback:
 
     def pause_reading(self) -> None:
         """Buffer further requests."""
-        if self._held is None:
-            self._held = []
+        if self._buffered_requests is None:
+            self._buffered_requests = []
 
     def resume_reading(self) -> None:
         """Pass on the buffered requests."""
-        held, self._held = self._held, None
+        held, self._buffered_requests = self._buffered_requests, None
         if held:
             self.send(b"".join(held))
 

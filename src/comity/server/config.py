@@ -29,7 +29,7 @@ from comity.server.tls import CLUSTER_KEY, USERS
 
 ENGINES = ("rocksdb", "memory")
 PREFIX = "COMITY_"
-NO_SETTINGS = frozenset({"COMITY_CONFIG", "COMITY_URL", "COMITY_CA", "COMITY_AUTHORITY"})
+CLI_ONLY_VARIABLES = frozenset({"COMITY_CONFIG", "COMITY_URL", "COMITY_CA", "COMITY_AUTHORITY"})
 """Environment variables that configure the command line rather than a node."""
 ALIASES = {"join_token": "invitation", "cluster_key_file": "key_file"}
 """The documented name of a setting -> its field in `ServerConfig`. Both names are accepted."""
@@ -127,7 +127,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
                 charters=charters,
                 signing_key=signing_key,
                 charters_only=self.charters_only,
-                machine=Machine(_labels(self.labels), self.cluster_address),
+                machine=Machine(_parse_labels(self.labels), self.cluster_address),
             )
         except (ConfigError, msgspec.ValidationError) as error:
             raise SettingsError(str(error)) from error
@@ -136,7 +136,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         """Return the configured members, or by default this node alone."""
         if not self.members:
             return () if self.joining else (self._own(),)
-        return tuple(_member(part.strip()) for part in self.members.split(","))
+        return tuple(_parse_member(part.strip()) for part in self.members.split(","))
 
     @property
     def cluster_address(self) -> str:
@@ -145,7 +145,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     def _users(self) -> dict[bytes, bytes]:
         """Return the ACL users that a new cluster starts with."""
-        return users_in(os.path.join(self.secrets, USERS)) if self.secrets else {}
+        return read_users_file(os.path.join(self.secrets, USERS)) if self.secrets else {}
 
     def audit_path(self) -> str:
         """Return the audit log's directory, or "" if the audit log is disabled."""
@@ -179,7 +179,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         successor = read_replacement(self.data) if self.engine != "memory" else None
         if successor is None or self.node not in (successor.place, successor.node):
             return self
-        members = {member.node: member for member in map(_member, successor.members.split(","))}
+        members = {member.node: member for member in map(_parse_member, successor.members.split(","))}
         now = {member.node: member for member in self.membership() if self.members}
         if successor.place in now:
             now[successor.node] = now.pop(successor.place)
@@ -211,7 +211,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(KeyspaceConfig(name=name, options=options) for name in dict.fromkeys(names))
 
 
-def _labels(text: str) -> dict[str, str]:
+def _parse_labels(text: str) -> dict[str, str]:
     labels: dict[str, str] = {}
     for part in filter(None, text.split(",")):
         name, equals, value = part.partition("=")
@@ -223,17 +223,17 @@ def _labels(text: str) -> dict[str, str]:
     return labels
 
 
-def _member(text: str) -> Member:
+def _parse_member(text: str) -> Member:
     number, equals, addresses = text.partition("=")
     peer, _, redis = addresses.partition("/")
     if not equals or not number.strip().isdigit():
         raise SettingsError(f"members: {text!r} is not NODE=PEER_HOST:PORT/REDIS_HOST:PORT")
     for address in filter(None, (peer, redis)):
-        _address("members", address)
+        _check_address("members", address)
     return Member(int(number), peer, redis)
 
 
-def users_in(path: str) -> dict[bytes, bytes]:
+def read_users_file(path: str) -> dict[bytes, bytes]:
     """Read ACL users from a file in the format of ACL LIST. Raises `SettingsError`."""
     found: dict[bytes, bytes] = {}
     try:
@@ -269,7 +269,7 @@ def is_externally_reachable(address: str) -> bool:
         return host != "localhost"
 
 
-def _address(name: str, text: str) -> None:
+def _check_address(name: str, text: str) -> None:
     try:
         split_address(text)
     except ValueError as error:
@@ -289,7 +289,7 @@ def load(
         ("the environment", _from_environment(environment)),
         ("the command line", {name: value for name, value in flags.items() if value is not None}),
     ):
-        for name, value in _by_field(found).items():
+        for name, value in _resolve_aliases(found).items():
             if name == "keyspace" or (name == "keyspaces" and not isinstance(value, str)):
                 # [keyspaces.NAME] in a file, --keyspace on the command line: by name, the latter wins.
                 values["keyspace"] = {**values.get("keyspace", {}), **parse_keyspace_tables(value, source)}
@@ -302,12 +302,12 @@ def load(
             sources[name] = source
     for name in values:
         if name not in ServerConfig.__struct_fields__:
-            raise SettingsError(f"unknown setting {name!r} in {sources[name]}{_nearest(name)}")
+            raise SettingsError(f"unknown setting {name!r} in {sources[name]}{_spelling_hint(name)}")
     for name in ("protocol", "admin_hosts"):
         if isinstance(values.get(name), str):
             values[name] = [part.strip() for part in values[name].split(",") if part.strip()]
     for table, options in (("bounds", NodeLimits), ("raft", RaftOptions)):
-        values[table] = _table(table, values.get(table, {}), options, sources.get(table, ""))
+        values[table] = _parse_option_table(table, values.get(table, {}), options, sources.get(table, ""))
     for name in ("cache_bytes", "block_cache_bytes", "reserve_bytes"):
         if name in values:
             values[name] = _number(name, values[name])
@@ -320,13 +320,13 @@ def load(
     return settings
 
 
-def _by_field(found: Mapping[str, Any]) -> dict[str, Any]:
+def _resolve_aliases(found: Mapping[str, Any]) -> dict[str, Any]:
     """Resolve `ALIASES`. If one source has both names of a setting, the documented name wins."""
     plain = {name: value for name, value in found.items() if name not in ALIASES}
     return plain | {field: found[name] for name, field in ALIASES.items() if name in found}
 
 
-def _nearest(name: str) -> str:
+def _spelling_hint(name: str) -> str:
     close = difflib.get_close_matches(name, [*ServerConfig.__struct_fields__, *ALIASES], 1)
     return f"; did you mean {close[0]!r}?" if close else ""
 
@@ -344,7 +344,7 @@ def _from_file(path: str) -> dict[str, Any]:
 def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for variable, text in environment.items():
-        if not variable.startswith(PREFIX) or variable in NO_SETTINGS:
+        if not variable.startswith(PREFIX) or variable in CLI_ONLY_VARIABLES:
             continue
         name = variable.removeprefix(PREFIX).lower()
         for table in ("bounds", "raft"):
@@ -356,7 +356,9 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     return values
 
 
-def _table(table: str, values: object, options: type[msgspec.Struct], source: str) -> dict[str, Any]:
+def _parse_option_table(
+    table: str, values: object, options: type[msgspec.Struct], source: str
+) -> dict[str, Any]:
     """Validate a table of options, parsing units: "250ms" for `*_ns` names and "64mb" for `*_bytes`."""
     if not isinstance(values, dict):
         raise SettingsError(f"{table} from {source} must be a table")
@@ -403,7 +405,7 @@ def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
     for name in ("redis", "peer", "admin"):
         text = getattr(settings, name)
         if text or name != "admin":
-            _address(name, text)
+            _check_address(name, text)
         if (
             text
             and not (settings.secrets and settings.tls == "on")
@@ -422,7 +424,7 @@ def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
             )
     if not 0 <= settings.cluster_port < 1 << 16:
         raise SettingsError(f"cluster_port is {settings.cluster_port}; it must be 0 to 65535")
-    _labels(settings.labels)
+    _parse_labels(settings.labels)
     if settings.charters_only and not settings.charters:
         raise SettingsError("charters_only requires charters", "pass their directory with --charters")
     if settings.tls not in ("on", "optional"):

@@ -136,12 +136,12 @@ class DataDirectory:
         """Whether this is the first time the directory is used."""
         self.name = ""
         """A random ID that distinguishes this directory from any other of the same node; "" in old files."""
-        self._make()
+        self._create_directory()
         self._reject_foreign()
         self._lock()
         try:
             self._apply_replacement(node)
-            self._identify(cluster, node, began)
+            self._check_or_create_identity(cluster, node, began)
             self._make_subdirectories()
         except BaseException:
             self.close()
@@ -215,7 +215,7 @@ class DataDirectory:
                     os.fsync(file.fileno())
             sync_directory(self.wal_path)
         except OSError as error:
-            raise self._unusable(path, error) from error
+            raise self._unusable_error(path, error) from error
 
     def corruption_error(self, segment: str, offset: int, reason: str) -> CorruptDataError:
         """Return the error for corruption in the middle of the WAL."""
@@ -254,7 +254,7 @@ class DataDirectory:
 
     # -- opening
 
-    def _make(self) -> None:
+    def _create_directory(self) -> None:
         try:
             os.makedirs(self.path, mode=0o750, exist_ok=True)
         except (FileExistsError, NotADirectoryError) as error:
@@ -292,14 +292,14 @@ class DataDirectory:
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         except OSError as error:
-            raise self._unusable(path, error) from error
+            raise self._unusable_error(path, error) from error
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip()
             os.close(fd)
             if error.errno not in {errno.EWOULDBLOCK, errno.EACCES}:
-                raise self._unusable(path, error) from error
+                raise self._unusable_error(path, error) from error
             raise DataDirectoryError(
                 f"data directory {self.path} is in use by process {holder or 'unknown'}",
                 "stop that process, or choose another directory with --data",
@@ -311,7 +311,7 @@ class DataDirectory:
         except OSError as error:
             if error.errno not in {errno.ENOSPC, errno.EDQUOT}:  # The pid is only a courtesy.
                 self.close()
-                raise self._unusable(path, error) from error
+                raise self._unusable_error(path, error) from error
 
     def _apply_replacement(self, node: int) -> None:
         successor = read_replacement(self.path)
@@ -325,9 +325,9 @@ class DataDirectory:
         try:
             successor.move_old_files_aside(Path(self.path))
         except OSError as error:
-            raise self._unusable(error.filename or self.path, error) from error
+            raise self._unusable_error(error.filename or self.path, error) from error
 
-    def _identify(self, cluster: str, node: int, began: Bootstrap) -> None:
+    def _check_or_create_identity(self, cluster: str, node: int, began: Bootstrap) -> None:
         path = os.path.join(self.path, _IDENTITY)
         mine = {"format": FORMAT, "cluster": cluster, "node": node}
         try:
@@ -339,7 +339,7 @@ class DataDirectory:
             self.created = True
             return
         except OSError as error:
-            raise self._unusable(path, error) from error
+            raise self._unusable_error(path, error) from error
         try:
             found: dict[str, Any] = json.loads(text)
             known = {name: found[name] for name in mine}
@@ -380,7 +380,7 @@ class DataDirectory:
             os.replace(draft, path)
             sync_directory(self.path)
         except OSError as error:
-            raise self._unusable(path, error) from error
+            raise self._unusable_error(path, error) from error
 
     def _make_subdirectories(self) -> None:
         for path in (self.wal_path, self.state_path):
@@ -390,9 +390,9 @@ class DataDirectory:
                 os.mkdir(path, 0o750)
                 sync_directory(self.path)
             except OSError as error:
-                raise self._unusable(path, error) from error
+                raise self._unusable_error(path, error) from error
 
-    def _unusable(self, path: str, error: OSError) -> DataDirectoryError:
+    def _unusable_error(self, path: str, error: OSError) -> DataDirectoryError:
         if error.errno in {errno.ENOSPC, errno.EDQUOT}:
             return DataDirectoryError(
                 f"{path} cannot be written: the disk is full", "free up space and restart; no data was lost"

@@ -58,12 +58,12 @@ class AsyncioDriver(HostLoop):
         self.workers_stopped = False
         """Whether `close` has stopped every thread that uses the storage engine or the WAL files."""
         self._journal = Worker(self.loop, "comity-journal")
-        self._checks = Worker(self.loop, "comity-checks")
+        self._task_worker = Worker(self.loop, "comity-checks")
         self._audit_worker = Worker(self.loop, "comity-audit")
         self._engine_calls = EngineCallPool(self)
         self._audit = audit
-        self._sync_ns = 0
-        self._average_ns = 0
+        self._peak_sync_ns = 0
+        self._average_sync_ns = 0
         self._preallocating = False
         self._low_on_space = False
         """Whether disk space is low, with a timer pending to check it again."""
@@ -89,7 +89,7 @@ class AsyncioDriver(HostLoop):
         for job in turn.jobs:
             self._run(job)
         for number, work in turn.tasks:
-            self._checks.submit(work, partial(self._on_work_done, number))
+            self._task_worker.submit(work, partial(self._on_work_done, number))
         for call in turn.engine_calls:
             self._engine_calls.submit(call)
         if turn.audit and self._audit is not None:
@@ -124,8 +124,8 @@ class AsyncioDriver(HostLoop):
         """
         if self.fatal is not None or self._closed:
             return
-        quick = self._sync_ns < INLINE_SYNC_NS or (
-            len(write.data) >= LARGE_WRITE_BYTES and self._average_ns < LARGE_INLINE_SYNC_NS
+        quick = self._peak_sync_ns < INLINE_SYNC_NS or (
+            len(write.data) >= LARGE_WRITE_BYTES and self._average_sync_ns < LARGE_INLINE_SYNC_NS
         )
         if quick and not write.creates and not self._journal.waiting:
             try:
@@ -145,19 +145,21 @@ class AsyncioDriver(HostLoop):
             self.host.metrics.observe_sync(took_ns)
             if not write.creates:
                 # Rise at once and decay slowly, so that a bad disk rarely blocks the event loop.
-                self._sync_ns = max(took_ns, self._sync_ns - (self._sync_ns - took_ns) // 64)
-                self._average_ns += (took_ns - self._average_ns) // SYNCS_TO_AVERAGE
+                self._peak_sync_ns = max(took_ns, self._peak_sync_ns - (self._peak_sync_ns - took_ns) // 64)
+                self._average_sync_ns += (took_ns - self._average_sync_ns) // SYNCS_TO_AVERAGE
             if write.removes:
-                self._engine.submit(lambda: self.files.remove(write.removes), self._on_removed)
+                self._engine_worker.submit(
+                    lambda: self.files.remove(write.removes), self._on_segments_removed
+                )
             if self.files.low_space_reason:
                 self._on_low_space(self.files.low_space_reason)
             elif self.headroom is not None and (shortage := self.headroom.logged(len(write.data))):
                 self._on_low_space(shortage)
             if self.files.needs_preallocation and not self._preallocating:
                 self._preallocating = True
-                self._engine.submit(self.files.extend, self._on_preallocated)
+                self._engine_worker.submit(self.files.extend, self._on_preallocated)
             # Run the turn immediately, because acknowledgements are waiting for this write.
-            if self.enter(self._written, write.sequence):
+            if self.enter(self._on_wal_written, write.sequence):
                 self.flush()
             elif self.fatal is None:
                 self.set_timer(self.host.deadline_ns)
@@ -169,11 +171,11 @@ class AsyncioDriver(HostLoop):
         else:
             self.fail(f"the write-ahead log failed: {error!r}", error)
 
-    def _written(self, sequence: int) -> bool:
+    def _on_wal_written(self, sequence: int) -> bool:
         self.host.on_wal_written(sequence)
         return self.host.has_work()
 
-    def _on_removed(self, error: BaseException | None) -> None:
+    def _on_segments_removed(self, error: BaseException | None) -> None:
         if error is not None:
             self.fail(str(error))
 
@@ -192,9 +194,9 @@ class AsyncioDriver(HostLoop):
 
     def _refill_ballast(self) -> None:
         if not self._closed:
-            self._engine.submit(self.files.refill_ballast, self._on_refilled)
+            self._engine_worker.submit(self.files.refill_ballast, self._on_ballast_refilled)
 
-    def _on_refilled(self, error: BaseException | None) -> None:
+    def _on_ballast_refilled(self, error: BaseException | None) -> None:
         was_low, self._low_on_space = self._low_on_space, False
         reason = self.files.low_space_reason
         if not reason and self.headroom is not None and not self._closed:
@@ -211,7 +213,7 @@ class AsyncioDriver(HostLoop):
         self.deliver(self.host.on_task_done, number)
 
     def _run(self, job: Job) -> None:
-        self._engine.submit(job.run, lambda error: self._on_job_done(job, error))
+        self._engine_worker.submit(job.run, lambda error: self._on_job_done(job, error))
 
     def _on_job_done(self, job: Job, error: BaseException | None) -> None:
         self.deliver(
@@ -236,7 +238,7 @@ class AsyncioDriver(HostLoop):
         if self._timer is not None:
             self._timer.cancel()
         self._closed = True  # A queued or retried write must not reopen the files.
-        workers = (self._journal, self._engine, self._checks, self._audit_worker)
+        workers = (self._journal, self._engine_worker, self._task_worker, self._audit_worker)
         ended = [worker.stop(WORKER_STOP_S) for worker in workers]
         self.workers_stopped = all(ended)
         if self.workers_stopped:

@@ -67,7 +67,7 @@ class Session:
     def __init__(self, store: Embedded) -> None:
         self._store = store
         self._reader = hiredis.Reader(replyError=_error_of)
-        self._waiting: deque[tuple[int, list[Any], Future[list[Any]]]] = deque()
+        self._pending_batches: deque[tuple[int, list[Any], Future[list[Any]]]] = deque()
         self._loopback: Loopback | None = None
 
     def execute(self, *command: Argument) -> Any:
@@ -113,21 +113,21 @@ class Session:
             return
         if self._loopback is None:
             assert self._store.node.driver is not None
-            self._loopback = self._store.node.driver.clients.loopback(self._received)
+            self._loopback = self._store.node.driver.clients.loopback(self._on_reply_data)
             self._store.sessions.add(self)
-        self._waiting.append((count, [], future))
+        self._pending_batches.append((count, [], future))
         self._loopback.send(data)
 
-    def _received(self, data: bytes) -> None:
+    def _on_reply_data(self, data: bytes) -> None:
         self._reader.feed(data)
-        while self._waiting:
-            count, answers, future = self._waiting[0]
+        while self._pending_batches:
+            count, answers, future = self._pending_batches[0]
             while len(answers) < count:
                 answer = self._reader.gets()
                 if answer is False:
                     return
                 answers.append(answer)
-            self._waiting.popleft()
+            self._pending_batches.popleft()
             future.set_result(answers)
 
     def leave(self) -> None:
@@ -136,8 +136,8 @@ class Session:
         if self._loopback is not None:
             self._loopback.close()
             self._loopback = None
-        while self._waiting:
-            self._waiting.popleft()[2].set_exception(
+        while self._pending_batches:
+            self._pending_batches.popleft()[2].set_exception(
                 IndeterminateError("INDETERMINATE the store was closed before the outcome was known")
             )
 
@@ -156,11 +156,11 @@ class Embedded:
         """The error that commands fail with once the store has closed or failed; None while it is open."""
         self.sessions: set[Session] = set()
         self.outstanding: set[Future[list[Any]]] = set()
-        self._closing = threading.Lock()
+        self._close_lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._ended: asyncio.Event | None = None
+        self._close_requested: asyncio.Event | None = None
         self._ready: Future[None] = Future()
-        self._shared = Session(self)
+        self._shared_session = Session(self)
         self._thread = threading.Thread(target=self._run, name="comity", daemon=True)
         self._thread.start()
         try:
@@ -179,12 +179,12 @@ class Embedded:
         `ValueError` for MULTI, EXEC, DISCARD, WATCH and UNWATCH (use `session`), and HELLO, RESET and QUIT.
         """
         _reject_stateful(command)
-        return self._shared.execute(*command)
+        return self._shared_session.execute(*command)
 
     async def aexecute(self, *command: Argument) -> Any:
         """The asyncio version of `execute`."""
         _reject_stateful(command)
-        return await self._shared.aexecute(*command)
+        return await self._shared_session.aexecute(*command)
 
     def execute_many(
         self, commands: Iterable[Command], *, atomic: bool = False, errors: bool = False
@@ -199,13 +199,13 @@ class Embedded:
         for command in given:
             _reject_stateful(command)
         if atomic and given:
-            answers = self._shared.submit([("MULTI",), *given, ("EXEC",)]).result()
+            answers = self._shared_session.submit([("MULTI",), *given, ("EXEC",)]).result()
             result = answers[-1]
             if isinstance(result, CommandError):
                 # EXECABORT is unspecific, so prefer the error of the command that caused it.
                 raise next((answer for answer in answers[1:-1] if isinstance(answer, CommandError)), result)
         else:
-            result = self._shared.submit(given).result()
+            result = self._shared_session.submit(given).result()
         if not errors:
             for answer in result:
                 _raise_if_error(answer)
@@ -241,27 +241,27 @@ class Embedded:
 
     def get(self, key: Argument) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
-        value: bytes | None = self._shared.execute("GET", key)
+        value: bytes | None = self._shared_session.execute("GET", key)
         return value
 
     def set(self, key: Argument, value: Argument, *, expire_ms: int | None = None) -> None:
         """Set a key, with a TTL of `expire_ms` milliseconds if given."""
         if expire_ms is None:
-            self._shared.execute("SET", key, value)
+            self._shared_session.execute("SET", key, value)
         else:
-            self._shared.execute("SET", key, value, "PX", expire_ms)
+            self._shared_session.execute("SET", key, value, "PX", expire_ms)
 
     def delete(self, *keys: Argument) -> int:
         """Delete keys and return how many of them existed."""
-        return int(self._shared.execute("DEL", *keys)) if keys else 0
+        return int(self._shared_session.execute("DEL", *keys)) if keys else 0
 
     def incr(self, key: Argument, by: int = 1) -> int:
         """Add `by` to the integer in a key and return the new value."""
-        return int(self._shared.execute("INCRBY", key, by))
+        return int(self._shared_session.execute("INCRBY", key, by))
 
     def expire(self, key: Argument, milliseconds: int) -> bool:
         """Set a key's TTL. Return False if the key does not exist."""
-        return bool(self._shared.execute("PEXPIRE", key, milliseconds))
+        return bool(self._shared_session.execute("PEXPIRE", key, milliseconds))
 
     # -- keyspaces
 
@@ -313,8 +313,8 @@ class Embedded:
 
     def close(self) -> None:
         """Flush the state to disk, stop the node and unlock the directory. Safe to call twice."""
-        with self._closing:
-            loop, ended = self._loop, self._ended
+        with self._close_lock:
+            loop, ended = self._loop, self._close_requested
             if loop is not None and ended is not None and not loop.is_closed():
                 with contextlib.suppress(RuntimeError):  # The loop may have just closed.
                     loop.call_soon_threadsafe(ended.set)
@@ -360,7 +360,7 @@ class Embedded:
 
     async def _main(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._ended = asyncio.Event()
+        self._close_requested = asyncio.Event()
         node = self.node
         try:
             driver = await node.open(listen=False)
@@ -368,7 +368,7 @@ class Embedded:
             await asyncio.wait_for(_wait_for_configured_keyspaces(driver.host), READY_TIMEOUT_S)
             self._ready.set_result(None)
             failed = self._loop.create_task(driver.ended.wait())
-            closed = self._loop.create_task(self._ended.wait())
+            closed = self._loop.create_task(self._close_requested.wait())
             await asyncio.wait((failed, closed), return_when=asyncio.FIRST_COMPLETED)
             if driver.fatal is not None:
                 self.over = CommandError(f"FAILED the embedded node failed: {driver.fatal}: nothing was done")

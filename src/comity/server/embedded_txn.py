@@ -39,7 +39,7 @@ class Transaction:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._writes: list[tuple[Argument, ...]] = []
-        self._written: set[bytes] = set()
+        self._written_keys: set[bytes] = set()
         self.answers: list[Any] = []
         """The replies to the writes, after the commit."""
 
@@ -61,9 +61,9 @@ class Transaction:
             raise ValueError(f"{command[0]!r} is not allowed in a transaction: it names no key")
         if "write" in found.flags:
             self._writes.append(command)
-            self._written.update(keys)
+            self._written_keys.update(keys)
             return None
-        if late := self._written.intersection(keys):
+        if late := self._written_keys.intersection(keys):
             raise ValueError(f"cannot read {late.pop()!r}, which has a queued write: read before you write")
         self._session.execute("WATCH", *keys)
         return self._session.execute(*command)

@@ -24,7 +24,7 @@ NAME = "keys.json"
 NAMES_KEY_BYTES = 64
 COMMAND_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 1.0
-NAMES = "names"
+NAMES_KEY_ENTRY = "names"
 SOURCES = "file:PATH, env:NAME or command:COMMAND"
 
 
@@ -77,7 +77,7 @@ class DataKeys:
                     "start the node without the key, or rebuild it from the other nodes with comity rebuild",
                 )
             self._keys = {1: secrets.token_bytes(KEY_BYTES)}
-            self._names = secrets.token_bytes(NAMES_KEY_BYTES)
+            self._names_key = secrets.token_bytes(NAMES_KEY_BYTES)
             self._write(load_master_key(source))
         else:
             self._read()
@@ -91,7 +91,7 @@ class DataKeys:
                 name: outer.decrypt(base64.b64decode(encrypted), name.encode())
                 for name, encrypted in found.items()
             }
-            self._names = opened.pop(NAMES)
+            self._names_key = opened.pop(NAMES_KEY_ENTRY)
             self._keys = {int(number): key for number, key in opened.items()}
         except WrongKeyError as error:
             raise DataDirectoryError(
@@ -106,7 +106,7 @@ class DataKeys:
 
     def _write(self, master_key: bytes) -> None:
         outer = _cipher_of(master_key)
-        held = {str(number): key for number, key in self._keys.items()} | {NAMES: self._names}
+        held = {str(number): key for number, key in self._keys.items()} | {NAMES_KEY_ENTRY: self._names_key}
         encrypted = {
             name: base64.b64encode(outer.encrypt(key, name.encode())).decode() for name, key in held.items()
         }
@@ -121,7 +121,7 @@ class DataKeys:
 
     def cipher(self) -> Cipher:
         """Return a new cipher with its own nonce prefix. It follows key rotations while `watch` runs."""
-        cipher = Cipher(self._keys, self._names, secrets.token_bytes(NONCE_PREFIX_BYTES))
+        cipher = Cipher(self._keys, self._names_key, secrets.token_bytes(NONCE_PREFIX_BYTES))
         self._ciphers.append(cipher)
         return cipher
 
@@ -142,10 +142,10 @@ class DataKeys:
 
     async def watch(self, note: Callable[..., None]) -> None:
         """Poll the key file, and load rotated keys if this node's master key can decrypt them."""
-        seen = self._stamp()
+        seen = self._file_mtime_ns()
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            stamp = self._stamp()
+            stamp = self._file_mtime_ns()
             if stamp == seen:
                 continue
             seen = stamp
@@ -161,7 +161,7 @@ class DataKeys:
                 cipher.set_keys(self._keys)
             note("data keys taken up", newest=max(self._keys))
 
-    def _stamp(self) -> int:
+    def _file_mtime_ns(self) -> int:
         try:
             return os.stat(self.path).st_mtime_ns
         except OSError:

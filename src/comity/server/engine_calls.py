@@ -28,16 +28,16 @@ class EngineWorker:
     def __init__(self, driver: HostLoop, url: str) -> None:
         self.driver, self.url = driver, url
         self.waiting = self.threads = 0
-        self.used_s = 0.0
+        self.last_used_s = 0.0
         self._queue: SimpleQueue[tuple[float, EngineCall] | None] = SimpleQueue()
         self._engine: Engine | None = None
-        self._connecting = threading.Lock()
+        self._connect_lock = threading.Lock()
 
     def submit(self, call: EngineCall) -> None:
         """Queue a call, and start another thread if all are busy and there are fewer than `MAX_THREADS`."""
         self.waiting += 1
-        self.used_s = time.monotonic()
-        self._queue.put((self.used_s, call))
+        self.last_used_s = time.monotonic()
+        self._queue.put((self.last_used_s, call))
         if self.threads < min(self.waiting, MAX_THREADS):
             self.threads += 1
             threading.Thread(target=self._work, name="comity-backend", daemon=True).start()
@@ -51,7 +51,7 @@ class EngineWorker:
         if time.monotonic() - since_s > PATIENCE_S:
             return call.failed, Unavailable("too many pending calls to the external backend")
         try:
-            with self._connecting:
+            with self._connect_lock:
                 engine = self._engine = self._engine or connect(self.url)
             return call.done, call.call(engine)
         except EngineError as error:
@@ -95,7 +95,7 @@ class EngineCallPool:
         workers[call.url].submit(call)
 
     def _close_if_idle(self, worker: EngineWorker) -> None:
-        if worker.waiting or time.monotonic() - worker.used_s < IDLE_TIMEOUT_S / 2:
+        if worker.waiting or time.monotonic() - worker.last_used_s < IDLE_TIMEOUT_S / 2:
             self.driver.loop.call_later(IDLE_TIMEOUT_S, self._close_if_idle, worker)
         elif worker.threads:
             self._workers.pop(worker.url).close()

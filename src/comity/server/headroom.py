@@ -18,14 +18,14 @@ class Headroom:
 
     path: str
     needed: Callable[[], int]
-    _unchecked: int = 0
+    _unchecked_bytes: int = 0
 
     def logged(self, size: int) -> str:
         """Count `size` bytes written to the WAL. Return `shortage()` if a check is due, and otherwise ""."""
-        self._unchecked += size
-        if self._unchecked < CHECK_BYTES:
+        self._unchecked_bytes += size
+        if self._unchecked_bytes < CHECK_BYTES:
             return ""
-        self._unchecked = 0
+        self._unchecked_bytes = 0
         return self.shortage()
 
     def shortage(self, resuming: bool = False) -> str:

@@ -33,11 +33,11 @@ class HostLoop(ABC):
         self.fatal: str | None = None
         """The reason for a fatal error; None while the node is healthy."""
         self.ended = asyncio.Event()
-        self._engine = Worker(self.loop, "comity-engine")
+        self._engine_worker = Worker(self.loop, "comity-engine")
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = 0
         self._turn_scheduled = False
-        self._immediate: asyncio.Handle | None = None
+        self._immediate_wakeup: asyncio.Handle | None = None
 
     @abstractmethod
     def execute_turn(self, turn: Turn) -> None:
@@ -89,9 +89,9 @@ class HostLoop(ABC):
         now_ns = elapsed_ns()
         if deadline_ns <= now_ns:
             # Reschedule each time, so that this turn's socket writes leave before the next turn starts.
-            if self._immediate is not None:
-                self._immediate.cancel()
-            self._immediate = self.loop.call_soon(self._on_immediate)
+            if self._immediate_wakeup is not None:
+                self._immediate_wakeup.cancel()
+            self._immediate_wakeup = self.loop.call_soon(self._on_immediate)
             return
         if self._timer is not None:
             if self._timer_ns <= deadline_ns:
@@ -103,7 +103,7 @@ class HostLoop(ABC):
         self._timer = self.loop.call_later(delay_s, self._on_timer)
 
     def _on_immediate(self) -> None:
-        self._immediate = None
+        self._immediate_wakeup = None
         self._wake()
 
     def _on_timer(self) -> None:
@@ -118,7 +118,7 @@ class HostLoop(ABC):
 
     def run_in_thread(self, work: Callable[[], object], done: Callable[[BaseException | None], None]) -> None:
         """Run blocking disk work on a thread, then call `done` on the loop with its exception or None."""
-        self._engine.submit(work, done)
+        self._engine_worker.submit(work, done)
 
     def fail(self, reason: str, error: BaseException | None = None) -> None:
         """Stop the node after a fatal error. It produces no further output."""

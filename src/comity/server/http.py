@@ -83,9 +83,9 @@ class Exchange(asyncio.Protocol):
         self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
         self._request: h11.Request | None = None
         self._body = bytearray()
-        self._answering: asyncio.Task[None] | None = None
+        self._response_task: asyncio.Task[None] | None = None
         self._answered = False
-        self._end: asyncio.TimerHandle | None = None
+        self._abort_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -95,13 +95,13 @@ class Exchange(asyncio.Protocol):
 
     def _abort_in(self, delay_s: float) -> None:
         assert self.transport is not None
-        if self._end is not None:
-            self._end.cancel()
-        self._end = asyncio.get_running_loop().call_later(delay_s, self.transport.abort)
+        if self._abort_timer is not None:
+            self._abort_timer.cancel()
+        self._abort_timer = asyncio.get_running_loop().call_later(delay_s, self.transport.abort)
 
     def data_received(self, data: bytes) -> None:
         """Parse request data. Input after a complete request is ignored."""
-        if self._answered or self._answering is not None:
+        if self._answered or self._response_task is not None:
             return
         try:
             self._parser.receive_data(data)
@@ -124,7 +124,7 @@ class Exchange(asyncio.Protocol):
                 if len(self._body) > MAX_BODY_BYTES:
                     break
             elif isinstance(event, h11.EndOfMessage):
-                self._answering = asyncio.get_running_loop().create_task(self._respond())
+                self._response_task = asyncio.get_running_loop().create_task(self._respond())
                 return
             else:
                 return
@@ -192,8 +192,8 @@ class Exchange(asyncio.Protocol):
         assert self.transport is not None
         self.server.exchanges.discard(self)
         self.server.pending.remove(self.transport)
-        if self._end is not None:
-            self._end.cancel()
+        if self._abort_timer is not None:
+            self._abort_timer.cancel()
 
 
 class HttpServer:

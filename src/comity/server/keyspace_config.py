@@ -10,7 +10,7 @@ from comity.keyspaces.catalogue import KeyspaceError
 from comity.keyspaces.creation import KeyspaceSpec, check
 from comity.server.errors import SettingsError
 
-FORM = "NAME=REPLICATION or NAME=REPLICATION:CONSISTENCY, such as carts=gossip:causal"
+FLAG_SYNTAX = "NAME=REPLICATION or NAME=REPLICATION:CONSISTENCY, such as carts=gossip:causal"
 FIELDS = ("replication", "consistency", "replicas", "options")
 
 
@@ -22,7 +22,9 @@ def parse_keyspace_tables(value: object, source: str) -> dict[str, dict[str, Any
         return {str(name): _table(str(name), table, source) for name, table in value.items()}
     if isinstance(value, Sequence) and all(isinstance(each, str) for each in value):
         return _from_specs([part for each in value for part in each.split(",")], source)
-    raise SettingsError(f"keyspace from {source} is {value!r}; use {FORM}, or a table [keyspaces.NAME]")
+    raise SettingsError(
+        f"keyspace from {source} is {value!r}; use {FLAG_SYNTAX}, or a table [keyspaces.NAME]"
+    )
 
 
 def _from_specs(specs: Sequence[str], source: str) -> dict[str, dict[str, Any]]:
@@ -31,7 +33,7 @@ def _from_specs(specs: Sequence[str], source: str) -> dict[str, dict[str, Any]]:
         name, equals, rest = word.partition("=")
         replication, colon, level = rest.partition(":")
         if not (equals and name.strip() and replication.strip()) or (colon and not level.strip()):
-            raise SettingsError(f"keyspace {word!r} from {source} is not {FORM}")
+            raise SettingsError(f"keyspace {word!r} from {source} is not {FLAG_SYNTAX}")
         name = name.strip()
         if name in found:
             raise SettingsError(f"{source} defines the keyspace {name!r} twice")

@@ -150,11 +150,11 @@ class Listener:
         self.opening: dict[asyncio.Task[Any], None] = {}
         """Accepted connections that have not been handed to their protocol yet, oldest first."""
         self._tls = tls
-        self._optional = optional
-        self._connection = connection
+        self._tls_optional = optional
+        self._protocol_factory = connection
         self._free_slots = free_slots
         self._log_event = log_event
-        self._pause: asyncio.TimerHandle | None = None
+        self._resume_timer: asyncio.TimerHandle | None = None
         self._listen()
 
     @property
@@ -163,7 +163,7 @@ class Listener:
         return int(self.sockets[0].getsockname()[1])
 
     def _listen(self) -> None:
-        self._pause = None
+        self._resume_timer = None
         for listener in self.sockets:
             self.loop.add_reader(listener, self._accept, listener)
 
@@ -171,7 +171,7 @@ class Listener:
         """Stop accepting for a while, to avoid a busy loop."""
         for listener in self.sockets:
             self.loop.remove_reader(listener)
-        self._pause = self.loop.call_later(pause_s, self._listen)
+        self._resume_timer = self.loop.call_later(pause_s, self._listen)
 
     def _accept(self, listener: socket.socket) -> None:
         for _ in range(ACCEPT_BATCH):
@@ -196,11 +196,11 @@ class Listener:
     async def _open(self, accepted: socket.socket) -> None:
         loop, tls = self.loop, self._tls
         try:
-            if tls is None or (self._optional and not await _speaks_tls(accepted)):
-                await loop.connect_accepted_socket(self._connection, accepted)
+            if tls is None or (self._tls_optional and not await _speaks_tls(accepted)):
+                await loop.connect_accepted_socket(self._protocol_factory, accepted)
             else:
                 await loop.connect_accepted_socket(
-                    self._connection, accepted, ssl=tls(), ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
+                    self._protocol_factory, accepted, ssl=tls(), ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
                 )
         except (OSError, TimeoutError):
             accepted.close()  # The client disconnected, or its TLS handshake failed.
@@ -210,8 +210,8 @@ class Listener:
 
     def close(self) -> None:
         """Close the listening sockets and cancel pending handshakes."""
-        if self._pause is not None:
-            self._pause.cancel()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         for opening in list(self.opening):
             opening.cancel()
         while self.sockets:

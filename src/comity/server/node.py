@@ -59,7 +59,7 @@ class Node:
         self.settings = settings
         self.log_event = log_event
         self.driver: AsyncioDriver | None = None
-        self.building = False
+        self.building_host = False
         """True while the host is being built from the data on disk. It stays True if that fails."""
         self.redis_port = 0
         self.cluster_port = 0
@@ -163,7 +163,7 @@ class Node:
         protocols, load_errors = with_outside(settings.protocol)
         for load_error in load_errors:
             self.log_event("protocol failed to load", reason=load_error)
-        self.building = True
+        self.building_host = True
         try:
             host = Host(
                 config,
@@ -183,7 +183,7 @@ class Node:
             ) from error
         except (ReplicaError, ValueError, KeyError) as error:
             raise SettingsError(f"cannot initialize the node: {error}") from error
-        self.building = False
+        self.building_host = False
         return host
 
     def open_offline(self, hooks: DriverHooks | None = None) -> Host:
@@ -380,7 +380,7 @@ def serve(
                 )
             return driver.fatal is not None
         except Exception as error:
-            if not (can_fall_back and node.building):
+            if not (can_fall_back and node.building_host):
                 raise
             note("node failed", reason=str(error))
             return True

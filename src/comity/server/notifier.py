@@ -18,7 +18,7 @@ from comity.server.threads import Worker
 TIMEOUT_S = 5.0
 ATTEMPTS = 3
 SMTP_PORT = 25
-FAILURES = (OSError, HTTPException, smtplib.SMTPException, ValueError)
+DELIVERY_ERRORS = (OSError, HTTPException, smtplib.SMTPException, ValueError)
 
 
 class AlertNotifier:
@@ -56,7 +56,7 @@ class AlertNotifier:
             time.sleep(attempt)
             try:
                 _send(address, self.cluster, message)
-            except FAILURES as error:
+            except DELIVERY_ERRORS as error:
                 failure = f"{type(error).__name__}: {error}"
             else:
                 return ""

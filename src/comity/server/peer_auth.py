@@ -114,12 +114,12 @@ class PeerAuthenticator:
         """Report that a peer rejected this node's connection, or failed to authenticate."""
         if self._rejections.get(peer) != reason:  # Log each reason once, not at every reconnect.
             self._rejections[peer] = reason
-            planned = {"planned": True} if reason == not_added(self.node, peer) else {}
+            planned = {"planned": True} if reason == not_added_reason(self.node, peer) else {}
             self.driver.log_event("peer refused the link", peer=peer, reason=reason, **planned)
         self.driver.deliver(self.driver.host.peers.refused, peer, reason)
 
 
-def not_added(node: int, listener: int) -> str:
+def not_added_reason(node: int, listener: int) -> str:
     """Return the rejection message for a new node that `comity member add` has not added yet."""
     return (
         f"node {node} presented no cluster key, and node {listener} has no address for it; add it "

@@ -53,7 +53,7 @@ sooner than TCP's exponential backoff would.
 """
 
 
-def tune(transport: asyncio.Transport) -> None:
+def tune_peer_socket(transport: asyncio.Transport) -> None:
     """Disable Nagle's algorithm, and enable fast detection of a dead peer."""
     connection = transport.get_extra_info("socket")
     if connection is not None:
@@ -95,19 +95,19 @@ class Outbound(asyncio.Protocol):
         self.writable.set()
         self.formats = UNANNOUNCED
         """The cluster format versions that the peer supports."""
-        self._ended = False
+        self._aborted = False
         self._parser = FrameParser(HANDSHAKE_BYTES)
         self._challenge: Challenge | None = None
-        self._expected = b""
+        self._expected_proof = b""
         """The proof expected from the peer; empty if either side has no cluster key."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Check the peer's certificate and send the hello."""
         self.transport = cast("asyncio.Transport", transport)
-        if self._ended:
+        if self._aborted:
             self.transport.abort()  # The attempt was abandoned just as it succeeded.
             return
-        tune(self.transport)
+        tune_peer_socket(self.transport)
         tls = self.auth.tls
         if tls is not None and (rejection := tls.verify_node(self.transport, self.peer)):
             self._fail(rejection)
@@ -138,10 +138,10 @@ class Outbound(asyncio.Protocol):
             self.formats, proof = challenge.formats, b""
             if challenge.keyed and secret.text:
                 proof = prove(secret.key, DIALLER, self.hello, challenge)
-                self._expected = prove(secret.key, LISTENER, self.hello, challenge)
+                self._expected_proof = prove(secret.key, LISTENER, self.hello, challenge)
             self.transport.write(encode_proof(proof))
         else:
-            if not hmac.compare_digest(decode_proof(frame), self._expected):
+            if not hmac.compare_digest(decode_proof(frame), self._expected_proof):
                 raise FrameError("the peer does not have this cluster's key")
             self.handshake.set_result("")
 
@@ -167,7 +167,7 @@ class Outbound(asyncio.Protocol):
 
     def abort(self) -> None:
         """Abort the connection, even if it is still being opened."""
-        self._ended = True
+        self._aborted = True
         if self.transport is not None:
             self.transport.abort()
 
@@ -186,9 +186,9 @@ class PeerLink:
         """The transport while the connection is established and authenticated; otherwise None."""
         self._secure = False
         """Whether the current connection uses TLS."""
-        self._plain = False
+        self._try_plaintext = False
         """Whether the next attempt uses plaintext, because TLS is optional and failed."""
-        self._large: asyncio.Queue[Message] = asyncio.Queue()
+        self._large_messages: asyncio.Queue[Message] = asyncio.Queue()
         self._large_bytes = 0
         self._retry_now = asyncio.Event()
         self._task = auth.driver.loop.create_task(self._reconnect_forever())
@@ -250,7 +250,7 @@ class PeerLink:
             self.current = transport = outbound.transport
             assert transport is not None
             self._secure = transport.get_extra_info("ssl_object") is not None
-            self._large, self._large_bytes = asyncio.Queue(), 0
+            self._large_messages, self._large_bytes = asyncio.Queue(), 0
             sending = loop.create_task(self._send_large(outbound))
             began_s = loop.time()
             self.auth.on_link_up(self.peer, outbound.formats)
@@ -265,14 +265,14 @@ class PeerLink:
     async def _dial(self, outbound: Outbound, host: str, port: int) -> None:
         """Open the connection, with TLS if configured. If optional TLS fails, the next attempt omits it."""
         loop, tls = self.auth.driver.loop, self.auth.tls
-        if tls is not None and not self._plain:
+        if tls is not None and not self._try_plaintext:
             try:
                 await loop.create_connection(lambda: outbound, host, port, ssl=tls.outgoing)
                 return
             except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
-                self._plain = tls.optional
+                self._try_plaintext = tls.optional
                 raise
-        self._plain = False
+        self._try_plaintext = False
         await loop.create_connection(lambda: outbound, host, port)
 
     def admit(self, messages: Sequence[Message]) -> bool:
@@ -295,7 +295,7 @@ class PeerLink:
             self.auth.dropped += 1
         else:
             self._large_bytes += size
-            self._large.put_nowait(messages[0])
+            self._large_messages.put_nowait(messages[0])
         return False
 
     def write(self, frame: Sequence[bytes | memoryview]) -> None:
@@ -311,7 +311,7 @@ class PeerLink:
         assert transport is not None
         transport.set_write_buffer_limits(LARGE_MESSAGE_BUFFER_BYTES)
         while True:
-            message = await self._large.get()
+            message = await self._large_messages.get()
             for frame in encode_parts(message):
                 await outbound.writable.wait()
                 if transport.is_closing():

@@ -42,8 +42,8 @@ from comity.node import Envelope
 from comity.server.cluster_key import ClusterKeyFile
 from comity.server.host_loop import HostLoop
 from comity.server.listener import MAX_HANDSHAKES, Listener, PendingConnections, bind, split_address
-from comity.server.peer_auth import PeerAuthenticator, not_added
-from comity.server.peer_client import DIAL_TIMEOUT_S, HANDSHAKE_TIMEOUT_S, PeerLink, tune
+from comity.server.peer_auth import PeerAuthenticator, not_added_reason
+from comity.server.peer_client import DIAL_TIMEOUT_S, HANDSHAKE_TIMEOUT_S, PeerLink, tune_peer_socket
 from comity.server.tls import Tls
 from comity.store.limits import MAX_STORED_BYTES
 
@@ -72,7 +72,7 @@ class Inbound(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
-        tune(self.transport)
+        tune_peer_socket(self.transport)
         self.port.pending.add(self.transport)
         self.port.inbound.add(self)
 
@@ -172,7 +172,7 @@ class Inbound(asyncio.Protocol):
             self._verifying.cancel()
         self.port.refused += 1
         node = self._hello.node if self._hello is not None else 0
-        planned = {"planned": True} if reason == not_added(node, self.port.auth.node) else {}
+        planned = {"planned": True} if reason == not_added_reason(node, self.port.auth.node) else {}
         self.port.driver.log_event("peer link refused", peer=node, reason=reason, **planned)
         self.transport.write(encode_rejection(reason))
         self.transport.close()
@@ -273,7 +273,7 @@ class PeerPort:
         node = hello.node
         link, own = self.links.get(node), self.auth.node
         if link is None:
-            return not_added(node, own)
+            return not_added_reason(node, own)
         try:
             challenge = await asyncio.wait_for(
                 self._request_challenge(link.address, hello.nonce), DIAL_TIMEOUT_S

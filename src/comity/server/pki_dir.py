@@ -23,7 +23,7 @@ from comity.server.certificates import DEFAULT_DAYS, NODE, USER, CertificatePair
 from comity.server.errors import SettingsError
 
 AUTHORITY_KEY = "ca.key"
-ISSUED = "issued.json"
+ISSUED_FILE = "issued.json"
 ADMIN = "admin"
 PASSWORD = "admin.password"  # noqa: S105
 """The file with the admin user's password. Only `comity up --secure` uses it."""
@@ -50,7 +50,7 @@ class PkiDirectory:
             self.authority = CertificatePair(
                 (path / tls.AUTHORITY).read_bytes(), (path / AUTHORITY_KEY).read_bytes()
             )
-            found = json.loads((path / ISSUED).read_text(encoding="utf-8"))
+            found = json.loads((path / ISSUED_FILE).read_text(encoding="utf-8"))
             self.cluster = str(found["cluster"])
             self.issued = [
                 Issued(kind, name, serial, ends_s, revoked, tuple(hosts))
@@ -75,7 +75,7 @@ class PkiDirectory:
 
     def _write_issued(self) -> None:
         text = json.dumps({"cluster": self.cluster, "certificates": self.issued}, indent=1)
-        write(self.path / ISSUED, text.encode())
+        write(self.path / ISSUED_FILE, text.encode())
 
     def issue_node(self, node: int, hosts: Sequence[str], days: int = DEFAULT_DAYS) -> Path:
         """Issue a node's certificate, and return the directory that now holds it and the shared secrets."""
@@ -154,7 +154,7 @@ def create_pki_directory(
     password = secrets.token_urlsafe(18)
     users = f"user default off resetpass -@all\nuser {ADMIN} on {argon2_hash(password)} ~* &* +@all\n"
     write(path / AUTHORITY_KEY, authority.key)
-    write(path / ISSUED, json.dumps({"cluster": cluster, "certificates": []}).encode())
+    write(path / ISSUED_FILE, json.dumps({"cluster": cluster, "certificates": []}).encode())
     write(path / tls.CLUSTER_KEY, secrets.token_hex(32).encode() + b"\n")
     write(path / tls.USERS, users.encode())
     write(path / tls.AUTHORITY, authority.certificate)

@@ -16,7 +16,7 @@ from comity.server.errors import CorruptDataError
 NAME = "successor.json"
 DAMAGED_PREFIX = "damaged-"
 """The prefix of the subdirectory that keeps a damaged node's files. The node's ID follows."""
-FILES = ("wal", "state", "written", "keys.json", "audit", "identity.json")
+FILES_MOVED_ASIDE = ("wal", "state", "written", "keys.json", "audit", "identity.json")
 """The files that are moved aside. Any others in the directory stay."""
 
 
@@ -51,7 +51,7 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
         """Move the damaged files to a subdirectory. This can resume after a crash. Raises `OSError`."""
         aside = directory / f"{DAMAGED_PREFIX}{self.replaces}"
         aside.mkdir(0o750, exist_ok=True)
-        for name in FILES:
+        for name in FILES_MOVED_ASIDE:
             if os.path.lexists(directory / name):
                 (directory / name).rename(aside / name)
         # Without TLS, the cluster supplies the key again. With TLS, this may be the machine's only copy.

@@ -49,10 +49,10 @@ class Worker:
             except BaseException as raised:  # noqa: BLE001  # The `done` callback decides what to do.
                 error = raised
             try:
-                self._loop.call_soon_threadsafe(self._finished, done, error)
+                self._loop.call_soon_threadsafe(self._on_task_finished, done, error)
             except RuntimeError:
                 return  # The loop is closed.
 
-    def _finished(self, done: Done, error: BaseException | None) -> None:
+    def _on_task_finished(self, done: Done, error: BaseException | None) -> None:
         self.waiting -= 1
         done(error)

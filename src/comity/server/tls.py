@@ -47,7 +47,7 @@ class Tls:
         """The serial numbers of revoked certificates."""
         self.on_reload: list[Callable[[], None]] = []
         """Callbacks that run after the certificates have been reloaded."""
-        self._seen: object = None
+        self._last_file_stamp: object = None
         self.clients: ssl.SSLContext
         """The context for the Redis port, where a client certificate is optional."""
         self.peers: ssl.SSLContext
@@ -65,7 +65,7 @@ class Tls:
 
     def _read(self) -> None:
         """Load the certificate files. On `SettingsError`, the previous ones stay in use."""
-        stamp = self._stamp()
+        stamp = self._file_stamp()
         try:
             with open(self.path(AUTHORITY), "rb") as file:
                 authority = file.read()
@@ -90,9 +90,9 @@ class Tls:
         self.identity, self.expires_s, self.revoked = found.identity, found.ends.timestamp(), revoked
         self.clients, self.peers, self.admin = made
         self.outgoing = dials
-        self._seen = stamp
+        self._last_file_stamp = stamp
 
-    def _stamp(self) -> object:
+    def _file_stamp(self) -> object:
         """Return a value that changes whenever a certificate file does."""
         stamps = []
         for name in (AUTHORITY, CERTIFICATE, KEY, REVOKED):
@@ -160,21 +160,21 @@ class Tls:
 
     def _poll(self) -> None:
         self.watch()
-        self._warn(time.time())
-        stamp = self._stamp()
-        if stamp == self._seen:
+        self._warn_if_expiring(time.time())
+        stamp = self._file_stamp()
+        if stamp == self._last_file_stamp:
             return
         try:
             self._read()
         except SettingsError as error:
-            self._seen = stamp  # Log the error once, and retry when the files change again.
+            self._last_file_stamp = stamp  # Log the error once, and retry when the files change again.
             self.log_event("certificates cannot be taken up; those of before are in use", reason=str(error))
             return
         self.log_event("certificates taken up", ends_s=int(self.expires_s), revoked=len(self.revoked))
         for changed in self.on_reload:
             changed()
 
-    def _warn(self, now_s: float) -> None:
+    def _warn_if_expiring(self, now_s: float) -> None:
         if self.expires_s - now_s < EXPIRY_WARNING_S and now_s - self._warned_s > DAY_S:
             self._warned_s = now_s
             days = int((self.expires_s - now_s) // DAY_S)

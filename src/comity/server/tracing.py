@@ -23,8 +23,8 @@ TIMEOUT_S = 5.0
 PATH = "/v1/traces"
 INTERNAL, SERVER = 1, 2
 """OTLP span kinds."""
-FAILED = 2
-NAMES = {
+STATUS_ERROR = 2
+OTEL_ATTRIBUTE_NAMES = {
     "keyspace": "db.namespace",
     "client": "client.address",
     "commands": "db.operation.batch.size",
@@ -89,15 +89,18 @@ def post(address: str, data: bytes) -> None:
 def encode(spans: Sequence[Span], cluster: str, node: str) -> bytes:
     """Encode spans as an `ExportTraceServiceRequest`."""
     resource = {"service.name": "comity", "service.namespace": cluster, "service.instance.id": node}
-    scope = {"scope": {"name": "comity", "version": __version__}, "spans": [_span(span) for span in spans]}
+    scope = {
+        "scope": {"name": "comity", "version": __version__},
+        "spans": [_encode_span(span) for span in spans],
+    }
     return json.dumps(
-        {"resourceSpans": [{"resource": {"attributes": _fields(resource)}, "scopeSpans": [scope]}]}
+        {"resourceSpans": [{"resource": {"attributes": _encode_attributes(resource)}, "scopeSpans": [scope]}]}
     ).encode()
 
 
-def _span(span: Span) -> dict[str, Any]:
+def _encode_span(span: Span) -> dict[str, Any]:
     marks = [found[0] for link in span.links if (found := parse_traceparent(link)) is not None]
-    fields = {NAMES.get(name, f"comity.{name}"): value for name, value in span.fields.items()}
+    fields = {OTEL_ATTRIBUTE_NAMES.get(name, f"comity.{name}"): value for name, value in span.fields.items()}
     if "client" in span.fields:
         fields |= {"db.system.name": "comity", "db.operation.name": span.name}
     if span.failed:
@@ -110,13 +113,13 @@ def _span(span: Span) -> dict[str, Any]:
         "kind": SERVER if "client" in span.fields else INTERNAL,
         "startTimeUnixNano": str(span.began_us * 1000),
         "endTimeUnixNano": str((span.began_us + span.took_us) * 1000),
-        "attributes": _fields(fields),
+        "attributes": _encode_attributes(fields),
         "links": [{"traceId": mark.trace, "spanId": mark.span} for mark in marks],
-        "status": {"code": FAILED, "message": span.failed} if span.failed else {},
+        "status": {"code": STATUS_ERROR, "message": span.failed} if span.failed else {},
     }
 
 
-def _fields(fields: dict[str, Any]) -> list[dict[str, Any]]:
+def _encode_attributes(fields: dict[str, Any]) -> list[dict[str, Any]]:
     return [
         {"key": name, "value": {"intValue": str(value)} if isinstance(value, int) else {"stringValue": value}}
         for name, value in fields.items()

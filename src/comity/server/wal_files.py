@@ -35,7 +35,7 @@ PREALLOCATE_BYTES = 4 << 20
 """The zeros written ahead of the WAL's end. An append then changes no file metadata, so fdatasync need not
 wait for the file system's journal.
 """
-MARK = b"%020d\n"
+DURABLE_SEQUENCE_FORMAT = b"%020d\n"
 """The format of the file that records the last durable frame's sequence number. Recovery uses that number to
 tell a torn final write from lost data. The file is not synced, so the number may be too low after a power
 failure.
@@ -56,18 +56,20 @@ class WalFiles:
 
     def __init__(self, directory: str, reserve: BallastFile | None = None, mark: str = "") -> None:
         self._directory = directory
-        self._mark_fd = os.open(mark, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640) if mark else -1
-        self._reserve = reserve
+        self._durable_sequence_fd = (
+            os.open(mark, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640) if mark else -1
+        )
+        self._ballast = reserve
         self.low_space_reason = ""
         """Why the ballast file is not at its full size; "" if it is."""
         self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         self._segment = ""
         self._fd = -1
-        self._length = 0
-        self._size = 0
+        self._data_bytes = 0
+        self._file_bytes = 0
         self._frames = 0
         self._frame_bytes = 0
-        self._resizing = threading.Lock()
+        self._resize_lock = threading.Lock()
         """Held while changing the file's size or switching segments."""
         self.sync_ns = 0
         """The duration of the last `append`, including its fdatasync."""
@@ -80,14 +82,14 @@ class WalFiles:
         began_ns = time.perf_counter_ns()
         try:
             if write.segment != self._segment:
-                with self._resizing:
+                with self._resize_lock:
                     self._open(write.segment)
-            if self._length + len(write.data) <= self._size:
+            if self._data_bytes + len(write.data) <= self._file_bytes:
                 self._write(write.data)
             else:
-                with self._resizing:
+                with self._resize_lock:
                     self._write(write.data)
-                    self._size = max(self._size, self._length + len(write.data))
+                    self._file_bytes = max(self._file_bytes, self._data_bytes + len(write.data))
         except OSError as error:
             self._on_write_error(write, "write", error, _DISK_FULL_ERRORS | _RESOURCE_ERRORS)
             return
@@ -98,10 +100,10 @@ class WalFiles:
         except OSError as error:
             self._on_write_error(write, "fdatasync", error, _DISK_FULL_ERRORS)
             return
-        if self._mark_fd >= 0:
+        if self._durable_sequence_fd >= 0:
             with contextlib.suppress(OSError):  # If this fails, the older sequence number is still valid.
-                os.pwrite(self._mark_fd, MARK % write.sequence, 0)
-        self._length += len(write.data)
+                os.pwrite(self._durable_sequence_fd, DURABLE_SEQUENCE_FORMAT % write.sequence, 0)
+        self._data_bytes += len(write.data)
         self._frames += 1
         self._frame_bytes += len(write.data)
         self.sync_ns = time.perf_counter_ns() - began_ns
@@ -122,14 +124,14 @@ class WalFiles:
         """Free reserved disk space for a write of `wanted` bytes. Return False if none is available
         for it.
         """
-        if self._reserve is None or not self._reserve.shrink(wanted):
+        if self._ballast is None or not self._ballast.shrink(wanted):
             return False
         self.low_space_reason = reason
         return True
 
     def refill_ballast(self) -> None:
         """Regrow the ballast file if the disk has space, and update `low_space_reason`."""
-        if self._reserve is None or self._reserve.fill():
+        if self._ballast is None or self._ballast.fill():
             self.low_space_reason = ""
         elif not self.low_space_reason:
             self.low_space_reason = f"low disk space in {self._directory}"
@@ -150,26 +152,28 @@ class WalFiles:
 
     def close(self) -> None:
         """Close the files, and release the unused preallocated space."""
-        with self._resizing:
+        with self._resize_lock:
             self._close()
 
     def _close(self) -> None:
         with contextlib.suppress(OSError):
-            self._finish()  # If this fails, the next start truncates the segment.
+            self._truncate_preallocation()  # If this fails, the next start truncates the segment.
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
-        for fd in (self._directory_fd, self._mark_fd):
+        for fd in (self._directory_fd, self._durable_sequence_fd):
             if fd >= 0:
                 os.close(fd)
-        self._directory_fd = self._mark_fd = -1
+        self._directory_fd = self._durable_sequence_fd = -1
         self._segment = ""
 
     @property
     def needs_preallocation(self) -> bool:
         """Whether `extend` should be called."""
         return (
-            self._fd >= 0 and self._size - self._length < PREALLOCATE_BYTES // 2 and not self.low_space_reason
+            self._fd >= 0
+            and self._file_bytes - self._data_bytes < PREALLOCATE_BYTES // 2
+            and not self.low_space_reason
         )
 
     def extend(self) -> None:
@@ -177,7 +181,7 @@ class WalFiles:
 
         Errors are ignored, since appends extend the file too.
         """
-        with self._resizing:
+        with self._resize_lock:
             if self.needs_preallocation:
                 self._preallocate()
 
@@ -192,40 +196,40 @@ class WalFiles:
                 if large:
                     self._allocate(fd)
                 else:
-                    self._size += os.pwrite(fd, bytes(PREALLOCATE_BYTES), self._size)
+                    self._file_bytes += os.pwrite(fd, bytes(PREALLOCATE_BYTES), self._file_bytes)
                 os.fdatasync(fd)
             finally:
                 os.close(fd)
 
     def _allocate(self, fd: int) -> None:
         try:
-            os.posix_fallocate(fd, self._size, PREALLOCATE_BYTES)
+            os.posix_fallocate(fd, self._file_bytes, PREALLOCATE_BYTES)
         finally:
             # A failed fallocate may still have extended the file.
-            self._size = max(self._size, os.fstat(fd).st_size)
+            self._file_bytes = max(self._file_bytes, os.fstat(fd).st_size)
 
     def _open(self, segment: str) -> None:
-        self._finish()
+        self._truncate_preallocation()
         fd = os.open(os.path.join(self._directory, segment), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         if self._fd >= 0:
             os.close(self._fd)
         self._fd = fd
         self._segment = segment
-        self._length = self._size = os.fstat(fd).st_size
-        if not self._length and not self.low_space_reason:
+        self._data_bytes = self._file_bytes = os.fstat(fd).st_size
+        if not self._data_bytes and not self.low_space_reason:
             self._preallocate()
 
-    def _finish(self) -> None:
+    def _truncate_preallocation(self) -> None:
         """Durably truncate the open segment to its real length. Only the last segment may end in zeros."""
-        if self._fd >= 0 and self._size > self._length:
-            os.ftruncate(self._fd, self._length)
+        if self._fd >= 0 and self._file_bytes > self._data_bytes:
+            os.ftruncate(self._fd, self._data_bytes)
             os.fsync(self._fd)
-            self._size = self._length
+            self._file_bytes = self._data_bytes
 
     def _write(self, data: bytes) -> None:
-        written = os.pwrite(self._fd, data, self._length)
+        written = os.pwrite(self._fd, data, self._data_bytes)
         while written < len(data):
-            more = os.pwrite(self._fd, memoryview(data)[written:], self._length + written)
+            more = os.pwrite(self._fd, memoryview(data)[written:], self._data_bytes + written)
             if more == 0:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             written += more
@@ -234,9 +238,9 @@ class WalFiles:
         if self._segment != segment:
             return  # The segment could not even be created.
         try:
-            with self._resizing:
-                os.ftruncate(self._fd, self._length)
-                self._size = self._length
+            with self._resize_lock:
+                os.ftruncate(self._fd, self._data_bytes)
+                self._file_bytes = self._data_bytes
         except OSError as error:
             raise DiskFailedError(self._describe("truncate", segment, error)) from error
 

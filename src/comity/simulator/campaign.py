@@ -202,10 +202,10 @@ def campaigns(
     The plans are interleaved, so that progress estimates hold and an interrupted run covers them equally.
     """
     tasks = [(place, seed) for seed in seeds for place in range(len(plans))]
-    return spread(partial(_run_among, plans), tasks, jobs=jobs, backend=backend, notify=tell)
+    return spread(partial(_run_plan_seed, plans), tasks, jobs=jobs, backend=backend, notify=tell)
 
 
-def _run_among(plans: Sequence[Plan], task: tuple[int, int]) -> tuple[int, Result, int]:
+def _run_plan_seed(plans: Sequence[Plan], task: tuple[int, int]) -> tuple[int, Result, int]:
     return task[0], *run_seed(plans[task[0]], task[1])
 
 

@@ -21,7 +21,7 @@ from comity.simulator.runtime.message_names import status_of
 from comity.simulator.simulation import Result, Simulation
 
 SAMPLE_INTERVAL_NS = 200_000_000
-COMPARED = ("term", "ballot", "commit", "last")
+LAG_COUNTERS = ("term", "ballot", "commit", "last")
 """Status counters in which a replica can lag behind the others."""
 MAX_TRACKED = 1_000_000
 SIGNIFICANCE_LEVEL = 0.05
@@ -44,7 +44,7 @@ class Coverage:
     def attach(self, simulation: Simulation) -> None:
         """Hook into a simulation that has not started yet."""
         self._cluster = simulation.cluster
-        self._cluster.watchers.append(self._watch)
+        self._cluster.watchers.append(self._watch_replica)
 
     def added_to(self, result: Result) -> Result:
         """Return `result` with the collected states and behaviours filled in."""
@@ -55,7 +55,7 @@ class Coverage:
         behaviours = tuple(sorted(sent | self._changes))
         return msgspec.structs.replace(result, states=tuple(sorted(self._states)), behaviours=behaviours)
 
-    def _watch(self, node: int, group: Replica) -> None:
+    def _watch_replica(self, node: int, group: Replica) -> None:
         core: Any = group.core
         receive, take, world, seen = core.receive, core.take, self._cluster.world, self._sent.add
         received_type: type | None = None
@@ -88,7 +88,9 @@ class Coverage:
             if process.host and (group := process.host.router.replicas.get(number))
         }
         names = [
-            name for name in COMPARED if all(isinstance(each.get(name), int) for each in statuses.values())
+            name
+            for name in LAG_COUNTERS
+            if all(isinstance(each.get(name), int) for each in statuses.values())
         ]
         most = {name: max((each[name] for each in statuses.values()), default=0) for name in names}
         cut = [link.source for link in self._cluster.network.links.values() if link.cuts]

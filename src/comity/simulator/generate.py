@@ -9,7 +9,7 @@ import msgspec
 from comity.keyspaces.catalogue import ENGINE
 from comity.replica import SeededRng
 from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS
-from comity.simulator.byzantine.charters import IDEAL
+from comity.simulator.byzantine.charters import IDEAL_SIGNATURE_PATCHES
 from comity.simulator.byzantine.faulty_node import LIES
 from comity.simulator.byzantine.simulation import ByzantineSimulation, as_byzantine_case
 from comity.simulator.faults import wrong_clocks
@@ -44,7 +44,9 @@ def case_of(
     """
     trial = trial_of(protocol)
     settings, faults = plan(SeededRng(seed, "faults"), nodes, duration_ms)
-    faults = (*faults, *_reshapes(SeededRng(seed, "reshapes"), nodes, duration_ms)) if trial.kin else faults
+    faults = (
+        (*faults, *_reshape_faults(SeededRng(seed, "reshapes"), nodes, duration_ms)) if trial.kin else faults
+    )
     if not trial.chartered:
         faults = (*faults, *wrong_clocks.planned(SeededRng(seed, "clocks"), nodes, duration_ms))
     if trial.prefix:
@@ -94,7 +96,7 @@ def with_liars(case: Case, count: int, lies: tuple[str, ...] = ()) -> Case:
     return as_byzantine_case(case, usurped=count > 0 and case.seed % 2 == 1) if chartered else case
 
 
-def _reshapes(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...]:
+def _reshape_faults(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...]:
     """Generate faults that reshard the keyspace or change its replication mode. Some seeds get none."""
     count = stream.pick((0, 0, 1, 3, 6)) if duration_ms > 1000 else 0
     times = sorted(500 + stream.below(duration_ms - 1000) for _ in range(count))
@@ -125,7 +127,7 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
     starts.
     """
     include(case.source)
-    with inserted(mutant_named(case.mutant) if case.mutant else None), replaced(IDEAL):
+    with inserted(mutant_named(case.mutant) if case.mutant else None), replaced(IDEAL_SIGNATURE_PATCHES):
         simulation = ByzantineSimulation(case) if trial_of(case.protocol).chartered else Simulation(case)
         if attach is not None:
             attach(simulation)

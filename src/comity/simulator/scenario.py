@@ -11,7 +11,7 @@ from comity.replica import SeededRng
 from comity.simulator.byzantine.simulation import BYZANTINE_FAULTS
 from comity.simulator.faults.injector import KINDS, fault_of
 from comity.simulator.faults.lost_disk import episode
-from comity.simulator.faults.mixed_versions import STEPS
+from comity.simulator.faults.mixed_versions import UPGRADE_FAULTS
 from comity.simulator.faults.wrong_clocks import KINDS as CLOCK_KINDS
 from comity.simulator.generate import MEMBERSHIP
 from comity.simulator.runtime.topologies import Topology
@@ -38,7 +38,7 @@ FAMILIES = {
     "clock": ("jump", "drift", *CLOCK_KINDS),
     "membership": ("transfer", "remove", "replace"),
     "reshape": ("reshape", "found", "alter"),
-    "upgrade": STEPS,
+    "upgrade": UPGRADE_FAULTS,
 }
 """Fault kinds by family name, including kinds that only mutant scenarios use."""
 SETTING_FAULTS: dict[str, tuple[str, Any, tuple[Any, ...]]] = {
@@ -142,7 +142,9 @@ def _with_random_faults(case: Case, allowed: frozenset[str]) -> Case:
     }
     changes |= {"earlier": upgrades or (), "lease": case.settings.lease and "drift" not in kinds}
     faults = [
-        fault for fault in case.faults if fault.kind in BYZANTINE_FAULTS or (upgrades and fault.kind in STEPS)
+        fault
+        for fault in case.faults
+        if fault.kind in BYZANTINE_FAULTS or (upgrades and fault.kind in UPGRADE_FAULTS)
     ]
     timed = [kind for kind in kinds if kind in (*KINDS, "reshape", *CLOCK_KINDS)]
     at_ms, gap_ms = stream.below(min(1000, case.duration_ms)), stream.pick((250, 700, 1500))

@@ -66,7 +66,7 @@ def with_defaults(protocol: Protocol | KeyedProtocol, declared: Declared) -> Tri
     is_log = isinstance(protocol, Protocol)
     blind = isinstance(protocol, KeyedProtocol) and protocol.semantics == "register" and not protocol.atomic
     name = f"{protocol.name}-{declared.name}" if declared.name else protocol.name
-    level = declared.level or _strongest(protocol, declared.options)
+    level = declared.level or _strongest_level(protocol, declared.options)
     usual = LEVELS_OF_LOGS if is_log and not declared.registers and level == LEVELS_OF_LOGS[0] else (level,)
     return Trial(
         **{
@@ -83,7 +83,7 @@ def with_defaults(protocol: Protocol | KeyedProtocol, declared: Declared) -> Tri
     )
 
 
-def _strongest(protocol: Protocol | KeyedProtocol, options: dict[str, Any]) -> str:
+def _strongest_level(protocol: Protocol | KeyedProtocol, options: dict[str, Any]) -> str:
     if protocol.promise is None:
         return LEVELS_OF_LOGS[0]
     return protocol.promise(msgspec.convert(options, protocol.options, strict=False), 3).levels[0]

@@ -68,7 +68,7 @@ def create_keyspace(cluster: Cluster) -> None:
     creator.connect()
     if cluster.case.settings.earlier:
         _create_as_previous_release(cluster)
-    while not _created(cluster):
+    while not _keyspace_is_served(cluster):
         if not creator.waiting and not creator.sent:
             creator.submit(Operation(at_ms=0, client=20_000, kind="create", key=NAME))
         world.run_until(world.now_ns + STEP_NS // 4)
@@ -84,14 +84,14 @@ def _creation_failure(cluster: Cluster, creator: SimulatedClient) -> str:
     The creator's last reply may not tell, because a retried KEYSPACE CREATE only reports that the name is
     taken.
     """
-    if cluster.move_failure:
-        return f"its first write failed: {cluster.move_failure}"
+    if cluster.migration_failure:
+        return f"its first write failed: {cluster.migration_failure}"
     if creator.last is None or "there is a keyspace" in str(creator.last):
         return f"its replicas did not complete a first write within {cluster.case.recovery_ms} ms"
     return str(creator.last)
 
 
-def _created(cluster: Cluster) -> bool:
+def _keyspace_is_served(cluster: Cluster) -> bool:
     for process in cluster.processes.values():
         if process.host is None or not process.host.control.catalogue.has(NAME):
             return False
@@ -350,7 +350,7 @@ class Simulation:
             reader.submit(Operation(at_ms=0, client=FINAL_READER, kind="see", key=key))
         counts = 0
         if self.cluster.trial.transactions:
-            every = msgspec.json.encode([(key, None) for key in transactions.LISTS]).decode()
+            every = msgspec.json.encode([(key, None) for key in transactions.LIST_KEYS]).decode()
             for kind, text in (("lists", every), ("sum", "[]")):
                 reader.submit(Operation(at_ms=0, client=FINAL_READER, kind=kind, key="", value=text))
                 counts += 1

@@ -10,11 +10,11 @@ MIN_GENERATION_KEYS = 1000
 class AccessTracker:
     """Read counts per key, in two generations. A key in neither has not been read recently."""
 
-    __slots__ = ("before", "generation_keys", "older", "recent", "since")
+    __slots__ = ("before", "generation_keys", "older_reads", "recent", "since")
 
     def __init__(self) -> None:
         self.recent: dict[bytes, int] = {}
-        self.older: dict[bytes, int] = {}
+        self.older_reads: dict[bytes, int] = {}
         self.generation_keys = MIN_GENERATION_KEYS
         """The number of distinct keys at which a new generation starts."""
         self.since = 0
@@ -29,7 +29,7 @@ class AccessTracker:
             for key in args[1:] if args[0].upper() == b"MGET" else args[1:2]:
                 recent[key] = recent.get(key, 0) + 1
         if len(recent) > self.generation_keys:
-            self.older, self.recent = recent, {}
+            self.older_reads, self.recent = recent, {}
             self.before, self.since = self.since, index
 
     def lru_rank(self, key: bytes, written: int) -> tuple[int, int]:
@@ -38,8 +38,8 @@ class AccessTracker:
         """
         if key in self.recent or written > self.since:
             return 2, written
-        return int(key in self.older or written > self.before), written
+        return int(key in self.older_reads or written > self.before), written
 
     def lfu_rank(self, key: bytes, written: int) -> tuple[int, int]:
         """Return a sort key that puts the least frequently used key first."""
-        return 2 * self.recent.get(key, 0) + self.older.get(key, 0), written
+        return 2 * self.recent.get(key, 0) + self.older_reads.get(key, 0), written

@@ -34,7 +34,7 @@ sessions.
 MAX_REPLY_BYTES = 32 << 20
 """The limit on the read replies of one block, all of which every replica has to build."""
 
-_FORBIDDEN = frozenset(INTERNAL) - {b"COMITY.EFFECTS"}
+_FORBIDDEN_COMMANDS = frozenset(INTERNAL) - {b"COMITY.EFFECTS"}
 _REFUSED = [b"(only nodes give this command)"]
 
 
@@ -67,12 +67,12 @@ class ByzantineStateMachine(StateMachine):
         The `after` field of a session batch is a log index that was applied before the batch was created.
         """
         self._advance_applied(index, term)
-        self._left, self._reading = MAX_REPLY_BYTES, (1 << 41, 0, 0)
+        self._reply_bytes_left, self._signed_read_counters = MAX_REPLY_BYTES, (1 << 41, 0, 0)
         return self._apply_batches(index, stamp_ms, batches)
 
     def _apply_batch(self, context: CommandContext, batch: Batch, index: int) -> Answer | None:
         batch.commands[:] = [
-            _REFUSED if args and args[0].upper() in _FORBIDDEN else args for args in batch.commands
+            _REFUSED if args and args[0].upper() in _FORBIDDEN_COMMANDS else args for args in batch.commands
         ]
         if batch.origin < FIRST_SESSION_ORIGIN:
             self.answers_for, self._answer_bytes = self._own, self._replicated.answer_bytes
@@ -82,11 +82,15 @@ class ByzantineStateMachine(StateMachine):
         if batch.after >= index or self._origins.may_have_forgotten(batch.origin, batch.after):
             return Answer(batch.origin, 0, batch.sequence, None)
         # Signed replies must not depend on the reads that this node alone ran for ordinary Redis clients.
-        own, context.read_counters = context.read_counters, self._reading
-        self.answers_for, self._answer_bytes = None, self._left
-        context.reply_budget = self._left
+        own, context.read_counters = context.read_counters, self._signed_read_counters
+        self.answers_for, self._answer_bytes = None, self._reply_bytes_left
+        context.reply_budget = self._reply_bytes_left
         answer = super()._apply_batch(context, msgspec.structs.replace(batch, after=0), index)
-        self._left, self._reading, context.read_counters = context.reply_budget, context.read_counters, own
+        self._reply_bytes_left, self._signed_read_counters, context.read_counters = (
+            context.reply_budget,
+            context.read_counters,
+            own,
+        )
         return answer
 
     def begin_flush(self, version: int = FORMAT) -> FlushJob | None:

@@ -35,7 +35,7 @@ def categories_of(entry: Command) -> list[str]:
     return [category for category, is_one in chosen.items() if is_one]
 
 
-def _all() -> dict[str, tuple[str, ...]]:
+def _commands_by_category() -> dict[str, tuple[str, ...]]:
     names = ["keyspace", "read", "write", *(group.replace("-", "") for group in _TYPES)]
     names += ["pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction"]
     found: dict[str, list[str]] = {name: [] for name in (*names, "scripting")}
@@ -47,5 +47,5 @@ def _all() -> dict[str, tuple[str, ...]]:
     return {name: tuple(commands) for name, commands in found.items()}
 
 
-CATEGORIES: Mapping[str, tuple[str, ...]] = MappingProxyType(_all())
+CATEGORIES: Mapping[str, tuple[str, ...]] = MappingProxyType(_commands_by_category())
 """The command names in each ACL category. Subcommands are written as `client|list`."""

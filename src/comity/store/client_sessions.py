@@ -161,12 +161,12 @@ class SessionTable:
         self._enforce_limits(now_ms)
 
     def _use_receipts(self, client: bytes) -> Receipts:
-        row = self._use(client)
+        row = self._touch_session(client)
         if row.receipts is None:
             row.receipts = Receipts()
         return row.receipts
 
-    def _use(self, client: bytes) -> ClientRow:
+    def _touch_session(self, client: bytes) -> ClientRow:
         row = self.rows.pop(client, None) or ClientRow()
         self.rows[client] = row
         self.uses += 1
@@ -187,7 +187,7 @@ class SessionTable:
         row.last, row.answers[sequence], self.changed[client] = sequence, row.answers.pop(oldest), None
 
     def _store_replies(self, client: bytes, answers: dict[int, StoredReply], last: int, now_ms: int) -> None:
-        row = self._use(client)
+        row = self._touch_session(client)
         before = row.size
         row.answers.update(answers)
         for _, answer in answers.values():

@@ -106,14 +106,14 @@ INTERNAL: Mapping[bytes, Command] = MappingProxyType(
 )
 """The internal commands, which nodes send and clients cannot."""
 
-_AS_WRITTEN: dict[bytes, Command] = {
+_COMMAND_BY_SPELLING: dict[bytes, Command] = {
     spelling: entry for name, entry in TABLE.items() for spelling in (name, name.lower(), name.capitalize())
 }
 
 
 def find(name: bytes) -> Command | None:
     """Return the command with this name in any letter case, or None."""
-    return _AS_WRITTEN.get(name) or TABLE.get(name.upper())
+    return _COMMAND_BY_SPELLING.get(name) or TABLE.get(name.upper())
 
 
 def names_with(flag: str) -> frozenset[bytes]:
@@ -138,7 +138,7 @@ def arity_fits(entry: Command, count: int) -> bool:
     return count == entry.arity if entry.arity > 0 else count >= -entry.arity
 
 
-_ONE_KEY = frozenset(
+_SINGLE_KEY_COMMANDS = frozenset(
     name
     for name, entry in TABLE.items()
     if (entry.first_key, entry.last_key, entry.numkeys_at) == (1, 1, 0)
@@ -158,7 +158,7 @@ def nested_command(args: list[bytes]) -> list[bytes]:
 
 def keys_of(entry: Command, args: list[bytes]) -> list[bytes]:
     """Return the keys among a command's arguments."""
-    if entry.name in _ONE_KEY:
+    if entry.name in _SINGLE_KEY_COMMANDS:
         return args[1:2]
     if not entry.first_key:
         return []
@@ -175,7 +175,7 @@ def keys_of(entry: Command, args: list[bytes]) -> list[bytes]:
     return args[entry.first_key : last + 1 : entry.step]
 
 
-_VALUES = {b"BY": 1, b"GET": 1, b"LIMIT": 2, b"COUNT": 1, b"STORE": 1, b"STOREDIST": 1}
+_OPTION_ARGUMENT_COUNTS = {b"BY": 1, b"GET": 1, b"LIMIT": 2, b"COUNT": 1, b"STORE": 1, b"STOREDIST": 1}
 """The number of arguments that each option of SORT and GEORADIUS takes."""
 
 
@@ -187,7 +187,7 @@ def _store_destination(args: list[bytes]) -> list[bytes]:
         word = args[at].upper()
         if word in (b"STORE", b"STOREDIST"):
             found = args[at + 1 : at + 2]
-        at += 1 + _VALUES.get(word, 0)
+        at += 1 + _OPTION_ARGUMENT_COUNTS.get(word, 0)
     return found
 
 
@@ -199,7 +199,7 @@ def unknown_command(args: list[bytes]) -> bytes:
             break
         shown += b"'%b' " % _c_string(argument[: 128 - len(shown)])
     text = b"unknown command '%b', with args beginning with: %b" % (_c_string(args[0])[:128], shown)
-    return b"-ERR %b\r\n" % text.translate(_ONE_LINE)
+    return b"-ERR %b\r\n" % text.translate(_NEWLINES_TO_SPACES)
 
 
 def wrong_arity(entry: Command) -> bytes:
@@ -210,11 +210,11 @@ def wrong_arity(entry: Command) -> bytes:
 def unknown_subcommand(container: Command, name: bytes) -> bytes:
     """Return the error reply for an unknown subcommand of `container`."""
     text = b"unknown subcommand '%b'. Try %b HELP." % (_c_string(name)[:128], container.name)
-    return b"-ERR %b\r\n" % text.translate(_ONE_LINE)
+    return b"-ERR %b\r\n" % text.translate(_NEWLINES_TO_SPACES)
 
 
 def _c_string(text: bytes) -> bytes:
     return text.partition(b"\0")[0]
 
 
-_ONE_LINE = bytes(32 if byte in b"\r\n" else byte for byte in range(256))
+_NEWLINES_TO_SPACES = bytes(32 if byte in b"\r\n" else byte for byte in range(256))

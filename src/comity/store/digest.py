@@ -12,8 +12,8 @@ from comity.store.context import CommandContext
 from comity.store.meta import encode_buckets
 
 DIGEST_BYTES = 32
-SAMPLED, SAMPLED_BYTES = 100, 1 << 20
-"""A sample covers at most `SAMPLED` keys and `SAMPLED` elements of each, and about `SAMPLED_BYTES`."""
+MAX_SAMPLED_ITEMS, SAMPLED_BYTES = 100, 1 << 20
+"""A sample covers at most `MAX_SAMPLED_ITEMS` keys and `MAX_SAMPLED_ITEMS` elements of each, and about `SAMPLED_BYTES`."""
 
 
 def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) -> bytes:
@@ -45,8 +45,8 @@ def sample_of(context: CommandContext, index: int) -> bytes:
     state = blake2b(encode((index, context.keys, context.expiry.count)), digest_size=DIGEST_BYTES)
     room = SAMPLED_BYTES
     cells = chain(context.walk(int.from_bytes(state.digest()[:8], "big")), context.walk())
-    for place, (value, *stamps) in islice(cells, min(SAMPLED, context.keys)):
-        for part in [value] if value.__class__ is bytes else islice(value.content(), SAMPLED):
+    for place, (value, *stamps) in islice(cells, min(MAX_SAMPLED_ITEMS, context.keys)):
+        for part in [value] if value.__class__ is bytes else islice(value.content(), MAX_SAMPLED_ITEMS):
             data = encode((place, stamps, part))
             state.update(data)
             if (room := room - len(data)) < 0:

@@ -43,11 +43,11 @@ ENVIRONMENT_ERRORS = (MemoryError, OSError, StoreError)
 FailureHandler = Callable[[list[bytes], Exception], bytes]
 """Returns the reply to a command that raised an unexpected exception, or re-raises an environment error."""
 
-_Callable = tuple[Apply, int, int, bool]
+_DispatchEntry = tuple[Apply, int, int, bool]
 """(handler, minimum argument count, maximum argument count, whether the command writes)."""
 
 
-def _callables(commands: list[tuple[bytes, Command]]) -> dict[bytes, _Callable]:
+def _dispatch_table(commands: list[tuple[bytes, Command]]) -> dict[bytes, _DispatchEntry]:
     found = {}
     for name, command in commands:
         min_args = abs(command.arity)
@@ -60,12 +60,16 @@ def _callables(commands: list[tuple[bytes, Command]]) -> dict[bytes, _Callable]:
     return found
 
 
-IN_LOG = _callables([*TABLE.items(), *INTERNAL.items()])
-IN_READ = _callables([item for item in (*TABLE.items(), *INTERNAL.items()) if "readonly" in item[1].flags])
+IN_LOG = _dispatch_table([*TABLE.items(), *INTERNAL.items()])
+READ_DISPATCH = _dispatch_table(
+    [item for item in (*TABLE.items(), *INTERNAL.items()) if "readonly" in item[1].flags]
+)
 
 
-_NEVER_WITHIN = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {IMPORT_PART, PATCH, KEEP}
-_WITHIN = {name: entry for name, entry in IN_LOG.items() if entry[3] and name.upper() not in _NEVER_WITHIN}
+_NON_NESTABLE_COMMANDS = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {IMPORT_PART, PATCH, KEEP}
+_NESTABLE_WRITES = {
+    name: entry for name, entry in IN_LOG.items() if entry[3] and name.upper() not in _NON_NESTABLE_COMMANDS
+}
 """Write commands that may be nested in EXEC or CLIENT ONCE."""
 
 
@@ -107,7 +111,7 @@ def read_all(
     """
     answers: list[bytes] = []
     append = answers.append
-    entry_of = IN_READ.get
+    entry_of = READ_DISPATCH.get
     for args in commands:
         entry = entry_of(args[0]) or entry_of(args[0].upper()) if args else None
         if entry is None or not entry[1] <= len(args) <= entry[2]:
@@ -160,10 +164,10 @@ def _call_handler(ctx: CommandContext, apply: Apply, args: list[bytes]) -> bytes
 
 def execute_within(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Execute a command nested in another. Reject EXEC, CLIENT and most internal commands."""
-    entry = _WITHIN.get(args[0]) if args else None
+    entry = _NESTABLE_WRITES.get(args[0]) if args else None
     if entry is not None and entry[1] <= len(args) <= entry[2]:
         answer = _call_handler(ctx, entry[0], args)
-    elif args and args[0].upper() in _NEVER_WITHIN:
+    elif args and args[0].upper() in _NON_NESTABLE_COMMANDS:
         return _CANNOT_NEST % args[0].lower()
     else:
         answer = execute(ctx, args)
@@ -190,7 +194,7 @@ def reject_read(args: list[bytes]) -> bytes:
         return _EMPTY_COMMAND
     if find(args[0]) is None:
         return unknown_command(args)
-    return _wrong_arity(args) if args[0].upper() in IN_READ else _NOT_A_READ % args[0].lower()
+    return _wrong_arity(args) if args[0].upper() in READ_DISPATCH else _NOT_A_READ % args[0].lower()
 
 
 def execute_guarded(ctx: CommandContext, args: list[bytes], apply: Apply | None = None) -> bytes:

@@ -28,10 +28,10 @@ class ExpiredSessions:
     """The tombstones of one group's evicted client sessions, grouped by time period."""
 
     __slots__ = (
-        "_added",
+        "_added_tombstones",
         "_engine",
         "_family",
-        "_flushing",
+        "_flushing_tombstones",
         "_has_expired_periods",
         "_limits",
         "_periods",
@@ -45,8 +45,8 @@ class ExpiredSessions:
         self._family = layout.family_prefix(prefix, layout.FAMILY_FORGOTTEN)
         self._limits = limits
         self._periods = {number: (count, int.from_bytes(mixed, "big")) for number, count, mixed in periods}
-        self._added: dict[bytes, None] = {}
-        self._flushing: dict[bytes, None] = {}
+        self._added_tombstones: dict[bytes, None] = {}
+        self._flushing_tombstones: dict[bytes, None] = {}
         self._has_expired_periods = False
         """Whether the engine still holds expired periods, which the next flush deletes."""
         self.imports = 0
@@ -63,19 +63,19 @@ class ExpiredSessions:
     def add(self, client: bytes, now_ms: int) -> None:
         """Add a tombstone for a client whose session was just evicted."""
         period = self._advance(now_ms)
-        trace = _trace(client)
+        trace = _client_hash(client)
         count, mixed = self._periods.get(period, (0, 0))
         self._periods[period] = (count + 1, mixed ^ int.from_bytes(trace, "big"))
-        self._added[layout.tombstone_suffix(period, trace)] = None
+        self._added_tombstones[layout.tombstone_suffix(period, trace)] = None
 
     def contains(self, client: bytes, now_ms: int) -> bool:
         """Return True if the client's session was evicted within the retention time."""
         self._advance(now_ms)
         if not self._periods:
             return False
-        trace = _trace(client)
+        trace = _client_hash(client)
         places = [layout.tombstone_suffix(period, trace) for period in self._periods]
-        if any(place in self._added or place in self._flushing for place in places):
+        if any(place in self._added_tombstones or place in self._flushing_tombstones for place in places):
             return True
         family = self._family
         return any(found is not None for found in self._engine.get_many([family + place for place in places]))
@@ -91,11 +91,15 @@ class ExpiredSessions:
         oldest = self._advance(now_ms) - PERIODS
         for place in places:
             period = int.from_bytes(place[:PERIOD_BYTES], "big")
-            known = place in self._added or place in self._flushing or self._engine.get(self._family + place)
+            known = (
+                place in self._added_tombstones
+                or place in self._flushing_tombstones
+                or self._engine.get(self._family + place)
+            )
             if period >= oldest and known in (False, None):
                 count, mixed = self._periods.get(period, (0, 0))
                 self._periods[period] = (count + 1, mixed ^ int.from_bytes(place[PERIOD_BYTES:], "big"))
-                self._added[place] = None
+                self._added_tombstones[place] = None
 
     def flushed(self, start: bytes) -> Iterator[bytes]:
         """Yield the stored tombstones (period || client hash) in order from `start`. Do not flush while
@@ -106,7 +110,7 @@ class ExpiredSessions:
 
     def unflushed(self) -> list[bytes]:
         """Return the tombstones (period || client hash) that may not be in the engine yet."""
-        return [*self._added, *self._flushing]
+        return [*self._added_tombstones, *self._flushing_tombstones]
 
     def _advance(self, now_ms: int) -> int:
         """Drop expired periods and return the number of the current one."""
@@ -120,18 +124,18 @@ class ExpiredSessions:
 
     def begin_flush(self) -> tuple[list[bytes], list[tuple[bytes, bytes]]]:
         """Return the engine keys to write, and the key ranges to delete first."""
-        self._flushing, self._added = self._added, {}
+        self._flushing_tombstones, self._added_tombstones = self._added_tombstones, {}
         cleared = []
         if self._has_expired_periods:
             self._has_expired_periods = False
             first = min(self._periods, default=None)
             end = layout.prefix_end(self._family) if first is None else self._family + layout.period(first)
             cleared.append((self._family, end))
-        return [self._family + place for place in self._flushing], cleared
+        return [self._family + place for place in self._flushing_tombstones], cleared
 
     def end_flush(self) -> None:
         """Release the tombstones that the completed flush has written."""
-        self._flushing = {}
+        self._flushing_tombstones = {}
 
     def periods(self) -> list[Period]:
         """Return the period summaries, oldest first, for the meta record and the state digest."""
@@ -141,5 +145,5 @@ class ExpiredSessions:
         ]
 
 
-def _trace(client: bytes) -> bytes:
+def _client_hash(client: bytes) -> bytes:
     return blake2b(client, digest_size=TRACE_BYTES).digest()

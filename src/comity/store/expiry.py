@@ -20,13 +20,13 @@ class ExpiryIndex:
     """An ordered index of (expires_ms, key) entries, with at most one per key. `count` is their number."""
 
     __slots__ = (
-        "_ahead",
-        "_ahead_at",
         "_complete",
         "_family",
         "_floor",
         "_flushing_heap",
         "_heap",
+        "_read_ahead_entries",
+        "_read_ahead_position",
         "added",
         "count",
         "engine",
@@ -47,8 +47,8 @@ class ExpiryIndex:
         self._heap: list[Entry] = []
         self._flushing_heap: list[Entry] = []
         # Entries read ahead from the engine. All stored entries before `_floor` have been removed.
-        self._ahead: list[Entry] = []
-        self._ahead_at = 0
+        self._read_ahead_entries: list[Entry] = []
+        self._read_ahead_position = 0
         self._complete = False
         self._floor: Entry = (0, b"")
 
@@ -64,7 +64,7 @@ class ExpiryIndex:
         if entry in self.flushing_added:
             heappush(self._flushing_heap, entry)
         if entry <= self._floor:
-            self._reread(entry)
+            self._reset_read_ahead(entry)
 
     def remove(self, expires_ms: int, key: bytes) -> None:
         """Remove an entry, which must exist."""
@@ -92,18 +92,18 @@ class ExpiryIndex:
 
     def _first_of_engine(self) -> Entry | None:
         while True:
-            while self._ahead_at < len(self._ahead):
-                entry = self._ahead[self._ahead_at]
+            while self._read_ahead_position < len(self._read_ahead_entries):
+                entry = self._read_ahead_entries[self._read_ahead_position]
                 self._floor = entry
                 if entry not in self.removed and entry not in self.flushing_removed:
                     return entry
-                self._ahead_at += 1
+                self._read_ahead_position += 1
             if self._complete:
                 return None
             self._read_ahead()
 
     def _read_ahead(self) -> None:
-        past = self._ahead[-1] if self._ahead else None
+        past = self._read_ahead_entries[-1] if self._read_ahead_entries else None
         start = layout.expiry_key(self._family, *(past or self._floor))
         found: list[Entry] = []
         for engine_key, _ in self.engine.scan(start, layout.prefix_end(self._family)):
@@ -112,14 +112,14 @@ class ExpiryIndex:
                 found.append(entry)
                 if len(found) == READ_AHEAD:
                     break
-        self._ahead = found
-        self._ahead_at = 0
+        self._read_ahead_entries = found
+        self._read_ahead_position = 0
         self._complete = len(found) < READ_AHEAD
 
-    def _reread(self, floor: Entry) -> None:
+    def _reset_read_ahead(self, floor: Entry) -> None:
         self._floor = min(floor, self._floor)
-        self._ahead = []
-        self._ahead_at = 0
+        self._read_ahead_entries = []
+        self._read_ahead_position = 0
         self._complete = False
 
     def begin_flush(self) -> tuple[dict[Entry, None], dict[Entry, None]]:
@@ -140,4 +140,4 @@ class ExpiryIndex:
         self._flushing_heap = []
         if changed:
             # The read-ahead buffer may hold entries whose removal is no longer recorded in memory.
-            self._reread(first)
+            self._reset_read_ahead(first)

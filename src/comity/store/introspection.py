@@ -68,7 +68,7 @@ HELP = (
 def command(args: list[bytes], protocol: int) -> bytes:
     """COMMAND: return the reply to `args` in RESP version `protocol`."""
     if len(args) == 1:
-        return array([_info(entry, protocol) for entry in _public()])
+        return array([_info(entry, protocol) for entry in _public_commands()])
     container = TABLE[b"COMMAND"]
     sub = find_subcommand(container, args[1])
     if sub is None:
@@ -81,11 +81,11 @@ def command(args: list[bytes], protocol: int) -> bytes:
         return error(failure.text)
 
 
-def _public() -> list[Command]:
+def _public_commands() -> list[Command]:
     return [entry for entry in TABLE.values() if "internal" not in entry.flags]
 
 
-def _named(name: bytes) -> Command | None:
+def _find_public_command(name: bytes) -> Command | None:
     container, bar, sub = name.partition(b"|")
     entry = find(container)
     if entry is None or "internal" in entry.flags:
@@ -103,13 +103,13 @@ def _names(args: list[bytes]) -> list[bytes]:
 
 
 def _count(args: list[bytes], protocol: int) -> bytes:
-    return integer(len(_public()))
+    return integer(len(_public_commands()))
 
 
 def _list(args: list[bytes], protocol: int) -> bytes:
     names = [
         name
-        for entry in _public()
+        for entry in _public_commands()
         for name in (entry.name.lower(), *(sub.name.lower() for sub in entry.subcommands))
     ]
     if len(args) == 2:
@@ -129,14 +129,14 @@ def _list(args: list[bytes], protocol: int) -> bytes:
 
 
 def _categories_of(name: bytes) -> list[str]:
-    entry = _named(name)
+    entry = _find_public_command(name)
     return [] if entry is None else categories_of(entry)
 
 
 def _info_of(args: list[bytes], protocol: int) -> bytes:
     if len(args) == 2:
-        return array([_info(entry, protocol) for entry in _public()])
-    entries = [_named(name) for name in _names(args)]
+        return array([_info(entry, protocol) for entry in _public_commands()])
+    entries = [_find_public_command(name) for name in _names(args)]
     missing = null(protocol)
     return array([missing if entry is None else _info(entry, protocol) for entry in entries])
 
@@ -206,9 +206,9 @@ def _key_specs(entry: Command, protocol: int) -> list[bytes]:
 
 def _docs_of(args: list[bytes], protocol: int) -> bytes:
     if len(args) == 2:
-        entries = _public()
+        entries = _public_commands()
     else:
-        entries = [entry for name in _names(args) if (entry := _named(name)) is not None]
+        entries = [entry for name in _names(args) if (entry := _find_public_command(name)) is not None]
     return mapping([(bulk(entry.name.lower()), _docs(entry, protocol)) for entry in entries], protocol)
 
 
@@ -245,7 +245,7 @@ def _argument(argument: Argument, protocol: int) -> bytes:
     return mapping(pairs, protocol)
 
 
-def _with_keys(args: list[bytes]) -> tuple[Command, list[bytes]] | bytes:
+def _command_and_keys(args: list[bytes]) -> tuple[Command, list[bytes]] | bytes:
     inner = args[2:]
     entry = find(inner[0])
     if entry is None:
@@ -257,12 +257,12 @@ def _with_keys(args: list[bytes]) -> tuple[Command, list[bytes]] | bytes:
 
 
 def _getkeys(args: list[bytes], protocol: int) -> bytes:
-    found = _with_keys(args)
+    found = _command_and_keys(args)
     return found if isinstance(found, bytes) else array([bulk(key) for key in found[1]])
 
 
 def _getkeysandflags(args: list[bytes], protocol: int) -> bytes:
-    found = _with_keys(args)
+    found = _command_and_keys(args)
     if isinstance(found, bytes):
         return found
     entry, keys = found

@@ -55,18 +55,18 @@ class KeyedStore:
         self._keys = keys
         self._prefix = layout.generation_prefix(group, GENERATION)
         self._cells = WriteBackCache(engine, self._prefix, self.limits.cache_bytes)
-        self._turn: dict[bytes, bytes | None] = {}
+        self._turn_writes: dict[bytes, bytes | None] = {}
         """The writes of the current turn, with the last value for each key."""
         self.written: dict[bytes, None] | None = None
         """The client keys written, for a migration to copy. None while not tracking."""
-        self.unsaved: dict[bytes, None] | None = None
+        self.keys_since_backup: dict[bytes, None] | None = None
         """The client keys written since the last backup pass. None while not tracking, or after an
         overflow.
         """
         self._unsaved_bytes = 0
         self._turn_bytes = 0
         """Bytes of values read and written in the current turn."""
-        self._job: FlushJob | None = None
+        self._flush_job: FlushJob | None = None
         self._sender = SnapshotSender(engine, group, 0)
 
     # -- replica.Cells
@@ -87,24 +87,24 @@ class KeyedStore:
     @property
     def puts(self) -> Iterable[Put]:
         """The writes of the current turn so far."""
-        return self._turn.items()
+        return self._turn_writes.items()
 
     def put(self, key: bytes, value: bytes | None) -> None:
         """Store a value, or delete the key if `value` is None, as part of the current turn's WAL record."""
         if self.written is not None and key[:1] == CLIENT:
             self.written[key[1:]] = None
-        if self.unsaved is not None and key[:1] == CLIENT and key not in self.unsaved:
-            self.unsaved[key] = None
+        if self.keys_since_backup is not None and key[:1] == CLIENT and key not in self.keys_since_backup:
+            self.keys_since_backup[key] = None
             self._unsaved_bytes += len(key) + KEY_OVERHEAD_BYTES
             if self._unsaved_bytes > UNSAVED_BYTES:
-                self.unsaved = None
+                self.keys_since_backup = None
         if value is None:
             self._put(key, value)
         else:
             if self._cells.store(key, (value, self.applied + 1, 0))[0] is None:
                 self._keys += 1
             self._turn_bytes += len(value)
-        self._turn[key] = value
+        self._turn_writes[key] = value
 
     @property
     def full(self) -> bool:
@@ -151,7 +151,7 @@ class KeyedStore:
 
     def take_unsaved(self) -> list[bytes] | None:
         """Return the client keys written since the previous call, or None if they were not all tracked."""
-        keys, self.unsaved, self._unsaved_bytes = self.unsaved, {}, 0
+        keys, self.keys_since_backup, self._unsaved_bytes = self.keys_since_backup, {}, 0
         return None if keys is None else [key[1:] for key in keys]
 
     # -- the log
@@ -159,9 +159,9 @@ class KeyedStore:
     def record(self) -> tuple[int, bytes] | None:
         """End the turn and return its WAL record as (number, data), or None if it wrote nothing."""
         self._turn_bytes = 0
-        if not self._turn:
+        if not self._turn_writes:
             return None
-        puts, self._turn = self._turn, {}
+        puts, self._turn_writes = self._turn_writes, {}
         self.applied += 1
         if 2 * self._cells.hot_bytes > self._cells.cache_bytes:
             self._cells.rotate()
@@ -204,7 +204,7 @@ class KeyedStore:
         Return None if there is nothing to flush, a flush is in progress, or some writes are not yet in a WAL
         record.
         """
-        if self._job is not None or self.applied == self.flushed or self._turn:
+        if self._flush_job is not None or self.applied == self.flushed or self._turn_writes:
             return None
         self._version = max(self._version, version)
         meta = Meta(
@@ -220,7 +220,7 @@ class KeyedStore:
             malformed=0,
             buckets=b"",
         )
-        self._job = FlushJob(
+        self._flush_job = FlushJob(
             self.engine,
             index=self.applied,
             prefix=self._prefix,
@@ -237,13 +237,13 @@ class KeyedStore:
             sender=self._sender,
             stamp_ms=0,
         )
-        return self._job
+        return self._flush_job
 
     def end_flush(self, job: FlushJob) -> None:
         """Finish a flush whose job has run."""
-        if job is not self._job or not job.written:
+        if job is not self._flush_job or not job.written:
             raise StateError(f"group {self.group}: a flush ended that was not begun or has not run")
-        self._job = None
+        self._flush_job = None
         self.flushed = job.index
         self._cells.end_flush()
 

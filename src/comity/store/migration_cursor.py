@@ -42,36 +42,38 @@ class MigrationCursor:
         self.walked = False
         """Whether the initial scan of all keys is complete."""
         self._position = 0
-        self._known = context.index
+        self._queued_through_index = context.index
         """The log index up to which all changes have been queued."""
-        self._gone: set[bytes] = set()
+        self._sent_deletions: set[bytes] = set()
         """Keys sent as deleted since the last flush. They are listed because a deleted cell has no log index
         that shows whether it was already sent.
         """
         self._flushed: deque[Iterator[bytes]] = deque()
-        self._queued: dict[bytes, None] = {}
+        self._queued_keys: dict[bytes, None] = {}
 
     def on_flush(self) -> None:
         """Capture the dirty set just before a flush, after which it no longer changes."""
         self.forgotten += self.context.clients.expired.unflushed()
         if self.emptied:
             return
-        self._flushed.append(self._fresh(self.context.dirty, self._known, self._gone))
-        self._gone = set()
+        self._flushed.append(
+            self._fresh(self.context.dirty, self._queued_through_index, self._sent_deletions)
+        )
+        self._sent_deletions = set()
         if len(self._flushed) <= MAX_QUEUED_FLUSHES:
             return
         # Nothing is consuming changes (a target may be down). Keep only the keys, to release the values.
         for fresh in self._flushed:
-            self._queued.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
+            self._queued_keys.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
         self._flushed.clear()
-        if len(self._queued) > MAX_BACKLOG + 2 * self.context.keys:
+        if len(self._queued_keys) > MAX_BACKLOG + 2 * self.context.keys:
             self.invalidate()
 
     def invalidate(self) -> None:
         """Give up tracking, because it is no longer known which keys have changed."""
         self.emptied = True
         self._flushed.clear()
-        self._queued.clear()
+        self._queued_keys.clear()
 
     def _fresh(self, dirty: dict[bytes, Cell], known: int, gone: set[bytes]) -> Iterator[bytes]:
         for key, cell in dirty.items():
@@ -80,7 +82,7 @@ class MigrationCursor:
 
     def requeue(self, keys: Iterable[bytes]) -> None:
         """Queue keys to be sent again."""
-        self._queued.update(dict.fromkeys(keys))
+        self._queued_keys.update(dict.fromkeys(keys))
 
     def rewind(self) -> None:
         """Restart the scan, so that all keys are sent again."""
@@ -88,17 +90,17 @@ class MigrationCursor:
 
     def collect_changes(self) -> int:
         """Queue the unflushed changes, and return the number of queued keys."""
-        fresh = self._fresh(self.context.dirty, self._known, self._gone)
-        self._queued.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
-        self._known = self.context.index
-        return len(self._queued)
+        fresh = self._fresh(self.context.dirty, self._queued_through_index, self._sent_deletions)
+        self._queued_keys.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
+        self._queued_through_index = self.context.index
+        return len(self._queued_keys)
 
     def next(self, limit: int) -> KeyCells:
         """Return up to `limit` keys to send, or fewer if their values are large.
 
         No keys remain once both `walked` and `is_drained` are true.
         """
-        found = self._changed(limit)
+        found = self._take_changed_keys(limit)
         room = MAX_STEP_BYTES - _size_of(found)
         if not self.walked and len(found) < limit and room > 0:
             found += self._walk(limit - len(found), room)
@@ -107,32 +109,32 @@ class MigrationCursor:
     @property
     def is_drained(self) -> bool:
         """Whether no known changes are waiting to be sent."""
-        return not (self._queued or self._flushed)
+        return not (self._queued_keys or self._flushed)
 
-    def _changed(self, limit: int) -> KeyCells:
+    def _take_changed_keys(self, limit: int) -> KeyCells:
         prefix = self.prefix
-        while self._flushed and len(self._queued) < limit:
+        while self._flushed and len(self._queued_keys) < limit:
             candidates = list(islice(self._flushed[0], MAX_SCANNED))
             if not candidates:
                 self._flushed.popleft()
                 continue
-            self._queued.update(dict.fromkeys([key for key in candidates if key.startswith(prefix)]))
+            self._queued_keys.update(dict.fromkeys([key for key in candidates if key.startswith(prefix)]))
             if len(candidates) == MAX_SCANNED:
                 break
         handed_out: KeyCells = []
         size = 0
         # Double the read size each time, because the sizes of the values are unknown until they are read.
-        while self._queued and len(handed_out) < limit and size < MAX_STEP_BYTES:
-            keys = list(islice(self._queued, min(len(handed_out) + 1, limit - len(handed_out))))
+        while self._queued_keys and len(handed_out) < limit and size < MAX_STEP_BYTES:
+            keys = list(islice(self._queued_keys, min(len(handed_out) + 1, limit - len(handed_out))))
             for key in keys:
-                del self._queued[key]
+                del self._queued_keys[key]
             if len(keys) > 1:
                 self.context.prefetch(keys)
             some = [(key, self.context.cell(key)) for key in keys]
             size += _size_of(some)
             handed_out += some
         for key, cell in handed_out:
-            (self._gone.add if cell is None else self._gone.discard)(key)
+            (self._sent_deletions.add if cell is None else self._sent_deletions.discard)(key)
         return handed_out
 
     def _walk(self, limit: int, room: int) -> KeyCells:
@@ -147,7 +149,7 @@ class MigrationCursor:
             if place.startswith(prefix, HASH_BYTES) and not 0 < cell[2] <= now_ms:
                 found.append((place[HASH_BYTES:], cell))
                 room -= _size_of(found[-1:])
-                self._gone.discard(place[HASH_BYTES:])
+                self._sent_deletions.discard(place[HASH_BYTES:])
         self.walked = True
         return found
 

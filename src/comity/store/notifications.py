@@ -63,20 +63,20 @@ PAIRS = {
 }
 """The events for the source and the destination key of commands that move data."""
 
-SIDES = {b"LEFT": "lpop", b"RIGHT": "rpop", b"MIN": "zpopmin", b"MAX": "zpopmax"}
+EVENT_BY_DIRECTION = {b"LEFT": "lpop", b"RIGHT": "rpop", b"MIN": "zpopmin", b"MAX": "zpopmax"}
 """The event for each direction argument of LMPOP, ZMPOP and their blocking variants."""
 
-SILENT = frozenset({b"XREADGROUP", b"XACK", b"XCLAIM", b"XAUTOCLAIM", DELETE_MIGRATED})
+COMMANDS_WITHOUT_EVENTS = frozenset({b"XREADGROUP", b"XACK", b"XCLAIM", b"XAUTOCLAIM", DELETE_MIGRATED})
 """Commands without events: they change only consumer group state, or remove migrated keys."""
 
-REPLACING = frozenset({"set", "del", "expire"})
+EVENTS_REPLACED_BY_DEL = frozenset({"set", "del", "expire"})
 """Events that are reported only as `del` if the key no longer exists afterwards."""
 
 
 def events_of(args: list[bytes], touched: Touched) -> Iterator[Event]:
     """Yield the notification events for the keys that a command changed."""
     name = args[0].upper()
-    if name in SILENT:
+    if name in COMMANDS_WITHOUT_EVENTS:
         return
     command = find(name)
     kind = CLASSES.get(command.group, "g") if command is not None else "g"
@@ -92,7 +92,7 @@ def events_of(args: list[bytes], touched: Touched) -> Iterator[Event]:
         event = _event(name, args, key, now)
         if event in ("expire", "persist", "copy_to", "del") or name in (b"RENAME", b"RENAMENX"):
             kind = "g"
-        if now[0] is not None or not (event in REPLACING or event.endswith("store")):
+        if now[0] is not None or not (event in EVENTS_REPLACED_BY_DEL or event.endswith("store")):
             yield kind, event, key
         if now[0] is None and before[0] is not None and event != "rename_from":
             yield "g", "del", key
@@ -107,7 +107,9 @@ def _event(name: bytes, args: list[bytes], key: bytes, now: Cell) -> str:
         side = args[3 if key == args[1] else 4].lower()[:1].decode()
         return f"{side}{'pop' if key == args[1] else 'push'}"
     if name in (b"LMPOP", b"BLMPOP", b"ZMPOP", b"BZMPOP"):
-        return next(SIDES[word.upper()] for word in reversed(args) if word.upper() in SIDES)
+        return next(
+            EVENT_BY_DIRECTION[word.upper()] for word in reversed(args) if word.upper() in EVENT_BY_DIRECTION
+        )
     if name == b"XGROUP":
         return f"xgroup-{args[1].decode('latin-1').lower()}"
     if name == b"GETEX" and not now[2]:

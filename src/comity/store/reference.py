@@ -131,7 +131,7 @@ Keys are read at the connection's consistency level, and the shards are not read
 - `INCRBYFLOAT` uses 80-bit extended precision on every platform, as Redis does on x86-64.
 """
 
-_MERGED = """\
+_GOSSIP_INTRODUCTION = """\
 ## Writes in `gossip` keyspaces
 
 Every replica of a `gossip` keyspace accepts writes. Replicas merge concurrent writes and converge on the same
@@ -164,7 +164,9 @@ def _gossip_section() -> str:
     for entry in TABLE.values():
         if entry.first_key and "write" in entry.flags and not entry.subcommands:
             alike.setdefault(merge_rule(entry.name), []).append(f"`{entry.title}`")
-    return _MERGED + "".join(f"| {' '.join(names)} | {text} |\n" for text, names in alike.items())
+    return _GOSSIP_INTRODUCTION + "".join(
+        f"| {' '.join(names)} | {text} |\n" for text, names in alike.items()
+    )
 
 
 def _row(entry: Command) -> str:

@@ -33,7 +33,7 @@ from comity.store.write_back_cache import CreatedKeys
 
 _HEADER = Struct(">BQQ")
 _READING_OPTIONS = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
-_SETS = frozenset({b"SETEX", b"PSETEX"})
+_BLIND_SET_COMMANDS = frozenset({b"SETEX", b"PSETEX"})
 _HASH = bytes((HASH.number,))
 _METADATA = 3
 """The position of `Value.metadata` in `Value.record`."""
@@ -269,7 +269,7 @@ def _is_blind(args: list[bytes]) -> bool:
     name = args[0].upper() if args else b""
     if name == b"SET":
         return len(args) >= 3 and not any(option.upper() in _READING_OPTIONS for option in args[3:])
-    return name in _SETS
+    return name in _BLIND_SET_COMMANDS
 
 
 __all__ = ["Payload", "Registers", "client_data", "expires_ms", "payload_of"]

@@ -17,10 +17,10 @@ def bulk(data: bytes) -> bytes:
 
 def error(text: bytes) -> bytes:
     """Encode an error reply from `text`, which includes the error code. Line breaks become spaces."""
-    return b"-%b\r\n" % text.translate(_LINE)
+    return b"-%b\r\n" % text.translate(_NEWLINES_TO_SPACES)
 
 
-_LINE = bytes(32 if byte in b"\r\n" else byte for byte in range(256))
+_NEWLINES_TO_SPACES = bytes(32 if byte in b"\r\n" else byte for byte in range(256))
 
 
 def translated(reply: bytes, protocol: int) -> bytes:

@@ -26,7 +26,7 @@ LISTING_OR_COUNTING = LISTING | {"dbsize", "randomkey"}
 
 MAX_REPLY_BYTES = ReplicatedLimits().answer_bytes
 
-SPREAD = 0x9E37_79B9_7F4A_7C15
+GOLDEN_RATIO_STEP = 0x9E37_79B9_7F4A_7C15
 """Successive multiples of this, modulo 2**64, are evenly spread (Knuth, TAOCP 3, 6.4)."""
 
 MAX_EXACT_COUNT = 10_000

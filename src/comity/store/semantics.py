@@ -28,7 +28,7 @@ read-modify-write, and SET only without NX, XX, GET or KEEPTTL.
 
 _READING_OPTIONS = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
 
-READS_FIRST = (
+READ_MODIFY_WRITE_REASON = (
     "it depends on the current value, so one of two concurrent updates would be lost; use a raft, "
     "paxos, chain or primary-backup keyspace"
 )
@@ -122,7 +122,7 @@ class Semantics:
         if atomic or "write" not in command.flags:
             return None
         if command.name not in OVERWRITES:
-            return READS_FIRST
+            return READ_MODIFY_WRITE_REASON
         if command.name == b"SET" and any(option.upper() in _READING_OPTIONS for option in args[3:]):
-            return READS_FIRST
+            return READ_MODIFY_WRITE_REASON
         return None

@@ -32,7 +32,7 @@ MAX_VALUE_BYTES = MAX_STORED_BYTES + (1 << 20)
 _META = b""
 _END = b"\xff"
 
-_within = Struct(">BQ")
+_VALUE_CURSOR_PREFIX = Struct(">BQ")
 """The prefix of a cursor that points into a value: a 0 byte, which starts no key, and the offset."""
 
 
@@ -69,10 +69,10 @@ class SnapshotSender:
         self._engine = engine
         self._group = group
         self._max_views = max_views
-        self._open: dict[int, _OpenView] = {}
+        self._open_views: dict[int, _OpenView] = {}
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._open_views)
 
     def chunk(self, cursor: bytes, snapshot: int, max_bytes: int, now_ms: int) -> SnapshotChunkData | None:
         """Return the chunk at `cursor`, with about `max_bytes` of data, or None if the snapshot is
@@ -81,7 +81,7 @@ class SnapshotSender:
         An empty cursor starts the newest snapshot, provided that it includes index `snapshot`. Later cursors
         belong to the snapshot at exactly that index.
         """
-        opened = self._begin(snapshot) if not cursor else self._open.get(snapshot)
+        opened = self._begin(snapshot) if not cursor else self._open_views.get(snapshot)
         if opened is None:
             return None
         opened.used_ms = now_ms
@@ -102,7 +102,7 @@ class SnapshotSender:
                 break
             if len(value) > max_bytes:
                 opened.cut = (place, value)
-                return self._part(opened, _within.pack(0, 0) + place, max_bytes)
+                return self._part(opened, _VALUE_CURSOR_PREFIX.pack(0, 0) + place, max_bytes)
             pairs.append((place, value))
         if not next_cursor:
             self._finish(meta.applied)
@@ -114,17 +114,17 @@ class SnapshotSender:
     def _part(self, opened: _OpenView, cursor: bytes, max_bytes: int) -> SnapshotChunkData | None:
         """Return the chunk for a cursor that points into a large value."""
         meta = opened.meta
-        place = cursor[_within.size :]
+        place = cursor[_VALUE_CURSOR_PREFIX.size :]
         if opened.cut[0] != place:
             value = opened.view.get(layout.generation_prefix(self._group, meta.generation) + place)
             opened.cut = (place, value or b"")
         value = opened.cut[1]
-        offset = int.from_bytes(cursor[1 : _within.size], "big")
+        offset = int.from_bytes(cursor[1 : _VALUE_CURSOR_PREFIX.size], "big")
         if offset >= len(value):
             return None  # No such cursor was ever given out.
         end = offset + max_bytes
         if end < len(value):
-            next_cursor = _within.pack(0, end) + place
+            next_cursor = _VALUE_CURSOR_PREFIX.pack(0, end) + place
         else:
             next_cursor = place + b"\0"  # The smallest key after this one.
             opened.cut = (b"", b"")
@@ -138,35 +138,35 @@ class SnapshotSender:
         if meta is None or meta.applied < snapshot:
             view.close()
             return None
-        opened = self._open.get(meta.applied)
+        opened = self._open_views.get(meta.applied)
         if opened is not None:
             view.close()
         else:
-            while len(self._open) >= self._max_views:
-                self._close(min(self._open))
-            opened = self._open[meta.applied] = _OpenView(view, meta)
+            while len(self._open_views) >= self._max_views:
+                self._close(min(self._open_views))
+            opened = self._open_views[meta.applied] = _OpenView(view, meta)
         opened.readers += 1
         return opened
 
     def _finish(self, index: int) -> None:
-        opened = self._open[index]
+        opened = self._open_views[index]
         opened.readers -= 1
         if opened.readers <= 0:
             self._close(index)
 
     def _close(self, index: int) -> None:
-        self._open.pop(index).view.close()
+        self._open_views.pop(index).view.close()
 
     def close_idle(self, now_ms: int) -> None:
         """Close the views that have not been read for `IDLE_TIMEOUT_MS`."""
         for index in [
-            index for index, opened in self._open.items() if now_ms - opened.used_ms > IDLE_TIMEOUT_MS
+            index for index, opened in self._open_views.items() if now_ms - opened.used_ms > IDLE_TIMEOUT_MS
         ]:
             self._close(index)
 
     def close(self) -> None:
         """Close all views."""
-        for index in [*self._open]:
+        for index in [*self._open_views]:
             self._close(index)
 
 
@@ -177,16 +177,16 @@ class CheckpointSender(SnapshotSender):
         return msgspec.structs.replace(meta, generation=0, weight=-1)  # These differ between replicas.
 
     def _begin(self, snapshot: int) -> _OpenView | None:
-        if snapshot not in self._open:
+        if snapshot not in self._open_views:
             super()._begin(snapshot)
-        return self._open.get(snapshot)
+        return self._open_views.get(snapshot)
 
     def _finish(self, index: int) -> None:
         """Leave the view open for other readers after a transfer has finished."""
 
     def retain(self, indexes: Collection[int]) -> None:
         """Close all checkpoints except those at `indexes`."""
-        for index in [index for index in self._open if index not in indexes]:
+        for index in [index for index in self._open_views if index not in indexes]:
             self._close(index)
 
 
@@ -204,8 +204,8 @@ class SnapshotReceiver:
 
     def _reset(self) -> None:
         self._meta: Meta | None = None
-        self._expected: bytes | None = None
-        self._cut = b""
+        self._expected_cursor: bytes | None = None
+        self._split_value_key = b""
         self._parts = Parts(MAX_VALUE_BYTES)
         self.generation = 0
 
@@ -252,7 +252,7 @@ class SnapshotReceiver:
             meta.applied, meta.term, meta.members = index, term, members
             meta.generation = self.generation
             self._meta = meta
-        elif cursor != self._expected or self._meta is None or self._meta.applied != index:
+        elif cursor != self._expected_cursor or self._meta is None or self._meta.applied != index:
             raise SnapshotError(f"a chunk at {cursor!r} of snapshot {index} does not follow what was staged")
         if part is not None:
             pairs = self._join(part)
@@ -262,19 +262,19 @@ class SnapshotReceiver:
             _check_order(pairs, cursor)
         prefix = layout.generation_prefix(self._group, self.generation)
         self._engine.write([(prefix + place, value) for place, value in pairs], clear)
-        self._expected = next_cursor
+        self._expected_cursor = next_cursor
 
     def _join(self, part: Part) -> list[tuple[bytes, bytes]]:
         """Add a part of a large value. Return [(key, value)] after the last part, and otherwise []."""
-        if self._parts.missing and part.key != self._cut:
+        if self._parts.missing and part.key != self._split_value_key:
             raise SnapshotError("the parts of a value arrived out of order")
-        self._cut = part.key
+        self._split_value_key = part.key
         value = self._parts.add(part.offset, part.size, part.data)
         return [] if value is None else [(part.key, value)]
 
     def complete(self) -> Meta:
         """Return the meta record of the staged snapshot. Raise `SnapshotError` if it is incomplete."""
-        if self._meta is None or self._expected != b"" or self._parts.missing:
+        if self._meta is None or self._expected_cursor != b"" or self._parts.missing:
             raise SnapshotError("the snapshot to install is not complete")
         return self._meta
 

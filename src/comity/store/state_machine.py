@@ -88,10 +88,10 @@ class StateMachine:
         self._answer_bytes = self._replicated.answer_bytes
         self._sender = SnapshotSender(engine, group, self.limits.snapshot_views)
         self._receiver = SnapshotReceiver(engine, group)
-        self._job: FlushJob | None = None
+        self._flush_job: FlushJob | None = None
         self.executed = 0
         """The number of commands that the last COMMAND entry executed."""
-        self._reads = 0
+        self._read_counter = 0
         self.access_tracker: AccessTracker | None = None
         """Records reads, if the keyspace evicts by LRU or LFU."""
         self.blocked_keys: set[bytes] = set()
@@ -101,7 +101,7 @@ class StateMachine:
         self.format_1_until = 0
         """The last index that was logged in format 1. Entries up to it keep the limits of format 1."""
         self._load()
-        leftovers = self._leftovers()
+        leftovers = self._unused_generation_ranges()
         if leftovers:
             engine.write((), leftovers)
 
@@ -112,10 +112,11 @@ class StateMachine:
         prefix = layout.generation_prefix(self.group, meta.generation)
         forgotten = ExpiredSessions(self.engine, prefix, self._replicated, meta.forgotten)
         clients = SessionTable(self._replicated, forgotten)
-        clients.load(self._family(prefix, layout.FAMILY_CLIENTS), meta.uses)
+        clients.load(self._scan_family(prefix, layout.FAMILY_CLIENTS), meta.uses)
         origins = BatchDedupTable(self._replicated)
         origins.load(
-            (int.from_bytes(node, "big"), row) for node, row in self._family(prefix, layout.FAMILY_ORIGINS)
+            (int.from_bytes(node, "big"), row)
+            for node, row in self._scan_family(prefix, layout.FAMILY_ORIGINS)
         )
         context = CommandContext(self.engine, prefix, self.limits.cache_bytes, clients)
         context.keys = meta.keys
@@ -144,10 +145,10 @@ class StateMachine:
         context.ready_keys = dict.fromkeys(self.blocked_keys)
         self._generation = meta.generation
         self._version = meta.version
-        self._in_engine = data is not None
-        self._empties = self._emptied = False
-        self._clears: list[tuple[bytes, bytes]] = []
-        self._misses = 0
+        self._has_stored_state = data is not None
+        self._must_clear_stored_keys = self._emptied_since_flush_began = False
+        self._ranges_to_clear: list[tuple[bytes, bytes]] = []
+        self._last_batch_cache_misses = 0
         self.applied = self.flushed = self.durable = meta.applied
         self.applied_term = meta.term
         self.members = meta.members
@@ -156,12 +157,12 @@ class StateMachine:
         self._origins = origins
         self._context = context
 
-    def _family(self, prefix: bytes, family: int) -> Iterator[tuple[bytes, bytes]]:
+    def _scan_family(self, prefix: bytes, family: int) -> Iterator[tuple[bytes, bytes]]:
         start = layout.family_prefix(prefix, family)
         for key, value in self.engine.scan(start, layout.prefix_end(start)):
             yield key[len(start) :], value
 
-    def _leftovers(self) -> list[tuple[bytes, bytes]]:
+    def _unused_generation_ranges(self) -> list[tuple[bytes, bytes]]:
         """Return the non-empty key ranges of unused generations, such as a snapshot that was never
         installed.
         """
@@ -268,9 +269,9 @@ class StateMachine:
         self.executed += count
         if self.changes.enabled:
             self.changes.commands += count
-        many = self._misses > PREFETCH_THRESHOLD
+        many = self._last_batch_cache_misses > PREFETCH_THRESHOLD
         # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
-        self._misses = -context.misses
+        self._last_batch_cache_misses = -context.misses
         if many:
             context.prefetch(batch.keys or [args[1] for args in commands if len(args) > 1])
         if batch.keys:
@@ -290,7 +291,7 @@ class StateMachine:
                 for at, args in enumerate(commands):
                     if args and args[0] == PREPARE:
                         answers.insert(at, voted.pop(0))
-        self._misses += context.misses
+        self._last_batch_cache_misses += context.misses
         self._origins.record_applied(row, batch, index)
         return Answer(batch.origin, batch.incarnation, sequence, answers) if wanted else None
 
@@ -313,8 +314,8 @@ class StateMachine:
     def _flush_all(self) -> None:
         """Delete all keys. Reads bypass the engine until the next flush has deleted the stored keys."""
         self.invalidate_migrations()
-        self._empties = self._in_engine
-        self._emptied = True
+        self._must_clear_stored_keys = self._has_stored_state
+        self._emptied_since_flush_began = True
         self.changes.emptied = self.changes.enabled
         self._context.restart(MemoryEngine())
         self._context.ready_keys.update(dict.fromkeys(self.blocked_keys))  # Wake clients blocked on streams.
@@ -380,20 +381,20 @@ class StateMachine:
         context = self._context
         context.set_protocol(protocol)
         if draw is None:
-            self._reads = draw = self._reads + 1
+            self._read_counter = draw = self._read_counter + 1
         context.begin()
         context.random_counter = draw << 32
         context.reply_budget = self._replicated.answer_bytes
-        many = self._misses > PREFETCH_THRESHOLD
+        many = self._last_batch_cache_misses > PREFETCH_THRESHOLD
         # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
-        self._misses = -context.misses
+        self._last_batch_cache_misses = -context.misses
         if many:
             context.prefetch([args[1] for args in commands if len(args) > 1])
         left = max_bytes if max_bytes is not None else sys.maxsize
         answers = read_all(context, commands, left, self._on_command_failure)
         if self.access_tracker is not None:
             self.access_tracker.record_reads(commands, self.applied)
-        self._misses += context.misses
+        self._last_batch_cache_misses += context.misses
         return answers
 
     def versions(self, keys: Sequence[bytes]) -> list[tuple[int, int]]:
@@ -440,7 +441,7 @@ class StateMachine:
 
         Return None if there is nothing to write or the previous flush has not ended.
         """
-        if self._job is not None or self.applied == self.flushed:
+        if self._flush_job is not None or self.applied == self.flushed:
             return None
         context = self._context
         for cursor in self.migration_cursors:
@@ -448,19 +449,19 @@ class StateMachine:
         self._version = max(self._version, version, context.rows.format, self._needed_format())
         added, removed = context.expiry.begin_flush()
         traces, over = context.clients.expired.begin_flush()
-        clears, self._clears = [*self._clears, *over], []
+        clears, self._ranges_to_clear = [*self._ranges_to_clear, *over], []
         prefix = layout.generation_prefix(self.group, self._generation)
         rows = layout.family_prefix(prefix, layout.FAMILY_ROWS)
-        if self._empties:
+        if self._must_clear_stored_keys:
             clears += [
                 layout.keys_range(prefix),
                 (rows, layout.prefix_end(layout.family_prefix(prefix, layout.FAMILY_ORDER))),
             ]
-        self._empties = self._emptied = False
+        self._must_clear_stored_keys = self._emptied_since_flush_began = False
         cells = context.begin_flush()
         forgotten = context.rows.flushing_deleted
         clears += [layout.rows_of(rows, value) for value in forgotten]
-        self._job = FlushJob(
+        self._flush_job = FlushJob(
             self.engine,
             index=self.applied,
             prefix=prefix,
@@ -480,8 +481,8 @@ class StateMachine:
             sender=self._sender,
             stamp_ms=self.stamp_ms,
         )
-        self._in_engine = True
-        return self._job
+        self._has_stored_state = True
+        return self._flush_job
 
     def _needed_format(self) -> int:
         """Return the oldest format that can represent the current state.
@@ -518,12 +519,12 @@ class StateMachine:
 
     def end_flush(self, job: FlushJob) -> None:
         """Finish a flush whose job has run."""
-        if job is not self._job or not job.written:
+        if job is not self._flush_job or not job.written:
             raise StateError(f"group {self.group}: a flush ended that was not begun or has not run")
-        self._job = None
+        self._flush_job = None
         self.flushed = job.index
         self._context.clients.expired.end_flush()
-        if not self._emptied:
+        if not self._emptied_since_flush_began:
             self._context.complete_flush(self.engine)
 
     def synced(self) -> None:
@@ -539,7 +540,7 @@ class StateMachine:
         `snapshot` is the index of the snapshot being read. May run on any thread, but not concurrently with
         another job of this state machine.
         """
-        if self._job is not None and not self._job.written and not cursor:
+        if self._flush_job is not None and not self._flush_job.written and not cursor:
             return None
         return self._sender.chunk(cursor, snapshot, max_bytes, self.stamp_ms)
 
@@ -561,19 +562,22 @@ class StateMachine:
         old state until the switch. A snapshot that is not ahead of the state is discarded, unless `replaces`
         is set because the state belongs to a divergent history.
         """
-        if self._job is not None:
+        if self._flush_job is not None:
             raise StateError(f"group {self.group}: a snapshot was to be installed during a flush")
         meta = self._receiver.complete()
         if meta.applied <= self.applied and not replaces:
             self._receiver.end()
             return
         # The next flush deletes the old generation, because reads use it until the switch.
-        clears = [*self._clears, layout.generation_range(self.group, self._generation, self._generation)]
+        clears = [
+            *self._ranges_to_clear,
+            layout.generation_range(self.group, self._generation, self._generation),
+        ]
         self.engine.write([(layout.meta_key(self.group), encode_meta(meta))])
         self.engine.sync()
         self._sender.close()
         self._load()
-        self._clears = clears
+        self._ranges_to_clear = clears
         self._receiver.end()
 
     # -- inspection

@@ -185,24 +185,24 @@ class WriteBackCache:
         for engine_key, value in self.engine.scan(family + start, layout.prefix_end(family)):
             below = engine_key[skip:]
             while place is not None and place < below:
-                cell = self._changed(place[8:])
+                cell = self._unflushed_cell(place[8:])
                 if cell is not None and cell[0] is not None:
                     yield place, cell
                 place = next(above, None)
             if place == below:
                 place = next(above, None)
-            cell = self._changed(below[8:])
+            cell = self._unflushed_cell(below[8:])
             if cell is None:
                 cell = decode_cell(value, self.rows)
             if cell[0] is not None:
                 yield below, cell
         while place is not None:
-            cell = self._changed(place[8:])
+            cell = self._unflushed_cell(place[8:])
             if cell is not None and cell[0] is not None:
                 yield place, cell
             place = next(above, None)
 
-    def _changed(self, key: bytes) -> Cell | None:
+    def _unflushed_cell(self, key: bytes) -> Cell | None:
         return self.dirty.get(key) or self.flushing.get(key)
 
     def _unflushed_places(self, start: bytes) -> Iterator[bytes]:

@@ -65,9 +65,9 @@ class Clients:
         for number in range(settings.clients or 2 * settings.nodes):
             node = settings.names[number % settings.nodes]
             self._add(node, workload.requests(node, SeededRng(settings.seed, f"client {number}")), False)
-        self.unfinished = settings.names if workload.settles else []
+        self.unfinished_nodes = settings.names if workload.settles else []
         """The nodes that have not yet answered all their final requests."""
-        for node in self.unfinished:
+        for node in self.unfinished_nodes:
             self._add(node, workload.final(node), True)
         self.idle: list[Client] = []
         self.waiting: dict[str, tuple[Request, int]] = {}
@@ -141,7 +141,7 @@ class Clients:
             return client.script.send(client.result)
         except StopIteration:
             if client.final:
-                self.unfinished.remove(client.node)
+                self.unfinished_nodes.remove(client.node)
             return None
 
     def _on_reply(self, now_ns: int, client: Client, body: Body) -> None:

@@ -20,7 +20,9 @@ from comity.workbench.settings import NEVER, Settings, Unusable, require_among
 from comity.workbench.workloads import WORKLOADS
 from comity.workbench.workloads.base import Workload
 
-TICKS = "With --clock virtual, a program must reply to each tick with tick_ok. Otherwise use --clock real."
+TICK_HINT = (
+    "With --clock virtual, a program must reply to each tick with tick_ok. Otherwise use --clock real."
+)
 
 
 def run(
@@ -134,7 +136,7 @@ class Driver:
                 )
             if now > deadline:
                 raise NodeError(
-                    node, f"did not reply to a tick within {settings.start_seconds:g} s.\n{TICKS}"
+                    node, f"did not reply to a tick within {settings.start_seconds:g} s.\n{TICK_HINT}"
                 )
             if inbox:
                 process.write(inbox)
@@ -144,7 +146,7 @@ class Driver:
         wake_ns = NEVER if body.get("wake_ns") is None else body["wake_ns"]
         if body.get("type") != "tick_ok" or type(wake_ns) is not int or len(answers) > ticks or inbox:
             reason = "must reply to each tick exactly once, with an integer or null as wake_ns"
-            raise NodeError(last.sender, f"{reason}:\n  {printable(last.line)}\n{TICKS}")
+            raise NodeError(last.sender, f"{reason}:\n  {printable(last.line)}\n{TICK_HINT}")
         process.wake_ns = wake_ns
         answers.clear()
 

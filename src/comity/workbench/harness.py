@@ -50,14 +50,14 @@ class Harness:
         self.process_commands: list[tuple[str, str]] = []
         """Commands for the I/O driver, as (action, node). The action is start, kill, pause or resume."""
         self.paused: set[str] = set()
-        self._starting: dict[str, Handshake] = {}
+        self._handshakes: dict[str, Handshake] = {}
         self._schedule = self._phases()
         self._schedule_ns = 0
 
     @property
     def deadline_ns(self) -> int:
         """Return the time by which `advance` must be called."""
-        greetings = (each.deadline_ns for node, each in self._starting.items() if node not in self.paused)
+        greetings = (each.deadline_ns for node, each in self._handshakes.items() if node not in self.paused)
         return min(self._schedule_ns, self.network.deadline_ns, self.clients.deadline_ns, *greetings)
 
     def on_output(self, now_ns: int, node: str, lines: Sequence[bytes]) -> None:
@@ -73,11 +73,11 @@ class Harness:
         """Advance the clock to `now_ns`, and process the messages, requests and deadlines that are due."""
         self.now_ns = now_ns
         self._deliver()
-        for client, line in self.clients.advance(now_ns, {*self.network.down, *self._starting}):
+        for client, line in self.clients.advance(now_ns, {*self.network.down, *self._handshakes}):
             self.network.send(now_ns, client, [line])
         self._deliver()
         self._schedule_ns = next(self._schedule, NEVER)
-        for node, greeting in self._starting.items():
+        for node, greeting in self._handshakes.items():
             if greeting.deadline_ns <= now_ns and node not in self.paused:
                 raise NodeError(
                     node,
@@ -93,7 +93,7 @@ class Harness:
         settings, clients = self.settings, self.clients
         for node in settings.names:
             self._start(node)
-        while self._starting:
+        while self._handshakes:
             yield NEVER
         began_ns = self.now_ns
         self.network.loss = settings.loss
@@ -102,11 +102,11 @@ class Harness:
             yield from self._until(began_ns + nanoseconds(fault.begin_seconds))
             self._begin(fault)
             yield from self._until(began_ns + nanoseconds(fault.end_seconds))
-            self._end(fault)
+            self._end_fault(fault)
         yield from self._until(began_ns + nanoseconds(settings.seconds))
         clients.stop()
         self.network.loss = 0
-        while clients.waiting or self._starting:
+        while clients.waiting or self._handshakes:
             yield NEVER
         if self.workload.settles:
             yield from self._until(self.now_ns + nanoseconds(settings.settle_seconds))
@@ -134,9 +134,9 @@ class Harness:
                 self.paused.add(node)
             else:
                 self.network.down.add(node)
-                self._starting.pop(node, None)
+                self._handshakes.pop(node, None)
 
-    def _end(self, fault: Fault) -> None:
+    def _end_fault(self, fault: Fault) -> None:
         self._record_fault(FAULTS[fault.kind], " ".join(fault.nodes))
         self.network.cut, self.paused = set(), set()
         for node in fault.nodes:
@@ -144,8 +144,10 @@ class Harness:
                 self._start(node)
             elif fault.kind == "pause":
                 self.process_commands.append(("resume", node))
-                if node in self._starting:
-                    self._starting[node].deadline_ns = self.now_ns + nanoseconds(self.settings.start_seconds)
+                if node in self._handshakes:
+                    self._handshakes[node].deadline_ns = self.now_ns + nanoseconds(
+                        self.settings.start_seconds
+                    )
 
     def _record_fault(self, what: str, value: str | None) -> None:
         self.clients.history.add(Event(NEMESIS, EventType.INFO, what, None, value, self.now_ns))
@@ -154,11 +156,11 @@ class Harness:
         self.process_commands.append(("start", node))
         self.network.inboxes[node].clear()
         init = {"type": "init", "node_id": node, "node_ids": self.settings.names}
-        self._starting[node] = Handshake([init, *self.workload.greetings(node)])
+        self._handshakes[node] = Handshake([init, *self.workload.greetings(node)])
         self._send_handshake(node)
 
     def _send_handshake(self, node: str) -> None:
-        greeting = self._starting[node]
+        greeting = self._handshakes[node]
         greeting.number += 1
         greeting.deadline_ns = self.now_ns + nanoseconds(self.settings.start_seconds)
         body = {**greeting.bodies[0], "msg_id": greeting.number}
@@ -166,7 +168,7 @@ class Harness:
 
     def _on_handshake_reply(self, message: Message) -> None:
         node, body = message.sender, message.parse().body
-        greeting = self._starting.get(node)
+        greeting = self._handshakes.get(node)
         if greeting is None or body.get("in_reply_to") in range(1, greeting.number):
             return
         request_type = greeting.bodies.pop(0)["type"]
@@ -179,7 +181,7 @@ class Harness:
         if greeting.bodies:
             self._send_handshake(node)
         else:
-            del self._starting[node]
+            del self._handshakes[node]
             self.network.down.discard(node)
 
     def _deliver(self) -> None:

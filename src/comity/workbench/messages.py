@@ -24,7 +24,7 @@ class NodeError(Exception):
         self.node = node
 
 
-class _Unread(msgspec.Struct, gc=False):
+class _SkippedBody(msgspec.Struct, gc=False):
     """A JSON object whose syntax is validated but whose content is skipped."""
 
 
@@ -33,7 +33,7 @@ class Envelope(msgspec.Struct, gc=False):
 
     src: str
     dest: str
-    body: _Unread
+    body: _SkippedBody
 
 
 class Opened(msgspec.Struct):
@@ -61,13 +61,13 @@ class Message(msgspec.Struct, gc=False):
     def parse(self) -> Opened:
         """Parse the message, including its body. Raises `NodeError` if it is malformed."""
         try:
-            return _open(self.line)
+            return _decode_with_body(self.line)
         except DECODE_ERRORS as error:
             raise malformed_line_error(self.sender, self.line, error) from None
 
 
 envelope_of = msgspec.json.Decoder(Envelope).decode
-_open = msgspec.json.Decoder(Opened).decode
+_decode_with_body = msgspec.json.Decoder(Opened).decode
 canonical = msgspec.json.Encoder(order="sorted").encode
 """Encodes JSON with sorted keys, for comparing values. Unlike Python's ==, this distinguishes true from 1."""
 

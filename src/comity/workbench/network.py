@@ -59,17 +59,17 @@ class Network:
         self.dropped: Counter[str] = Counter()
         self.journal: list[Message] = []
         self.to_clock: list[Message] = []
-        self.late_ns = 0
+        self.max_lag_ns = 0
         """The longest delay between a message's scheduled and actual delivery."""
         self._journal_room = settings.bounds.journal_bytes
-        self._due: dict[int, list[Message]] = {}
-        self._times: list[int] = []
+        self._messages_by_due_ns: dict[int, list[Message]] = {}
+        self._due_times: list[int] = []
         self._in_flight_bytes = 0
 
     @property
     def deadline_ns(self) -> int:
         """Return the delivery time of the next message."""
-        return self._times[0] if self._times else NEVER
+        return self._due_times[0] if self._due_times else NEVER
 
     def send(self, now_ns: int, sender: str, lines: Iterable[bytes]) -> None:
         """Schedule the lines printed by `sender` for delivery, applying latency and faults. Raises
@@ -84,7 +84,7 @@ class Network:
             receiver = envelope.dest
             message = Message(sender, receiver, line, now_ns, now_ns)
             if envelope.src not in self.links:
-                raise self._unknown(message, "src")
+                raise self._unknown_address_error(message, "src")
             if (link := links.get(receiver)) is None:
                 if receiver == CLOCK and self.settings.clock == "virtual":
                     self.to_clock.append(message)
@@ -104,19 +104,19 @@ class Network:
                 self._drop(message, "partition")
             else:
                 self._in_flight_bytes += size
-                if (together := self._due.get(message.due_ns)) is None:
-                    together = self._due[message.due_ns] = []
-                    heappush(self._times, message.due_ns)
+                if (together := self._messages_by_due_ns.get(message.due_ns)) is None:
+                    together = self._messages_by_due_ns[message.due_ns] = []
+                    heappush(self._due_times, message.due_ns)
                 together.append(message)
         if self._in_flight_bytes > self.settings.bounds.waiting_bytes:
-            raise self._flood("are in flight")
+            raise self._flood_error("are in flight")
 
     def deliver(self, now_ns: int) -> list[Message]:
         """Move due messages into the nodes' inboxes, and return the due messages for clients and services."""
         rest = []
-        self.late_ns = max(self.late_ns, now_ns - self.deadline_ns)
+        self.max_lag_ns = max(self.max_lag_ns, now_ns - self.deadline_ns)
         while self.deadline_ns <= now_ns:
-            for message in self._due.pop(heappop(self._times)):
+            for message in self._messages_by_due_ns.pop(heappop(self._due_times)):
                 self._in_flight_bytes -= len(message.line) + OVERHEAD_BYTES
                 if (inbox := self.inboxes.get(message.receiver)) is None:
                     rest.append(message)
@@ -127,7 +127,7 @@ class Network:
                     inbox += b"\n"
         if sum(map(len, self.inboxes.values())) > self.settings.bounds.waiting_bytes:
             fullest = max(self.inboxes, key=lambda name: len(self.inboxes[name]))
-            raise self._flood(f"are unread, most of them by {fullest}")
+            raise self._flood_error(f"are unread, most of them by {fullest}")
         return rest
 
     def sent(self, sender: str, kind: str) -> int:
@@ -140,21 +140,21 @@ class Network:
 
     def _link(self, message: Message) -> Link:
         if message.receiver not in self.links:
-            raise self._unknown(message, "dest")
+            raise self._unknown_address_error(message, "dest")
         ends = {message.sender, message.receiver}
         kind = "nodes" if ends <= self.inboxes.keys() else "services" if ends & SERVICES.keys() else "clients"
         far = kind != "clients" and len(ends) == 2
         stream = SeededRng(self.settings.seed, f"{message.sender} to {message.receiver}")
         return Link(kind, far * self.settings.latency_ms * 1e6, far and kind == "nodes", stream)
 
-    def _unknown(self, message: Message, field: str) -> NodeError:
+    def _unknown_address_error(self, message: Message, field: str) -> NodeError:
         return NodeError(
             message.sender,
             f"sent a message whose {field} does not exist:\n  {printable(message.line)}\nValid names "
             f"are the nodes listed in init, the clients, and {', '.join(SERVICES)}.",
         )
 
-    def _flood(self, where: str) -> NodeError:
+    def _flood_error(self, where: str) -> NodeError:
         sent = {name: self.sent(name, "nodes") + self.sent(name, "services") for name in self.inboxes}
         busiest = max(sent, key=sent.__getitem__)
         return NodeError(

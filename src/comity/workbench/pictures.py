@@ -83,7 +83,7 @@ def message_diagram(result: Result, operation: Operation | None) -> str:
     title, shown = "Last recorded messages", result.messages[-MAX_MESSAGES:]
     if operation:
         title = f"Messages starting at the {operation.f} request of {operation.process}"
-        shown = _around(result.messages, operation)
+        shown = _messages_around(result.messages, operation)
     if not shown:
         return ""
     ends = {_lane(end) for message in shown for end in (message.sender, message.receiver)}
@@ -113,7 +113,7 @@ def message_diagram(result: Result, operation: Operation | None) -> str:
     return svg.document(WIDTH, bottom + 14, title, parts)
 
 
-def _around(messages: list[Message], operation: Operation) -> list[Message]:
+def _messages_around(messages: list[Message], operation: Operation) -> list[Message]:
     """Return the first messages to and from the operation's node after its invocation, plus its reply."""
     first = bisect_left(messages, operation.invoked_ns or 0, key=lambda message: message.sent_ns)
     node, client = node_of(operation), _client(operation)

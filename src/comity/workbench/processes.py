@@ -15,7 +15,7 @@ from comity.workbench.settings import Settings, Unusable
 
 CHUNK_BYTES = 1 << 16
 TAIL_BYTES = 2000
-GUARD = ("/bin/sh", "-c", "trap '' HUP; read line; kill -s KILL 0")
+WATCHDOG_COMMAND = ("/bin/sh", "-c", "trap '' HUP; read line; kill -s KILL 0")
 """A watchdog that leads a node's process group and kills it when its stdin closes, even if the workbench was
 killed.
 """
@@ -27,21 +27,21 @@ class Log:
     def __init__(self, path: Path, max_bytes: int) -> None:
         self.tail = b""
         self._file = path.open("wb", buffering=0)
-        self._room = max_bytes
+        self._bytes_left = max_bytes
 
     def write(self, data: bytes) -> None:
         """Write `data` up to the size limit, and update the tail."""
-        self._file.write(data[: max(0, self._room)])
-        self._room -= len(data)
+        self._file.write(data[: max(0, self._bytes_left)])
+        self._bytes_left -= len(data)
         self.tail = (self.tail + data)[-TAIL_BYTES:]
 
     def close(self) -> None:
         """Append the part of the tail that exceeded the size limit, and close the file."""
         with self._file:
-            if self._room < -TAIL_BYTES:
-                self._file.write(f"\n[{-self._room - TAIL_BYTES:,} bytes omitted]\n".encode())
-            if self._room < 0:
-                self._file.write(self.tail[self._room :])
+            if self._bytes_left < -TAIL_BYTES:
+                self._file.write(f"\n[{-self._bytes_left - TAIL_BYTES:,} bytes omitted]\n".encode())
+            if self._bytes_left < 0:
+                self._file.write(self.tail[self._bytes_left :])
 
 
 class Process:
@@ -62,11 +62,11 @@ class Process:
         self.wake_ns = 0
         """The virtual time at which the node wants its next tick."""
         self._line_bytes = settings.bounds.line_bytes
-        self._unfinished = b""
+        self._partial_line = b""
         self._blocked = False
         seeds = {"WORKBENCH_SEED": str(settings.seed), "PYTHONHASHSEED": str(settings.seed % 2**32)}
         environment = {**os.environ, **seeds, "WORKBENCH_CLOCK": settings.clock}
-        self._guard = Popen(GUARD, stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL, process_group=0)
+        self._watchdog = Popen(WATCHDOG_COMMAND, stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL, process_group=0)
         try:
             self._child = child = Popen(
                 command,
@@ -75,10 +75,10 @@ class Process:
                 stderr=PIPE,
                 cwd=home,
                 env=environment,
-                process_group=self._guard.pid,
+                process_group=self._watchdog.pid,
             )
         except OSError as error:
-            self._guard.communicate()
+            self._watchdog.communicate()
             hint = "A script must start with a #! line that names an installed interpreter."
             raise Unusable(f"{command[0]} cannot be started: {error.strerror}. {hint}") from None
         pipes = [pipe.fileno() for pipe in (child.stdin, child.stdout, child.stderr) if pipe]
@@ -95,7 +95,7 @@ class Process:
         except BlockingIOError:
             pass
         except BrokenPipeError:
-            raise self._ended("input") from None
+            raise self._exit_error("input") from None
         if inbox and not self._blocked:
             self._selector.register(self._input, EVENT_WRITE, self)
         elif self._blocked and not inbox:
@@ -113,31 +113,31 @@ class Process:
                 self._selector.unregister(pipe)
             return []
         if not data:
-            raise self._ended("output")
-        lines = (self._unfinished + data).split(b"\n")
+            raise self._exit_error("output")
+        lines = (self._partial_line + data).split(b"\n")
         if len(lines[0]) > self._line_bytes:
             raise NodeError(
                 self.node,
                 f"printed a line of more than {self._line_bytes:,} bytes:\n  {printable(lines[0])}\n"
                 "End each message with a newline, and send a large state in parts.",
             )
-        self._unfinished = lines.pop()
+        self._partial_line = lines.pop()
         return lines
 
     def pause(self) -> None:
         """Send SIGSTOP to the process and its children, but keep the watchdog running."""
-        os.killpg(self._guard.pid, signal.SIGSTOP)
-        self._guard.send_signal(signal.SIGCONT)
+        os.killpg(self._watchdog.pid, signal.SIGSTOP)
+        self._watchdog.send_signal(signal.SIGCONT)
 
     def resume(self) -> None:
         """Send SIGCONT to the process and its children."""
-        os.killpg(self._guard.pid, signal.SIGCONT)
+        os.killpg(self._watchdog.pid, signal.SIGCONT)
 
     def kill(self) -> None:
         """Kill the process and its children immediately."""
-        with self._guard, self._child:
+        with self._watchdog, self._child:
             with suppress(ProcessLookupError):
-                os.killpg(self._guard.pid, signal.SIGKILL)
+                os.killpg(self._watchdog.pid, signal.SIGKILL)
             self._child.kill()  # The child may have left its process group.
             for pipe in (self._input, self._output, self._errors):
                 with suppress(KeyError):
@@ -145,7 +145,7 @@ class Process:
             with suppress(OSError):
                 self._log.write(os.read(self._errors, CHUNK_BYTES))
 
-    def _ended(self, pipe: str) -> NodeError:
+    def _exit_error(self, pipe: str) -> NodeError:
         try:
             code = self._child.wait(2)
         except TimeoutExpired:

@@ -20,7 +20,7 @@ from comity.workbench import pictures
 from comity.workbench.result import Result
 
 PAGE = "report.html"
-TITLE = 120
+TITLE_CHARACTERS = 120
 HEADLINES = {
     "valid": ("The guarantee was satisfied", "valid"),
     "violation": ("The guarantee was violated", "violation"),
@@ -57,7 +57,9 @@ def write(result: Result, folder: Path) -> None:
         # A custom checker has no model name, and a long read does not show what it is missing.
         if not analysis:
             verdict = msgspec.structs.replace(verdict, model="as guaranteed")
-        why = picture(result.history, verdict, title="" if analysis else result.explanation[:TITLE])
+        why = picture(
+            result.history, verdict, title="" if analysis else result.explanation[:TITLE_CHARACTERS]
+        )
         (folder / "why.svg").write_text(why, encoding="utf-8")
     names = sorted(path.name for path in folder.iterdir() if path.is_file())
     (folder / PAGE).write_text(
@@ -95,10 +97,10 @@ def _page(result: Result, why: str, witness: Sequence[Operation], names: Sequenc
         yield f"<p>Only the first {kept:,} messages were recorded. Use a shorter run to see them all.</p>"
     yield from _tables(result)
     if others := result.judgement.verdicts[1:]:
-        yield _folded("Other findings", "\n\n".join(verdict.explanation for verdict in others))
+        yield _details_element("Other findings", "\n\n".join(verdict.explanation for verdict in others))
     for node, log in result.logs.items():
         if log:
-            yield _folded(f"Standard error of {node} (last lines)", log)
+            yield _details_element(f"Standard error of {node} (last lines)", log)
     yield "</main></html>"
 
 
@@ -132,5 +134,5 @@ def _table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return body and f"<table><tr><th>{'<th>'.join(heads)}{body}</table>"
 
 
-def _folded(summary: str, text: str) -> str:
+def _details_element(summary: str, text: str) -> str:
     return f"<details><summary>{escape(summary)}</summary><pre>{escape(text)}</pre></details>"

@@ -106,7 +106,7 @@ def _verdict(harness: Harness, history: History, judgement: Judgement) -> tuple[
         return "untested", "The history reached its size limit, so the clients stopped early: lower --rate."
     if judgement.status is Status.UNKNOWN:
         return "unknown", judgement.explanation
-    if silent := harness.clients.unfinished:
+    if silent := harness.clients.unfinished_nodes:
         return "unknown", f"Some final requests to {', '.join(silent)} received no reply."
     return "valid", harness.workload.promise
 
@@ -130,5 +130,5 @@ def _figures(harness: Harness, history: History) -> dict[str, float]:
     if took := [((each.completed_ns or 0) - (each.invoked_ns or 0)) / 1e6 for each in answered]:
         figures |= {"median_latency_ms": median(took), "longest_latency_ms": max(took)}
     if harness.settings.clock == "real":
-        figures["longest_lag_ms"] = network.late_ns / 1e6
+        figures["longest_lag_ms"] = network.max_lag_ns / 1e6
     return figures

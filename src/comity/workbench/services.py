@@ -30,7 +30,7 @@ def _error(code: int, text: str) -> Body:
     return {"type": "error", "code": code, "text": text}
 
 
-def _applied(body: Body, value: bytes | None) -> tuple[Body, bytes | None]:
+def _apply_request(body: Body, value: bytes | None) -> tuple[Body, bytes | None]:
     """Apply a request to a register that holds the JSON `value`. Return the reply, and the value to write or
     None.
     """
@@ -68,7 +68,7 @@ class Service:
 
     def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
         """Execute a valid request and return its reply."""
-        reply, written = _applied(body, self.values.get(key))
+        reply, written = _apply_request(body, self.values.get(key))
         if written is not None:
             self.put(key, written)
         return reply
@@ -99,7 +99,7 @@ class Sequential(Service):
         version = self.stream.between(oldest, self.version)
         since = (old for made, changed, old in self.replaced if made > version and changed == key)
         value = next(since, self.values.get(key))
-        reply, written = _applied(body, value)
+        reply, written = _apply_request(body, value)
         if written not in (None, value):
             version = self.version = self.version + 1
             self.replaced.append((version, key, self.values.get(key)))
@@ -117,11 +117,11 @@ class LastWriteWins(Service):
         super().__init__(stream)
         self.ahead_ns = [stream.below(REPLICATION_DELAY_NS) for _ in range(REPLICAS)]
         self.stamps: dict[bytes, int] = {}
-        self.spreading: deque[tuple[int, int, bytes, bytes]] = deque()
+        self.unreplicated_writes: deque[tuple[int, int, bytes, bytes]] = deque()
         """The writes not yet replicated, as (time, replica, key, value)."""
 
     def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
-        spreading = self.spreading
+        spreading = self.unreplicated_writes
         while spreading and (
             spreading[0][0] + REPLICATION_DELAY_NS <= now_ns or len(spreading) > RECENT_WRITES
         ):
@@ -131,7 +131,7 @@ class LastWriteWins(Service):
                 self.put(changed, new)
         replica = self.stream.below(REPLICAS)
         own = (write[3] for write in reversed(spreading) if write[1:3] == (replica, key))
-        reply, written = _applied(body, next(own, self.values.get(key)))
+        reply, written = _apply_request(body, next(own, self.values.get(key)))
         if written is not None:
             spreading.append((now_ns, replica, key, written))
         return reply

@@ -180,7 +180,7 @@ class _CapacityMonitor:
         self.notify = notify
         self.timeout_s = timeout_s
         self.given_up = False
-        self._room = 0
+        self._last_capacity = 0
         self._polled_s = -TICK_S
         self._empty_since_s: float | None = None
 
@@ -190,10 +190,10 @@ class _CapacityMonitor:
         """
         now_s = time.monotonic()
         if now_s - self._polled_s < TICK_S:
-            return self._room
-        self._room = self.workers.capacity()
+            return self._last_capacity
+        self._last_capacity = self.workers.capacity()
         self._polled_s = now_s
-        if self._room:
+        if self._last_capacity:
             if self._empty_since_s is not None:
                 self.notify("workers are available again")
             self._empty_since_s = None
@@ -205,7 +205,7 @@ class _CapacityMonitor:
             )
         else:
             self.given_up = now_s - self._empty_since_s >= self.timeout_s
-        return self._room
+        return self._last_capacity
 
 
 def backend_at(backend: str, address: str) -> str:

@@ -48,7 +48,7 @@ def code_version() -> str:
     return f"comity {__version__} ({digest.hexdigest()[:12]}) on Python 3.{sys.version_info.minor}"
 
 
-def _guard(wanted: str) -> Callable[[bytes], tuple[str, str, Any]]:
+def _version_guard(wanted: str) -> Callable[[bytes], tuple[str, str, Any]]:
     """Return a wrapper that runs a pickled call only if the worker's `code_version` equals `wanted`.
 
     The wrapper returns (worker address, code version, result or None). It is a closure, so it is pickled by
@@ -114,9 +114,9 @@ class Dask:
                     f"cannot reach a Dask scheduler at {address} ({error}): start one with `dask scheduler`"
                 ) from error
             stack.callback(self.client.close)
-            self.present = self._threads()
+            self.threads_by_worker = self._threads()
             self.stack = stack.pop_all()
-        if any(threads > 1 for threads in self.present.values()):
+        if any(threads > 1 for threads in self.threads_by_worker.values()):
             notify("only one thread per worker is used: start workers with --nworkers CORES --nthreads 1")
 
     def _threads(self) -> dict[str, int]:
@@ -126,19 +126,19 @@ class Dask:
             return {}
 
     def _compatible(self) -> list[str]:
-        return [worker for worker in self.present if worker not in self.incompatible]
+        return [worker for worker in self.threads_by_worker if worker not in self.incompatible]
 
     def capacity(self) -> int:
-        before, self.present = self.present, self._threads()
-        for worker in sorted(before.keys() ^ self.present.keys()):
+        before, self.threads_by_worker = self.threads_by_worker, self._threads()
+        for worker in sorted(before.keys() ^ self.threads_by_worker.keys()):
             change = "left" if worker in before else "joined"
-            self.notify(f"worker {worker} {change}; {len(self.present)} connected")
-        if self.present and not self._compatible() and not self.has_succeeded:
+            self.notify(f"worker {worker} {change}; {len(self.threads_by_worker)} connected")
+        if self.threads_by_worker and not self._compatible() and not self.has_succeeded:
             raise BackendMissing(
-                f"no worker has {self.code}; one has {self.incompatible[min(self.present)]}: install the "
+                f"no worker has {self.code}; one has {self.incompatible[min(self.threads_by_worker)]}: install the "
                 "same version on the workers and restart them"
             )
-        if not self.present and self.cluster is not None:
+        if not self.threads_by_worker and self.cluster is not None:
             # A running nanny is starting a replacement worker, however long that takes.
             return int(any(nanny.status.name == "running" for nanny in self.cluster.workers.values()))
         return len(self._compatible())
@@ -157,11 +157,11 @@ class Dask:
             else {}
         )
         executor = self.client.get_executor(pure=False, **placement)
-        guarded = executor.submit(_guard(self.code), cloudpickle.dumps(partial(function, task)))
-        guarded.add_done_callback(partial(self._ended, call))
+        guarded = executor.submit(_version_guard(self.code), cloudpickle.dumps(partial(function, task)))
+        guarded.add_done_callback(partial(self._on_call_done, call))
         return call
 
-    def _ended(self, call: Future[Any], guarded: Future[tuple[str, str, Any]]) -> None:
+    def _on_call_done(self, call: Future[Any], guarded: Future[tuple[str, str, Any]]) -> None:
         if error := CancelledError() if guarded.cancelled() else guarded.exception():
             call.set_exception(error)
             return

@@ -33,7 +33,7 @@ from comity.checkers import (
 from comity.checkers.datatypes import REFUSED, Register
 from comity.checkers.report.picture import MAX_OPERATIONS, picture, primary_violation
 from comity.checkers.report.picture.arrows import Arrow, Box, route
-from comity.checkers.report.picture.labels import CHARACTER, label_of
+from comity.checkers.report.picture.labels import CHARACTER_WIDTH, label_of
 from comity.checkers.report.picture.order import order_of
 from comity.cli.main import main
 
@@ -125,7 +125,7 @@ def test_every_label_fits_its_bar_and_no_two_bars_overlap() -> None:
         for group, box in bars(root):
             assert labels(group)
             for line in labels(group):
-                assert CHARACTER * len(line) <= box.right - box.left
+                assert CHARACTER_WIDTH * len(line) <= box.right - box.left
             assert not any(box.overlaps(other) for other in boxes)
             assert Box(0, 0, width, height).contains(box.left, box.top)
             assert Box(0, 0, width, height).contains(box.right, box.bottom)
@@ -229,7 +229,7 @@ def test_fault_labels_are_drawn_in_order_without_overlap() -> None:
     root = render(History.of(events))
     words = [t for t in root.findall(f"{SVG}text") if t.get("class") == "faultword"]
     assert [t.text for t in words] == ["partition", "heal"]
-    assert float(words[1].attrib["x"]) - float(words[0].attrib["x"]) > CHARACTER * len("partition")
+    assert float(words[1].attrib["x"]) - float(words[0].attrib["x"]) > CHARACTER_WIDTH * len("partition")
 
 
 def test_single_verdict_empty_history_and_unknown_result_can_be_drawn() -> None:

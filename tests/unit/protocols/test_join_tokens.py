@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.protocols.gossip.core import GossipCore
 from comity.protocols.gossip.vectors import decode_token, encode_token
 from comity.protocols.paxos.core import PaxosCore
-from comity.protocols.paxos.tokens import MANY, token_after
+from comity.protocols.paxos.tokens import MANY_KEYS_TOKEN, token_after
 from comity.protocols.quorum.core import QuorumCore
 
 
@@ -29,6 +29,6 @@ def test_paxos_token_join_keeps_higher_ballot_or_marks_many_keys() -> None:
     early, late = token_after(b"", b"a", (1, 2)), token_after(b"", b"a", (3, 1))
     other = token_after(b"", b"b", (1, 1))
     assert join(early, late) == join(late, early) == late
-    assert join(early, other) == MANY
-    assert join(MANY, late) == join(late, MANY) == MANY
+    assert join(early, other) == MANY_KEYS_TOKEN
+    assert join(MANY_KEYS_TOKEN, late) == join(late, MANY_KEYS_TOKEN) == MANY_KEYS_TOKEN
     assert join(b"", late) == late

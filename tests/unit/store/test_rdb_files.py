@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from comity.formats.errors import FormatError
-from comity.store.rdb.files import UNCHECKED, VERSION, entries
+from comity.store.rdb.files import NO_CHECKSUM, VERSION, entries
 from comity.store.rdb.reading import decode_value
 from comity.store.rdb.writing import length, string
 
@@ -37,7 +37,7 @@ def test_every_key_is_read_with_its_value() -> None:
     found = list(entries(data))
     assert [entry.key for entry in found] == list(VALUES)
     for entry in found:
-        assert entry.dump.endswith(VERSION + UNCHECKED)
+        assert entry.dump.endswith(VERSION + NO_CHECKSUM)
         assert decode_value(entry.dump[:-10]) == VALUES[entry.key][1]
 
 

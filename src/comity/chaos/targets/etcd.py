@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 
 from comity.chaos.targets.target import ANSWER_TIMEOUT_S, Connection, Member, Target
 
-_ONE_LOOP = threading.Lock()
+_LOOP_LOCK = threading.Lock()
 
 
 class Etcd(Target):
@@ -82,17 +82,17 @@ class Client:
         self._serializable = serializable
 
     def get(self, key: str) -> str | None:
-        found = _awaited(self._client.get(key.encode(), serializable=self._serializable))
+        found = _run_blocking(self._client.get(key.encode(), serializable=self._serializable))
         return None if found is None else str(found.value.decode())
 
     def set(self, key: str, value: str) -> None:
-        _awaited(self._client.put(key.encode(), value.encode()))
+        _run_blocking(self._client.put(key.encode(), value.encode()))
 
     def swap(self, key: str, old: str, new: str) -> bool:
-        return bool(_awaited(self._client.replace(key.encode(), old.encode(), new.encode())))
+        return bool(_run_blocking(self._client.replace(key.encode(), old.encode(), new.encode())))
 
     def close(self) -> None:
-        _awaited(self._client.close())
+        _run_blocking(self._client.close())
 
 
 @functools.cache
@@ -103,10 +103,10 @@ def _loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-def _awaited(call: Coroutine[Any, Any, Any]) -> Any:
+def _run_blocking(call: Coroutine[Any, Any, Any]) -> Any:
     from aetcd.exceptions import ClientError
 
-    with _ONE_LOOP:
+    with _LOOP_LOCK:
         answer = asyncio.run_coroutine_threadsafe(call, _loop())
     try:
         return answer.result()

@@ -38,14 +38,14 @@ from comity.chaos.targets.target import (
 )
 from comity.ops.processes import STOP_TIMEOUT_S, ProcessFailed, wait_until
 
-ACCESS = "local all,replication postgres trust\nhost all,replication comity samenet trust\n"
+PG_HBA_CONF = "local all,replication postgres trust\nhost all,replication comity samenet trust\n"
 CONFIGURATION = {
     "shared_buffers": "16MB",
     "dynamic_shared_memory_type": "mmap",  # A killed server leaves nothing in /dev/shm.
     "wal_keep_size": "256MB",
     "wal_retrieve_retry_interval": "500ms",
 }
-REPLAYED = """SELECT pg_last_wal_replay_lsn() - '0/0' FROM pg_stat_activity
+REPLAY_POSITION_QUERY = """SELECT pg_last_wal_replay_lsn() - '0/0' FROM pg_stat_activity
     WHERE wait_event = 'RecoveryRetrieveRetryInterval' AND NOT EXISTS (SELECT FROM pg_stat_wal_receiver)"""
 """A query for a standby's replay position. It returns no row while WAL is being received or replayed."""
 ISOLATION_S = ANSWER_TIMEOUT_S + 0.5
@@ -107,7 +107,7 @@ class PostgreSQL(Target):
     primary: Member
     _deposed: Member | None = None
     """The former primary, until it has been rebuilt as a standby."""
-    _cut_off: frozenset[Member] = frozenset()
+    _cut_off_standbys: frozenset[Member] = frozenset()
 
     @classmethod
     def missing_dependency(cls) -> str:
@@ -135,7 +135,7 @@ class PostgreSQL(Target):
         for name in ("replication", "reads"):
             if not self.standbys and self.settings[name] != self.choices[name][0]:
                 raise Unusable(f"{name}={self.settings[name]} needs a standby: use at least two nodes")
-        configuration = CONFIGURATION | self._replication()
+        configuration = CONFIGURATION | self._replication_settings()
         for folder in (self.directory, *map(_socket, self.nodes)):
             folder.mkdir(exist_ok=True)
             if os.geteuid() == 0:
@@ -148,7 +148,7 @@ class PostgreSQL(Target):
             ]
         data = self.primary.data
         self._run("initdb", "-D", data, "-Upostgres", "-EUTF8", "--no-locale", "--no-sync", "--wal-segsize=1")
-        (data / "pg_hba.conf").write_text(ACCESS)
+        (data / "pg_hba.conf").write_text(PG_HBA_CONF)
         lines = (f"{name} = '{value}'\n" for name, value in configuration.items())
         (data / "postgresql.conf").write_text("".join(lines))
         self.primary.start()
@@ -159,9 +159,9 @@ class PostgreSQL(Target):
             "CREATE SCHEMA chaos AUTHORIZATION comity CREATE TABLE items (key text PRIMARY KEY, value text)"
         )
         for node in self.standbys:
-            self._copy(node)
+            self._clone_primary(node)
 
-    def _replication(self) -> dict[str, str]:
+    def _replication_settings(self) -> dict[str, str]:
         replication = self.settings["replication"]
         if replication == "asynchronous":
             return {}
@@ -171,7 +171,7 @@ class PostgreSQL(Target):
             "synchronous_commit": "on" if replication == "synchronous" else replication,
         }
 
-    def _copy(self, node: Member) -> None:
+    def _clone_primary(self, node: Member) -> None:
         """Clone the primary into a node's empty data directory, and start the node as a standby."""
         self._run("pg_basebackup", "-D", node.data, "-d", self.url, "-R", "--checkpoint=fast", "--no-sync")
         node.start()
@@ -244,11 +244,11 @@ class PostgreSQL(Target):
         no root.
         """
         self._replace_deposed()
-        self._cut_off |= set(standbys)
+        self._cut_off_standbys |= set(standbys)
         for node in standbys:
-            self._follow(node, "")
+            self._set_primary_conninfo(node, "")
         for node in standbys:
-            self._wait_for(REPLAYED, node)
+            self._wait_for(REPLAY_POSITION_QUERY, node)
 
     def restart(self) -> None:
         """Kill the primary with SIGKILL, restart it, and wait until it has recovered."""
@@ -260,7 +260,7 @@ class PostgreSQL(Target):
         self._replace_deposed()
         self.primary.kill()
         self.cut_off(self.standbys)
-        best = max(self.standbys, key=lambda node: self._wait_for(REPLAYED, node))
+        best = max(self.standbys, key=lambda node: self._wait_for(REPLAY_POSITION_QUERY, node))
         self.sql("SELECT pg_promote()", best)
         self._deposed, self.primary = self.primary, best
         self._reconnect()
@@ -288,14 +288,14 @@ class PostgreSQL(Target):
                 shutil.rmtree(path)
             else:
                 path.unlink()
-        self._copy(node)
+        self._clone_primary(node)
 
     def _reconnect(self) -> None:
-        nodes, self._cut_off = self._cut_off - {self.primary}, frozenset()
+        nodes, self._cut_off_standbys = self._cut_off_standbys - {self.primary}, frozenset()
         for node in nodes:
-            self._follow(node, self.url)
+            self._set_primary_conninfo(node, self.url)
 
-    def _follow(self, node: Member, url: str) -> None:
+    def _set_primary_conninfo(self, node: Member, url: str) -> None:
         self._wait_for("SELECT 1", node)
         self.sql(f"ALTER SYSTEM SET primary_conninfo = '{url}'", node)
         self.sql("SELECT pg_reload_conf()", node)

@@ -43,9 +43,9 @@ class Clients:
         self._rate = rate / count
         self._keys = Keys()
         self._values = itertools.count(1)
-        self._latest: deque[str] = deque(maxlen=count)
+        self._recent_ledger_keys: deque[str] = deque(maxlen=count)
         """The most recently written ledger keys, whether or not the writes were acknowledged."""
-        self._finish = threading.Event()
+        self._stop_requested = threading.Event()
 
     @contextmanager
     def working(self) -> Iterator[None]:
@@ -55,23 +55,26 @@ class Clients:
                 ends = pool.map(self._work, self._rngs, itertools.cycle((False, True)))
                 yield
             finally:
-                self._finish.set()
+                self._stop_requested.set()
             list(ends)
 
     def _work(self, rng: random.Random, reader: bool) -> None:
         step = self._read if reader else self._write
-        while not self._finish.wait(RECONNECT_PAUSE_S):
+        while not self._stop_requested.wait(RECONNECT_PAUSE_S):
             with suppress(ConnectionError), closing(self._target.connect(rng, reader)) as connection:
                 # Check the connection first, so that a failure to connect is not recorded.
                 connection.get("probe")
                 for _ in range(rng.randrange(1, OPERATIONS_PER_CONNECTION)):
-                    if self._finish.wait(rng.expovariate(self._rate)):
+                    if self._stop_requested.wait(rng.expovariate(self._rate)):
                         return
                     step(connection, rng)
 
     def _read(self, connection: Connection, rng: random.Random) -> None:
-        if self._latest and rng.random() < 0.7:
-            self._get(connection, self._latest[-1] if rng.random() < 0.5 else rng.choice(self._latest))
+        if self._recent_ledger_keys and rng.random() < 0.7:
+            self._get(
+                connection,
+                self._recent_ledger_keys[-1] if rng.random() < 0.5 else rng.choice(self._recent_ledger_keys),
+            )
         else:
             self._get(connection, self._keys.pick(Kind.REGISTER, rng))
 
@@ -79,9 +82,9 @@ class Clients:
         kind = Kind.LEDGER if rng.random() < 0.6 else Kind.REGISTER
         key, new = self._keys.pick(kind, rng), str(next(self._values))
         if kind is Kind.LEDGER:
-            self._latest.append(key)
+            self._recent_ledger_keys.append(key)
         elif rng.random() < 0.5 and (old := self._get(connection, key)) is not None:
-            self._finish.wait(rng.expovariate(self._rate))
+            self._stop_requested.wait(rng.expovariate(self._rate))
             self._record("cas", key, (old, new), lambda: connection.swap(key, old, new))
             return
         self._record("SET", key, new, lambda: connection.set(key, new))

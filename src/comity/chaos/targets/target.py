@@ -50,12 +50,12 @@ class Member(Server):
         self.host, self.port = endpoint.host, endpoint.redis_port
         self.data = directory / f"node-{endpoint.node}"
         super().__init__(endpoint, (), self.data.with_suffix(".log"), directory)
-        self._starting = threading.Lock()
+        self._start_lock = threading.Lock()
         self._retired = False
 
     def start(self) -> None:
         """Start the server, unless it is running or retired."""
-        with self._starting:
+        with self._start_lock:
             if not self._retired:
                 super().start()
 
@@ -63,7 +63,7 @@ class Member(Server):
         """Prevent restarts. After a second Ctrl-C, the nemesis may still be running while the
         cluster closes.
         """
-        with self._starting:
+        with self._start_lock:
             self._retired = True
 
 

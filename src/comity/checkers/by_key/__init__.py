@@ -92,11 +92,11 @@ class ByKey:
             with ExitStack() as stack:
                 alone = self.jobs == 1 and backend == "loky"
                 workers = None if alone else stack.enter_context(open_workers(backend, self.jobs, notify))
-                self._divide(spill, batches)
+                self._divide_into_parts(spill, batches)
                 began_ns = self.limits.clock_ns()
                 self._decide(spill, workers, notify, progress)
             tally = self._tally
-            verdicts = [self._explained(spill, each) for each in tally.violated[:DETAILED_VIOLATIONS]]
+            verdicts = [self._explain_violation(spill, each) for each in tally.violated[:DETAILED_VIOLATIONS]]
         rest = tally.violated[DETAILED_VIOLATIONS:] + tally.unknown
         verdicts += [each.beside_violation if tally.violated else each.verdict for each in rest]
         return analysis_of(
@@ -115,19 +115,19 @@ class ByKey:
             },
         )
 
-    def _counted(self, batches: Iterable[list[Operation]]) -> Iterator[list[Operation]]:
+    def _count_outcomes(self, batches: Iterable[list[Operation]]) -> Iterator[list[Operation]]:
         for batch in batches:
             self.outcomes.update(map(attrgetter("outcome"), batch))
             self._tested = self._tested or any(is_informative(each, self.semantics) for each in batch)
             yield batch
 
-    def _divide(self, spill: SpillFile, batches: Iterable[list[Operation]]) -> None:
+    def _divide_into_parts(self, spill: SpillFile, batches: Iterable[list[Operation]]) -> None:
         """Partition the operations into parts that leave at least a quarter of the memory to the search."""
         max_bytes = self.limits.memory_bytes * 3 // 4
         room = 0
-        for bucket in spill.partition(self._counted(batches), max_bytes):
+        for bucket in spill.partition(self._count_outcomes(batches), max_bytes):
             if bucket.memory_bytes > max_bytes:
-                self._too_large(bucket)
+                self._report_oversized_key(bucket)
                 continue
             if bucket.memory_bytes > room:
                 self._parts.append([])
@@ -135,7 +135,7 @@ class ByKey:
             self._parts[-1].append(bucket)
             room -= bucket.memory_bytes
 
-    def _too_large(self, bucket: Bucket) -> None:
+    def _report_oversized_key(self, bucket: Bucket) -> None:
         where = (
             "the history has no keys and contains" if bucket.key is None else f"key {bucket.key!r} alone has"
         )
@@ -193,7 +193,7 @@ class ByKey:
         for number in waiting:
             self._tally.add(hard[number])
 
-    def _explained(self, spill: SpillFile, finding: Finding) -> Verdict:
+    def _explain_violation(self, spill: SpillFile, finding: Finding) -> Verdict:
         """Recheck a violated key and build its witness in this process, since a witness can be too large to
         send back from a worker.
         """

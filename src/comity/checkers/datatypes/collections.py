@@ -19,13 +19,13 @@ class Set(DataType):
     name = "set"
 
     def __init__(self, *, elements: bool = False) -> None:
-        self._elements = elements
+        self._split_by_element = elements
 
     def initial(self) -> frozenset[Any]:
         return frozenset()
 
     def split(self, operation: Operation) -> Hashable:
-        return (operation.key, operation.value) if self._elements else operation.key
+        return (operation.key, operation.value) if self._split_by_element else operation.key
 
     def observes(self, operation: Operation) -> bool:
         return operation.f in {"read", "contains"}

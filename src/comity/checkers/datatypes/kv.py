@@ -37,8 +37,8 @@ from comity.checkers.datatypes.commands import (
     transaction,
 )
 from comity.checkers.datatypes.kv_effects import (
-    ADDS,
     DELETES,
+    INCREMENTS,
     RETURNS_OLD,
     Observations,
     arguments_of,
@@ -49,7 +49,7 @@ from comity.checkers.datatypes.kv_effects import (
 from comity.checkers.datatypes.register import READS, WRITES, FailedCas, NilRead, compare_and_set
 from comity.checkers.history import Operation, Outcome
 
-INTEGER_REPLY_COMMANDS = ADDS | {"APPEND", "STRLEN", "SETNX", "DEL", "UNLINK", "EXISTS"}
+INTEGER_REPLY_COMMANDS = INCREMENTS | {"APPEND", "STRLEN", "SETNX", "DEL", "UNLINK", "EXISTS"}
 
 
 class KeyValue(DataType):

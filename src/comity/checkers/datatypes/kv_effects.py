@@ -16,7 +16,7 @@ from comity.checkers.datatypes.register import READS, WRITES
 from comity.checkers.history import Operation, Outcome
 
 DELETES = frozenset({"delete", "del", "remove"})
-ADDS = frozenset({"INCR", "DECR", "INCRBY", "DECRBY"})
+INCREMENTS = frozenset({"INCR", "DECR", "INCRBY", "DECRBY"})
 APPENDS = frozenset({"append", "APPEND"})
 RETURNS_OLD = frozenset({"GET", "GETSET", "GETDEL"})
 SEARCH_BUDGET = 2_000_000
@@ -46,7 +46,7 @@ def use_of(operation: Operation) -> Use:
     if f in DELETES:
         return Use(ANYTHING, "value", None)
     if f == "append":
-        return _appending(operation.value)
+        return _use_of_append(operation.value)
     if f == "cas":
         if operation.outcome is Outcome.FAIL:
             return Use(ANYTHING, "nothing")
@@ -56,23 +56,23 @@ def use_of(operation: Operation) -> Use:
     if (known and is_error(result)) or f in READ_COMMANDS:
         return Use(ANYTHING, "nothing")
     arguments = arguments_of(operation)
-    if f in ADDS:
-        return _adding(operation)
+    if f in INCREMENTS:
+        return _use_of_increment(operation)
     if f == "APPEND":
-        return _appending(text_of(arguments[0]))
+        return _use_of_append(text_of(arguments[0]))
     # The remaining commands write their argument or delete the key, and may return the old value.
     returns_old = f in RETURNS_OLD or "GET" in set_options(operation)
     makes = text_of(arguments[0]) if f in {"SET", "SETNX", "GETSET"} else None
     return Use(text_of(result) if known and returns_old else ANYTHING, "value", makes)
 
 
-def _appending(tail: Any) -> Use:
+def _use_of_append(tail: Any) -> Use:
     if isinstance(tail, str) and tail:
         return Use(ANYTHING, "ending", tail, "text")
     return Use(ANYTHING, "test", _always)
 
 
-def _adding(operation: Operation) -> Use:
+def _use_of_increment(operation: Operation) -> Use:
     arguments = arguments_of(operation)
     amount = int(arguments[0]) if arguments else 1
     amount = -amount if operation.f.startswith("DECR") else amount
@@ -111,7 +111,7 @@ def goal_of(operation: Operation) -> Goal | None:
         return _grows_to(result - len(arguments_of(operation)[0].encode()))
     if f == "STRLEN":
         return _grows_to(result)
-    if f in ADDS:
+    if f in INCREMENTS:
         return lambda state: state is None or as_integer(state) is not None
     absent = (
         result == 1
@@ -135,19 +135,21 @@ def _grows_into(value: Any) -> Goal:
         return lambda state: state is None or state == value
 
     def goal(state: Any) -> bool:
-        return state is None or not isinstance(state, str) or value.startswith(state) or _counts(state)
+        return (
+            state is None or not isinstance(state, str) or value.startswith(state) or _is_integer_text(state)
+        )
 
     return goal
 
 
 def _grows_to(length: int) -> Goal:
     def goal(state: Any) -> bool:
-        return not isinstance(state, str) or len(state.encode()) <= length or _counts(state)
+        return not isinstance(state, str) or len(state.encode()) <= length or _is_integer_text(state)
 
     return goal
 
 
-def _counts(state: str) -> bool:
+def _is_integer_text(state: str) -> bool:
     return as_integer(state) is not None
 
 
@@ -156,12 +158,12 @@ class Observations(msgspec.Struct):
 
     values: dict[Any, int | float]
     """Maps each value that may have been observed to the last event index at which that can have happened."""
-    presence: int | float
+    presence_observed_until: int | float
     """The last event index at which the mere existence or the length of a value may have been observed."""
     numbers: bool
-    chains: bool
+    has_appends: bool
     """True if any operation appends to the value."""
-    affordable: bool
+    within_budget: bool
 
     @classmethod
     def collect(cls, operations: Sequence[Operation]) -> Observations:
@@ -175,23 +177,23 @@ class Observations(msgspec.Struct):
             if known and operation.completed is not None:
                 until = operation.completed
             indeterminate += not known
-            seen.numbers |= f in ADDS
-            seen.chains |= f in APPENDS
+            seen.numbers |= f in INCREMENTS
+            seen.has_appends |= f in APPENDS
             if f == "cas":
                 seen.add(operation.value[0], until)
                 if operation.outcome is Outcome.FAIL:
-                    seen.presence = max(seen.presence, until)
+                    seen.presence_observed_until = max(seen.presence_observed_until, until)
             elif f in {"EXEC", "txn"} or (not known and "XX" in set_options(operation)):
                 # The effect of these depends on the current value, whatever their outcome.
-                seen.presence = float("inf")
+                seen.presence_observed_until = float("inf")
             elif known:
                 if f in READS or f in RETURNS_OLD or "GET" in set_options(operation):
                     seen.add(operation.result, until)
-                if not _blind(operation):
-                    seen.presence = max(seen.presence, until)
-        if seen.chains:
+                if not _observes_only_whole_value(operation):
+                    seen.presence_observed_until = max(seen.presence_observed_until, until)
+        if seen.has_appends:
             lengths = sum(len(value) for value in seen.values if isinstance(value, str))
-            seen.affordable = indeterminate * (lengths + 1) <= SEARCH_BUDGET
+            seen.within_budget = indeterminate * (lengths + 1) <= SEARCH_BUDGET
         return seen
 
     def add(self, value: Any, until: int | float) -> None:
@@ -202,12 +204,12 @@ class Observations(msgspec.Struct):
     def is_unobserved(self, operation: Operation) -> bool:
         """Return True if the value that `operation` writes cannot have been observed after its invocation."""
         left = _written_value(operation)
-        if left is None or self.presence > operation.invoked or not self.affordable:
+        if left is None or self.presence_observed_until > operation.invoked or not self.within_budget:
             return False
         text = str(left) if isinstance(left, int) else left
-        if self.numbers and (text == "" or as_integer(text) is not None or self.chains):
+        if self.numbers and (text == "" or as_integer(text) is not None or self.has_appends):
             return False
-        if not self.chains:
+        if not self.has_appends:
             return self.values.get(text, -1) < operation.invoked
         if not isinstance(text, str):
             return False
@@ -218,7 +220,7 @@ class Observations(msgspec.Struct):
         )
 
 
-_BLIND: dict[str, Callable[[Operation], bool]] = {
+_OBSERVES_ONLY_WHOLE_VALUE: dict[str, Callable[[Operation], bool]] = {
     "SET": lambda o: (
         "XX" not in set_options(o)
         and ("NX" not in set_options(o) or "GET" in set_options(o) or o.result is not None)
@@ -233,7 +235,7 @@ _BLIND: dict[str, Callable[[Operation], bool]] = {
 }
 
 
-def _blind(operation: Operation) -> bool:
+def _observes_only_whole_value(operation: Operation) -> bool:
     """Return True if the operation's result reveals at most a whole value or the key's absence, as opposed to
     only a length or that some value exists.
     """
@@ -241,9 +243,9 @@ def _blind(operation: Operation) -> bool:
         return True
     if is_error(operation.result):
         return False
-    test = _BLIND.get(operation.f)
+    test = _OBSERVES_ONLY_WHOLE_VALUE.get(operation.f)
     # Increments observe a number, which `Observations.numbers` accounts for.
-    return operation.f in ADDS or (test is not None and test(operation))
+    return operation.f in INCREMENTS or (test is not None and test(operation))
 
 
 def _written_value(operation: Operation) -> Any:

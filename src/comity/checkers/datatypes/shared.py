@@ -9,8 +9,8 @@ from comity.checkers.datatypes.base import REFUSED, DataType
 from comity.checkers.datatypes.register import NilRead
 from comity.checkers.history import Operation, Outcome, Table
 
-_UP = frozenset({"add", "inc", "incr", "increment"})
-_DOWN = frozenset({"dec", "decr", "decrement", "sub"})
+_INCREMENTS = frozenset({"add", "inc", "incr", "increment"})
+_DECREMENTS = frozenset({"dec", "decr", "decrement", "sub"})
 
 
 class Counter(DataType):
@@ -37,13 +37,13 @@ class Counter(DataType):
         value = 1 if operation.value is None else operation.value
         if isinstance(value, bool) or not isinstance(value, int | float):
             raise self.unsuitable(operation, f"{operation.f} takes a number")
-        return value if operation.f in _UP else -value
+        return value if operation.f in _INCREMENTS else -value
 
     def step(self, state: Any, operation: Operation) -> Any:
         known = operation.outcome is Outcome.OK
         if operation.f == "read":
             return state if not known or operation.result == state else REFUSED
-        if operation.f not in _UP and operation.f not in _DOWN:
+        if operation.f not in _INCREMENTS and operation.f not in _DECREMENTS:
             raise self.unsuitable(operation, "a counter supports add, inc, dec and read")
         after = state + self._delta(operation)
         result = operation.result
@@ -99,7 +99,7 @@ class Bank(DataType):
 
     def __init__(self, *, initial: Any = None, negative: bool = False) -> None:
         self._initial = _balances(initial)
-        self._negative = negative
+        self._allows_negative = negative
 
     def initial(self) -> Any:
         return self._initial
@@ -118,7 +118,7 @@ class Bank(DataType):
             balances = _balances(operation.result)
             if balances is None:
                 raise self.unsuitable(operation, "a read of a bank must return its balances")
-            if not self._negative and any(balance < 0 for _, balance in balances):
+            if not self._allows_negative and any(balance < 0 for _, balance in balances):
                 return REFUSED
             return _after_read(state, balances)
         if operation.f != "transfer":
@@ -137,7 +137,7 @@ class Bank(DataType):
         balances = dict(state)
         if source not in balances or target not in balances:
             return REFUSED if known else state
-        if balances[source] < amount and not self._negative:
+        if balances[source] < amount and not self._allows_negative:
             return REFUSED if known else state
         balances[source] -= amount
         balances[target] += amount
@@ -221,7 +221,7 @@ class Kafka(DataType):
                 return REFUSED
             entries[offset] = value
         elif operation.f == "poll":
-            return state if self._agrees(log, operation) else REFUSED
+            return state if self._poll_matches_log(log, operation) else REFUSED
         else:
             raise self.unsuitable(operation, "kafka supports send and poll")
         return tuple((key, tuple(sorted(entries.items()))) for key, entries in sorted(log.items()))
@@ -244,7 +244,7 @@ class Kafka(DataType):
             return str(result[0]), result[1][0], result[1][1]
         raise self.unsuitable(operation, "an ok send must return its offset or [key, [offset, value]]")
 
-    def _agrees(self, log: dict[Any, dict[int, Any]], operation: Operation) -> bool:
+    def _poll_matches_log(self, log: dict[Any, dict[int, Any]], operation: Operation) -> bool:
         if operation.outcome is not Outcome.OK or operation.result is None:
             return True
         if not isinstance(operation.result, Table):
@@ -272,9 +272,9 @@ class MultiRegister(DataType):
     name = "multi-register"
 
     def __init__(self, *, initial: Any = None, nil_read: NilRead = "initial") -> None:
-        self._each = None if isinstance(initial, Table) else initial
-        self._known = dict(initial) if isinstance(initial, Table) else {}
-        self._wildcard = nil_read == "wildcard"
+        self._default_initial = None if isinstance(initial, Table) else initial
+        self._initial_by_key = dict(initial) if isinstance(initial, Table) else {}
+        self._nil_is_wildcard = nil_read == "wildcard"
 
     def initial(self) -> tuple[tuple[Any, Any], ...]:
         return ()
@@ -305,12 +305,16 @@ class MultiRegister(DataType):
         for f, key, value in self._steps(operation):
             if f in {"write", "w"}:
                 registers[key] = value
-            elif known and not (value is None and self._wildcard) and self._held(registers, key) != value:
+            elif (
+                known
+                and not (value is None and self._nil_is_wildcard)
+                and self._value_of(registers, key) != value
+            ):
                 return REFUSED
         return tuple(sorted(registers.items(), key=lambda pair: str(pair[0])))
 
-    def _held(self, registers: dict[Any, Any], key: Any) -> Any:
-        return registers.get(key, self._known.get(key, self._each))
+    def _value_of(self, registers: dict[Any, Any], key: Any) -> Any:
+        return registers.get(key, self._initial_by_key.get(key, self._default_initial))
 
     def needless(self, operations: Sequence[Operation]) -> set[int]:
         read = {

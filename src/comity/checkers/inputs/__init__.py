@@ -89,33 +89,33 @@ def _open(source: str) -> BinaryIO:
     return open(source, "rb", buffering=1 << 18)
 
 
-class _Peeked:
+class _PeekedStream:
     """A stream whose first bytes were read for format detection and are replayed by `readline`."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
         self.head = stream.read(SNIFF_BYTES)
-        self._left = self.head
+        self._unread_head = self.head
         self.passed = 0
         """Bytes of whole lines read after `head`, since the caller last reset this counter."""
 
     def readline(self, limit: int = -1) -> bytes:
         """Read one line, like `BinaryIO.readline`."""
-        if not self._left:
+        if not self._unread_head:
             line = self._stream.readline(limit)
             self.passed += len(line)
             return line
-        end = self._left.find(b"\n") + 1
+        end = self._unread_head.find(b"\n") + 1
         if end:
-            line, self._left = self._left[:end], self._left[end:]
+            line, self._unread_head = self._unread_head[:end], self._unread_head[end:]
             return line
-        line, self._left = self._left, b""
+        line, self._unread_head = self._unread_head, b""
         return line + self._stream.readline(limit)
 
 
-def _choose_format(stream: BinaryIO, source: str, format_name: str | None) -> tuple[Format, _Peeked]:
+def _choose_format(stream: BinaryIO, source: str, format_name: str | None) -> tuple[Format, _PeekedStream]:
     try:
-        peeked = _Peeked(stream)
+        peeked = _PeekedStream(stream)
     except GZIP_ERRORS as error:
         raise HistoryError(f"not a valid gzip file: {error}", source) from None
     chosen = format_named(format_name) if format_name is not None else detect(peeked.head, source)
@@ -140,7 +140,7 @@ def read_events(
 
 def _numbered_events(
     chosen: Format,
-    peeked: _Peeked,
+    peeked: _PeekedStream,
     stream: BinaryIO,
     source: str,
     progress: Callable[[int], None] | None,

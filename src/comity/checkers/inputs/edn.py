@@ -56,7 +56,7 @@ class Form(NamedTuple):
     value: Any
 
 
-class _Open:
+class _OpenCollection:
     """A collection that is not closed yet."""
 
     __slots__ = ("items", "kind", "line", "pending")
@@ -77,9 +77,9 @@ class EdnReader:
     """
 
     def __init__(self) -> None:
-        self._stack: list[_Open] = [_Open("", 1)]
+        self._stack: list[_OpenCollection] = [_OpenCollection("", 1)]
         self._atoms: dict[str, Any] = dict(_CONSTANTS)
-        self._size = 0
+        self._form_size = 0
 
     def forms(self, lines: Iterable[tuple[int, str]]) -> Iterator[Form]:
         """Yield the forms in the numbered lines. Raises `HistoryError` with a line number for invalid EDN."""
@@ -106,7 +106,7 @@ class EdnReader:
         match = _TOKEN.match
         position, end = 0, len(text)
         atoms = self._atoms
-        self._size += end
+        self._form_size += end
         while position < end:
             found = match(text, position)
             if found is None:
@@ -131,7 +131,7 @@ class EdnReader:
                     raise HistoryError(
                         f"collections are nested more than {DEPTH_LIMIT} levels deep", "", number
                     )
-                self._stack.append(_Open(token, number))
+                self._stack.append(_OpenCollection(token, number))
                 continue
             elif kind == "close":
                 begun = self._close(token, number)
@@ -139,11 +139,11 @@ class EdnReader:
                 if self._is_event(begun):
                     if not self._drop_pending():
                         yield Form(begun.line, value)
-                    self._size = 0
+                    self._form_size = 0
                     continue
                 number_of_form = begun.line
                 if len(self._stack) == 1:
-                    self._size = 0
+                    self._form_size = 0
                     wrapper = begun.kind in "[(" and not begun.items
                     if not wrapper and not self._drop_pending():
                         yield Form(number_of_form, value)
@@ -167,16 +167,16 @@ class EdnReader:
                 continue
             if len(self._stack) == 1:
                 yield Form(number, value)
-                self._size = 0
+                self._form_size = 0
             else:
                 top.items.append(value)
-        if self._size > FORM_LIMIT_BYTES:
+        if self._form_size > FORM_LIMIT_BYTES:
             raise HistoryError(
                 f"an EDN form is larger than {FORM_LIMIT_BYTES} bytes", "", self._stack[-1].line
             )
         return ""
 
-    def _is_event(self, begun: _Open) -> bool:
+    def _is_event(self, begun: _OpenCollection) -> bool:
         return begun.kind == "{" and len(self._stack) == 2 and self._stack[1].kind in "[("
 
     def _drop_pending(self) -> bool:
@@ -191,7 +191,7 @@ class EdnReader:
             return True
         return False
 
-    def _close(self, token: str, number: int) -> _Open:
+    def _close(self, token: str, number: int) -> _OpenCollection:
         if len(self._stack) == 1:
             raise HistoryError(f"unmatched {token}", "", number)
         begun = self._stack.pop()
@@ -203,7 +203,7 @@ class EdnReader:
             raise HistoryError(f"{begun.pending[-1]} is not followed by a value", "", number)
         return begun
 
-    def _collection(self, begun: _Open, number: int) -> Any:
+    def _collection(self, begun: _OpenCollection, number: int) -> Any:
         items = begun.items
         if begun.kind in "[(":
             return tuple(items)

@@ -16,13 +16,13 @@ _TYPES = {kind.value: kind for kind in EventType}
 _MICRO_OPERATIONS = frozenset({"r", "w", "append", "read", "write"})
 
 
-class _Events:
+class _EventConverter:
     """Converts the EDN maps of one file to events, inventing process names where they are missing."""
 
     def __init__(self, strict: bool) -> None:
-        self._strict = strict
-        self._open: list[str] = []
-        self._unnamed = 0
+        self._requires_process = strict
+        self._pending_unnamed: list[str] = []
+        self._unnamed_count = 0
 
     def of(self, fields: Any) -> Iterator[Event]:
         """Yield the event for one map, preceded by an invocation if only the completion was recorded."""
@@ -49,7 +49,7 @@ class _Events:
         key = fields.get("key")
         process = fields.get("process")
         if process is None:
-            if self._strict:
+            if self._requires_process:
                 raise HistoryError("the event has no :process")
             yield from self._unnamed_events(kind, str(f), key, value, time)
         elif process == NEMESIS:
@@ -66,15 +66,15 @@ class _Events:
         process.
         """
         if kind is EventType.INVOKE:
-            self._unnamed += 1
-            self._open.append(f"unnamed {self._unnamed}")
-            yield Event(self._open[-1], kind, f, key, value, time)
+            self._unnamed_count += 1
+            self._pending_unnamed.append(f"unnamed {self._unnamed_count}")
+            yield Event(self._pending_unnamed[-1], kind, f, key, value, time)
             return
-        if self._open:
-            yield Event(self._open.pop(), kind, f, key, value, time)
+        if self._pending_unnamed:
+            yield Event(self._pending_unnamed.pop(), kind, f, key, value, time)
             return
-        self._unnamed += 1
-        name = f"unnamed {self._unnamed}"
+        self._unnamed_count += 1
+        name = f"unnamed {self._unnamed_count}"
         yield Event(name, EventType.INVOKE, f, key, value, time)
         yield Event(name, kind, f, key, value, time)
 
@@ -87,7 +87,7 @@ def _is_transaction(value: Any) -> bool:
 
 def _events(strict: bool) -> Any:
     def events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
-        maker = _Events(strict)
+        maker = _EventConverter(strict)
         for form in EdnReader().forms(text_lines(stream)):
             try:
                 yield from ((form.line, event) for event in maker.of(form.value))

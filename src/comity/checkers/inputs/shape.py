@@ -27,7 +27,7 @@ def guess_type(history: History) -> str | None:
             isinstance(o.result, tuple | frozenset) for o in history.operations[:SAMPLE_OPERATIONS]
         )
         return "set" if collections or names & {"remove", "contains"} else "counter"
-    for needed, allowed, name in _SHAPES:
+    for needed, allowed, name in _TYPE_SIGNATURES:
         if names & needed and names <= allowed | needed:
             return name
     if any(name.isupper() for name in names):
@@ -35,7 +35,7 @@ def guess_type(history: History) -> str | None:
     return None
 
 
-_SHAPES: tuple[tuple[frozenset[str], frozenset[str], str], ...] = (
+_TYPE_SIGNATURES: tuple[tuple[frozenset[str], frozenset[str], str], ...] = (
     (frozenset({"cas"}), frozenset({"read", "write"}), "cas-register"),
     (frozenset({"write"}), frozenset({"read"}), "register"),
     (frozenset({"get", "put", "append", "delete"}), frozenset({"cas"}), "kv"),
@@ -67,7 +67,7 @@ def _transaction_type(history: History) -> str | None:
     return "list-append" if kinds else None
 
 
-_KEYED = frozenset({"read", "write", "cas"})
+_KEYED_OPERATIONS = frozenset({"read", "write", "cas"})
 
 
 def split_independent(history: History) -> History:
@@ -77,9 +77,11 @@ def split_independent(history: History) -> History:
     A history with explicit keys, without reads, or with operations other than read, write and cas is returned
     unchanged.
     """
-    if not (all(map(_paired, history.operations)) and any(o.f == "read" for o in history.operations)):
+    if not (
+        all(map(_has_key_value_pair, history.operations)) and any(o.f == "read" for o in history.operations)
+    ):
         return history
-    return History([_split(o) for o in history.operations], history.faults, history.event_count)
+    return History([_extract_key(o) for o in history.operations], history.faults, history.event_count)
 
 
 def split_independent_batches(
@@ -91,11 +93,11 @@ def split_independent_batches(
     """
     paired, read = True, False
     for batch in batches:
-        paired = paired and all(map(_paired, batch))
+        paired = paired and all(map(_has_key_value_pair, batch))
         read = read or any(o.f == "read" for o in batch)
         if independent and not paired:
             break
-        yield [_split(o) for o in batch] if independent else batch
+        yield [_extract_key(o) for o in batch] if independent else batch
     if independent != (paired and read):
         raise UnsuitableHistory(
             "only part of the history uses [key value] pairs as values: give every event a key, or "
@@ -103,11 +105,11 @@ def split_independent_batches(
         )
 
 
-def _paired(o: Operation) -> bool:
-    return o.f in _KEYED and o.key is None and isinstance(o.value, tuple) and len(o.value) == 2
+def _has_key_value_pair(o: Operation) -> bool:
+    return o.f in _KEYED_OPERATIONS and o.key is None and isinstance(o.value, tuple) and len(o.value) == 2
 
 
-def _split(o: Operation) -> Operation:
+def _extract_key(o: Operation) -> Operation:
     key, value = o.value
     result = o.result
     if o.outcome is Outcome.OK and isinstance(result, tuple) and len(result) == 2:

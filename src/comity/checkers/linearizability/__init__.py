@@ -30,7 +30,7 @@ PREFIX_STATES = 100_000
 """State budget for finding the shortest failing prefix, on top of the states that the original check used."""
 EXPLANATION_STATES = 100_000
 """State budget for the search that explains a violation."""
-PLAIN_STATES = 2_000
+NO_LOOKAHEAD_STATES = 2_000
 """State budget for explaining a violation without lookahead pruning, which pinpoints the first illegal
 response.
 """
@@ -38,7 +38,7 @@ LARGE_WITNESS = 2_000
 """Witness size above which a register violation is explained with the zone algorithm instead of a search."""
 PROBE_STATES = 10_000
 """State budget per prefix or subset probe when the full history was decided by type-specific rules."""
-_NOTHING: Mapping[int, Any] = {}
+_NO_HINTS: Mapping[int, Any] = {}
 
 __all__ = [
     "DETAILED_VIOLATIONS",
@@ -133,9 +133,9 @@ def explain_violation(
     if answer.part is not None:
         operations = answer.part
     left = PREFIX_STATES + (0 if answer.found is None else answer.found.states)
-    hints = {o.index: o.result for o in operations if o.outcome is Outcome.OK} if by_rules else _NOTHING
+    hints = {o.index: o.result for o in operations if o.outcome is Outcome.OK} if by_rules else _NO_HINTS
 
-    def has_one(some: Sequence[Operation], hints: Mapping[int, Any] = _NOTHING) -> bool | None:
+    def has_one(some: Sequence[Operation], hints: Mapping[int, Any] = _NO_HINTS) -> bool | None:
         nonlocal left
         if by_rules:
             fits = decide_by_rules(problem_of(data_type, some, bare=True), hints)
@@ -204,7 +204,7 @@ def explain_violation(
         found, reason, stuck = _explain_by_zones(whole_problem, ends[high] - 1)
     else:
         found, reason = _longest_order(problem_of(data_type, core), limits, deadline_ns)
-        stuck = _stuck(core, found.order)
+        stuck = _next_candidates(core, found.order)
     if reason is Reason.IMPOSSIBLE_RESULT and found.impossible_operation is not None:
         stuck = [found.impossible_operation]
     elif reason is Reason.LIMIT:
@@ -251,7 +251,7 @@ def _explain_by_zones(problem: Problem, event: int) -> tuple[SearchResult, Reaso
 def _longest_order(problem: Problem, limits: Limits, deadline_ns: int | None) -> tuple[SearchResult, Reason]:
     """Search a non-linearizable problem, within a small budget, for its longest valid partial order."""
     for ahead, reason, states in (
-        (False, Reason.STUCK, min(EXPLANATION_STATES, PLAIN_STATES)),
+        (False, Reason.STUCK, min(EXPLANATION_STATES, NO_LOOKAHEAD_STATES)),
         (True, Reason.LOST, EXPLANATION_STATES),
     ):
         modest = msgspec.structs.replace(limits, states=min(limits.states, states))
@@ -264,7 +264,7 @@ def _longest_order(problem: Problem, limits: Limits, deadline_ns: int | None) ->
     return found, Reason.LIMIT
 
 
-def _stuck(witness: Sequence[Operation], order: Sequence[Operation]) -> list[Operation]:
+def _next_candidates(witness: Sequence[Operation], order: Sequence[Operation]) -> list[Operation]:
     """Return the completed operations that real time allows to come next after `order`, earliest completion
     first.
     """

@@ -60,30 +60,30 @@ class AppendPruner:
     ) -> None:
         self._lookahead = lookahead
         self._lengths = sorted({len(text) for text in (*written, *appended) if text is not None})
-        self._known = {*written, *appended}
+        self._written_strings = {*written, *appended}
         found = {
             action.view.value for action in actions if action.view is not None and not action.view.writes
         }
         self._read = sorted(text for text in found if isinstance(text, str) and text)
         self.placeholder = (self._read[-1] if self._read else "") + "."
-        self._begun_by: dict[str, list[str | None]] = {}
-        self._from_nothing: list[str] = []
+        self._start_states_by_read: dict[str, list[str | None]] = {}
+        self._reads_starting_with_append: list[str] = []
         seen: set[str] = set()
         places = Counter[str]()
         for text, following in pairwise([*self._read, ""]):
             parts = self._parts(text)
-            self._begun_by[text] = [parts[0]] if parts[0] in written else []
+            self._start_states_by_read[text] = [parts[0]] if parts[0] in written else []
             if parts[0] in appended:
-                self._begun_by[text].append(None)
-                self._from_nothing.append(text)
+                self._start_states_by_read[text].append(None)
+                self._reads_starting_with_append.append(text)
             if not following.startswith(text):
                 seen.update(parts)
                 places.update(parts[1:] if parts[0] in written else parts)
         self.unseen: list[bool] = []
-        self._has_place: list[bool] = []
+        self._is_append_observed: list[bool] = []
         for action in actions:
             tail, view = action.appends, action.view
-            self._has_place.append(tail is not None and places[tail] >= appended[tail])
+            self._is_append_observed.append(tail is not None and places[tail] >= appended[tail])
             left = view.value if view is not None and view.writes else tail
             self.unseen.append(left is not None and left not in seen)
 
@@ -95,30 +95,30 @@ class AppendPruner:
         place = 0
         while place < len(text):
             pieces = (text[place : place + length] for length in self._lengths)
-            part = next((piece for piece in pieces if piece in self._known), text[place:])
+            part = next((piece for piece in pieces if piece in self._written_strings), text[place:])
             parts.append(part)
             place += len(part)
         return parts
 
-    def _growing(self, state: str | None) -> Iterable[str]:
+    def _reads_extending(self, state: str | None) -> Iterable[str]:
         """Return the strings that were read and that `state` could grow into."""
         if not state:
-            return self._from_nothing
+            return self._reads_starting_with_append
         first = bisect_left(self._read, state)
         return takewhile(lambda text: text.startswith(state), islice(self._read, first, None))
 
     def is_unobservable(self, state: Any) -> bool:
         """Return True if no remaining read returns `state` or an extension of it."""
         needed = self._lookahead.is_needed
-        return not needed(state) and not any(map(needed, self._growing(state)))
+        return not needed(state) and not any(map(needed, self._reads_extending(state)))
 
     def target(self, state: Any) -> str | None:
         """Return a string that a remaining read needs and that can only be reached by extending `state`, if
         any.
         """
-        needed, made = self._lookahead.is_needed, self._lookahead.is_made
-        for text in self._growing(state):
-            if needed(text) and not any(map(made, self._begun_by[text])):
+        needed, made = self._lookahead.is_needed, self._lookahead.is_written_later
+        for text in self._reads_extending(state):
+            if needed(text) and not any(map(made, self._start_states_by_read[text])):
                 return text
         return None
 
@@ -128,4 +128,4 @@ class AppendPruner:
         """
         if aim is not None and not aim.startswith(state or ""):
             return True
-        return self._has_place[place] and self.is_unobservable(state)
+        return self._is_append_observed[place] and self.is_unobservable(state)

@@ -21,7 +21,7 @@ ROUND_GROWTH_FACTOR = 8
 """Factor by which the state budget grows in each round."""
 STATES_AFTER_VIOLATION = 100
 """State budget per key once another key is known to be violated. Many keys need no more."""
-_NOTHING: Mapping[int, Any] = {}
+_NO_HINTS: Mapping[int, Any] = {}
 
 
 class KeyResult(NamedTuple):
@@ -50,7 +50,7 @@ DecideEach = Callable[[DataType, Objects, Limits], Mapping[Hashable, KeyResult]]
 
 
 def decide(
-    problem: Problem, limits: Limits, deadline_ns: int | None, hints: Mapping[int, Any] = _NOTHING
+    problem: Problem, limits: Limits, deadline_ns: int | None, hints: Mapping[int, Any] = _NO_HINTS
 ) -> KeyResult:
     """Decide whether one key is linearizable.
 

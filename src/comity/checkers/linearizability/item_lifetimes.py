@@ -37,7 +37,7 @@ class ItemLifetime(msgspec.Struct, gc=False):
     take_invoked: int
     take_returned: int
 
-    def inside(self) -> Span:
+    def present_span(self) -> Span:
         """Return the span in which the value is present in every linearization; empty if put and take
         overlap.
         """

@@ -27,9 +27,9 @@ class Lookahead:
         self._optional_from = len(required)
         self.overwrites = [use.kind in {"value", "nothing"} for use in required]
         self._needed: dict[Any, int] = {}
-        self._exact: dict[Any, int] = {}
-        self._endings: dict[str, int] = {}
-        self._kinds: dict[Callable[[Any], bool], int] = {}
+        self._producers_by_value: dict[Any, int] = {}
+        self._producers_by_suffix: dict[str, int] = {}
+        self._producers_by_predicate: dict[Callable[[Any], bool], int] = {}
         for needed in self._need_of:
             if needed is not ANYTHING:
                 self._needed[needed] = self._needed.get(needed, 0) + 1
@@ -37,25 +37,25 @@ class Lookahead:
         growths = {use.grows for use in uses if use.grows}
         self._growth = growths.pop() if len(growths) == 1 else ""
         self._resets = [use.kind != "nothing" and (not use.grows or not self._growth) for use in uses]
-        self._resetting = sum(self._resets)
+        self._resets_left = sum(self._resets)
         texts = [(len(use.needs), place) for place, use in enumerate(required) if isinstance(use.needs, str)]
-        self._longest = max(texts)[1] if texts else -1
+        self._longest_need_position = max(texts)[1] if texts else -1
         self._longest_placed = False
         self._counts: list[tuple[dict[Any, int], Any]] = []
         for use in uses:
             counts, key = self._entry(use)
             counts[key] = counts.get(key, 0) + 1
             self._counts.append((counts, key))
-        self._texts = sorted(needed for needed in self._needed if isinstance(needed, str))
-        self._ending_lengths = sorted({len(ending) for ending in self._endings})
+        self._needed_strings = sorted(needed for needed in self._needed if isinstance(needed, str))
+        self._ending_lengths = sorted({len(ending) for ending in self._producers_by_suffix})
 
     def _entry(self, use: Use) -> tuple[dict[Any, int], Any]:
         if use.kind == "value":
-            return self._exact, use.makes
+            return self._producers_by_value, use.makes
         if use.kind == "ending":
-            return self._endings, use.makes
+            return self._producers_by_suffix, use.makes
         if use.kind == "test":
-            return self._kinds, use.makes
+            return self._producers_by_predicate, use.makes
         return {}, None
 
     def place_required(self, place: int) -> None:
@@ -65,8 +65,8 @@ class Lookahead:
             self._needed[needed] -= 1
         counts, key = self._counts[place]
         counts[key] -= 1
-        self._resetting -= self._resets[place]
-        if place == self._longest:
+        self._resets_left -= self._resets[place]
+        if place == self._longest_need_position:
             self._longest_placed = True
 
     def unplace_required(self, place: int) -> None:
@@ -76,36 +76,36 @@ class Lookahead:
             self._needed[needed] += 1
         counts, key = self._counts[place]
         counts[key] += 1
-        self._resetting += self._resets[place]
-        if place == self._longest:
+        self._resets_left += self._resets[place]
+        if place == self._longest_need_position:
             self._longest_placed = False
 
     def place_optional(self, place: int) -> None:
         """Record that the optional operation at `place` has been linearized."""
         counts, key = self._counts[self._optional_from + place]
         counts[key] -= 1
-        self._resetting -= self._resets[self._optional_from + place]
+        self._resets_left -= self._resets[self._optional_from + place]
 
     def unplace_optional(self, place: int) -> None:
         """Undo `place_optional`."""
         counts, key = self._counts[self._optional_from + place]
         counts[key] += 1
-        self._resetting += self._resets[self._optional_from + place]
+        self._resets_left += self._resets[self._optional_from + place]
 
     def is_needed(self, state: Any) -> bool:
         """Return True if a remaining operation is legal only in `state`."""
         return self._needed.get(state, 0) > 0
 
-    def is_made(self, state: Any) -> bool:
+    def is_written_later(self, state: Any) -> bool:
         """Return True if a remaining operation writes exactly `state`."""
-        return self._exact.get(state, 0) > 0
+        return self._producers_by_value.get(state, 0) > 0
 
     def pinned_by(self, state: Any) -> int:
         """Return how many remaining operations are legal only in `state` and so must be linearized before it
         changes. Return 0 if `state` can be produced again.
         """
         wanted = self._needed.get(state, 0)
-        return 0 if wanted and self._resetting and self.is_producible(state) else wanted
+        return 0 if wanted and self._resets_left and self.is_producible(state) else wanted
 
     def has_overshot(self, state: Any, window: Iterable[int]) -> bool:
         """Return True if the state can only grow from here and has already grown past a value that an
@@ -114,9 +114,13 @@ class Lookahead:
         Only the operations at the positions in `window`, and the one that needs the longest string, are
         checked.
         """
-        if self._resetting or state is None:
+        if self._resets_left or state is None:
             return False
-        if not self._longest_placed and self._longest >= 0 and self._outgrown(state, self._longest):
+        if (
+            not self._longest_placed
+            and self._longest_need_position >= 0
+            and self._outgrown(state, self._longest_need_position)
+        ):
             return True
         return any(self._outgrown(state, place) for place in window)
 
@@ -139,8 +143,8 @@ class Lookahead:
             return True
         if not isinstance(state, str):
             return False
-        first = bisect_left(self._texts, state)
-        for text in self._texts[first : first + MAX_PREFIX_SCAN]:
+        first = bisect_left(self._needed_strings, state)
+        for text in self._needed_strings[first : first + MAX_PREFIX_SCAN]:
             if not text.startswith(state):
                 break
             if self._needed[text]:
@@ -154,15 +158,15 @@ class Lookahead:
 
     def is_producible(self, state: Any) -> bool:
         """Return True if some remaining operation could produce `state`."""
-        if self._exact.get(state, 0):
+        if self._producers_by_value.get(state, 0):
             return True
         if isinstance(state, str):
             for length in self._ending_lengths:
                 if length > len(state):
                     break
-                if self._endings.get(state[len(state) - length :], 0):
+                if self._producers_by_suffix.get(state[len(state) - length :], 0):
                     return True
-        return any(left and test(state) for test, left in self._kinds.items())
+        return any(left and test(state) for test, left in self._producers_by_predicate.items())
 
     def impossible_operations(self, initial: Any) -> Iterable[int]:
         """Return the positions of required operations that need a state which nothing produces."""

@@ -49,7 +49,7 @@ def has_queue_order(problem: Problem) -> bool | None:
             return False
     if not meets_deadlines(late, sorted(deadline for _, deadline in waiting if deadline < NEVER)):
         return False
-    occupied = [lifetime.inside() for lifetime in lifetimes.taken]
+    occupied = [lifetime.present_span() for lifetime in lifetimes.taken]
     if lifetimes.empty and waiting:
         if len(late) > MAX_INDETERMINATE_TAKES:
             return None

@@ -16,7 +16,7 @@ from comity.checkers.linearizability.queues import has_queue_order
 from comity.checkers.linearizability.sets import has_set_order
 from comity.checkers.linearizability.stacks import has_stack_order
 
-_KNOWN = {
+_SUPPORTED_OPERATIONS = {
     Queue: frozenset({Queue.puts, Queue.takes}),
     Stack: frozenset({Stack.puts, Stack.takes}),
     Set: frozenset({"add", "remove", "contains", "read"}),
@@ -31,7 +31,7 @@ def decide_by_rules(problem: Problem, hints: Mapping[int, Any]) -> bool | None:
     algorithm; a linearization need not agree with them.
     """
     data_type = problem.data_type
-    known = _KNOWN.get(type(data_type))
+    known = _SUPPORTED_OPERATIONS.get(type(data_type))
     if known is None or any(o.f not in known for o in (*problem.required, *problem.optional)):
         return None
     if isinstance(data_type, Stack):

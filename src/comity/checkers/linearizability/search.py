@@ -124,7 +124,7 @@ class _Search:
         # sentinel.
         self.following = [*range(1, count + 1), 0]
         self.preceding = [count, *range(count)]
-        self.taken = [0] * len(problem.groups)
+        self.used_per_group = [0] * len(problem.groups)
         # The partial linearization: a required operation's position, or -1 - group for an optional one.
         self.order: list[int] = []
         self.placed = 0
@@ -138,7 +138,7 @@ class _Search:
 
     # -- placing and undoing
 
-    def lift(self, place: int) -> None:
+    def place_required(self, place: int) -> None:
         left, after = self.preceding[place], self.following[place]
         self.following[left] = after
         self.preceding[after] = left
@@ -148,7 +148,7 @@ class _Search:
             self.lookahead.place_required(place)
 
     def undo_to(self, depth: int) -> None:
-        order, following, preceding, taken = self.order, self.following, self.preceding, self.taken
+        order, following, preceding, taken = self.order, self.following, self.preceding, self.used_per_group
         lookahead = self.lookahead
         while len(order) > depth:
             item = order.pop()
@@ -192,7 +192,7 @@ class _Search:
             while invoked[place] < horizon:
                 after = following[place]
                 if (observes[place] and steps[place](state) is not REFUSED) or (unseen and unseen[place]):
-                    self.lift(place)
+                    self.place_required(place)
                     place = after
                     continue
                 window.append(place)
@@ -224,14 +224,16 @@ class _Search:
                     continue
                 if appends is not None and appends.is_dead_end(place, aim, next_state):
                     continue
-                if before is not REFUSED and self.reaches(steps[place], next_state, before, last):
+                if before is not REFUSED and self.is_optional_redundant(
+                    steps[place], next_state, before, last
+                ):
                     continue
                 options.append((place, next_state))
             if len(options) != 1 or forced >= MAX_FORCED_STEPS or (not held and self.has_optional(horizon)):
                 break
             forced += 1
             place, state = options[0]
-            self.lift(place)
+            self.place_required(place)
             low, mask = _normalize(low, mask | 1 << (place - low))
             before = REFUSED
         if len(options) > 1:
@@ -245,7 +247,7 @@ class _Search:
         """
         return held == 1 and self.lookahead is not None and self.lookahead.needs(place, state)
 
-    def reaches(self, step: Step, target: Any, before: Any, last: int) -> bool:
+    def is_optional_redundant(self, step: Step, target: Any, before: Any, last: int) -> bool:
         """Return True if `step` also gets from state `before` to `target` when the optional operation `last`
         is omitted, or is applied after `step` instead of before it.
         """
@@ -266,7 +268,7 @@ class _Search:
 
     def has_optional(self, horizon: int) -> bool:
         """Return True if an unused indeterminate operation was invoked before `horizon`."""
-        optional, taken = self.problem.optional, self.taken
+        optional, taken = self.problem.optional, self.used_per_group
         for group, members in enumerate(self.problem.groups):
             if taken[group] == len(members):
                 continue
@@ -279,7 +281,7 @@ class _Search:
 
     def optional_options(self, frame: _Frame) -> list[tuple[int, Any]]:
         """Return the optional operations worth trying from `frame`, as (-1 - group, next state)."""
-        problem, taken, state = self.problem, self.taken, frame.state
+        problem, taken, state = self.problem, self.used_per_group, frame.state
         options: list[tuple[int, Any]] = []
         helps: list[Goal] | None = None
         if self.goals is not None:
@@ -355,9 +357,9 @@ class _Search:
                 frame.options = []
                 frame.optional_tried = True
             stack.append(frame)
-            entered = self.next_of(frame)
+            entered = self.take_next_choice(frame)
             while entered is None:
-                self.dead_end(frame)
+                self.record_dead_end(frame)
                 stack.pop()
                 if not stack:
                     return self.found(StopReason.NONE, self.reached)
@@ -365,10 +367,10 @@ class _Search:
                     return self.found(StopReason.STATES, self.reached)
                 frame = stack[-1]
                 self.undo_to(frame.depth)
-                entered = self.next_of(frame)
+                entered = self.take_next_choice(frame)
             frame = entered
 
-    def next_of(self, frame: _Frame) -> _Frame | None:
+    def take_next_choice(self, frame: _Frame) -> _Frame | None:
         """Apply the next untried choice of `frame` and return the resulting frame, or None if none
         is left.
         """
@@ -383,12 +385,12 @@ class _Search:
         if item < 0:
             self.order.append(item)
             group = -1 - item
-            member = self.problem.groups[group][self.taken[group]]
-            self.taken[group] += 1
+            member = self.problem.groups[group][self.used_per_group[group]]
+            self.used_per_group[group] += 1
             if self.lookahead is not None:
                 self.lookahead.place_optional(member)
             return self.enter(state, frame.low, frame.mask, frame.used | 1 << member, frame.state, member)
-        self.lift(item)
+        self.place_required(item)
         low, mask = _normalize(frame.low, frame.mask | 1 << (item - frame.low))
         return self.enter(state, low, mask, frame.used)
 
@@ -398,7 +400,7 @@ class _Search:
         earlier = self.failed.get((frame.low, frame.mask, _cache_key(frame.state)))
         return earlier is not None and any(used & ~frame.used == 0 for used in earlier)
 
-    def dead_end(self, frame: _Frame) -> None:
+    def record_dead_end(self, frame: _Frame) -> None:
         """Cache the exhausted configuration `frame` as failed, and record how far it got."""
         if frame.horizon >= self.furthest_from:
             # Prefer orders with the most required operations and the fewest optional ones.
@@ -418,7 +420,7 @@ class _Search:
         """Return the first `depth` entries of the partial order. An optional operation is encoded as `-1 -
         position` instead of by its group.
         """
-        counts = [0] * len(self.taken)
+        counts = [0] * len(self.used_per_group)
         named: list[int] = []
         for item in self.order[:depth]:
             if item >= 0:

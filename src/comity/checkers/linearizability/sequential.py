@@ -56,9 +56,9 @@ class _Search:
         self.steps = 0
         self.best = 0
         """The largest number of required operations ordered so far."""
-        self._survey(history, data_type)
+        self._index_operations(history, data_type)
 
-    def _survey(self, history: History, data_type: DataType) -> None:
+    def _index_operations(self, history: History, data_type: DataType) -> None:
         counted = []
         for operation in history.operations:
             key = data_type.split(operation)
@@ -66,7 +66,7 @@ class _Search:
                 counted.append((operation, key))
             else:
                 data_type.action(operation)
-        unseen = self._unseen([operation for operation, _ in counted])
+        unseen = self._unobserved_indices([operation for operation, _ in counted])
         numbers: dict[Process, int] = {}
         for operation, key in counted:
             number = numbers.setdefault(operation.process, len(numbers))
@@ -83,7 +83,7 @@ class _Search:
             else:
                 self.chains[number].append(place)
 
-    def _unseen(self, operations: list[Operation]) -> set[int]:
+    def _unobserved_indices(self, operations: list[Operation]) -> set[int]:
         """Return the indices of indeterminate operations that cannot have been observed, whenever they took
         effect.
         """
@@ -120,7 +120,7 @@ class _Search:
     def _count_step(self) -> None:
         """Count one step, and raise `_TimeUp` if a periodic check finds that the deadline has passed."""
         self.steps += 1
-        if self.steps % CLOCK_EVERY == 0 and self._late():
+        if self.steps % CLOCK_EVERY == 0 and self._is_past_deadline():
             raise _TimeUp
 
     def _attempt(self, first: int, effort: int) -> Verdict | None:
@@ -225,7 +225,7 @@ class _Search:
             settle()
         return self._verdict(Status.VALID)
 
-    def _late(self) -> bool:
+    def _is_past_deadline(self) -> bool:
         return self.deadline_ns is not None and self.limits.clock_ns() >= self.deadline_ns
 
     def _unknown(self, limit: str, best: int, total: int) -> Verdict:

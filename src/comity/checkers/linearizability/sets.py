@@ -51,7 +51,7 @@ def has_set_order(problem: Problem) -> bool | None:
         elif found:
             return False
     ordered = _by_inclusion(reads)
-    return ordered is not None and _put_between(graph, ordered, adds) and not graph.has_cycle()
+    return ordered is not None and _link_adds_and_reads(graph, ordered, adds) and not graph.has_cycle()
 
 
 class _Graph:
@@ -113,15 +113,15 @@ def _by_inclusion(results: Mapping[int, Collection[Any]]) -> list[tuple[int, set
 
     Return None if two results are incomparable.
     """
-    ordered = _nested(sorted(results, key=lambda place: len(results[place])), results)
+    ordered = _inclusion_chain(sorted(results, key=lambda place: len(results[place])), results)
     if ordered is None:
         sizes = {place: len(set(result)) for place, result in results.items()}
         if any(sizes[place] != len(result) for place, result in results.items()):
-            return _nested(sorted(results, key=sizes.__getitem__), results)
+            return _inclusion_chain(sorted(results, key=sizes.__getitem__), results)
     return ordered
 
 
-def _nested(
+def _inclusion_chain(
     places: Sequence[int], results: Mapping[int, Collection[Any]]
 ) -> list[tuple[int, set[Any]]] | None:
     found: set[Any] = set()
@@ -137,7 +137,7 @@ def _nested(
     return ordered
 
 
-def _put_between(graph: _Graph, ordered: list[tuple[int, set[Any]]], adds: dict[Any, int]) -> bool:
+def _link_adds_and_reads(graph: _Graph, ordered: list[tuple[int, set[Any]]], adds: dict[Any, int]) -> bool:
     """Add the edges between adds and reads, with barrier nodes between successive result sizes.
 
     Return False if a read returned an element that was never added.

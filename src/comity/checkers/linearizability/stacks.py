@@ -78,7 +78,9 @@ def _popped(value: ItemLifetime, invoked: int) -> ItemLifetime:
 def _fits(lifetimes: Lifetimes, untaken: list[ItemLifetime]) -> bool:
     values = [*lifetimes.taken, *untaken]
     room = (
-        each_span_has_gap(lifetimes.empty, (value.inside() for value in values)) if lifetimes.empty else True
+        each_span_has_gap(lifetimes.empty, (value.present_span() for value in values))
+        if lifetimes.empty
+        else True
     )
     return room and _nests([value for value in values if value.put_returned < value.take_invoked])
 
@@ -227,7 +229,7 @@ def _nests(values: list[ItemLifetime]) -> bool:
     """Return True if the values, whose pushes and pops do not overlap, can be nested in LIFO order."""
     if not values:
         return True
-    events = sorted({event for value in values for event in value.inside()})
+    events = sorted({event for value in values for event in value.present_span()})
     stretch = {event: place for place, event in enumerate(events)}
     count = len(events)
     begins: list[ItemLifetime | None] = [None] * count

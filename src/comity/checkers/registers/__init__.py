@@ -203,14 +203,14 @@ class _Check:
         reads = [place for place in range(len(problem)) if not problem.is_write[place]]
         closure = causality(problem, self.budget)
         for read in reads:
-            others = causal.past[read] & problem.key_masks.get(problem.keys[read], 0)
+            others = causal.preceding_writes[read] & problem.key_masks.get(problem.keys[read], 0)
             source = problem.writer[read]
             if source == INITIAL:
                 if others:
                     write = problem.writes_in(others & -others)[0]
-                    return self.from_initial(model, causal, read, write)
+                    return self.from_initial_read(model, causal, read, write)
                 continue
-            others &= ~(causal.past[source] | problem.bits[source])
+            others &= ~(causal.preceding_writes[source] | problem.bits[source])
             for other in problem.writes_in(others):
                 closure.add(other, source, "derived", read)
         if closure.close():
@@ -235,7 +235,7 @@ class _Check:
                 return self.from_cycle(model, closure.cycle, "stale read")
             contradiction = closure.initial_contradiction(reads)
             if contradiction is not None:
-                return self.from_initial(model, closure, *contradiction)
+                return self.from_initial_read(model, closure, *contradiction)
         return self.verdict(model, Status.VALID)
 
     def sequential(self) -> Verdict:
@@ -313,7 +313,7 @@ class _Check:
             key=operations[-1].key,
         )
 
-    def from_initial(self, model: str, closure: Closure, read: int, write: int) -> Verdict:
+    def from_initial_read(self, model: str, closure: Closure, read: int, write: int) -> Verdict:
         """Build the verdict for a read of the initial value that is preceded by a write to its key."""
         steps = closure.path(write, read)
         late, early = self.problem.operations[read], self.problem.operations[write]

@@ -47,7 +47,7 @@ def wrong_read(lines: Iterable[Timeline], safe: bool, budget: Budget) -> WrongRe
             ended = bisect_left(ends, read.invoked)
             if safe and bisect_left(invocations, read.completed) > ended:
                 continue
-            found = _wrong(line, read, latest[ended - 1] if ended else None)
+            found = _check_read(line, read, latest[ended - 1] if ended else None)
             if found is not None:
                 return found
     return None
@@ -57,7 +57,7 @@ def _later(write: Operation, other: Operation) -> Operation:
     return write if write.invoked > other.invoked else other
 
 
-def _wrong(line: Timeline, read: Operation, latest: Operation | None) -> WrongRead | None:
+def _check_read(line: Timeline, read: Operation, latest: Operation | None) -> WrongRead | None:
     """Check one read. `latest` is the last-invoked of the writes that completed before the read began."""
     assert read.completed is not None
     try:

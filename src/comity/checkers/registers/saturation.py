@@ -63,7 +63,7 @@ class Closure:
         self.nodes = nodes
         self.budget = budget
         self.before: dict[int, list[tuple[int, str, int]]] = {node: [] for node in nodes}
-        self.past: dict[int, int] = {}
+        self.preceding_writes: dict[int, int] = {}
         self.cycle: list[Step] = []
 
     def add(self, before: int, after: int, kind: str, via: int = -1) -> None:
@@ -96,7 +96,7 @@ class Closure:
             for earlier, _, _ in before[node]:
                 mask |= past[earlier] | bits[earlier]
             past[node] = mask
-        self.past = past
+        self.preceding_writes = past
         return True
 
     def _find_cycle(self, left: set[int]) -> list[Step]:
@@ -136,8 +136,8 @@ class Closure:
                 source = problem.writer[read]
                 if source == INITIAL:
                     continue
-                others = self.past[read] & problem.key_masks[problem.keys[read]]
-                others &= ~(self.past[source] | problem.bits[source])
+                others = self.preceding_writes[read] & problem.key_masks[problem.keys[read]]
+                others &= ~(self.preceding_writes[source] | problem.bits[source])
                 for other in self.latest(others):
                     self.add(other, source, "derived", read)
                     added = True
@@ -148,7 +148,7 @@ class Closure:
         """Return the positions of those writes in the bit set `writes` that precede no other write in it.
         Constraints on the others follow by transitivity.
         """
-        problem, past = self.problem, self.past
+        problem, past = self.problem, self.preceding_writes
         left = latest = writes
         while left:
             write = problem.writes[left.bit_length() - 1]
@@ -163,7 +163,7 @@ class Closure:
         problem = self.problem
         for read in reads:
             if problem.writer[read] == INITIAL:
-                mask = self.past[read] & problem.key_masks.get(problem.keys[read], 0)
+                mask = self.preceding_writes[read] & problem.key_masks.get(problem.keys[read], 0)
                 if mask:
                     return read, problem.writes_in(mask & -mask)[0]
         return None

@@ -37,7 +37,9 @@ def saturated(problem: RegisterHistory, budget: Budget) -> tuple[Closure, list[S
         added = False
         for write in problem.writes:
             # Only the immediately preceding writes to the same key matter; the rest follow by transitivity.
-            for other in closure.latest(closure.past[write] & problem.key_masks[problem.keys[write]]):
+            for other in closure.latest(
+                closure.preceding_writes[write] & problem.key_masks[problem.keys[write]]
+            ):
                 if (other, write) in derived:
                     continue
                 derived.add((other, write))

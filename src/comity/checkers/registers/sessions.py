@@ -119,7 +119,7 @@ def _non_monotonic_read(
     )
 
 
-class _Chains:
+class _WritesByProcessAndKey:
     """The ok writes of each process to each key, with their positions in program order."""
 
     def __init__(self, problem: RegisterHistory) -> None:
@@ -138,7 +138,7 @@ class _Chains:
 
 def monotonic_writes(problem: RegisterHistory, budget: Budget) -> Conflict | None:
     """Return a conflict if a process observes the writes of some session out of order."""
-    chains = _Chains(problem)
+    chains = _WritesByProcessAndKey(problem)
     for process, chain in problem.by_process.items():
         budget.check_deadline()
         frontier: dict[Process, tuple[int, int]] = {}
@@ -200,7 +200,7 @@ def writes_follow_reads(problem: RegisterHistory, causal: Closure, budget: Budge
     replaced: dict[int, int] = {-1: 0}
     later_writes = _later_masks(problem)
     seen: dict[Process, tuple[int, int, int]] = {}
-    for count, place in enumerate(causal.past):  # Topological order of causality.
+    for count, place in enumerate(causal.preceding_writes):  # Topological order of causality.
         if count % CLOCK_EVERY == 0:
             budget.check_deadline()
         known, old = had_read[problem.session[place]], replaced[problem.session[place]]

@@ -83,15 +83,15 @@ ANOMALY_MEANINGS: Final = {
 }
 """A one-line description of each anomaly."""
 
-_CAPITALS: Final = {"pram": "PRAM"}
-_HYPHENS: Final = {"read-your-writes", "writes-follow-reads"}
+_DISPLAY_NAMES: Final = {"pram": "PRAM"}
+_HYPHENATED_MODELS: Final = {"read-your-writes", "writes-follow-reads"}
 
 
 def display_name(model: str) -> str:
     """Return a model's name as written in prose."""
-    if model in _HYPHENS:
+    if model in _HYPHENATED_MODELS:
         return model
-    return _CAPITALS.get(model, model.replace("-", " "))
+    return _DISPLAY_NAMES.get(model, model.replace("-", " "))
 
 
 def headline(analysis: Analysis) -> list[tuple[str, Tone]]:
@@ -104,19 +104,22 @@ def headline(analysis: Analysis) -> list[tuple[str, Tone]]:
     undecided = _weakest(analysis, Status.UNKNOWN)
     pieces: list[tuple[str, Tone]] = []
     if analysis.strongest:
-        pieces.append((_listed(analysis.strongest, "and"), "valid"))
+        pieces.append((_format_model_list(analysis.strongest, "and"), "valid"))
         if broken:
-            pieces += [(", but not ", ""), (_listed(broken, "or"), "violation")]
+            pieces += [(", but not ", ""), (_format_model_list(broken, "or"), "violation")]
         if undecided:
             pieces += [("; undecided: " if broken else "; undecided whether ", "")]
-            pieces.append((_listed(undecided, "and" if broken else "or"), "unknown"))
+            pieces.append((_format_model_list(undecided, "and" if broken else "or"), "unknown"))
     elif broken:
         at_bottom = any(weaker_than(model) == {model} for model in broken)
-        pieces += [("Not even " if at_bottom else "Not ", ""), (_listed(broken, "or"), "violation")]
+        pieces += [
+            ("Not even " if at_bottom else "Not ", ""),
+            (_format_model_list(broken, "or"), "violation"),
+        ]
         if undecided:
-            pieces += [("; undecided: ", ""), (_listed(undecided, "and"), "unknown")]
+            pieces += [("; undecided: ", ""), (_format_model_list(undecided, "and"), "unknown")]
     elif undecided:
-        pieces += [("Undecided: ", ""), (_listed(undecided, "and"), "unknown")]
+        pieces += [("Undecided: ", ""), (_format_model_list(undecided, "and"), "unknown")]
     else:
         pieces.append(("No model was requested", ""))
     first, tone = pieces[0]
@@ -129,7 +132,7 @@ def _weakest(analysis: Analysis, status: Status) -> list[str]:
     return [model for model in those if not (weaker_than(model) - {model}) & set(those)]
 
 
-def _listed(models: Sequence[str], word: str) -> str:
+def _format_model_list(models: Sequence[str], word: str) -> str:
     names = [display_name(model) for model in models[:MAX_LISTED_MODELS]]
     if len(models) > MAX_LISTED_MODELS:
         names.append(f"{len(models) - MAX_LISTED_MODELS} more")

@@ -31,8 +31,8 @@ MAX_CYCLE_EDGES = 40
 MAX_FAULTS = 10_000
 DATA_MARK: Final = "/*DATA*/"
 
-_LETTERS: Final = {Outcome.OK: "o", Outcome.FAIL: "f", Outcome.INFO: "i"}
-_WIDER: Final = {"write-skew": "G2-item", "long-fork": "G-nonadjacent"}
+_OUTCOME_LETTERS: Final = {Outcome.OK: "o", Outcome.FAIL: "f", Outcome.INFO: "i"}
+_GENERAL_ANOMALY: Final = {"write-skew": "G2-item", "long-fork": "G-nonadjacent"}
 _READS: Final = {"r", "read", "get"}
 
 
@@ -68,8 +68,8 @@ def page_data(name: str, history: History, analysis: Analysis) -> dict[str, Any]
     processes = history.all_processes()
     names = [n for n in (*SINGLE_OBJECT, *TRANSACTIONAL) if n in analysis.models]
     verdicts = _verdicts(analysis)
-    shown = _shown(history, verdicts)
-    began_ns = _beginning(history)
+    shown = _shown_operations(history, verdicts)
+    began_ns = _first_timestamp_ns(history)
     return {
         "name": name,
         "type": analysis.data_type,
@@ -109,7 +109,7 @@ def _next_weaker(model: str, names: Sequence[str]) -> list[str]:
 # -- operations
 
 
-def _shown(history: History, verdicts: Sequence[dict[str, Any]]) -> Sequence[Operation]:
+def _shown_operations(history: History, verdicts: Sequence[dict[str, Any]]) -> Sequence[Operation]:
     operations = history.operations
     if len(operations) <= MAX_OPERATIONS:
         return operations
@@ -123,7 +123,7 @@ def _shown(history: History, verdicts: Sequence[dict[str, Any]]) -> Sequence[Ope
     return [operations[index] for index in sorted(named)]
 
 
-def _beginning(history: History) -> int | None:
+def _first_timestamp_ns(history: History) -> int | None:
     """Return the earliest timestamp in nanoseconds, or None if timestamps are missing or are just event
     indices.
     """
@@ -161,7 +161,7 @@ def _columns(
         "key": [-1 if o.key is None else keys.setdefault(_quoted_text(o.key), len(keys)) for o in operations],
         "asked": [_argument_text(o) for o in operations],
         "answer": [_result_text(o) for o in operations],
-        "outcomes": "".join([_LETTERS[o.outcome] for o in operations]),
+        "outcomes": "".join([_OUTCOME_LETTERS[o.outcome] for o in operations]),
         "invoked": [o.invoked for o in operations],
         "completed": [-1 if o.completed is None else o.completed for o in operations],
     }
@@ -228,7 +228,7 @@ def _precise_first(verdicts: Sequence[Verdict]) -> list[Verdict]:
     for place, verdict in enumerate(verdicts):
         first.setdefault(verdict.anomaly, place)
     places = [
-        first.get(_WIDER.get(verdict.anomaly, ""), place + 0.5) - 0.5
+        first.get(_GENERAL_ANOMALY.get(verdict.anomaly, ""), place + 0.5) - 0.5
         for place, verdict in enumerate(verdicts)
     ]
     return [verdicts[place] for place in sorted(range(len(verdicts)), key=places.__getitem__)]
@@ -269,16 +269,18 @@ def _verdict(verdict: Verdict) -> dict[str, Any]:
 
 def _text(value: Any) -> str:
     """Format a value as `[1 2 3]`, `{x: 1}` or nil, eliding the middle of a long one."""
-    return _shortened(_written(value), VALUE_CHARACTERS)
+    return _shortened(_format_value(value), VALUE_CHARACTERS)
 
 
 def _quoted_text(value: Any) -> str:
     """Format a value like `_text`, but quote a string that contains whitespace."""
     spaced = isinstance(value, str) and any(c.isspace() for c in value)
-    return _shortened(json.dumps(value, ensure_ascii=False) if spaced else _written(value), VALUE_CHARACTERS)
+    return _shortened(
+        json.dumps(value, ensure_ascii=False) if spaced else _format_value(value), VALUE_CHARACTERS
+    )
 
 
-def _written(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if value is None:
         return "nil"
     if isinstance(value, str):
@@ -287,13 +289,13 @@ def _written(value: Any) -> str:
         pairs = [f"{_inner(key)}: {_inner(item)}" for key, item in value[:MAX_ELEMENTS]]
         return "{" + ", ".join(pairs + ["…"] * (len(value) > MAX_ELEMENTS)) + "}"
     if isinstance(value, frozenset):
-        return "{" + " ".join(_some(sorted(value, key=canonical))) + "}"
+        return "{" + " ".join(_format_elements(sorted(value, key=canonical))) + "}"
     if isinstance(value, tuple | list):
-        return "[" + " ".join(_some(value)) + "]"
+        return "[" + " ".join(_format_elements(value)) + "]"
     return json.dumps(thaw(value), default=str)
 
 
-def _some(values: Sequence[Any]) -> list[str]:
+def _format_elements(values: Sequence[Any]) -> list[str]:
     if len(values) <= MAX_ELEMENTS:
         return [_inner(value) for value in values]
     return [_inner(v) for v in values[:4]] + ["…"] + [_inner(v) for v in values[4 - MAX_ELEMENTS :]]
@@ -303,7 +305,7 @@ def _inner(value: Any) -> str:
     """Format an element of a collection, quoting strings that would otherwise be ambiguous."""
     if isinstance(value, str) and (not value or any(c in " []{}:," or c.isspace() for c in value)):
         return json.dumps(value, ensure_ascii=False)
-    return _written(value)
+    return _format_value(value)
 
 
 def _shortened(text: str, characters: int) -> str:

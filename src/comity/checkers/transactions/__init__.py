@@ -71,7 +71,7 @@ BREAKS: dict[str, tuple[str, ...]] = {
 transactions known to have committed also violates read uncommitted (see `dirty_writes`).
 """
 
-_ALL = WW | WR | RW
+_DEPENDENCY_KINDS = WW | WR | RW
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
@@ -134,11 +134,11 @@ class _Check:
         edges = 0
         try:
             self.check_deadline()
-            self._direct(facts)
+            self._report_non_cycle_anomalies(facts)
             graph = facts.graph()
             edges = sum(map(len, graph.out))
             self.check_deadline()
-            self._cycles(facts, graph)
+            self._report_cycles(facts, graph)
             self.check_deadline()
             self._decide(facts, graph, statuses)
         except (_TimeUp, OverflowError) as error:
@@ -159,7 +159,7 @@ class _Check:
 
     # -- anomalies
 
-    def _direct(self, facts: HistoryFacts) -> None:
+    def _report_non_cycle_anomalies(self, facts: HistoryFacts) -> None:
         """Report the non-cycle anomalies."""
         findings = list(facts.findings)
         if not any(finding.anomaly == "lost-update" for finding in findings):
@@ -189,7 +189,7 @@ class _Check:
             anomaly=finding.anomaly,
         )
 
-    def _cycles(self, facts: HistoryFacts, graph: Graph) -> None:
+    def _report_cycles(self, facts: HistoryFacts, graph: Graph) -> None:
         names = {verdict.anomaly for verdict in self.anomalies}
         for name, cycle in find_cycles(graph):
             for shown in dict.fromkeys((name, *_specific_names(name, cycle, graph))):
@@ -269,7 +269,7 @@ class _Check:
 def _broken_models(facts: HistoryFacts, graph: Graph) -> frozenset[str]:
     """Return the models violated by cycles among the certain dependencies."""
     broken: set[str] = set()
-    if has_cycle(graph, _ALL | PROCESS | REAL_TIME):
+    if has_cycle(graph, _DEPENDENCY_KINDS | PROCESS | REAL_TIME):
         if has_cycle(dirty_writes(facts), WW):
             broken.add("read-uncommitted")
         if has_cycle(graph, WW | WR):
@@ -279,8 +279,8 @@ def _broken_models(facts: HistoryFacts, graph: Graph) -> frozenset[str]:
             ("snapshot-isolation", lambda: has_g_nonadjacent(graph, 0)),
             ("strong-session-snapshot-isolation", lambda: has_g_nonadjacent(graph, PROCESS)),
             ("strong-snapshot-isolation", lambda: has_g_nonadjacent(graph, PROCESS | REAL_TIME)),
-            ("repeatable-read", lambda: has_cycle(graph, _ALL)),
-            ("strong-session-serializable", lambda: has_cycle(graph, _ALL | PROCESS)),
+            ("repeatable-read", lambda: has_cycle(graph, _DEPENDENCY_KINDS)),
+            ("strong-session-serializable", lambda: has_cycle(graph, _DEPENDENCY_KINDS | PROCESS)),
             ("strict-serializable", lambda: True),
         )
         for model, test in tests:

@@ -18,11 +18,11 @@ def append_facts(history: History) -> HistoryFacts:
     key twice.
     """
     transactions = Transactions(history, APPEND)
-    found = _Appends(transactions)
+    found = _AppendInference(transactions)
     return found.facts
 
 
-class _Appends:
+class _AppendInference:
     def __init__(self, transactions: Transactions) -> None:
         self.facts = HistoryFacts(transactions)
         self.author: dict[tuple[Hashable, Any], Transaction] = {}
@@ -33,12 +33,12 @@ class _Appends:
                         raise unsuitable(transaction, f"{value!r} is appended to key {key!r} more than once")
                     self.author[key, value] = transaction
         self.longest: dict[Hashable, tuple[Any, ...]] = {}
-        self.by_longest: dict[Hashable, Transaction] = {}
-        happened = self._survey(transactions)
+        self.longest_readers: dict[Hashable, Transaction] = {}
+        happened = self._collect_longest_reads(transactions)
         transactions.keep(happened)
         self._fill()
 
-    def _survey(self, transactions: Transactions) -> set[int]:
+    def _collect_longest_reads(self, transactions: Transactions) -> set[int]:
         """Record each key's longest read, and return the indices of indeterminate transactions whose appends
         were read.
         """
@@ -51,7 +51,7 @@ class _Appends:
                     elements = _elements(transaction, value)
                     if len(elements) > len(longest.get(key, ())):
                         longest[key] = elements
-                        self.by_longest[key] = transaction
+                        self.longest_readers[key] = transaction
         if not unknown:
             return happened
         differing = set(longest.items())
@@ -68,9 +68,11 @@ class _Appends:
 
     def _fill(self) -> None:
         facts = self.facts
-        self.sound = {key: self._valid_prefix_length(key) for key in self.longest}
-        for key in {key for t in facts.all for f, key, _ in t.steps if f == READ} - self.sound.keys():
-            self.sound[key] = 0
+        self.valid_prefix_lengths = {key: self._valid_prefix_length(key) for key in self.longest}
+        for key in {
+            key for t in facts.all for f, key, _ in t.steps if f == READ
+        } - self.valid_prefix_lengths.keys():
+            self.valid_prefix_lengths[key] = 0
         self.place_of = {
             (key, element): place
             for key, elements in self.longest.items()
@@ -78,10 +80,10 @@ class _Appends:
         }
         for transaction in facts.all:
             if transaction.known:
-                self._reads(transaction)
+                self._check_reads(transaction)
         committed = {t.operation.index for t in facts.all}
         for key, elements in self.longest.items():
-            self._order(key, elements, committed)
+            self._record_version_order(key, elements, committed)
         known = {key: frozenset(order) for key, order in facts.order.items()}
         for transaction in facts.all:
             for f, key, value in transaction.steps:
@@ -92,11 +94,11 @@ class _Appends:
                         facts.tail.setdefault(key, []).append(value)
         for key in facts.tail:
             facts.order.setdefault(key, [])
-        self._own_order()
+        self._check_own_append_order()
         for key in {f.key for f in facts.findings if f.anomaly == "incompatible-order"}:
-            if self._torn(key):
+            if self._has_no_version_order(key):
                 facts.torn.add(key)
-        self._intermediate()
+        self._report_intermediate_reads()
         facts.findings.extend(lost_updates(facts))
 
     def _valid_prefix_length(self, key: Hashable) -> int:
@@ -120,9 +122,9 @@ class _Appends:
             for f, named, value in transaction.steps
         )
 
-    def _order(self, key: Hashable, elements: tuple[Any, ...], committed: set[int]) -> None:
+    def _record_version_order(self, key: Hashable, elements: tuple[Any, ...], committed: set[int]) -> None:
         """Record the key's version order, omitting aborted and garbage elements, and report dirty updates."""
-        facts, reader = self.facts, self.by_longest[key]
+        facts, reader = self.facts, self.longest_readers[key]
         order: list[Any] = []
         aborted: Transaction | None = None
         for element in elements:
@@ -140,7 +142,7 @@ class _Appends:
             order.append(element)
         facts.order[key] = list(dict.fromkeys(order))
 
-    def _reads(self, transaction: Transaction) -> None:
+    def _check_reads(self, transaction: Transaction) -> None:
         """Check one transaction's internal consistency, and process its external reads."""
         facts = self.facts
         own: dict[Hashable, tuple[Any, ...]] = {}
@@ -167,9 +169,9 @@ class _Appends:
                 explanation += f"appends imply {[*before, *mine][-8:]}"
                 facts.findings.append(Finding("internal", (transaction,), explanation, key, ("read-atomic",)))
             seen[key] = others
-            self._external(transaction, key, others, elements, None if mine else step)
+            self._check_external_read(transaction, key, others, elements, None if mine else step)
 
-    def _external(
+    def _check_external_read(
         self,
         transaction: Transaction,
         key: Hashable,
@@ -187,7 +189,7 @@ class _Appends:
         agrees = elements == longest[: len(elements)]
         if (
             agrees
-            and len(elements) <= self.sound[key]
+            and len(elements) <= self.valid_prefix_lengths[key]
             and not self._has_own_append(transaction, key, len(others))
         ):
             if step is not None:
@@ -195,7 +197,7 @@ class _Appends:
                 facts.reads.append(ExternalRead(transaction.place, key, version, step))
             return
         if not agrees:
-            reader = self.by_longest[key]
+            reader = self.longest_readers[key]
             explanation = (
                 f"{transaction.name} read {key!r} as {list(elements)[-8:]} and {reader.name} read it "
                 f"as {list(longest)[-8:]}: neither is a prefix of the other"
@@ -249,7 +251,7 @@ class _Appends:
                     found.setdefault(key, []).append(value or ())
         return found
 
-    def _torn(self, key: Hashable) -> bool:
+    def _has_no_version_order(self, key: Hashable) -> bool:
         """Return True if the key's reads fit no single version order even when restricted to ok transactions'
         appends.
 
@@ -270,7 +272,7 @@ class _Appends:
             last[t.place] = count + 1
         return False
 
-    def _own_order(self) -> None:
+    def _check_own_append_order(self) -> None:
         """Report reads that show a transaction's appends to a key out of order, or a later one without an
         earlier one.
         """
@@ -286,12 +288,14 @@ class _Appends:
                     explanation = (
                         f"{transaction.name} appended {before[0]!r} to {key!r} and then {value!r}, but "
                     )
-                    explanation += f"{self.by_longest[key].name} read the second without the first before it"
-                    involved = (transaction, self.by_longest[key])
+                    explanation += (
+                        f"{self.longest_readers[key].name} read the second without the first before it"
+                    )
+                    involved = (transaction, self.longest_readers[key])
                     facts.findings.append(Finding("incompatible-order", involved, explanation, key))
                 last[key] = (value, place)
 
-    def _intermediate(self) -> None:
+    def _report_intermediate_reads(self) -> None:
         """Report intermediate reads (G1b): reads of a version that its transaction later modified."""
         facts = self.facts
         for read in facts.reads:

@@ -48,7 +48,7 @@ def find_cycles(graph: Graph) -> Iterator[tuple[str, Cycle]]:
     for order, suffix in SUFFIXES.items():
         for component in graph.components(WW | WR | RW | order, (n for c in suspects for n in c)):
             missing = {name for name in CYCLE_CLASSES if name + suffix not in seen}
-            for name, cycle in _of_component(graph, component, order, missing):
+            for name, cycle in _cycles_in_component(graph, component, order, missing):
                 if name + suffix not in seen and _is_new(name, order, cycle):
                     seen.add(name + suffix)
                     yield name + suffix, cycle
@@ -61,28 +61,28 @@ def _is_new(name: str, order: int, cycle: Cycle) -> bool:
     return not order or any(kind & order for kind in cycle.kinds)
 
 
-def _of_component(
+def _cycles_in_component(
     graph: Graph, component: list[int], order: int, missing: set[str]
 ) -> Iterator[tuple[str, Cycle]]:
     """Yield cycles of the classes in `missing` from one strongly connected component."""
     for name, kinds, needed in (("G0", WW | order, WW), ("G1c", WW | WR | order, WR)):
         for part in graph.components(kinds, component) if name in missing else ():
-            cycle = _through(graph, part, kinds, needed, order)
+            cycle = _cycle_through_edge(graph, part, kinds, needed, order)
             if cycle is not None:
                 yield name, cycle
                 break
     base = WW | WR | order
     single = None
     if missing & {"G-single", "G-nonadjacent"}:
-        single = _single(graph, component, base, order)
+        single = _find_g_single(graph, component, base, order)
     if single is not None:
         yield "G-single", single
     if "G-nonadjacent" in missing:
-        nonadjacent = _nonadjacent(graph, component, base, order)
-        if nonadjacent is not None and (single is None or _simple(nonadjacent)):
+        nonadjacent = _find_g_nonadjacent(graph, component, base, order)
+        if nonadjacent is not None and (single is None or _is_simple_cycle(nonadjacent)):
             yield "G-nonadjacent", nonadjacent
     if "G2-item" in missing:
-        skew = _adjacent(graph, component, base | RW, order)
+        skew = _find_g2_item(graph, component, base | RW, order)
         if skew is not None:
             yield "G2-item", skew
 
@@ -97,7 +97,7 @@ def _edges(graph: Graph, nodes: Iterable[int], kind: int) -> list[tuple[int, int
     ]
 
 
-def _through(graph: Graph, part: list[int], kinds: int, needed: int, order: int) -> Cycle | None:
+def _cycle_through_edge(graph: Graph, part: list[int], kinds: int, needed: int, order: int) -> Cycle | None:
     """Return a short cycle over `kinds` through an edge of kind `order`, or of kind `needed` if `order` is 0.
 
     If `needed` is WR, the cycle must contain a wr edge in either case.
@@ -112,7 +112,7 @@ def _through(graph: Graph, part: list[int], kinds: int, needed: int, order: int)
         path = shortest_path([target], lambda node, source=source: node == source, following)  # type: ignore[misc]
         if path is None:
             continue
-        cycle = _cycle(graph, path, [_first(order or needed, graph, source, target)], kinds)
+        cycle = _cycle(graph, path, [_preferred_kind(order or needed, graph, source, target)], kinds)
         if needed == WR and not any(kind == WR for kind in cycle.kinds):
             continue
         if best is None or len(cycle.places) < len(best.places):
@@ -120,7 +120,7 @@ def _through(graph: Graph, part: list[int], kinds: int, needed: int, order: int)
     return best
 
 
-def _first(kind: int, graph: Graph, source: int, target: int) -> int:
+def _preferred_kind(kind: int, graph: Graph, source: int, target: int) -> int:
     known = graph.out[source][target] & kind
     return known & -known
 
@@ -137,7 +137,7 @@ def _without_barriers(graph: Graph, places: list[int], kinds: list[int]) -> Cycl
     return Cycle(tuple([place for place, _ in kept]), tuple([kind for _, kind in kept]))
 
 
-def _single(graph: Graph, component: list[int], base: int, order: int) -> Cycle | None:
+def _find_g_single(graph: Graph, component: list[int], base: int, order: int) -> Cycle | None:
     inside = set(component)
     best: Cycle | None = None
 
@@ -163,7 +163,7 @@ def _single(graph: Graph, component: list[int], base: int, order: int) -> Cycle 
     return best
 
 
-def _nonadjacent(graph: Graph, component: list[int], base: int, order: int) -> Cycle | None:
+def _find_g_nonadjacent(graph: Graph, component: list[int], base: int, order: int) -> Cycle | None:
     """Return a cycle with at least two rw edges, none adjacent. Nodes are doubled to track arrival by an rw
     edge.
     """
@@ -206,24 +206,24 @@ def _nonadjacent(graph: Graph, component: list[int], base: int, order: int) -> C
                 RW if state % 2 else graph.kind_of(before, state // 2, base)
                 for before, (state, _) in zip(places, path, strict=False)
             ]
-            if not _needs(kinds, order):
+            if not _uses_order_edge(kinds, order):
                 continue
             walk = _without_barriers(graph, places[:-1], kinds)
-            if _simple(walk):
+            if _is_simple_cycle(walk):
                 return walk
             crossing = crossing or walk
     return crossing
 
 
-def _simple(cycle: Cycle) -> bool:
+def _is_simple_cycle(cycle: Cycle) -> bool:
     return len(set(cycle.places)) == len(cycle.places)
 
 
-def _needs(kinds: list[int], order: int) -> bool:
+def _uses_order_edge(kinds: list[int], order: int) -> bool:
     return not order or any(kind & order for kind in kinds)
 
 
-def _adjacent(graph: Graph, component: list[int], kinds: int, order: int) -> Cycle | None:
+def _find_g2_item(graph: Graph, component: list[int], kinds: int, order: int) -> Cycle | None:
     """Return a cycle with two adjacent rw edges, if one is found."""
     inside = set(component)
     best: Cycle | None = None
@@ -245,7 +245,7 @@ def _adjacent(graph: Graph, component: list[int], kinds: int, order: int) -> Cyc
         if path is None:
             continue
         inner = [graph.kind_of(a, b, kinds) for a, b in pairwise(path)]
-        if not _needs(inner, order):
+        if not _uses_order_edge(inner, order):
             continue
         cycle = _without_barriers(graph, [middle, *path], [RW, *inner, RW])
         if best is None or len(cycle.places) < len(best.places):
@@ -265,7 +265,7 @@ def has_g_single(graph: Graph, order: int) -> bool:
     base = WW | WR | order
     if has_cycle(graph, base):
         return True
-    return any(_single(graph, part, base, 0) is not None for part in graph.components(base | RW))
+    return any(_find_g_single(graph, part, base, 0) is not None for part in graph.components(base | RW))
 
 
 def has_g_nonadjacent(graph: Graph, order: int) -> bool:

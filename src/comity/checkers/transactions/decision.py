@@ -21,21 +21,21 @@ from comity.checkers.transactions.orders import LimitReached, Step, VersionOrder
 from comity.checkers.transactions.topology import TopologicalOrder, topological_order
 from comity.checkers.transactions.visibility import VisibilitySearch
 
-_DATA = WW | WR
-_ORDERS = PROCESS | REAL_TIME
+_DATA_EDGES = WW | WR
+_ORDER_EDGES = PROCESS | REAL_TIME
 
-SERIAL = {
-    "strict-serializable": _DATA | RW | _ORDERS,
-    "strong-session-serializable": _DATA | RW | PROCESS,
-    "serializable": _DATA | RW,
-    "repeatable-read": _DATA | RW,
+SERIAL_EDGE_KINDS = {
+    "strict-serializable": _DATA_EDGES | RW | _ORDER_EDGES,
+    "strong-session-serializable": _DATA_EDGES | RW | PROCESS,
+    "serializable": _DATA_EDGES | RW,
+    "repeatable-read": _DATA_EDGES | RW,
 }
 """Maps each serializability-like model to the edge kinds that must be acyclic."""
 
-SNAPSHOTS = {
-    "strong-snapshot-isolation": _DATA | _ORDERS,
-    "strong-session-snapshot-isolation": _DATA | PROCESS,
-    "snapshot-isolation": _DATA,
+SNAPSHOT_EDGE_KINDS = {
+    "strong-snapshot-isolation": _DATA_EDGES | _ORDER_EDGES,
+    "strong-session-snapshot-isolation": _DATA_EDGES | PROCESS,
+    "snapshot-isolation": _DATA_EDGES,
 }
 """Maps each snapshot model to the edge kinds that, together with non-adjacent rw edges, must be acyclic."""
 
@@ -89,11 +89,11 @@ def decide(
             valid |= weaker_than(model) & left
         else:
             cycles[model] = steps
-            violated |= violated_by([model, *_repeatable(model)]) & left
+            violated |= violated_by([model, *_repeatable_read_if_violated(model)]) & left
     return Decision(frozenset(valid), frozenset(violated), cycles, limit)
 
 
-def _repeatable(model: str) -> list[str]:
+def _repeatable_read_if_violated(model: str) -> list[str]:
     """Return repeatable read if violating `model` violates it too. Without predicate reads, it equals
     serializability.
     """
@@ -108,30 +108,32 @@ def _refutation(
     model: str, facts: HistoryFacts, graph: Graph, check_deadline: Callable[[], None]
 ) -> list[Step] | None:
     """Return a cycle that refutes `model`, or None if the model holds."""
-    if model in SERIAL:
-        if facts.tails_unread:
+    if model in SERIAL_EDGE_KINDS:
+        if facts.unordered_versions_unread:
             return None
-        return VersionOrderSearch(facts, graph, facts.groups(), SERIAL[model], check_deadline).refutation()
-    if model in SNAPSHOTS:
         return VersionOrderSearch(
-            facts, graph, facts.groups(), SNAPSHOTS[model], check_deadline, split=True
+            facts, graph, facts.groups(), SERIAL_EDGE_KINDS[model], check_deadline
+        ).refutation()
+    if model in SNAPSHOT_EDGE_KINDS:
+        return VersionOrderSearch(
+            facts, graph, facts.groups(), SNAPSHOT_EDGE_KINDS[model], check_deadline, split=True
         ).refutation()
     if model == "parallel-snapshot-isolation":
         return VisibilitySearch(facts, graph, facts.groups(), check_deadline).refutation()
     if model == "cursor-stability":
         return VersionOrderSearch(
-            facts, graph, with_updaters_only(facts.groups()), _DATA, check_deadline
+            facts, graph, with_updaters_only(facts.groups()), _DATA_EDGES, check_deadline
         ).refutation()
     if model in {"read-atomic", "monotonic-atomic-view"}:
-        return _fractured(facts, graph, model == "monotonic-atomic-view")
+        return _fractured_read_cycle(facts, graph, model == "monotonic-atomic-view")
     return None
 
 
-def _fractured(facts: HistoryFacts, graph: Graph, in_order: bool) -> list[Step] | None:
+def _fractured_read_cycle(facts: HistoryFacts, graph: Graph, in_order: bool) -> list[Step] | None:
     """Return a cycle among the ww and wr edges plus the version orders needed to avoid fractured reads, if
     any.
     """
-    after = [[target for target, kind in out.items() if kind & _DATA] for out in graph.out]
+    after = [[target for target, kind in out.items() if kind & _DATA_EDGES] for out in graph.out]
     order = topological_order(after, range(len(after)))
     assert order is not None, "G1c is found before"
     topology = TopologicalOrder(after, order)
@@ -141,7 +143,7 @@ def _fractured(facts: HistoryFacts, graph: Graph, in_order: bool) -> list[Step] 
             nodes = [*path, path[0]]
             steps = []
             for source, target in pairwise(nodes):
-                known = graph.kind_of(source, target, _DATA)
+                known = graph.kind_of(source, target, _DATA_EDGES)
                 steps.append(Step(source, target, known or WW, None if known else key, not known))
             return steps
     return None

@@ -67,7 +67,7 @@ class HistoryFacts:
         self.torn: set[Hashable] = set()
         """Keys whose reads fit no single version order."""
 
-    tails_unread = True
+    unordered_versions_unread = True
     """True if no version of unknown order was read."""
 
     def groups(self) -> list[VersionGroup]:
@@ -210,7 +210,7 @@ def find_fractured_read(facts: HistoryFacts, in_order: bool) -> Finding | None:
     Transactions").
     """
     position = _positions(facts)
-    for mine in _reads_together(facts):
+    for mine in _reads_by_transaction(facts):
         place = mine[0].transaction
         for seen in mine:
             author = None if seen.version is None else facts.writer.get((seen.key, seen.version))
@@ -220,7 +220,7 @@ def find_fractured_read(facts: HistoryFacts, in_order: bool) -> Finding | None:
                 written = facts.last_write.get((author, missed.key))
                 if written is None or missed is seen or (in_order and missed.step < seen.step):
                     continue
-                if _older(facts, position, missed, written):
+                if _read_older_version(facts, position, missed, written):
                     reader, writer = facts.all[place], facts.all[author]
                     explanation = (
                         f"{reader.name} read {seen.key!r} as {writer.name} wrote it, but {missed.key!r} as "
@@ -239,7 +239,7 @@ def atomic_read_orders(facts: HistoryFacts, in_order: bool) -> Iterator[tuple[Ha
     """Yield (key, earlier writer, later writer) for each version order that is required to avoid a fractured
     read.
     """
-    for mine in _reads_together(facts):
+    for mine in _reads_by_transaction(facts):
         for seen in mine:
             author = None if seen.version is None else facts.writer.get((seen.key, seen.version))
             if author is None or author == seen.transaction:
@@ -257,7 +257,7 @@ def atomic_read_orders(facts: HistoryFacts, in_order: bool) -> Iterator[tuple[Ha
                     yield other.key, author, later
 
 
-def _reads_together(facts: HistoryFacts) -> list[list[ExternalRead]]:
+def _reads_by_transaction(facts: HistoryFacts) -> list[list[ExternalRead]]:
     """Return the external reads of each transaction that has more than one."""
     reads: dict[int, list[ExternalRead]] = {}
     for read in facts.reads:
@@ -265,7 +265,7 @@ def _reads_together(facts: HistoryFacts) -> list[list[ExternalRead]]:
     return [mine for mine in reads.values() if len(mine) > 1]
 
 
-def _older(
+def _read_older_version(
     facts: HistoryFacts, position: dict[tuple[Hashable, Any], int], read: ExternalRead, written: Any
 ) -> bool:
     """Return True if `read` certainly returned a version older than `written`."""

@@ -27,7 +27,7 @@ MAX_BACKJUMPS = 100_000
 CLOCK_EVERY = 64
 
 Nodes = tuple[int, int]
-NOTHING: frozenset[int] = frozenset()
+NO_LEVELS: frozenset[int] = frozenset()
 
 
 class Step(NamedTuple):
@@ -101,10 +101,10 @@ class VersionOrderSearch:
         self.passed: set[_Pair] = set()
         self.contradictions = 0
         self.cycle: list[int] = []
-        self.at_transaction: dict[int, list[int]] = {}
+        self.groups_by_transaction: dict[int, list[int]] = {}
         for index, group in enumerate(groups):
             for place in {*group.writers, *(r for readers in group.readers.values() for r in readers)}:
-                self.at_transaction.setdefault(place, []).append(index)
+                self.groups_by_transaction.setdefault(place, []).append(index)
 
     def start(self, place: int) -> int:
         """Return the node at which a transaction takes its snapshot."""
@@ -126,7 +126,7 @@ class VersionOrderSearch:
 
         Raises `LimitReached`, or whatever `check_deadline` raises.
         """
-        after, ranks = self._base()
+        after, ranks = self._certain_edges()
         order = topological_order(after, ranks)
         assert order is not None, "cycles of what is certain are found before"
         self.topology = TopologicalOrder(after, order)
@@ -141,7 +141,7 @@ class VersionOrderSearch:
             if not consistent:
                 return self._steps()
 
-    def _base(self) -> tuple[list[list[int]], list[int]]:
+    def _certain_edges(self) -> tuple[list[list[int]], list[int]]:
         """Return the adjacency lists of the certain edges, and each node's rank for the initial topological
         order.
         """
@@ -179,12 +179,12 @@ class VersionOrderSearch:
                 if not self._resolve(pair):
                     self.dirty.update(groups[done:])
                     return False
-        self._moved()
+        self._mark_moved_groups_dirty()
         return True
 
-    def _moved(self) -> None:
+    def _mark_moved_groups_dirty(self) -> None:
         for node in self.topology.moved:
-            self.dirty.update(self.at_transaction.get(self.transaction(node), ()))
+            self.dirty.update(self.groups_by_transaction.get(self.transaction(node), ()))
         self.topology.moved.clear()
 
     def _conflicts(self, index: int) -> list[_Pair]:
@@ -240,21 +240,21 @@ class VersionOrderSearch:
                 continue
             path = self.topology.add(source, target)
             if path is not None:
-                self._closed_by(path, pair)
+                self._record_cycle(path, pair)
                 for edge in self.topology.added[count:]:
                     self.keys[edge] = self.groups[pair.group].key
                 self.topology.rollback(count)
                 return self._reason(path)
         return None
 
-    def _closed_by(self, path: list[int], pair: _Pair) -> None:
+    def _record_cycle(self, path: list[int], pair: _Pair) -> None:
         """Record the cycle formed by `path` and one of the pair's edges from its end back to its start."""
         self.cycle = path
         self.keys[path[-1], path[0]] = self.groups[pair.group].key
 
     def _reason(self, path: list[int]) -> frozenset[int]:
         """Return the decision levels that the edges of `path` depend on."""
-        return NOTHING.union(*(self.levels.get(edge, NOTHING) for edge in pairwise(path)))
+        return NO_LEVELS.union(*(self.levels.get(edge, NO_LEVELS) for edge in pairwise(path)))
 
     def _keep_edges(self, pair: _Pair, count: int, levels: frozenset[int]) -> None:
         """Keep the edges added after the first `count`, recording that they depend on decision `levels`."""
@@ -274,7 +274,7 @@ class VersionOrderSearch:
         for source, target in self._edges(pair):
             path = self.topology.path(target, source)
             if path is not None:
-                self._closed_by(path, pair)
+                self._record_cycle(path, pair)
                 return self._reason(path)
         return None
 
@@ -283,7 +283,7 @@ class VersionOrderSearch:
         on a contradiction that backjumping cannot resolve.
         """
         other = _Pair(pair.group, pair.second, pair.first)
-        against = NOTHING if pair.first == ROOT else self._forbidden(other)
+        against = NO_LEVELS if pair.first == ROOT else self._forbidden(other)
         if against is not None:
             return self._force(pair, against)
         reason = self._forbidden(pair)
@@ -307,7 +307,7 @@ class VersionOrderSearch:
         if none exists, and True if the search must continue.
         """
         pairs, self.open = self.open, []
-        pairs.sort(key=self._late, reverse=True)
+        pairs.sort(key=self._later_completion, reverse=True)
         while pairs:
             pair = pairs.pop()
             self.waiting.discard(pair)
@@ -326,13 +326,13 @@ class VersionOrderSearch:
                 self._keep_edges(pair, count, frozenset([len(self.made)]))
             elif not self._force(_Pair(pair.group, pair.second, pair.first), reason):
                 return False
-        self._moved()
+        self._mark_moved_groups_dirty()
         return True if self.dirty else None
 
     def _rank(self, place: int) -> int:
         return self.ranks[place][1] if place != ROOT else -1
 
-    def _late(self, pair: _Pair) -> int:
+    def _later_completion(self, pair: _Pair) -> int:
         return max(self._rank(pair.first), self._rank(pair.second))
 
     def _backjump(self, reason: frozenset[int]) -> bool:
@@ -354,7 +354,7 @@ class VersionOrderSearch:
             against = self._attempt(other)
             if against is None:
                 self._keep_edges(other, count, reason)
-                self._moved()
+                self._mark_moved_groups_dirty()
                 return True
             reason |= against
         return False

@@ -45,7 +45,7 @@ class RegisterFacts(HistoryFacts):
             for place in places:
                 why = Evidence(key, version, self.last_write[place, key])
                 graph.add(self.writer[key, version], place, WW, why)
-        crowded = self._crowded()
+        crowded = self._keys_over_edge_limit()
         for read in self.reads:
             key, version = read.key, read.version
             if version is None:
@@ -59,7 +59,7 @@ class RegisterFacts(HistoryFacts):
                 why = Evidence(key, version, self.last_write[place, key])
                 graph.add(read.transaction, place, RW, why)
 
-    def _crowded(self) -> set[Hashable]:
+    def _keys_over_edge_limit(self) -> set[Hashable]:
         """Return the keys with too many rw edges from initial-version readers to blind writers.
 
         These edges are omitted from the graph; the version-order search derives them.
@@ -70,7 +70,7 @@ class RegisterFacts(HistoryFacts):
                 readers[read.key] = readers.get(read.key, 0) + 1
         return {key for key, count in readers.items() if count * len(self.first.get(key, ())) > EDGE_LIMIT}
 
-    tails_unread = False
+    unordered_versions_unread = False
 
     def groups(self) -> list[VersionGroup]:
         readers: dict[Hashable, dict[int, list[int]]] = {}
@@ -96,10 +96,10 @@ def register_facts(history: History, initial: Any = None) -> RegisterFacts:
     twice.
     """
     transactions = Transactions(history, WRITE)
-    return _Writes(transactions, initial).facts
+    return _RegisterInference(transactions, initial).facts
 
 
-class _Writes:
+class _RegisterInference:
     def __init__(self, transactions: Transactions, initial: Any) -> None:
         self.facts = RegisterFacts(transactions)
         self.initial = initial
@@ -128,11 +128,11 @@ class _Writes:
             self.facts.versions.setdefault(key, []).append(value)
         for transaction in self.facts.all:
             if transaction.known:
-                self._reads(transaction)
-        self._relate()
+                self._check_reads(transaction)
+        self._order_writes_after_reads()
         self.facts.findings.extend(lost_updates(self.facts))
 
-    def _reads(self, transaction: Transaction) -> None:
+    def _check_reads(self, transaction: Transaction) -> None:
         facts = self.facts
         own: dict[Hashable, Any] = {}
         seen: dict[Hashable, Any] = {}
@@ -160,9 +160,9 @@ class _Writes:
                 explanation = f"{transaction.name} read {value!r} from {key!r} before writing it"
                 facts.findings.append(Finding("future-read", (transaction,), explanation, key))
                 continue
-            self._external(transaction, key, value, step)
+            self._check_external_read(transaction, key, value, step)
 
-    def _external(self, transaction: Transaction, key: Hashable, value: Any, step: int) -> None:
+    def _check_external_read(self, transaction: Transaction, key: Hashable, value: Any, step: int) -> None:
         facts = self.facts
         author = self.author.get((key, value))
         if author is None:
@@ -185,7 +185,7 @@ class _Writes:
             self.intermediate.add((transaction.place, step))
         facts.reads.append(ExternalRead(transaction.place, key, last, step))
 
-    def _relate(self) -> None:
+    def _order_writes_after_reads(self) -> None:
         """Order each transaction's write of a key after the version of that key which it read."""
         facts = self.facts
         for read in facts.reads:

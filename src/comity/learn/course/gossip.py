@@ -22,7 +22,7 @@ class Gossip(Run):
         self.past: dict[int, frozenset[int]] = {}
         """The causal predecessors of each event."""
         self.events: dict[int, tuple[str, Any]] = {}
-        self.parcels: dict[int, tuple[Any, int]] = {}
+        self.sent_states: dict[int, tuple[Any, int]] = {}
         super().start()
 
     def update(self, rng: SeededRng) -> tuple[Any, ...]:
@@ -38,10 +38,10 @@ class Gossip(Run):
             node = rng.pick(self.nodes)
             if rng.chance(0.4):
                 self.do("act", node, *self.update(rng))
-            elif not self.parcels or rng.chance(0.4):
+            elif not self.sent_states or rng.chance(0.4):
                 self.do("give", node)
             else:
-                self.do("take", node, rng.pick(list(self.parcels)[-rng.pick((1, 3, 99)) :]))
+                self.do("take", node, rng.pick(list(self.sent_states)[-rng.pick((1, 3, 99)) :]))
 
     def act(self, node: int, method: str, *arguments: Any, step: Step | None = None) -> Any:
         event = len(self.steps)
@@ -53,12 +53,12 @@ class Gossip(Run):
         return result
 
     def give(self, node: int) -> None:
-        self.parcels[self.number] = self.act(node, self.gives), len(self.steps) - 1
+        self.sent_states[self.number] = self.act(node, self.gives), len(self.steps) - 1
 
     def take(self, node: int, parcel: int) -> bool:
-        if parcel not in self.parcels:
+        if parcel not in self.sent_states:
             return False
-        value, event = self.parcels[parcel]
+        value, event = self.sent_states[parcel]
         self.known[node] |= {event, *self.past[event]}
         self.act(node, self.takes, value, step=Step(node, f"{self.takes}({show(value)})", "receive", [event]))
         return True

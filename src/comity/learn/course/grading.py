@@ -50,7 +50,7 @@ def grade(task: Task, seats: Sandboxes, seed: int = 0, effort: int = 1) -> Grade
                 seats.renew()
                 twin = task.kind(task, seats)
                 failure = _play(twin, SeededRng(seed, f"{task.name} {runs}"))
-                if not failure and _story(twin) != _story(run):
+                if not failure and _comparable_steps(twin) != _comparable_steps(run):
                     why = "the solution behaved differently when the run was replayed in new processes"
                     return Grade(task, "failed", runs, "determinism", why, run.steps)
         if not failure:
@@ -63,7 +63,7 @@ def grade(task: Task, seats: Sandboxes, seed: int = 0, effort: int = 1) -> Grade
     return Grade(task, "failed", runs, failure.flaw.rule, failure.flaw.why, failure.steps)
 
 
-def _story(run: Run) -> list[list[str]]:
+def _comparable_steps(run: Run) -> list[list[str]]:
     """Return a run's steps for comparison, without printed output, which may contain object addresses."""
     return [[s.words, *(each for each in s.effects if not each.startswith("prints"))] for s in run.steps]
 
@@ -84,7 +84,7 @@ def _play(run: Run, plan: SeededRng | list[Move], to_end: bool = True) -> Failur
             run.finish()
     except Flaw as flaw:
         if flaw.rule == LIMITS:
-            run.seats.close()
+            run.sandboxes.close()
         return Failure(flaw, run.steps, moves, at_end)
     return None
 

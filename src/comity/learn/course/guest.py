@@ -66,7 +66,7 @@ class Printed(io.TextIOBase):
 _encoded = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 
 
-def _say(reply: dict[str, Any]) -> None:
+def _send_reply(reply: dict[str, Any]) -> None:
     os.write(0, _encoded(reply).encode() + b"\n")
 
 
@@ -90,12 +90,12 @@ def _confine(refused: tuple[str, ...]) -> None:
     sys.addaudithook(audit)
 
 
-def _too_long(_: int, frame: FrameType | None) -> None:
-    _say({"fatal": f"uses more than {CALL_SECONDS} seconds of CPU time in one call"})
+def _on_cpu_timeout(_: int, frame: FrameType | None) -> None:
+    _send_reply({"fatal": f"uses more than {CALL_SECONDS} seconds of CPU time in one call"})
     os._exit(1)
 
 
-def _described(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     where, trace = "", error.__traceback__
     while trace:
         if trace.tb_frame.f_code.co_filename == FILE:
@@ -109,18 +109,18 @@ def _compiled(source: bytes) -> CodeType:
     return compile(source, FILE, "exec", dont_inherit=True)
 
 
-def _loaded(source: bytes) -> ModuleType:
+def _load_solution(source: bytes) -> ModuleType:
     module = sys.modules[FILE] = ModuleType(FILE)
     vars(module)["__builtins__"] = {**vars(builtins), "__import__": _import}
     exec(_compiled(source), vars(module))  # noqa: S102  # Running the solution is this process's purpose.
     return module
 
 
-def _live(source: bytes) -> None:
+def _serve_calls(source: bytes) -> None:
     for limit in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC, resource.RLIMIT_FSIZE):
         resource.setrlimit(limit, (0, 0))
     resource.setrlimit(resource.RLIMIT_CPU, (LIFE_SECONDS, LIFE_SECONDS))
-    signal.signal(signal.SIGPROF, _too_long)
+    signal.signal(signal.SIGPROF, _on_cpu_timeout)
     _confine(REFUSED)
     node, world = None, World(None)
     for line in sys.stdin.buffer:
@@ -132,19 +132,19 @@ def _live(source: bytes) -> None:
             if method == "__init__":
                 entry, given, networked, saved, life = arguments
                 random.seed(life)
-                node, world = _loaded(source), World(json.loads(saved))
+                node, world = _load_solution(source), World(json.loads(saved))
                 made, loading = entry and getattr(node, entry), False
                 if entry:
                     node = made(*given, *[world] * networked)
             else:
                 world.effects = {}
                 world.effects["result"] = getattr(node, method)(*arguments)
-            _say({**world.effects, "printed": printed.words})
+            _send_reply({**world.effects, "printed": printed.words})
         except MemoryError:
             os._exit(os.EX_OSERR)
         # A call of sys.exit() is reported like any other error.
         except BaseException as error:  # noqa: BLE001
-            _say({"error": _described(error), "loading": loading, "printed": printed.words})
+            _send_reply({"error": _describe_error(error), "loading": loading, "printed": printed.words})
 
 
 def main() -> None:
@@ -155,23 +155,25 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     signal.pthread_sigmask(signal.SIG_BLOCK, awaited := {signal.SIGUSR1, signal.SIGCHLD})
-    _say({})
+    _send_reply({})
     source = bytes.fromhex(json.loads(sys.stdin.buffer.readline()))
     with contextlib.suppress(Exception):  # The first call raises the same error again, and reports it.
         _compiled(source)
     while child := os.fork():
-        _say({})
+        _send_reply({})
         if signal.sigwait(awaited) == signal.SIGCHLD:
             reasons = {
                 os.EX_OSERR: f"needs more than {MEMORY_BYTES >> 20} MB of memory",
                 -signal.SIGKILL: f"was killed; the CPU time limit is {LIFE_SECONDS} seconds per task",
             }
-            _say({"fatal": reasons.get(os.waitstatus_to_exitcode(os.wait()[1]), "terminates its process")})
+            _send_reply(
+                {"fatal": reasons.get(os.waitstatus_to_exitcode(os.wait()[1]), "terminates its process")}
+            )
             return
         os.kill(child, signal.SIGKILL)
         signal.sigwait({signal.SIGCHLD})
         os.wait()
-    _live(source)
+    _serve_calls(source)
 
 
 if __name__ == "__main__":

@@ -20,12 +20,12 @@ import json
 from collections import Counter
 from typing import Any, NamedTuple
 
-from comity.learn.course.run import LIMITS, STEPS, Flaw, Run, Step, show
+from comity.learn.course.run import LIMITS, MAX_STEPS, Flaw, Run, Step, show
 from comity.learn.course.sandboxes import Reply
 from comity.replica import SeededRng
 
 DUPLICATES, LOSS, RESTARTS, STOPS = "duplicates", "loss", "restarts", "stops"
-MESSAGE_BYTES, HOP, SAVED_SHOWN = 1000, 25, 100
+MESSAGE_BYTES, MAX_MESSAGES_PER_HOP, SHOWN_STATE_CHARS = 1000, 25, 100
 SYLLABLES = tuple(first + second for first in "bdklmrst" for second in "aeiou")
 Name = tuple[int, int, int, int]
 """A message's ID: move number, sender, target, and position among the call's messages to that target. It
@@ -33,7 +33,7 @@ stays the same when shrinking removes other moves.
 """
 
 
-class Letter(NamedTuple):
+class SentMessage(NamedTuple):
     """A sent message, with the index of the step that sent it."""
 
     sender: int
@@ -50,10 +50,10 @@ class Network(Run):
     traps: tuple[str, ...] = ()
 
     def start(self) -> None:
-        self.letters: dict[Name, Letter] = {}
+        self.sent_messages: dict[Name, SentMessage] = {}
         self.flying: dict[Name, None] = {}
         self.alive = list(self.nodes)
-        self.unused = list(range(1000))
+        self.unused_numbers = list(range(1000))
         super().start()
 
     def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
@@ -72,23 +72,25 @@ class Network(Run):
 
     def fresh(self, rng: SeededRng) -> str:
         """Return a value that is unique in this run and does not reveal when it was created."""
-        return f"{rng.pick(SYLLABLES)}-{self.unused.pop(rng.below(len(self.unused))):03}"
+        return f"{rng.pick(SYLLABLES)}-{self.unused_numbers.pop(rng.below(len(self.unused_numbers))):03}"
 
     def observe(self, node: int, reply: Reply) -> None:
         effects, counts = self.steps[-1].effects, Counter[int]()
         if reply.saved:
             self.saved[node] = reply.saved
-            effects.append(f"saves {reply.saved[:SAVED_SHOWN]}{'...' * (len(reply.saved) > SAVED_SHOWN)}")
+            effects.append(
+                f"saves {reply.saved[:SHOWN_STATE_CHARS]}{'...' * (len(reply.saved) > SHOWN_STATE_CHARS)}"
+            )
         for target, message in reply.sent:
             if type(target) is not int or target not in self.nodes:
                 raise Flaw("error", f"node {node} sends to {show(target)}; valid IDs are {show(*self.nodes)}")
             if len(message) > MESSAGE_BYTES:
                 raise Flaw(LIMITS, f"node {node} sends a message of more than {MESSAGE_BYTES:,} bytes")
-            if len(self.letters) >= STEPS:
-                raise Flaw(LIMITS, f"the nodes send more than {STEPS:,} messages in one run")
+            if len(self.sent_messages) >= MAX_STEPS:
+                raise Flaw(LIMITS, f"the nodes send more than {MAX_STEPS:,} messages in one run")
             counts[target] += 1
             name = self.number, node, target, counts[target]
-            self.letters[name] = Letter(node, target, message, len(self.steps) - 1)
+            self.sent_messages[name] = SentMessage(node, target, message, len(self.steps) - 1)
             self.flying[name] = None
         if counts:
             effects.append(f"sends to {show(*counts)}")
@@ -111,7 +113,7 @@ class Network(Run):
         traps = [trap for trap in self.traps if ("d" in trap) == (len(self.nodes) == 4)]
         traps = [trap for trap in traps if ("#" in trap) == (RESTARTS in self.hazards)]
         if traps and rng.chance(0.5):
-            self._spring(rng.pick(traps), rng)
+            self._run_trap(rng.pick(traps), rng)
         else:
             for _ in range(rng.between(1, self.episodes)):
                 self._episode(rng, shaky)
@@ -120,7 +122,7 @@ class Network(Run):
         if LOSS in self.hazards and rng.chance(0.7):
             self.do("lose")
 
-    def _spring(self, trap: str, rng: SeededRng) -> None:
+    def _run_trap(self, trap: str, rng: SeededRng) -> None:
         roles = dict(zip("abcd", rng.shuffled(self.nodes), strict=False))
         asked = began = 0
         for word in trap.split():
@@ -132,14 +134,16 @@ class Network(Run):
             elif "#" in word:
                 self.do("restart", *group)
             elif ">" in word:
-                for name in list(self.letters if ">>" in word else self.flying):
+                for name in list(self.sent_messages if ">>" in word else self.flying):
                     if list(name[1:3]) == group:
                         self.do("deliver", name)
             else:
                 hops, since, senders = (5, asked, group) if "*" in word else (1, previous, list(self.nodes))
                 for _ in range(hops):
                     hop = [name for name in self.flying if name[0] > since and name[1] in senders]
-                    for name in rng.shuffled([n for n in hop for node in group if n[2] == node])[:HOP]:
+                    for name in rng.shuffled([n for n in hop for node in group if n[2] == node])[
+                        :MAX_MESSAGES_PER_HOP
+                    ]:
                         self.do("deliver", name)
 
     def _episode(self, rng: SeededRng, shaky: float) -> None:
@@ -154,10 +158,10 @@ class Network(Run):
             if rng.chance(0.12):
                 self.request(rng.pick(self.nodes), rng)
             group = {first, *others[:size]}
-            pool = self.letters if duplicates and rng.chance(0.15) else self.flying
+            pool = self.sent_messages if duplicates and rng.chance(0.15) else self.flying
             hop = [name for name in pool if name[2] in group and (name[0] > since or rng.chance(stale))]
             since, broken = self.number, not left and rng.chance(0.4)
-            for name in rng.shuffled(hop)[: (len(hop) + 1) // 2 if broken else HOP]:
+            for name in rng.shuffled(hop)[: (len(hop) + 1) // 2 if broken else MAX_MESSAGES_PER_HOP]:
                 for _ in range(1 + (duplicates and rng.chance(0.15))):
                     self.do("deliver", name)
         for node in self.nodes:
@@ -182,7 +186,7 @@ class Network(Run):
     def deliver(self, name: Name) -> bool:
         again = "" if name in self.flying else " again"
         self.flying.pop(name, None)
-        letter = self.letters.get(name)
+        letter = self.sent_messages.get(name)
         if not letter or letter.target not in self.alive:
             return False
         message = json.loads(letter.message)
@@ -204,5 +208,5 @@ class Network(Run):
         self.steps.append(Step(node, "crashes permanently", "fault"))
 
     def restart(self, node: int) -> None:
-        self.seats.kill(node)
+        self.sandboxes.kill(node)
         self.boot(node, step=Step(node, f"restarts with saved state {self.saved[node][:160]}", "fault"))

@@ -19,14 +19,14 @@ from comity.learn.course.run import Step, printable
 from comity.svg import Markup, circle, document, element, path, text
 
 COLOURS = {"call": BLUE, "end": BLUE, "receive": GREY, "fault": RED}
-LANE, ROW, COLUMNS, LETTER, MOST = 66, 17, 115, 6.8, 90
+LANE, ROW, COLUMNS, CHARACTER_WIDTH, MAX_SHOWN_STEPS = 66, 17, 115, 6.8, 90
 
 
-def _shown(grade: Grade) -> list[tuple[int, Step]]:
+def _shown_steps(grade: Grade) -> list[tuple[int, Step]]:
     steps = list(enumerate(grade.steps))
-    if len(steps) > MOST:
-        steps[MOST // 2 : -MOST // 2] = [
-            (MOST // 2, Step(None, f"... {len(steps) - MOST} steps omitted ..."))
+    if len(steps) > MAX_SHOWN_STEPS:
+        steps[MAX_SHOWN_STEPS // 2 : -MAX_SHOWN_STEPS // 2] = [
+            (MAX_SHOWN_STEPS // 2, Step(None, f"... {len(steps) - MAX_SHOWN_STEPS} steps omitted ..."))
         ]
     return steps
 
@@ -38,7 +38,7 @@ def _line(grade: Grade, step: Step) -> str:
 
 def tell(grade: Grade) -> list[str]:
     """Return the run's steps as lines, numbered from 1."""
-    return [f"{place + 1:3}  {_line(grade, step)}" for place, step in _shown(grade)]
+    return [f"{place + 1:3}  {_line(grade, step)}" for place, step in _shown_steps(grade)]
 
 
 def _link(start: tuple[int, int], end: tuple[int, int], lasted: bool, colour: str) -> Markup:
@@ -60,7 +60,7 @@ def draw(sheet: str, grade: Grade) -> str:
         back.append(violation_text(24, y, row))
     top = y = y + 36
     points: dict[int, tuple[int, int]] = {}
-    for place, step in _shown(grade):
+    for place, step in _shown_steps(grade):
         y += 5
         front.append(step_number(left, y + ROW, place + 1))
         if step.node is None:
@@ -85,4 +85,4 @@ def draw(sheet: str, grade: Grade) -> str:
     for node in range(grade.task.nodes):
         back.append(text(50 + LANE * node, top - 6, f"{grade.task.kind.lane} {node}", "head", "middle"))
         back.insert(0, vertical_lane(50 + LANE * node, top, y + 8))
-    return document(left + COLUMNS * LETTER, y + 28, title, [*back, *front], VIOLATION_STYLE)
+    return document(left + COLUMNS * CHARACTER_WIDTH, y + 28, title, [*back, *front], VIOLATION_STYLE)

@@ -15,7 +15,7 @@ LIMITS = "limits"
 """The name of the rule that a solution violates by exceeding a resource limit. Such runs are not shrunk,
 because each attempt would hit the limit again.
 """
-STEPS = 5000
+MAX_STEPS = 5000
 
 
 class Flaw(Exception):
@@ -91,7 +91,7 @@ class Run:
     networked = False
 
     def __init__(self, task: Task, seats: Sandboxes) -> None:
-        self.hazards, self.nodes, self.seats = task.hazards, tuple(range(task.nodes)), seats
+        self.hazards, self.nodes, self.sandboxes = task.hazards, tuple(range(task.nodes)), seats
         self.moves: list[Move] = []
         self.steps: list[Step] = []
         self.saved = dict.fromkeys(self.nodes, "null")
@@ -144,9 +144,9 @@ class Run:
         step = step or Step(node, f"{method}({show(*arguments)})")
         if not self.steps or step is not self.steps[-1]:
             self.steps.append(step)
-        if len(self.steps) > STEPS:
-            raise Flaw(LIMITS, f"after {STEPS:,} steps the nodes are still sending messages")
-        reply = self.seats.call(node, method, arguments)
+        if len(self.steps) > MAX_STEPS:
+            raise Flaw(LIMITS, f"after {MAX_STEPS:,} steps the nodes are still sending messages")
+        reply = self.sandboxes.call(node, method, arguments)
         if reply.printed:
             step.effects.append(f"prints {printable(reply.printed)}")
         who = f"{method} of node {node}" if self.entry else "the solution"

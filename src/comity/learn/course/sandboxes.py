@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-REPLY_BYTES, DEPTH = 64_000, 30
+REPLY_BYTES, MAX_NESTING_DEPTH = 64_000, 30
 
 
 class Reply(msgspec.Struct):
@@ -34,7 +34,7 @@ class Reply(msgspec.Struct):
     """The reason why the node's process cannot continue; empty if it can."""
 
 
-def _too_deep(value: Any, room: int = DEPTH) -> bool:
+def _too_deep(value: Any, room: int = MAX_NESTING_DEPTH) -> bool:
     inside = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
     return room < 0 or any(_too_deep(each, room - 1) for each in inside)
 

@@ -63,7 +63,7 @@ class Rounds(abc.ABC):
     def wake(self, now_ns: int) -> None:
         """Handle an expired timer. Protocols without timeouts do nothing."""
 
-    def go_on(self, now_ns: int) -> None:
+    def advance_until_blocked(self, now_ns: int) -> None:
         """Advance until the node decides or has to wait for messages."""
         while not self.decided and self.advance(now_ns):
             pass
@@ -73,7 +73,7 @@ class Rounds(abc.ABC):
         if message.kind == "decision":
             self.decide(message.value)
         self.inbox += (message,)
-        self.go_on(now_ns)
+        self.advance_until_blocked(now_ns)
 
     def heard(self) -> list[Message]:
         """Return the received messages of the current round and the awaited kind."""
@@ -179,7 +179,7 @@ class ChandraToueg(Rounds):
         if now_ns >= self.deadline_ns:
             self.tell((self.coordinator,), "answer", None)
             self.start(now_ns)
-        self.go_on(now_ns)
+        self.advance_until_blocked(now_ns)
 
     def advance(self, now_ns: int) -> bool:
         """Run the next of phases 2 to 4 if its messages have arrived: propose the latest estimate, adopt the
@@ -208,7 +208,7 @@ class ChandraToueg(Rounds):
         return max(estimates, key=lambda each: each.adopted)
 
 
-def _unnoted(event: str, **fields: object) -> None:
+def _discard_log_event(event: str, **fields: object) -> None:
     """Discard a log event."""
 
 
@@ -224,7 +224,9 @@ class Raft(RaftCore):
 
     def __init__(self, node: int, value: int, seed: int) -> None:
         stream = partial(self.stream_type, seed * len(NODES) + node)
-        context = CoreContext(node=node, group="lab", members=Members(NODES), stream=stream, note=_unnoted)
+        context = CoreContext(
+            node=node, group="lab", members=Members(NODES), stream=stream, note=_discard_log_event
+        )
         super().__init__(context, self.OPTIONS, Recovered())
         self.value, self.fresh, self.records = value, False, 0
         self.pickled = b""
@@ -253,7 +255,7 @@ class Raft(RaftCore):
         return twin
 
 
-class _Least(SeededRng):
+class _MinimumRng(SeededRng):
     def between(self, low: int, high: int) -> int:
         return low
 
@@ -261,4 +263,4 @@ class _Least(SeededRng):
 class FixedRaft(Raft):
     """Raft without randomized timeouts: every node uses the minimum."""
 
-    stream_type = _Least
+    stream_type = _MinimumRng

@@ -20,7 +20,7 @@ from comity.replica.logged import MILLISECOND_NS
 
 Adversary = Callable[[System], Event]
 
-PATIENCE = 200
+MAX_WAIT_STEPS = 200
 """A run forces the delivery of an event that has waited this many steps, except under the `Bivalent`
 adversary, which is already fair.
 """
@@ -68,18 +68,18 @@ EXPERIMENTS = {
 }
 
 
-def beginning(experiment: Experiment, seed: int) -> System:
+def bivalent_initial_system(experiment: Experiment, seed: int) -> System:
     """Return a bivalent initial configuration (FLP's lemma 2). The seed determines the order of the
     search.
     """
     for inputs in SeededRng(seed, "inputs").shuffled(list(itertools.product((0, 1), repeat=len(NODES)))):
         system = System(experiment.core, inputs, seed, even=issubclass(experiment.core, Raft))
-        if len(look(_shown(system, experiment, seed), {})) == 2:
+        if len(look(_adversary_view(system, experiment, seed), {})) == 2:
             return system
     raise Refuted("no bivalent initial state was found")
 
 
-def _shown(system: System, experiment: Experiment, seed: int) -> System:
+def _adversary_view(system: System, experiment: Experiment, seed: int) -> System:
     """Return the adversary's copy of the system: all states and messages, but no future secret coin toss."""
     return system.with_coins(SeededRng(seed, "guess").word()) if experiment.secret_coins else system.fork()
 
@@ -89,7 +89,7 @@ class Run:
 
     def __init__(self, experiment: Experiment, seed: int, adversary: Adversary) -> None:
         self.experiment, self.seed, self.adversary = experiment, seed, adversary
-        self.system = beginning(experiment, seed)
+        self.system = bivalent_initial_system(experiment, seed)
         self.calm = SeededRng(seed, "calm").between(*experiment.calm) if experiment.calm else None
         self.schedule: list[Event] = []
         self.waiting = [(0, event) for event in self.system.pending]
@@ -133,9 +133,9 @@ class Run:
         if not self.waiting:
             raise Refuted("no events are pending, but some nodes have not decided")
         step, oldest = len(self.schedule), min(self.system.pending)
-        event = wanted = self.adversary(_shown(self.system, self.experiment, self.seed))
+        event = wanted = self.adversary(_adversary_view(self.system, self.experiment, self.seed))
         bounded = self.calm is not None and step >= self.calm and issubclass(self.experiment.core, Raft)
-        if step - self.waiting[0][0] >= PATIENCE and not isinstance(self.adversary, Bivalent):
+        if step - self.waiting[0][0] >= MAX_WAIT_STEPS and not isinstance(self.adversary, Bivalent):
             event = self.waiting[0][1]
         if bounded and event.due_ns > oldest.due_ns + BOUND_NS:
             event = oldest
@@ -162,7 +162,7 @@ def replay(run: Run, witness: list[Event]) -> tuple[dict[int, int], Panel]:
     """Replay a run on new cores and continue it with the `witness` schedule. Return the decisions and a
     diagram panel.
     """
-    system, fork = beginning(run.experiment, run.seed), len(run.schedule)
+    system, fork = bivalent_initial_system(run.experiment, run.seed), len(run.schedule)
     first = max(0, fork - DRAWN)
     sent: dict[tuple[int, int], int] = {}
     arrows, marks = [], []

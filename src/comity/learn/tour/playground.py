@@ -25,7 +25,7 @@ ANSWER_TIMEOUT_S = 30.0
 COMMAND_TIMEOUT_S = 180.0
 STREAMS = ("monitor", "subscribe", "psubscribe", "ssubscribe")
 """Redis commands that stream more than one reply."""
-OUTLIVING = (["up"], ["backup", "start"])
+LONG_RUNNING_COMMANDS = (["up"], ["backup", "start"])
 """comity commands that could leave a process running after the tour."""
 
 
@@ -132,7 +132,7 @@ class Playground:
         return "\n".join(f"node {node} restarted" for node in dead) or "all nodes are running"
 
     def _comity(self, words: list[str], captured: bool) -> str:
-        if any(words[: len(each)] == each for each in OUTLIVING):
+        if any(words[: len(each)] == each for each in LONG_RUNNING_COMMANDS):
             raise ValueError("that command could outlive the tour; run it in another terminal")
         done = subprocess.run(
             [sys.executable, "-u", "-m", "comity", *words],

@@ -37,7 +37,7 @@ HEAL = Step("heal", "the network is healed")
 KILL = Step("kill leader", "node . was killed.*")
 PAY = "CLIENT ONCE till 1 INCRBY paid 30"
 CREATE, CREATED = "comity keyspace create --wait", ".*created.*"
-FEW_READERS = f"{CREATE} tea --replication quorum --option r=1 --option w=2 --consistency"
+CREATE_WEAK_QUORUM = f"{CREATE} tea --replication quorum --option r=1 --option w=2 --consistency"
 
 LESSONS = {
     "replication": Lesson(
@@ -100,10 +100,10 @@ LESSONS = {
         "Quorums and stale reads",
         "concepts/consistency.md",
         "Leaderless replication writes to W of the N replicas and reads from R. Try W=2 and R=1.",
-        Step(f"{FEW_READERS} linearizable", r".*R\+W = 3 <= N = 3.*"),
+        Step(f"{CREATE_WEAK_QUORUM} linearizable", r".*R\+W = 3 <= N = 3.*"),
         "comity rejects the keyspace because these quorums are not linearizable. Request eventual "
         "consistency instead, then partition a node.",
-        Step(f"{FEW_READERS} eventual", CREATED),
+        Step(f"{CREATE_WEAK_QUORUM} eventual", CREATED),
         Step("@1 SET tea:price 10"),
         Step("@3 GET tea:price", "10", eventually=True),
         CUT,

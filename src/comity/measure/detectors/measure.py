@@ -163,10 +163,10 @@ def detections(
         fates = world.faults
         victims = tuple(fates.crashes)
         seen = world.simulate().seen
-    return [_detected(victim, fates, seen, nodes) for victim in victims]
+    return [_detection_delays(victim, fates, seen, nodes) for victim in victims]
 
 
-def _detected(
+def _detection_delays(
     victim: NodeId, fates: NodeFaults, seen: Sequence[StatusChange], nodes: int
 ) -> tuple[int | None, int | None]:
     """Return the first and last detection delay of one crash. A node already considered dead counts as 0."""
@@ -209,7 +209,7 @@ def false_positives(
     for run in range(runs):
         if contender.all_to_all:
             links = Links(contender, scenario, nodes, duration_ns, seed + run)
-            seen, weight, observers = _sampled(links, scenario, seed + run)
+            seen, weight, observers = _simulate_sampled_links(links, scenario, seed + run)
             sent, sent_bytes = links.traffic()
         else:
             world = DetectorCluster(contender, scenario, nodes, duration_ns, seed + run).simulate()
@@ -228,7 +228,9 @@ def false_positives(
     return FalsePositives(suspicions / hours, deaths / hours, hours, messages / seconds, size / seconds)
 
 
-def _sampled(links: Links, scenario: Scenario, seed: int) -> tuple[list[StatusChange], float, int]:
+def _simulate_sampled_links(
+    links: Links, scenario: Scenario, seed: int
+) -> tuple[list[StatusChange], float, int]:
     """Simulate a random sample of links.
 
     Return their status changes, the number of links that each sampled one stands for, and the number of

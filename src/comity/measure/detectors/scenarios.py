@@ -93,7 +93,7 @@ class NodeFaults:
 
     def __init__(self, scenario: Scenario, nodes: int, duration_ns: int, seed: int) -> None:
         self.crashes: dict[int, int] = {}
-        self._none: Windows = ([], [])
+        self._no_windows: Windows = ([], [])
         self._pauses: dict[int, Windows] = {}
         self._blocks: dict[int, Windows] = {}
         stream = SeededRng(seed, f"{scenario.name} fates {nodes}")
@@ -112,11 +112,11 @@ class NodeFaults:
 
     def pauses(self, node: int) -> Windows:
         """Return the intervals in which `node` is paused."""
-        return self._pauses.get(node, self._none)
+        return self._pauses.get(node, self._no_windows)
 
     def blocks(self, node: int) -> Windows:
         """Return the intervals in which the messages to and from `node` are held back."""
-        return self._blocks.get(node, self._none)
+        return self._blocks.get(node, self._no_windows)
 
 
 def _pauses(stream: SeededRng, duration_ns: int, scenario: Scenario) -> Windows:

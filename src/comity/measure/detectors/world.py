@@ -61,10 +61,10 @@ class DetectorCluster:
             node: contender.build(node, everyone, SeededRng(seed, f"node {node}")) for node in everyone
         }
         self.run = Run([])
-        self._ends_ns = {node: self.faults.crashes.get(node, NEVER) for node in everyone}
+        self._crash_times_ns = {node: self.faults.crashes.get(node, NEVER) for node in everyone}
         self._alarms = dict.fromkeys(everyone, NEVER)
         self._events: list[_Event] = []
-        self._order = 0
+        self._event_sequence = 0
 
     def simulate(self) -> Run:
         """Run the simulation to its end, and return the results."""
@@ -76,7 +76,7 @@ class DetectorCluster:
             now_ns, kind, _, _, node, source, message = heapq.heappop(events)
             if now_ns > self.duration_ns:
                 break
-            if now_ns >= self._ends_ns[node]:
+            if now_ns >= self._crash_times_ns[node]:
                 continue
             detector = self.detectors[node]
             if kind == DELIVER:
@@ -129,8 +129,8 @@ class DetectorCluster:
     def _push(
         self, time_ns: int, kind: int, place: int, node: NodeId, source: NodeId, message: object
     ) -> None:
-        self._order += 1
-        heapq.heappush(self._events, (time_ns, kind, place, self._order, node, source, message))
+        self._event_sequence += 1
+        heapq.heappush(self._events, (time_ns, kind, place, self._event_sequence, node, source, message))
 
 
 def delivery_time(fates: NodeFaults, node: NodeId, arrives_ns: int) -> int:

@@ -65,7 +65,7 @@ class AccessControl:
         """Whether the ACL lease has expired, so that the users may be out of date."""
         self._initial_users = initial_users
         """The initial users, which apply until the catalogue has some."""
-        self._texts: Mapping[bytes, bytes] = {}
+        self._rules_by_user: Mapping[bytes, bytes] = {}
         self.users: dict[bytes, Permissions] = {}
         self.set_users({})
 
@@ -74,9 +74,9 @@ class AccessControl:
     def set_users(self, given: Mapping[bytes, bytes]) -> None:
         """Replace the users with `given`, which maps names to rules, and update all connections."""
         given = given or self._initial_users
-        if self.users and given == self._texts:
+        if self.users and given == self._rules_by_user:
             return
-        known, before, self._texts, self.users = self.users, self._texts, dict(given), {}
+        known, before, self._rules_by_user, self.users = self.users, self._rules_by_user, dict(given), {}
         for name, text in given.items():
             if before.get(name) == text:
                 self.users[name] = known[name]

@@ -32,7 +32,7 @@ MAX_PENDING_LINES = 20_000
 TEXT_BYTES = 512
 MAX_DENIALS_PER_S = 20
 """The limit on logged denials per second and client host."""
-HEAD_NS = SECOND_NS
+HEAD_INTERVAL_NS = SECOND_NS
 AUDIT_UNAVAILABLE = (
     b"-MISCONF the audit log cannot be written: nothing was done; free disk space, or see the "
     b"setting comity-audit-failure\r\n"
@@ -53,17 +53,17 @@ class AuditTrail:
     """The reason why the last write of the audit log failed, or an empty string."""
     audited_commands: dict[str, Callable[[bytes], object | None]] = field(default_factory=dict)
     """The additional commands to log, each with a predicate that selects its keys."""
-    _pending: int = 0
+    _pending_lines: int = 0
     _lost: int = 0
     _head: tuple[int, str] = (0, "")
-    _second: int = 0
+    _denials_second: int = 0
     _denials: Counter[str] = field(default_factory=Counter)
     """The number of denials for each client host in the current second."""
     _has_own_lines: bool = False
     """Whether this node has logged anything but its peers' chain heads since it last sent its own head. Only
     then does it send a new one, or nodes would exchange heads forever.
     """
-    _announced: int = 0
+    _announced_line_number: int = 0
     _backup_connection: Connection | None = None
     """The backup's connection. It sends many requests per second, and only its first is logged."""
 
@@ -101,9 +101,9 @@ class AuditTrail:
         older lines.
         """
         second = self.context.now_ns // SECOND_NS
-        if second != self._second:
+        if second != self._denials_second:
             self._summarize_denials()
-            self._second = second
+            self._denials_second = second
         host = address.rpartition(":")[0]
         self._denials[host] += 1
         return self._denials[host] <= MAX_DENIALS_PER_S
@@ -116,13 +116,13 @@ class AuditTrail:
         self._denials = Counter()
 
     def _add(self, kind: str, user: bytes, address: str, what: str, allowed: bool) -> None:
-        if self._pending >= MAX_PENDING_LINES:
+        if self._pending_lines >= MAX_PENDING_LINES:
             self._lost += 1
             return
         if self._lost:
             lost, self._lost = self._lost, 0
             self._add(LOST, b"", "", f"{lost} lines could not be written to disk", allowed=False)
-        self._pending += 1
+        self._pending_lines += 1
         self._has_own_lines = self._has_own_lines or kind != HEAD
         name = _printable(user)
         self.lines.append(Line(self.context.wall_ms, kind, name, address, what[:TEXT_BYTES], allowed))
@@ -178,7 +178,7 @@ class AuditTrail:
         """Handle the I/O driver's attempt to write `count` lines. Unless `error` is set, `head` is the number
         and digest of the last line of the hash chain.
         """
-        self._pending -= count
+        self._pending_lines -= count
         if error != self.write_error:
             self.context.log_event(
                 "audit log " + ("cannot be written" if error else "is written again"), reason=error
@@ -191,7 +191,7 @@ class AuditTrail:
             return
         self._head = head
         if self._has_own_lines and self.timer.deadline_ns == NEVER:
-            self.timer.set(self.context.now_ns + HEAD_NS)
+            self.timer.set(self.context.now_ns + HEAD_INTERVAL_NS)
 
     def on_timer(self) -> None:
         """Log the counts of suppressed denials, and send the head of the hash chain to the peers if it has
@@ -201,8 +201,8 @@ class AuditTrail:
         self.timer.set(NEVER)
         self._has_own_lines = False
         number, digest = self._head
-        if number > self._announced:
-            self._announced = number
+        if number > self._announced_line_number:
+            self._announced_line_number = number
             head = messages.encode(messages.AuditHead(number, digest))
             for peer in self.peers():
                 self.context.send(peer, 0, messages.KIND_AUDIT, head)

@@ -26,12 +26,12 @@ class CommandInfo:
         "command",
         "failed",
         "first_key",
+        "has_nested_replies",
         "kind",
         "max_args",
         "may_block",
         "min_args",
         "name",
-        "nests",
         "ranged",
         "rejected",
         "scripted",
@@ -50,7 +50,7 @@ class CommandInfo:
         self.single_key = command.first_key > 0 and alone and not self.ranged
         self.may_block = "blocking" in command.flags
         self.scripted = "script" in command.flags
-        self.nests = command.name == b"EXEC"
+        self.has_nested_replies = command.name == b"EXEC"
         """Whether its reply contains the replies of other commands."""
         self.calls = 0
         self.rejected = 0
@@ -74,7 +74,7 @@ class CommandIndex:
     """A lookup by name of the commands that the cluster's format version supports."""
 
     def __init__(self) -> None:
-        self._all = {
+        self._all_commands = {
             name: CommandInfo(command) for name, command in TABLE.items() if "internal" not in command.flags
         }
         self.set_format(FIRST)
@@ -82,13 +82,15 @@ class CommandIndex:
     def set_format(self, number: int) -> None:
         """Enable exactly the commands that cluster format version `number` supports."""
         self.format = number
-        self.by_name = {name: info for name, info in self._all.items() if info.command.format <= number}
+        self.by_name = {
+            name: info for name, info in self._all_commands.items() if info.command.format <= number
+        }
         self.by_spelling = self.by_name | {name.lower(): info for name, info in self.by_name.items()}
         """The commands by upper-case and lower-case name, so that most lookups need no case conversion."""
 
     def unsupported_reason(self, name: bytes) -> str:
         """Return the error for a command that needs a newer cluster format, otherwise an empty string."""
-        info = self._all.get(name.upper())
+        info = self._all_commands.get(name.upper())
         if info is None or info.command.format <= self.format:
             return ""
         return f"ERR '{info.name}' {REQUIRES_FINALIZE}"

@@ -37,8 +37,8 @@ class HotKeys:
         """The (size, time of the sample) of the largest keys."""
         self._counts: dict[bytes, int] = {}
         self._samples = 0
-        self._began_ns = 0
-        self._last: tuple[dict[bytes, int], int] = ({}, 0)
+        self._window_start_ns = 0
+        self._previous_window: tuple[dict[bytes, int], int] = ({}, 0)
         """The counts by key and the total number of samples in the previous window."""
 
     def sample(self, request: CommandGroup) -> None:
@@ -69,10 +69,10 @@ class HotKeys:
 
     def _rotate_window(self) -> None:
         now_ns = self.context.now_ns
-        if now_ns - self._began_ns >= WINDOW_NS:
-            fresh = now_ns - self._began_ns < 2 * WINDOW_NS
-            self._last = (self._counts, self._samples) if fresh else ({}, 0)
-            self._counts, self._samples, self._began_ns = {}, 0, now_ns
+        if now_ns - self._window_start_ns >= WINDOW_NS:
+            fresh = now_ns - self._window_start_ns < 2 * WINDOW_NS
+            self._previous_window = (self._counts, self._samples) if fresh else ({}, 0)
+            self._counts, self._samples, self._window_start_ns = {}, 0, now_ns
 
     def report(self) -> Sequence[HotKey]:
         """Return the hot keys of the previous window, and the recently sampled large keys."""
@@ -80,7 +80,7 @@ class HotKeys:
         # Large keys age out. Reading them all to see whether they still exist would be too slow.
         oldest_ns = self.context.now_ns - LARGE_KEY_TTL_NS
         self.large = {key: seen for key, seen in self.large.items() if seen[1] >= oldest_ns}
-        counts, seen = self._last
+        counts, seen = self._previous_window
         hot = {
             key: count / seen for key, count in counts.items() if count >= max(HOT_SHARE * seen, MIN_SAMPLES)
         }

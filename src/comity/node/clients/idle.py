@@ -65,13 +65,13 @@ class IdleReaper:
 
         At the connection limit, this keeps unauthenticated clients from locking out everyone else.
         """
-        oldest = self._oldest()
+        oldest = self._oldest_unauthenticated()
         if oldest is None or oldest is newest:
             return False
         self._evict(oldest)
         return True
 
-    def _oldest(self) -> Connection | None:
+    def _oldest_unauthenticated(self) -> Connection | None:
         """Return the oldest unauthenticated connection, dropping the entries of those that have logged in."""
         while self.unauthenticated:
             oldest = self.connections[next(iter(self.unauthenticated))]
@@ -87,7 +87,9 @@ class IdleReaper:
     def on_timer(self) -> None:
         """Close the connections whose authentication or idle timeout has expired."""
         now_ns = self.context.now_ns
-        while (oldest := self._oldest()) is not None and self.unauthenticated[oldest.number] <= now_ns:
+        while (oldest := self._oldest_unauthenticated()) is not None and self.unauthenticated[
+            oldest.number
+        ] <= now_ns:
             self._evict(oldest)
         if self._idle_ns:
             for connection in self.connections.values():

@@ -24,7 +24,7 @@ from comity.node.runtime.turn import Turn
 READ_BYTES_PER_TURN = 8 << 20
 """The budget for read replies in one turn. It bounds the output held for a client that does not read it."""
 
-HELD_BYTES_FREE = 64 << 10
+UNCOUNTED_INPUT_BYTES = 64 << 10
 """Undispatched input up to this size per client does not count toward `NodeLimits.waiting_bytes`."""
 
 
@@ -57,13 +57,13 @@ class ClientManager:
         self.read_bytes = 0
         """The size of the replies produced synchronously in this turn."""
         self._large_buffers: dict[int, Connection] = {}
-        """The connections that exceeded `HELD_BYTES_FREE` at the last check."""
-        self._touched: list[Connection] = []
+        """The connections that exceeded `UNCOUNTED_INPUT_BYTES` at the last check."""
+        self._connections_to_flush: list[Connection] = []
         self.parked = ParkedClients(context, self._mark_resumable, self.answer)
         self.sampler = TraceSampler(context, self.parked.since_ns, key_size)
         self._read_budget_exhausted = False
         """Whether the previous turn used up its read budget and deferred a connection."""
-        self._unpause: list[int] = []
+        self._connections_to_unpause: list[int] = []
 
     # -- connections
 
@@ -99,7 +99,7 @@ class ClientManager:
         self._large_buffers = {
             number: each
             for number, each in self._large_buffers.items()
-            if each.buffered_bytes > HELD_BYTES_FREE
+            if each.buffered_bytes > UNCOUNTED_INPUT_BYTES
         }
         return sum(each.buffered_bytes for each in self._large_buffers.values()) > self.bounds.waiting_bytes
 
@@ -111,12 +111,12 @@ class ClientManager:
     def resume_reading(self, connection: Connection) -> None:
         """Tell the I/O driver, in the next turn, to read from a paused connection again."""
         connection.paused = False
-        self._unpause.append(connection.number)
+        self._connections_to_unpause.append(connection.number)
 
     @property
     def must_reply_first(self) -> bool:
         """Whether pending replies must be sent before another turn with many reads begins."""
-        return self._read_budget_exhausted and bool(self._touched)
+        return self._read_budget_exhausted and bool(self._connections_to_flush)
 
     # -- replies
 
@@ -205,9 +205,11 @@ class ClientManager:
             connection.outstanding -= request.count
             connection.commands += request.count
             if (
-                failed or request.finish is not None or request.info.nests
+                failed or request.finish is not None or request.info.has_nested_replies
             ) and connection.number in self.connections:
-                own_replies = list(map(reworded_within if request.info.nests else reworded, own_replies))
+                own_replies = list(
+                    map(reworded_within if request.info.has_nested_replies else reworded, own_replies)
+                )
             if not connection.importing:  # Commands that nodes send each other are not client traffic.
                 took_ns = now - request.arrived_ns
                 if request.info is not info:
@@ -373,16 +375,18 @@ class ClientManager:
     def _touch(self, connection: Connection) -> None:
         if not connection.touched:
             connection.touched = True
-            self._touched.append(connection)
+            self._connections_to_flush.append(connection)
 
     @property
     def has_work(self) -> bool:
         """Whether the next turn has work to do for clients."""
-        return bool(self._touched or self.resumable or self._deferred or self._unpause)
+        return bool(
+            self._connections_to_flush or self.resumable or self._deferred or self._connections_to_unpause
+        )
 
     def collect(self, turn: Turn) -> None:
         """Move pending replies, closes and resumes into `turn`, and reset the per-turn state."""
-        for connection in self._touched:
+        for connection in self._connections_to_flush:
             connection.touched = False
             if connection.trace is not None:
                 self.sampler.on_reply(connection)
@@ -399,7 +403,7 @@ class ClientManager:
                 connection.output = []
             if connection.closing and not connection.outstanding:
                 turn.close.append(connection.number)
-        self._touched.clear()
+        self._connections_to_flush.clear()
         self.read_bytes = 0
         self._read_budget_exhausted = bool(self._deferred)
         if self._deferred:
@@ -407,8 +411,8 @@ class ClientManager:
                 connection.deferred = False
             self.resumable.update(self._deferred)
             self._deferred.clear()
-        if self._unpause:
-            turn.resume, self._unpause = self._unpause, []
+        if self._connections_to_unpause:
+            turn.resume, self._connections_to_unpause = self._connections_to_unpause, []
 
     def check(self) -> None:
         """Assert the invariants of all connections."""

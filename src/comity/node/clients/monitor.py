@@ -17,13 +17,14 @@ MAX_ARGUMENT_BYTES = 128
 """The limits on the arguments of a slow log entry, and on the size of each."""
 MONITOR_ARGUMENT_BYTES = 4096
 """The size to which MONITOR truncates each argument."""
-SECRET = names_with("secret")
+SECRET_COMMANDS = names_with("secret")
 """The commands whose arguments may be passwords. CONFIG SET requirepass is handled separately."""
 _NODE_CLIENT_ID = b"node:"
 """The prefix of the client IDs under which a node proxies writes exactly once."""
-_PLAIN = {9: b"\\t", 10: b"\\n", 13: b"\\r", 7: b"\\a", 8: b"\\b", 34: b'\\"', 92: b"\\\\"}
+_ESCAPE_BY_BYTE = {9: b"\\t", 10: b"\\n", 13: b"\\r", 7: b"\\a", 8: b"\\b", 34: b'\\"', 92: b"\\\\"}
 _QUOTED = [
-    _PLAIN.get(byte) or (bytes((byte,)) if 32 <= byte < 127 else b"\\x%02x" % byte) for byte in range(256)
+    _ESCAPE_BY_BYTE.get(byte) or (bytes((byte,)) if 32 <= byte < 127 else b"\\x%02x" % byte)
+    for byte in range(256)
 ]
 
 
@@ -112,7 +113,9 @@ def _as_sent(request: CommandGroup, words: list[bytes]) -> list[bytes]:
 def _redacted(words: list[bytes]) -> list[bytes]:
     """Return a command with its arguments redacted if they may contain a password."""
     name = words[0].upper()
-    hidden = name in SECRET or (name == b"CONFIG" and b"requirepass" in [word.lower() for word in words[2:]])
+    hidden = name in SECRET_COMMANDS or (
+        name == b"CONFIG" and b"requirepass" in [word.lower() for word in words[2:]]
+    )
     hidden |= name == b"KEYSPACE" and any(has_password(word.decode("latin-1")) for word in words[:100])
     return [words[0], *(b"(redacted)" for _ in words[1:])] if hidden else words
 

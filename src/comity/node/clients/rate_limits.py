@@ -44,16 +44,16 @@ class RateLimiter:
         self.resume = resume
         self.has_rate_limits = False
         """Whether any per-user rate limit is set."""
-        self._allowed: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
+        self._allowed_networks: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
         self._buckets: dict[bytes, TokenBucket] = {}
-        self._due: list[tuple[int, int]] = []
+        self._resume_heap: list[tuple[int, int]] = []
         self.timer = context.timers.register(TimerId.RATE_LIMITS, self.on_timer)
         self._connections: Counter[str] = Counter()
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
         settings = self.context.settings
-        self._allowed = networks(settings.text("comity-allow"))
+        self._allowed_networks = networks(settings.text("comity-allow"))
         self._max_per_address = settings.number("comity-connections-per-address")
         self._requests = settings.number("comity-requests-per-user")
         self._bytes = settings.number("comity-bytes-per-user")
@@ -74,8 +74,8 @@ class RateLimiter:
 
     def allows(self, host: str) -> bool:
         """Return whether the allowlist permits connections from `host`."""
-        found = _remote_address(host) if self._allowed else None
-        return found is None or any(found in network for network in self._allowed)
+        found = _remote_address(host) if self._allowed_networks else None
+        return found is None or any(found in network for network in self._allowed_networks)
 
     def on_disconnect(self, address: str) -> None:
         """Stop counting a closed connection."""
@@ -105,15 +105,15 @@ class RateLimiter:
         )
         if wait_s <= 0:
             return False
-        heappush(self._due, (now + int(wait_s * SECOND_NS), connection.number))
-        self.timer.set(self._due[0][0])
+        heappush(self._resume_heap, (now + int(wait_s * SECOND_NS), connection.number))
+        self.timer.set(self._resume_heap[0][0])
         return True
 
     def on_timer(self) -> None:
         """Resume the connections whose delay has passed."""
-        while self._due and self._due[0][0] <= self.context.now_ns:
-            self.resume(heappop(self._due)[1])
-        self.timer.set(self._due[0][0] if self._due else NEVER)
+        while self._resume_heap and self._resume_heap[0][0] <= self.context.now_ns:
+            self.resume(heappop(self._resume_heap)[1])
+        self.timer.set(self._resume_heap[0][0] if self._resume_heap else NEVER)
 
 
 def _remote_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

@@ -40,8 +40,8 @@ class TraceSampler:
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
-        self._one_in = self.context.settings.number("comity-trace-one-in")
-        self._step = min(KEY_SAMPLE_INTERVAL, self._one_in or KEY_SAMPLE_INTERVAL)
+        self._trace_one_in = self.context.settings.number("comity-trace-one-in")
+        self._step = min(KEY_SAMPLE_INTERVAL, self._trace_one_in or KEY_SAMPLE_INTERVAL)
         self.countdown = min(self.countdown, self._step)
 
     def on_disconnect(self, connection: Connection) -> None:
@@ -67,7 +67,7 @@ class TraceSampler:
             request.follows_traced = True
             return
         parent, connection.trace_parent = connection.trace_parent, None
-        due = 0 < self._one_in <= self._since_trace
+        due = 0 < self._trace_one_in <= self._since_trace
         if due:
             self._since_trace = 0
         if due or parent is not None:

@@ -98,7 +98,7 @@ values from the original, in order. `%k` copies a replication group's name, shor
 
 _PLACEHOLDER = re.compile(rb"%[bdk]")
 _ABORTED = b"-EXECABORT Transaction discarded because of: "
-_SIZED = b"$=!"
+_LENGTH_PREFIXED_TYPES = b"$=!"
 """The RESP types whose header gives the length of a payload."""
 
 
@@ -132,7 +132,7 @@ def reworded_within(reply: bytes) -> bytes:
         return reworded(reply)
     parts, start = [], 0
     while (end := reply.find(b"\r\n", start) + 2) > 1:
-        if reply[start] in _SIZED and (size := int(reply[start + 1 : end - 2])) >= 0:
+        if reply[start] in _LENGTH_PREFIXED_TYPES and (size := int(reply[start + 1 : end - 2])) >= 0:
             end += size + 2
         parts.append(reworded(reply[start:end]))
         start = end

@@ -42,7 +42,7 @@ MAX_PENDING_VERIFICATIONS = 32
 """The maximum number of Argon2 verifications that are running or queued."""
 
 
-class Failures(msgspec.Struct, eq=False):
+class LoginFailures(msgspec.Struct, eq=False):
     """The count of consecutive failed logins for one user from one host, and the end of the lockout."""
 
     count: int = 0
@@ -76,12 +76,12 @@ class Authenticator:
     admission: Admission
     access: AccessControl
     control: MetadataGroup
-    _failures: dict[tuple[str, bytes], Failures] = field(default_factory=dict)
-    _verifying: dict[tuple[bytes, tuple[str, ...], bytes], list[Callable[[bool], None]]] = field(
+    _failures: dict[tuple[str, bytes], LoginFailures] = field(default_factory=dict)
+    _pending_verifications: dict[tuple[bytes, tuple[str, ...], bytes], list[Callable[[bool], None]]] = field(
         default_factory=dict
     )
     """The Argon2 verifications in progress, each with the callbacks of the logins that wait for it."""
-    _verified: dict[bytes, tuple[tuple[str, ...], bytes]] = field(default_factory=dict)
+    _verified_passwords: dict[bytes, tuple[tuple[str, ...], bytes]] = field(default_factory=dict)
     """For each user, the Argon2 hashes and a digest of the password that last matched them."""
     _token_logins: dict[int, tuple[str, int]] = field(default_factory=dict)
     """The ID and expiry time of the token of each connection that logged in with one, by connection
@@ -112,7 +112,7 @@ class Authenticator:
         if passwords.matches(user, password):
             return AuthResult(rights)
         argon2_hashes = tuple(passwords.argon2_hashes(user))
-        if argon2_hashes and self._verified.get(name) == (argon2_hashes, self._digest(password)):
+        if argon2_hashes and self._verified_passwords.get(name) == (argon2_hashes, self._digest(password)):
             return AuthResult(rights)
         return AuthResult(None, argon2_hashes=argon2_hashes)
 
@@ -137,9 +137,9 @@ class Authenticator:
 
     def cache_verified(self, name: bytes, argon2_hashes: tuple[str, ...], password: bytes) -> None:
         """Cache a password that passed Argon2 verification, so that the next login is fast."""
-        self._verified[name] = (argon2_hashes, self._digest(password))
-        if len(self._verified) > MAX_CACHE_ENTRIES:
-            del self._verified[next(iter(self._verified))]
+        self._verified_passwords[name] = (argon2_hashes, self._digest(password))
+        if len(self._verified_passwords) > MAX_CACHE_ENTRIES:
+            del self._verified_passwords[next(iter(self._verified_passwords))]
 
     def _check_token(self, name: bytes, password: bytes) -> AuthResult:
         catalogue = self.control.catalogue
@@ -160,7 +160,7 @@ class Authenticator:
         if matched:
             return
         self.context.metrics.logins_refused += 1
-        failures = self._failures[address, name] = failures or Failures()  # Reinserted, so evicted last.
+        failures = self._failures[address, name] = failures or LoginFailures()  # Reinserted, so evicted last.
         failures.count += 1
         if failures.count > FAILURES_BEFORE_LOCKOUT:
             lockout_ns = min(
@@ -185,7 +185,10 @@ class Authenticator:
         if not result.argon2_hashes:
             return self._finish_login(connection, name, result, then)
         same = (name, result.argon2_hashes, self._digest(password))
-        if same not in self._verifying and len(self._verifying) >= MAX_PENDING_VERIFICATIONS:
+        if (
+            same not in self._pending_verifications
+            and len(self._pending_verifications) >= MAX_PENDING_VERIFICATIONS
+        ):
             return TOO_MANY_LOGINS
         connection.begin(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[connection.command.upper().encode()]
@@ -197,16 +200,16 @@ class Authenticator:
             rights = self.permissions_if_unchanged(name, result.argon2_hashes) if matched else None
             self.clients.deliver([request], [self._finish_login(connection, name, AuthResult(rights), then)])
 
-        if same in self._verifying:  # The logins of a connection pool share one verification.
-            self._verifying[same].append(done)
+        if same in self._pending_verifications:  # The logins of a connection pool share one verification.
+            self._pending_verifications[same].append(done)
             return None
-        self._verifying[same] = [done]
+        self._pending_verifications[same] = [done]
         matched: list[bool] = []
 
         def checked() -> None:
             if any(matched):
                 self.cache_verified(name, result.argon2_hashes, password)
-            for each in self._verifying.pop(same):
+            for each in self._pending_verifications.pop(same):
                 each(any(matched))
 
         self.context.offload(

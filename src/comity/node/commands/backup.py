@@ -67,10 +67,10 @@ class BackupCommands(Commands):
             backup_messages.GetCatalogue: self._get_catalogue,
             backup_messages.PauseWrites: lambda connection, _: self.barrier.hold(connection),
             backup_messages.ResumeWrites: lambda connection, _: self.barrier.release(connection),
-            backup_messages.Fetch: self._fetch,
+            backup_messages.Fetch: self._fetch_log_entries,
             backup_messages.ReadSnapshot: self._read_snapshot,
-            backup_messages.Sample: self._sample,
-            backup_messages.Changed: self._changed,
+            backup_messages.Sample: self._sample_state,
+            backup_messages.Changed: self._list_changed_keys,
             backup_messages.ScanKeys: self._scan_keys,
             backup_messages.Read: self._read,
         }
@@ -97,7 +97,7 @@ class BackupCommands(Commands):
         for number, group in self.router.replicas.items():
             tails.drop(number)
             if group.keyed:
-                group.machine.unsaved = None
+                group.machine.keys_since_backup = None
 
     def progress(self) -> Progress | None:
         """Return the backup's last reported progress, with the time since that report added to its age; None
@@ -213,7 +213,9 @@ class BackupCommands(Commands):
 
     # -- logs
 
-    def _fetch(self, connection: Connection, request: backup_messages.Fetch) -> backup_messages.Fetched:
+    def _fetch_log_entries(
+        self, connection: Connection, request: backup_messages.Fetch
+    ) -> backup_messages.Fetched:
         found: backup_messages.Fetched = {}
         bytes_left = MAX_REPLY_BYTES
         for number, (position, last) in request.wanted.items():
@@ -225,7 +227,7 @@ class BackupCommands(Commands):
                 bytes_left -= sum([len(entry.payload) + ENTRY_BYTES for entry in entries or ()])
         return found
 
-    def _sample(
+    def _sample_state(
         self, connection: Connection, request: backup_messages.Sample
     ) -> tuple[backup_messages.Position, bytes]:
         machine = self._local_replica(request.group, LogReplica).machine
@@ -267,7 +269,9 @@ class BackupCommands(Commands):
 
     # -- leaderless groups
 
-    def _changed(self, connection: Connection, request: backup_messages.Changed) -> list[bytes] | None:
+    def _list_changed_keys(
+        self, connection: Connection, request: backup_messages.Changed
+    ) -> list[bytes] | None:
         keys: list[bytes] | None = self._local_replica(request.group, KeyedReplica).machine.take_unsaved()
         before, self._last_changed_request[request.group] = (
             self._last_changed_request.get(request.group),

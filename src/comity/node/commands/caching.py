@@ -17,11 +17,11 @@ NOT_TRACKING = (
     b"ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode "
     b"enabled"
 )
-OTHER_MODE = (
+MODE_SWITCH_ERROR = (
     b"ERR You can't switch %b mode on/off before disabling tracking for this client, and then re-enabling it "
     b"with a different mode."
 )
-OVERLAPS = (
+PREFIX_OVERLAP_ERROR = (
     b"ERR Prefix '%b' overlaps with an existing prefix '%b'. Prefixes for a single client must not overlap."
 )
 
@@ -54,9 +54,9 @@ class CachingCommands(Commands):
         if b"BCAST" in modes and modes & {b"OPTIN", b"OPTOUT"}:
             raise CommandError(b"ERR OPTIN and OPTOUT are not compatible with BCAST")
         if before is not None and bool(before.prefixes) != (b"BCAST" in modes):
-            raise CommandError(OTHER_MODE % b"BCAST")
+            raise CommandError(MODE_SWITCH_ERROR % b"BCAST")
         if before is not None and before.mode and tracking.mode not in ("", before.mode):
-            raise CommandError(OTHER_MODE % b"OPTIN/OPTOUT")
+            raise CommandError(MODE_SWITCH_ERROR % b"OPTIN/OPTOUT")
         if b"BCAST" in modes:
             tracking.prefixes = _merge_prefixes(
                 before.prefixes if before is not None else (), tracking.prefixes
@@ -102,7 +102,7 @@ def _merge_prefixes(existing: tuple[bytes, ...], requested: tuple[bytes, ...]) -
     for at, prefix in enumerate(added):
         for other in (*existing, *added[at + 1 :]):
             if prefix.startswith(other) or other.startswith(prefix):
-                raise CommandError(OVERLAPS % (prefix[:128], other[:128]))
+                raise CommandError(PREFIX_OVERLAP_ERROR % (prefix[:128], other[:128]))
     return (*existing, *added)
 
 

@@ -12,12 +12,12 @@ from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.store.commands.arguments import integer, positive, syntax_error
 from comity.store.errors import CommandError
 
-TYPES = {b"NORMAL": "normal", b"PUBSUB": "pubsub", b"MASTER": "", b"REPLICA": "", b"SLAVE": ""}
+CLIENT_TYPES = {b"NORMAL": "normal", b"PUBSUB": "pubsub", b"MASTER": "", b"REPLICA": "", b"SLAVE": ""}
 """The client types of CLIENT LIST and CLIENT KILL. Redis's replication types match no connection."""
 
 UNBLOCKED = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"
 BAD_ID = b"ERR client-id should be greater than 0"
-NO_INTEGER = b"ERR maxage is not an integer or out of range"
+MAXAGE_NOT_INTEGER = b"ERR maxage is not an integer or out of range"
 BAD_AGE = b"ERR maxage should be greater than 0"
 MAX_PAUSE_MS = 1 << 53
 
@@ -108,7 +108,7 @@ class ClientCommands(Commands):
             numbers = {positive(word, b"ERR Invalid client ID") for word in args[3:]}
             chosen = [other for number, other in self.clients.connections.items() if number in numbers]
         elif len(args) == 4 and args[2].upper() == b"TYPE":
-            chosen = self._of_type(args[3])
+            chosen = self._connections_of_type(args[3])
         elif len(args) == 2:
             chosen = list(self.clients.connections.values())
         else:
@@ -116,8 +116,8 @@ class ClientCommands(Commands):
         lines = [self.describe(other) + "\n" for other in chosen]
         return resp.verbatim("".join(lines).encode(), connection.protocol)
 
-    def _of_type(self, word: bytes) -> list[Connection]:
-        kind = TYPES.get(word.upper())
+    def _connections_of_type(self, word: bytes) -> list[Connection]:
+        kind = CLIENT_TYPES.get(word.upper())
         if kind is None:
             raise CommandError(b"ERR Unknown client type '%b'" % word[:128])
         wanted = {"normal": False, "pubsub": True}.get(kind)
@@ -135,7 +135,7 @@ class ClientCommands(Commands):
             if len(args) % 2:
                 raise syntax_error()
             options |= {option.upper(): value for option, value in zip(args[2::2], args[3::2], strict=True)}
-        chosen = self._matching(options)
+        chosen = self._matching_connections(options)
         if options[b"SKIPME"].lower() == b"yes":
             chosen = [other for other in chosen if other is not connection]
         for other in chosen:
@@ -145,7 +145,7 @@ class ClientCommands(Commands):
             return resp.integer(len(chosen))
         return resp.OK if chosen else resp.error("ERR No such client")
 
-    def _matching(self, options: dict[bytes, bytes]) -> list[Connection]:
+    def _matching_connections(self, options: dict[bytes, bytes]) -> list[Connection]:
         """Return the connections that match all filters of CLIENT KILL."""
         chosen = list(self.clients.connections.values())
         for option, value in options.items():
@@ -155,7 +155,7 @@ class ClientCommands(Commands):
                     raise CommandError(BAD_ID)
                 chosen = [other for other in chosen if other.number == number]
             elif option == b"TYPE":
-                of_type = self._of_type(value)
+                of_type = self._connections_of_type(value)
                 chosen = [other for other in chosen if other in of_type]
             elif option == b"USER":
                 if value not in self.admission.access.users:
@@ -166,7 +166,7 @@ class ClientCommands(Commands):
             elif option == b"LADDR":
                 chosen = chosen if self.address.encode() == value else []
             elif option == b"MAXAGE":
-                seconds = _integer(value, NO_INTEGER)
+                seconds = _integer(value, MAXAGE_NOT_INTEGER)
                 if seconds <= 0:
                     raise CommandError(BAD_AGE)
                 latest_ns = self.context.now_ns - seconds * SECOND_NS

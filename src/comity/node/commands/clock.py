@@ -40,7 +40,7 @@ class ClockCommands(Commands):
             log
             for log in self.router.replicas.values()
             if isinstance(log, LogReplica) and not isinstance(log, ByzantineReplica)
-            if log.is_leader and log.clock_lead_ms() and context.at_barrier is None
+            if log.is_leader and log.clock_lead_ms() and context.groups_at_barrier is None
         ]
         for log in logs:
             context.log_event("log time reset proposed", keyspace=log.name, ahead_ms=log.clock_lead_ms())

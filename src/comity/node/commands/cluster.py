@@ -75,7 +75,7 @@ class ClusterCommands(Commands):
             ranges.append((ranges.pop()[0] if joins else first, last))
         return owned
 
-    def _replicas(self) -> dict[int, list[int]]:
+    def _replicas_by_owner(self) -> dict[int, list[int]]:
         """Return, for each slot owner, the nodes that replicate its slots and own none themselves.
 
         Redis Cluster clients expect a node to be either a master or a replica, never both.
@@ -105,7 +105,7 @@ class ClusterCommands(Commands):
         )
 
     def _shards(self, connection: Connection, args: list[bytes]) -> bytes:
-        replicas, protocol = self._replicas(), connection.protocol
+        replicas, protocol = self._replicas_by_owner(), connection.protocol
         shards = []
         for owner, ranges in self._ranges_by_owner().items():
             slots = [resp.integer(edge) for slot_range in ranges for edge in slot_range]
@@ -129,7 +129,7 @@ class ClusterCommands(Commands):
 
     def _nodes(self, connection: Connection, args: list[bytes]) -> bytes:
         slots, owned = self.slots, self._ranges_by_owner()
-        masters = {node: owner for owner, nodes in self._replicas().items() for node in nodes}
+        masters = {node: owner for owner, nodes in self._replicas_by_owner().items() for node in nodes}
         addresses = slots.peers.addresses()
         lines = []
         for node, (host, port) in slots.addresses.items():
@@ -171,16 +171,16 @@ class ClusterCommands(Commands):
 
     def _myshardid(self, connection: Connection, args: list[bytes]) -> bytes:
         here = self.context.node
-        owner = next((owner for owner, nodes in self._replicas().items() if here in nodes), here)
+        owner = next((owner for owner, nodes in self._replicas_by_owner().items() if here in nodes), here)
         return resp.bulk(hex_id(f"shard of {self.slots.id_of(owner).decode()}"))
 
     # -- the keys of a slot
 
     def _count_keys(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.integer(sum(1 for _ in self._keys(_slot(args[2]))))
+        return resp.integer(sum(1 for _ in self._keys(_parse_slot(args[2]))))
 
     def _list_keys(self, connection: Connection, args: list[bytes]) -> bytes:
-        slot, limit = _slot(args[2]), integer(args[3])
+        slot, limit = _parse_slot(args[2]), integer(args[3])
         if limit < 0:
             raise CommandError(b"ERR Invalid slot or number of keys")
         found = self._keys(slot)
@@ -206,7 +206,7 @@ def _keyslot(connection: Connection, args: list[bytes]) -> bytes:
     return resp.integer(slot_of(args[2]))
 
 
-def _slot(text: bytes) -> int:
+def _parse_slot(text: bytes) -> int:
     slot = integer(text)
     if not 0 <= slot < SLOTS:
         raise CommandError(b"ERR Invalid slot")

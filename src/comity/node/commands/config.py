@@ -23,7 +23,9 @@ from comity.store.commands.arguments import integer
 MAX_PATTERNS = 100
 MAX_PATTERN_BYTES = 256
 """CONFIG GET ignores longer patterns: compiled patterns are cached, and setting names are short."""
-IN_TRANSACTION = resp.error("ERR CONFIG SET is not allowed in a transaction, because it changes all nodes")
+NOT_ALLOWED_IN_TRANSACTION = resp.error(
+    "ERR CONFIG SET is not allowed in a transaction, because it changes all nodes"
+)
 
 
 @dataclass(eq=False)
@@ -124,7 +126,7 @@ class ConfigCommands(Commands):
             return resp.error("ERR wrong number of arguments for 'config|set' command")
         if len(args) == 4 and args[2].lower() == b"requirepass":
             return (
-                IN_TRANSACTION
+                NOT_ALLOWED_IN_TRANSACTION
                 if connection.command == "exec"
                 else self.set_default_password(connection, args[3])
             )
@@ -159,7 +161,7 @@ class ConfigCommands(Commands):
     ) -> bytes | None:
         """Validate the settings and store them in the catalogue: all of them, or none."""
         if connection.command == "exec":
-            return IN_TRANSACTION
+            return NOT_ALLOWED_IN_TRANSACTION
         wanted: dict[str, str | None] = {}
         for word, value in pairs:
             try:

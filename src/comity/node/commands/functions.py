@@ -137,7 +137,7 @@ class FunctionCommands(Commands):
 
     def _flush(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if len(args) > 3:
-            return _malformed("flush")
+            return _subcommand_syntax_error("flush")
         if len(args) == 3 and args[2].upper() not in (b"ASYNC", b"SYNC"):
             return resp.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
         return self._store(connection, [], flushes=True)
@@ -151,7 +151,7 @@ class FunctionCommands(Commands):
 
     def _restore(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if len(args) > 4:
-            return _malformed("restore")
+            return _subcommand_syntax_error("restore")
         policy = args[3].upper() if len(args) == 4 else b"APPEND"
         if policy not in (b"FLUSH", b"APPEND", b"REPLACE"):
             return resp.error(
@@ -201,7 +201,7 @@ class FunctionCommands(Commands):
         return resp.mapping(pairs, protocol)
 
 
-def _malformed(name: str) -> bytes:
+def _subcommand_syntax_error(name: str) -> bytes:
     return resp.error(f"ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP.")
 
 

@@ -167,7 +167,7 @@ class KeyspaceCommands(Commands):
         default = self.router.default
         nodes = self.reconciler.controller.candidate_nodes
         edit = creation_edit(
-            self.protocols, default.core.members.voters, nodes, self.control.local_worker, spec
+            self.protocols, default.core.members.voters, nodes, self.control.local_migration_worker, spec
         )
         edit(self.control.catalogue)
         return self._begin_change(
@@ -305,7 +305,10 @@ class KeyspaceCommands(Commands):
             def edit(catalogue: Catalogue) -> Catalogue:
                 updated = migrations.with_desired_state(catalogue, name, after)
                 return begin_if_ready(
-                    updated, name, self.reconciler.controller.candidate_nodes, self.control.local_worker
+                    updated,
+                    name,
+                    self.reconciler.controller.candidate_nodes,
+                    self.control.local_migration_worker,
                 )
 
             url = chosen["url"] if replication == ENGINE else ""
@@ -440,7 +443,7 @@ class KeyspaceCommands(Commands):
             definition.find(catalogue, name)
             updated = migrations.with_desired_state(catalogue, name, after)
             return begin_if_ready(
-                updated, name, self.reconciler.controller.candidate_nodes, self.control.local_worker
+                updated, name, self.reconciler.controller.candidate_nodes, self.control.local_migration_worker
             )
 
         return self._begin_change(

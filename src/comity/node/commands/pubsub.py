@@ -14,7 +14,7 @@ from comity.node.clients.connection import CommandGroup, Connection
 from comity.node.dispatch.local import Commands, Handler, always
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
-from comity.node.runtime.dynamic_config import EVENTS
+from comity.node.runtime.dynamic_config import ALL_EVENT_CLASSES
 from comity.node.runtime.timers import TimerId
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
@@ -28,7 +28,7 @@ NOT_ALLOWED_WHILE_SUBSCRIBED = (
     b"this context\r\n"
 )
 MAX_CHANNEL_BYTES = 4096
-TOO_LONG = b"-ERR a channel name can have at most %d bytes\r\n" % MAX_CHANNEL_BYTES
+CHANNEL_NAME_TOO_LONG = b"-ERR a channel name can have at most %d bytes\r\n" % MAX_CHANNEL_BYTES
 MAX_SUBSCRIPTIONS = 10_000
 """The maximum number of subscriptions of one connection."""
 
@@ -83,7 +83,7 @@ class PubSub(Commands):
             if len(connection.subscriptions) + len(args) > MAX_SUBSCRIPTIONS:
                 return resp.error(f"ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels")
             if max(map(len, args[1:])) > MAX_CHANNEL_BYTES:
-                return TOO_LONG
+                return CHANNEL_NAME_TOO_LONG
             if subscribers is self.patterns:
                 for pattern in args[1:]:  # `matcher` raises if a pattern is too long.
                     self._matchers[pattern] = matcher(pattern)
@@ -95,7 +95,7 @@ class PubSub(Commands):
                 subscribers.setdefault(channel, {})[connection.number] = connection
                 connection.subscriptions[kind, channel] = subscribers
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
-            return self._confirm(connection, b"".join(confirmations))
+            return self._send_confirmation(connection, b"".join(confirmations))
 
         return subscribe
 
@@ -107,11 +107,11 @@ class PubSub(Commands):
                 count -= self._unsubscribe(connection, kind, subscribers, channel)
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
             none = _encode_confirmation(connection, args[0], resp.null(connection.protocol), count)
-            return self._confirm(connection, b"".join(confirmations) or none)
+            return self._send_confirmation(connection, b"".join(confirmations) or none)
 
         return unsubscribe
 
-    def _confirm(self, connection: Connection, confirmations: bytes) -> bytes | None:
+    def _send_confirmation(self, connection: Connection, confirmations: bytes) -> bytes | None:
         """Return a subscription confirmation as the reply, or push it if CLIENT REPLY suppresses replies."""
         if not connection.suppressed_replies:
             return confirmations
@@ -151,7 +151,7 @@ class PubSub(Commands):
     def _publish(self, connection: Connection, args: list[bytes]) -> bytes:
         """Broadcast a message to all nodes, and reply with the number of receivers on this node."""
         if len(args[1]) > MAX_CHANNEL_BYTES:
-            return TOO_LONG
+            return CHANNEL_NAME_TOO_LONG
         sharded = args[0].upper() == b"SPUBLISH"
         context = self.context
         publication = messages.encode(
@@ -207,10 +207,10 @@ class PubSub(Commands):
                 self.clients.push(connection, encoded[connection.protocol])
         return len(connections)
 
-    def _notify(self) -> None:
+    def _send_keyspace_notifications(self) -> None:
         """Send keyspace notifications for the locally applied writes to this node's subscribers."""
         chosen = self.context.settings.text("notify-keyspace-events")
-        wanted = set(chosen) | set(EVENTS if "A" in chosen else "")
+        wanted = set(chosen) | set(ALL_EVENT_CLASSES if "A" in chosen else "")
         for args, touched in self.context.changes.done:
             for kind, event, key in events_of(args, touched):
                 if kind in wanted:
@@ -221,7 +221,7 @@ class PubSub(Commands):
 
     def _configure(self) -> None:
         chosen = set(self.context.settings.text("notify-keyspace-events"))
-        self.context.changes.listen(self._notify, wanted=bool(chosen & {"K", "E"}))
+        self.context.changes.listen(self._send_keyspace_notifications, wanted=bool(chosen & {"K", "E"}))
 
     # -- PUBSUB
 

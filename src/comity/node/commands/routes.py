@@ -36,28 +36,31 @@ class RouteCommands(Commands):
         count, took_ns = sum(each.count for each in histograms), sum(each.sum_ns for each in histograms)
         return resp.array(
             [
-                resp.array([self._node(node) for node in self.locator.voters()]),
-                resp.array([self._keyspace(name) for name in self.locator.keyspace_names()]),
+                resp.array([self._encode_node(node) for node in self.locator.voters()]),
+                resp.array([self._encode_keyspace(name) for name in self.locator.keyspace_names()]),
                 resp.array([*map(resp.integer, (self.context.node, count, took_ns // 1000))]),
             ]
         )
 
-    def _node(self, node: int) -> bytes:
+    def _encode_node(self, node: int) -> bytes:
         host, port = self.locator.address_of(node)
         machine = self.locator.metadata.catalogue.machines.get(node, UNLABELLED)
         words = (host, port, machine.labels.get(ZONE, ""))
         up = resp.integer(self.locator.is_up(node))
         return resp.array([resp.integer(node), *(resp.bulk(word.encode()) for word in words), up])
 
-    def _keyspace(self, name: str) -> bytes:
+    def _encode_keyspace(self, name: str) -> bytes:
         shards = self.locator.shards(name)
         first = self.router.serving(shards.groups[0])
-        parts = [self._shard(start, group) for start, group in zip(shards.starts, shards.groups, strict=True)]
+        parts = [
+            self._encode_shard(start, group)
+            for start, group in zip(shards.starts, shards.groups, strict=True)
+        ]
         words = (name, first.level, shards.partition)
         logged = resp.integer(first.has_log)
         return resp.array([*(resp.bulk(word.encode()) for word in words), logged, resp.array(parts)])
 
-    def _shard(self, start: bytes, group: int) -> bytes:
+    def _encode_shard(self, start: bytes, group: int) -> bytes:
         leader = resp.integer(self.locator.leader_of(group))
         replicas = resp.array([resp.integer(node) for node in self.locator.nodes_of(group)])
         return resp.array([resp.bulk(start), resp.integer(group), leader, replicas])

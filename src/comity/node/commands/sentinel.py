@@ -19,7 +19,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.errors import CommandError
 
-CHANNEL = b"+switch-master"
+SWITCH_MASTER_CHANNEL = b"+switch-master"
 POLL_INTERVAL_NS = 50 * MILLISECOND_NS
 """The interval between checks for leader changes, while a client subscribes to them."""
 GROUPS_PER_INTERVAL = 50
@@ -137,7 +137,7 @@ class SentinelCommands(Commands):
         """Return when to check for new leaders; `NEVER` if no client subscribes to `+switch-master` or to any
         pattern.
         """
-        if CHANNEL not in self.pubsub.channels and not self.pubsub.patterns:
+        if SWITCH_MASTER_CHANNEL not in self.pubsub.channels and not self.pubsub.patterns:
             return NEVER
         # Neither an unsubscribe nor a change in the number of groups is reported.
         self.context.timers.invalidate(TimerId.SENTINEL)
@@ -153,4 +153,4 @@ class SentinelCommands(Commands):
         }
         for name, address in self._leader_addresses.items():
             if (previous := before.get(name, address)) != address:
-                self.pubsub.deliver(CHANNEL, " ".join((name, *previous, *address)).encode())
+                self.pubsub.deliver(SWITCH_MASTER_CHANNEL, " ".join((name, *previous, *address)).encode())

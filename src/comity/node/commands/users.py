@@ -32,7 +32,7 @@ a whole.
 """
 MAX_REVOKED_TOKENS = 10_000
 MAX_GENPASS_BITS = 4096
-NO_FILE = (
+NO_ACL_FILE = (
     b"-ERR This instance is not configured to use an ACL file: ACL SETUSER stores users in the "
     b"cluster, on all nodes\r\n"
 )
@@ -72,7 +72,7 @@ class UserCommands(Commands):
             "acl|genpass": self._genpass,
             "acl|log": self._log,
             "acl|save": always(lambda: resp.OK),
-            "acl|load": always(lambda: NO_FILE),
+            "acl|load": always(lambda: NO_ACL_FILE),
             "comity.token|issue": self._issue,
             "comity.token|revoke": self._revoke,
             "comity.token|invite": self._invite,
@@ -113,10 +113,10 @@ class UserCommands(Commands):
                 resp.members([resp.bulk(flag.encode()) for flag in users.flags_of(user)], protocol),
             ),
             (resp.bulk(b"passwords"), resp.array([resp.bulk(each.encode()) for each in user.passwords])),
-            *_fields(user.root),
+            *_selector_fields(user.root),
             (
                 resp.bulk(b"selectors"),
-                resp.array([resp.mapping(_fields(each), protocol) for each in user.selectors]),
+                resp.array([resp.mapping(_selector_fields(each), protocol) for each in user.selectors]),
             ),
         ]
         return resp.mapping(fields, protocol)
@@ -180,7 +180,9 @@ class UserCommands(Commands):
             return resp.error(f"ERR the limit is {MAX_USERS} users and {MAX_TOTAL_RULE_BYTES} bytes of rules")
         if not _has_admin(found):
             return NO_ADMIN_LEFT
-        return self._change(connection, wanted, f"user '{printable(name)}'", resp.OK, {name: found[name]})
+        return self._change_users(
+            connection, wanted, f"user '{printable(name)}'", resp.OK, {name: found[name]}
+        )
 
     def _deluser(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if DEFAULT in args[2:]:
@@ -196,7 +198,7 @@ class UserCommands(Commands):
 
         if not _has_admin(wanted(self.updates.control.catalogue)):
             return NO_ADMIN_LEFT
-        return self._change(
+        return self._change_users(
             connection, wanted, "the deletion of users", resp.integer(len(deleted)), {}, deleted
         )
 
@@ -205,7 +207,7 @@ class UserCommands(Commands):
         first = {DEFAULT: users.described(DEFAULT_USER)}
         return first | (catalogue.users or self.updates.control.initial_users)
 
-    def _change(
+    def _change_users(
         self,
         connection: Connection,
         wanted: Callable[[Catalogue], dict[bytes, bytes]],
@@ -227,7 +229,7 @@ class UserCommands(Commands):
                 raise KeyspaceError(str(error)) from None
             if found == catalogue.users:
                 return catalogue
-            return with_users(self._without_tokens(catalogue, deleted), found)
+            return with_users(self._with_user_tokens_revoked(catalogue, deleted), found)
 
         def holds(catalogue: Catalogue) -> bool:
             stored = catalogue.users
@@ -240,7 +242,7 @@ class UserCommands(Commands):
 
     # -- tokens
 
-    def _without_tokens(self, catalogue: Catalogue, deleted: Collection[bytes]) -> Catalogue:
+    def _with_user_tokens_revoked(self, catalogue: Catalogue, deleted: Collection[bytes]) -> Catalogue:
         """Return the catalogue with the deleted users' tokens revoked, even if their names are
         reused later.
         """
@@ -325,7 +327,7 @@ def _has_admin(found: dict[bytes, bytes]) -> bool:
     )
 
 
-def _fields(selector: Selector) -> list[tuple[bytes, bytes]]:
+def _selector_fields(selector: Selector) -> list[tuple[bytes, bytes]]:
     return [
         (resp.bulk(b"commands"), resp.bulk(users.commands_of(selector))),
         (resp.bulk(b"keys"), resp.bulk(users.keys_of(selector))),

@@ -78,12 +78,12 @@ class ClusterClock:
         """The offsets of the system clock from the monotonic clock that count as drift and not as a step."""
         self.has_majority = False
         """Whether a majority of the system clocks agree with the time in use."""
-        self._confirmed = False
+        self._time_confirmed = False
         """Whether a majority once confirmed the time in use, so that it is kept when there is no majority."""
         self._started = False
-        self._steps = 0
+        self._clock_step_count = 0
         self._samples: dict[int, ClockSample] = {}
-        self._requested_ns: dict[int, int] = {}
+        self._sample_requested_ns: dict[int, int] = {}
 
     def start(self) -> None:
         """Start checking the system clock, unless that is disabled or this node serves only Byzantine
@@ -104,9 +104,9 @@ class ClusterClock:
             return
         self.context.clock_correction_ms -= step_ms
         self.context.wall_ms = self.context.now_ns // MILLISECOND_NS + self._base_ms
-        self._steps += 1
+        self._clock_step_count += 1
         self._samples.clear()
-        self._requested_ns.clear()
+        self._sample_requested_ns.clear()
         self.on_timer()
 
     def on_timer(self) -> None:
@@ -118,11 +118,11 @@ class ClusterClock:
         trusted = self.has_majority and not self.context.clock_correction_ms
         interval_ns = REFRESH_INTERVAL_NS if trusted else DISPUTED_INTERVAL_NS
         self.timer.set(now_ns + (RETRY_NS if self.context.clock_unchecked else interval_ns))
-        for peer in self._reachable():
+        for peer in self._peers_to_sample():
             wait_ns = interval_ns if peer in self._samples else RETRY_NS
-            if peer not in self._requested_ns or now_ns >= self._requested_ns[peer] + wait_ns:
+            if peer not in self._sample_requested_ns or now_ns >= self._sample_requested_ns[peer] + wait_ns:
                 self._request_sample(peer)
-            self.timer.advance(self._requested_ns[peer] + wait_ns)
+            self.timer.advance(self._sample_requested_ns[peer] + wait_ns)
 
     @property
     def _base_ms(self) -> int:
@@ -132,7 +132,7 @@ class ClusterClock:
         """Return this node and the cluster members, or its configured peers while it knows no members."""
         return {*(self.peers.members or self.peers.links), self.context.node}
 
-    def _reachable(self) -> list[int]:
+    def _peers_to_sample(self) -> list[int]:
         """Return the connected peers that understand a `SystemClockRequest`."""
         formats = self.peers.read
         return [p for p in sorted(self.peers.up) if p in formats and formats[p].newest >= WITH_ENTRY_FORMATS]
@@ -143,10 +143,10 @@ class ClusterClock:
         base_ms = majority_base(ClockSample(self.system_base_ms), samples, len(members))
         self.has_majority = base_ms is not None
         if base_ms is None:
-            base_ms = self._base_ms if self._confirmed else self._initial_base(samples)
-        self._confirmed |= self.has_majority
+            base_ms = self._base_ms if self._time_confirmed else self._initial_base(samples)
+        self._time_confirmed |= self.has_majority
         self._set_base(base_ms)
-        if self.context.clock_unchecked and (self._confirmed or not self._expects_samples()):
+        if self.context.clock_unchecked and (self._time_confirmed or not self._expects_samples()):
             self.context.clock_unchecked = False
             self._schedule_groups()
 
@@ -161,7 +161,7 @@ class ClusterClock:
             return own.base_ms
         for sample in samples:
             if sample.confirmed_base_ms is not None:
-                self._confirmed = True
+                self._time_confirmed = True
                 agrees = own.agrees(ClockSample(sample.confirmed_base_ms, sample.error_ms))
                 return own.base_ms if agrees else sample.confirmed_base_ms
         log_ms = self.peers.directory.default.machine.stamp_ms - self.context.now_ns // MILLISECOND_NS
@@ -193,8 +193,10 @@ class ClusterClock:
             self.context.dirty[group.key] = None
 
     def _request_sample(self, peer: int) -> None:
-        self._requested_ns[peer] = self.context.now_ns
-        request = messages.SystemClockRequest(self.context.incarnation, self._steps, self.context.now_ns)
+        self._sample_requested_ns[peer] = self.context.now_ns
+        request = messages.SystemClockRequest(
+            self.context.incarnation, self._clock_step_count, self.context.now_ns
+        )
         self.context.send(peer, 0, messages.KIND_SYSTEM_CLOCK_REQUEST, messages.encode(request))
 
     def on_peer_connected(self, peer: int) -> None:
@@ -203,8 +205,8 @@ class ClusterClock:
         """
         if self._started:
             self._samples.pop(peer, None)
-            self._requested_ns.pop(peer, None)
-            if not self._confirmed and not self._samples:
+            self._sample_requested_ns.pop(peer, None)
+            if not self._time_confirmed and not self._samples:
                 self.context.clock_unchecked = True
             self.on_timer()
 
@@ -213,12 +215,12 @@ class ClusterClock:
         or stale.
         """
         context = self.context
-        in_use_ms = context.wall_ms if self._confirmed else None
-        reply = messages.SystemClockReply(request, self._steps, context.system_ms, in_use_ms)
+        in_use_ms = context.wall_ms if self._time_confirmed else None
+        reply = messages.SystemClockReply(request, self._clock_step_count, context.system_ms, in_use_ms)
         context.send(peer, 0, messages.KIND_SYSTEM_CLOCK_REPLY, messages.encode(reply))
         if peer in self._samples and self._samples[peer].steps != request.steps:
             del self._samples[peer]
-            self._requested_ns.pop(peer, None)
+            self._sample_requested_ns.pop(peer, None)
         if peer not in self._samples:
             self.on_timer()
 
@@ -229,7 +231,7 @@ class ClusterClock:
         context = self.context
         request = reply.request
         took_ns = context.now_ns - request.sent_ns
-        current = (request.incarnation, request.steps) == (context.incarnation, self._steps)
+        current = (request.incarnation, request.steps) == (context.incarnation, self._clock_step_count)
         if not current or not 0 <= took_ns <= MAX_ROUND_TRIP_NS:
             return
         middle_ms = (request.sent_ns + took_ns // 2) // MILLISECOND_NS

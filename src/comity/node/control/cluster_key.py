@@ -25,14 +25,14 @@ class ClusterKey:
     metadata: MetadataGroup
     proposal: str
     """The key that this node proposes, "" for none."""
-    delivered: str = ""
+    delivered_key: str = ""
     """The key that was last passed to the I/O driver; empty before the first one."""
     _retry_ns: int = 0
 
     @property
     def deadline_ns(self) -> int:
         """The time of the next proposal; NEVER if this node has none to make."""
-        return self._retry_ns if not self.delivered and self._should_propose else NEVER
+        return self._retry_ns if not self.delivered_key and self._should_propose else NEVER
 
     @property
     def pending(self) -> bool:
@@ -56,7 +56,7 @@ class ClusterKey:
     def poll_new_key(self) -> str:
         """Return the cluster key if it has changed since the last call, and an empty string otherwise."""
         key = self.metadata.catalogue.cluster_key
-        if key == self.delivered:
+        if key == self.delivered_key:
             return ""
-        self.delivered = key
+        self.delivered_key = key
         return key

@@ -59,7 +59,7 @@ class SlotMap:
     ranges: list[SlotRange] = field(default_factory=list)
     _owners: list[tuple[int, ...]] = field(default_factory=list)
     """The nodes that serve each slot, indexed by slot, with the owner first."""
-    _checked_at: tuple[int, int] = (-1, -1)
+    _last_refresh_stamp: tuple[int, int] = (-1, -1)
     _version: int = -1
 
     def refresh(self) -> None:
@@ -67,9 +67,9 @@ class SlotMap:
         turn.
         """
         now = (self.context.admission_epoch, self.context.version)
-        if now == self._checked_at:
+        if now == self._last_refresh_stamp:
             return
-        self._checked_at = now
+        self._last_refresh_stamp = now
         addresses = self._cluster_addresses()
         here = self.context.node
         live_nodes = frozenset(node for node in addresses if node == here or self._is_up(node))
@@ -118,9 +118,9 @@ class SlotMap:
             slots = {slot_of(key) for key in args[info.first_key : info.first_key + 1]}
         elif info.name == "exec":
             queued = connection.queued or ()
-            slots = {slot for each, inner_args in queued for slot in _slots(each, inner_args)}
+            slots = {slot for each, inner_args in queued for slot in _command_slots(each, inner_args)}
         else:
-            slots = _slots(info, args)
+            slots = _command_slots(info, args)
         if not slots:
             return self._empty_reply(connection, info, args) if info.name in EMPTY_REPLIES else None
         if len(slots) > 1:
@@ -150,7 +150,7 @@ def hex_id(text: str) -> bytes:
     return blake2b(text.encode(), digest_size=20).hexdigest().encode()
 
 
-def _slots(info: CommandInfo, args: list[bytes]) -> set[int]:
+def _command_slots(info: CommandInfo, args: list[bytes]) -> set[int]:
     """Return the hash slots of a command's keys or shard channels."""
     keys: Iterable[bytes]
     if "shard_channels" in info.command.flags:

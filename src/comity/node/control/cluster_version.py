@@ -26,7 +26,7 @@ from comity.node.storage.wal import WriteAheadLog
 from comity.replica import NEVER
 
 RETRY_NS = 1000 * MILLISECOND_NS
-LATE_MEMBER_NS = 2000 * MILLISECOND_NS
+HANDSHAKE_WAIT_NS = 2000 * MILLISECOND_NS
 """How long the leader of a new cluster waits for the handshake of a member, which may run an older
 release.
 """
@@ -50,8 +50,8 @@ class ClusterVersion:
         """Whether the upgrade is complete: this node writes its newest format and has no format 1 log
         entries.
         """
-        self._format_1 = Format1Entries(self.context, self.metadata.router, self.wal, self.peers.jobs)
-        self._compacted = False
+        self._format_1_entries = Format1Entries(self.context, self.metadata.router, self.wal, self.peers.jobs)
+        self._format_1_compacted = False
 
     def keep_format_1(self) -> None:
         """Keep a node that still writes format 1 on that format until `comity upgrade finalize` is run.
@@ -60,18 +60,20 @@ class ClusterVersion:
         """
         if self.context.format == FIRST and not self.wal.unnumbered:
             self.wal.change_format(FIRST, unnumbered=True)
-            self._format_1.mark_boundaries()
+            self._format_1_entries.mark_boundaries()
 
     @property
-    def _compacting(self) -> bool:
-        return not self._compacted and self.context.format > FIRST and self.metadata.ready
+    def _is_compacting_format_1(self) -> bool:
+        return not self._format_1_compacted and self.context.format > FIRST and self.metadata.ready
 
     @property
     def deadline_ns(self) -> int:
         """The time of the next compaction step or format proposal; NEVER if neither is needed."""
-        deadline_ns = self._format_1.deadline_ns if self._compacting else NEVER
+        deadline_ns = self._format_1_entries.deadline_ns if self._is_compacting_format_1 else NEVER
         return (
-            min(deadline_ns, max(self._retry_ns, self._earliest_ns())) if self._next_format() else deadline_ns
+            min(deadline_ns, max(self._retry_ns, self._earliest_upgrade_ns()))
+            if self._next_format()
+            else deadline_ns
         )
 
     def _upgrades_automatically(self) -> bool:
@@ -99,13 +101,15 @@ class ClusterVersion:
         members = (self.context.node, *self.metadata.members.everyone())
         return min(formats[node].newest for node in members if node in formats)
 
-    def _earliest_ns(self) -> int:
+    def _earliest_upgrade_ns(self) -> int:
         """Return when the leader may change the format: at once if all members have sent their handshakes,
         otherwise after a grace period.
         """
         if all(node in self.peers.read for node in self.metadata.members.everyone()):
             return 0
-        self._handshake_deadline_ns = min(self._handshake_deadline_ns, self.context.now_ns + LATE_MEMBER_NS)
+        self._handshake_deadline_ns = min(
+            self._handshake_deadline_ns, self.context.now_ns + HANDSHAKE_WAIT_NS
+        )
         return self._handshake_deadline_ns
 
     def is_negotiated(self) -> bool:
@@ -122,11 +126,11 @@ class ClusterVersion:
 
     def tick(self) -> None:
         """Compact format 1 entries, and propose a newer format if an automatic upgrade is due."""
-        if self._compacting:
-            self._compacted = self._format_1.compact()
-        self.is_up_to_date = self._compacted and self.context.format == self.newest
+        if self._is_compacting_format_1:
+            self._format_1_compacted = self._format_1_entries.compact()
+        self.is_up_to_date = self._format_1_compacted and self.context.format == self.newest
         newest = self._next_format()
-        if newest and self.context.now_ns >= max(self._retry_ns, self._earliest_ns()):
+        if newest and self.context.now_ns >= max(self._retry_ns, self._earliest_upgrade_ns()):
             self._retry_ns = self.context.now_ns + RETRY_NS
 
             def edit(now: Catalogue) -> Catalogue:
@@ -171,6 +175,6 @@ class ClusterVersion:
         else:
             self.context.format = found
             self.wal.change_format(found)
-            self._format_1.mark_boundaries()
+            self._format_1_entries.mark_boundaries()
             self.peers.format_changed()
             self.context.log_event("format of the cluster", format=found)

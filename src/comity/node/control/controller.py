@@ -98,9 +98,9 @@ class Controller:
     """
     _checked_members: Members | None = None
     """The cluster membership against which all groups were last checked. None forces a full check."""
-    _confirmed: dict[int, int] = field(default_factory=dict)
+    _confirmed_versions: dict[int, int] = field(default_factory=dict)
     """The newest catalogue version that each node has ever confirmed."""
-    _users_seen: tuple[int, int] = (0, 0)
+    _last_acl_change: tuple[int, int] = (0, 0)
     """The catalogue version that last changed the users, and when this controller first saw it."""
 
     def __post_init__(self) -> None:
@@ -136,7 +136,7 @@ class Controller:
         if node not in self.metadata.members.everyone():
             return
         now = self.context.now_ns
-        self._confirmed[node] = max(report.version, self._confirmed.get(node, 0))
+        self._confirmed_versions[node] = max(report.version, self._confirmed_versions.get(node, 0))
         last = self.reports.get(node)
         if last is not None and (report.incarnation, report.sequence) <= (last.incarnation, last.sequence):
             return  # A duplicate, or older than the report that we have.
@@ -242,7 +242,7 @@ class Controller:
             return change
         members = self.metadata.members
         known = members == self._checked_members
-        for name, keyspace in (self.metadata.unsettled if known else catalogue.keyspaces).items():
+        for name, keyspace in (self.metadata.unsettled_groups if known else catalogue.keyspaces).items():
             if keyspace.number in self.router.unsupported:
                 continue
             if keyspace.state == ACTIVE:
@@ -252,7 +252,7 @@ class Controller:
                     return definition.alter(catalogue, name, keyspace.level, nodes, keyspace.replicas)
                 view = self._next_view(keyspace)
                 if view is not None and view.joining and not keyspace.view.joining:
-                    if not self._may_join():
+                    if not self._may_add_replicas():
                         continue
                     self._last_join_ns = self.context.now_ns
                 if view is not None:
@@ -267,7 +267,7 @@ class Controller:
         reconfiguring = (
             catalogue.migrations
             or catalogue.desired
-            or any(map(_is_reconfiguring, self.metadata.unsettled.values()))
+            or any(map(_is_reconfiguring, self.metadata.unsettled_groups.values()))
         )
         if reconfiguring or catalogue.format < WITH_SHARDS:
             self.rebalancer.discard_samples()
@@ -276,7 +276,7 @@ class Controller:
             catalogue, tuple(filter(self.is_healthy, members.voters)), self.protocols
         )
 
-    def _may_join(self) -> bool:
+    def _may_add_replicas(self) -> bool:
         """Return whether another group may start adding replicas: no other is, or `JOIN_TIMEOUT_NS` has
         passed.
 
@@ -284,7 +284,7 @@ class Controller:
         """
         if self.context.now_ns - self._last_join_ns >= JOIN_TIMEOUT_NS:
             return True
-        views = [keyspace.view for keyspace in self.metadata.unsettled.values()]
+        views = [keyspace.view for keyspace in self.metadata.unsettled_groups.values()]
         return not any(
             self._is_reachable(node) for view in views for node in view.joining if node not in view.nodes
         )
@@ -301,12 +301,14 @@ class Controller:
 
     def _acl_change_propagated(self, catalogue: Catalogue) -> bool:
         """Return whether every node has either confirmed the latest user change or lost its ACL lease."""
-        members, confirmed = self.metadata.members.everyone(), self._confirmed
+        members, confirmed = self.metadata.members.everyone(), self._confirmed_versions
         if all(confirmed.get(node, 0) >= catalogue.users_changed for node in members):
             return True
-        if self._users_seen[0] != catalogue.users_changed:
-            self._users_seen = (catalogue.users_changed, self.context.now_ns)
-        return catalogue.acl_enforced and self.context.now_ns - self._users_seen[1] > LEASE_EXPIRY_WAIT_NS
+        if self._last_acl_change[0] != catalogue.users_changed:
+            self._last_acl_change = (catalogue.users_changed, self.context.now_ns)
+        return (
+            catalogue.acl_enforced and self.context.now_ns - self._last_acl_change[1] > LEASE_EXPIRY_WAIT_NS
+        )
 
     def _protocol(self, number: int) -> AnyProtocol:
         """Return the replication protocol of a group."""
@@ -413,7 +415,7 @@ class Controller:
         if not is_log(protocol):
             return self._next_quorum_view(keyspace, protocol)
         return (
-            self._next_ordered_view(keyspace)
+            self._next_managed_log_view(keyspace)
             if has_managed_membership(protocol)
             else self._next_voters_view(keyspace)
         )
@@ -432,7 +434,7 @@ class Controller:
             if one_replica_suffices(protocol) and any(node not in members for node in view.outgoing):
                 staying = tuple(node for node in view.outgoing if node in members)
                 return View(view.epoch + 1, view.nodes, outgoing=staying)
-            settled = {node for node in view.everyone() if self._has_settled(keyspace, node)}
+            settled = {node for node in view.everyone() if self._has_finished_view_change(keyspace, node)}
             behind = [node for node in view.outgoing if node not in settled and node in members]
             max_behind = (len(view.outgoing) - 1) // 2 if majority_settles(protocol) else 0
             if not settled.issuperset(view.nodes) or len(behind) > max_behind:
@@ -442,7 +444,7 @@ class Controller:
             return View(view.epoch + 1, keyspace.nodes, outgoing=view.nodes)
         return None
 
-    def _has_settled(self, keyspace: GroupSpec, node: int) -> bool:
+    def _has_finished_view_change(self, keyspace: GroupSpec, node: int) -> bool:
         """Return whether a node has reported that it no longer needs the group's previous view."""
         position = self.position(keyspace, node)
         return position is not None and position.settled >= keyspace.view.epoch
@@ -457,7 +459,7 @@ class Controller:
         if view.epoch == 1 and all(self.position(keyspace, node) is None for node in view.nodes):
             return None  # Until a quorum has voted, the initial replicas may have to bootstrap again.
         joining = tuple(node for node in keyspace.nodes if node not in view.nodes)
-        if view.outgoing and any(self._has_settled(keyspace, node) for node in view.everyone()):
+        if view.outgoing and any(self._has_finished_view_change(keyspace, node) for node in view.everyone()):
             return View(view.epoch + 1, view.nodes, view.joining)
         if view.outgoing and view.joining == view.nodes and any(map(self._is_reachable, self.unconfirmed())):
             return None  # Some nodes may still route clients to the outgoing replicas.
@@ -474,7 +476,7 @@ class Controller:
                 return View(view.epoch + 1, keyspace.nodes, joining=keyspace.nodes, outgoing=before)
         return None
 
-    def _next_ordered_view(self, keyspace: GroupSpec) -> View | None:
+    def _next_managed_log_view(self, keyspace: GroupSpec) -> View | None:
         """Return the next view of a group whose membership the controller manages, such as a chain.
 
         In order of priority: remove failed nodes, append a node that has caught up, let a missing node join,

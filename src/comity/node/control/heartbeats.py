@@ -19,11 +19,11 @@ from comity.replica.logged import next_on_grid
 
 HEARTBEAT_INTERVAL_NS = 100 * MILLISECOND_NS
 """The heartbeat interval. It is aligned with the groups' own heartbeats, so that both share one frame."""
-MAX_MISSED = 10
+MAX_MISSED_ROUNDS = 10
 """A peer is marked silent after this many consecutive heartbeat rounds without a message from it."""
-DISTANT_ROUNDS = 10
+NON_NEIGHBOUR_INTERVAL_ROUNDS = 10
 """Peers that share no group with this node get a heartbeat only once in this many rounds."""
-MAX_MISSED_DISTANT = 3
+MAX_MISSED_ROUNDS_NON_NEIGHBOUR = 3
 
 
 @dataclass(eq=False)
@@ -39,7 +39,7 @@ class NodeHeartbeats:
     _deadline_ns: int = 0
     _last_round_ns: int = 0
     _last_full_round_ns: int = 0
-    _missed: dict[int, int] = field(default_factory=dict)
+    _missed_rounds: dict[int, int] = field(default_factory=dict)
 
     @property
     def deadline_ns(self) -> int:
@@ -54,24 +54,26 @@ class NodeHeartbeats:
         """Set the nodes that share a group with this one. New ones get a grace period to learn of
         the change.
         """
-        self._missed.update(dict.fromkeys(neighbours - (self.neighbours or frozenset()), -MAX_MISSED))
+        self._missed_rounds.update(
+            dict.fromkeys(neighbours - (self.neighbours or frozenset()), -MAX_MISSED_ROUNDS)
+        )
         self.neighbours = neighbours
 
     def on_timer(self) -> None:
         """Send a round of heartbeats, and update which peers count as silent from their missed rounds."""
         now, peers = self.context.now_ns, self.peers
         self._rounds += 1
-        to_all = not self._rounds % DISTANT_ROUNDS
+        to_all = not self._rounds % NON_NEIGHBOUR_INTERVAL_ROUNDS
         for peer in peers.links:
             if self.neighbours is None or peer in self.neighbours:
-                since_ns, max_missed = self._last_round_ns, MAX_MISSED
+                since_ns, max_missed = self._last_round_ns, MAX_MISSED_ROUNDS
             elif to_all:
-                since_ns, max_missed = self._last_full_round_ns, MAX_MISSED_DISTANT
+                since_ns, max_missed = self._last_full_round_ns, MAX_MISSED_ROUNDS_NON_NEIGHBOUR
             else:
                 continue
             self.context.send(peer, 0, messages.KIND_ALIVE, b"")
             received = peers.last_contact_ns.get(peer, -1) >= since_ns
-            missed = self._missed[peer] = 0 if received else self._missed.get(peer, 0) + 1
+            missed = self._missed_rounds[peer] = 0 if received else self._missed_rounds.get(peer, 0) + 1
             if (missed >= max_missed) != (peer in peers.silent):
                 self._toggle_silent(peer)
         for peer in peers.silent - peers.links.keys():

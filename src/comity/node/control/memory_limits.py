@@ -27,8 +27,8 @@ class MemoryLimits:
         self.router = router
         self.deadline_ns = NEVER
         """The time of the next eviction poll."""
-        self._leaderless: dict[Replica, LeaderlessEviction] = {}
-        self._log_shards: list[Eviction] = []
+        self._leaderless_evictions: dict[Replica, LeaderlessEviction] = {}
+        self._log_shard_evictions: list[Eviction] = []
         """The log shards that share a budget: writes to one of them can require another to evict."""
 
     def adopt(self, catalogue: Catalogue) -> None:
@@ -43,7 +43,7 @@ class MemoryLimits:
             for source in migration.sources
             if source not in migration.retained_sources
         }
-        known, self._leaderless, self._log_shards = self._leaderless, {}, []
+        known, self._leaderless_evictions, self._log_shard_evictions = self._leaderless_evictions, {}, []
         for number, replica in self.router.replicas.items():
             budget = None if number in frozen else budgets.get(number)
             if budget is not None and not is_enforced(replica.protocol, budget.policy):
@@ -52,24 +52,26 @@ class MemoryLimits:
             if isinstance(replica, LogReplica):
                 eviction = replica.eviction
                 if budget is not None and budget.shards > 1:
-                    self._log_shards.append(eviction)
+                    self._log_shard_evictions.append(eviction)
             elif isinstance(replica, KeyedReplica) and (budget is not None or replica in known):
                 eviction = known.get(replica) or LeaderlessEviction(replica)
                 if budget is not None:
-                    self._leaderless[replica] = eviction
+                    self._leaderless_evictions[replica] = eviction
             else:
                 continue
             eviction.configure(budget)
             if budget is not None and self.router.serving(number) is replica:
                 budget.local.append(eviction)
-        self.deadline_ns = self.context.now_ns if self._leaderless or self._log_shards else NEVER
+        self.deadline_ns = (
+            self.context.now_ns if self._leaderless_evictions or self._log_shard_evictions else NEVER
+        )
 
     def on_timer(self, now_ns: int, reachable: Collection[int]) -> None:
         """Trigger eviction in leaderless replicas, and in the log shards that share a memory budget."""
-        for eviction in self._log_shards:
+        for eviction in self._log_shard_evictions:
             if eviction.log.is_leader and eviction.excess() > 0:
                 self.context.dirty[eviction.log.key] = None
-        waits_ns = [each.poll(now_ns, reachable) for each in self._leaderless.values()]
+        waits_ns = [each.poll(now_ns, reachable) for each in self._leaderless_evictions.values()]
         self.deadline_ns = now_ns + min(waits_ns, default=PAUSE_NS)
 
     def _budgets(self, catalogue: Catalogue) -> Iterator[tuple[int, MemoryBudget]]:

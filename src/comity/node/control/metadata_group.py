@@ -73,7 +73,7 @@ class MetadataGroup:
         self.router = router
         self.catalogue = catalogue.EMPTY
         """The catalogue that this node has most recently adopted."""
-        self.unsettled: dict[str, GroupSpec] = {}
+        self.unsettled_groups: dict[str, GroupSpec] = {}
         """The groups that may still need action from the controller, by name. See `is_settled`."""
         self.version = 0
         """The version of the adopted catalogue."""
@@ -88,7 +88,7 @@ class MetadataGroup:
         return self.router.default.is_leader
 
     @property
-    def local_worker(self) -> dict[int, tuple[int, int]]:
+    def local_migration_worker(self) -> dict[int, tuple[int, int]]:
         """The migration worker for the metadata group, as {group ID: (node, incarnation)}: this node if it
         leads that group, otherwise empty.
         """
@@ -160,9 +160,9 @@ class MetadataGroup:
         )
         self.pending.append(change)
         self.context.timers.invalidate(TimerId.CATALOGUE)
-        self._attempt(change)
+        self._attempt_change(change)
 
-    def _attempt(self, change: PendingChange) -> None:
+    def _attempt_change(self, change: PendingChange) -> None:
         change.attempts += 1
         try:
             after = change.edit(self.catalogue)
@@ -178,7 +178,7 @@ class MetadataGroup:
             return
         if (reply.startswith(b"-CONFLICT") or reply == HELD) and change.attempts < MAX_ATTEMPTS:
             self.refresh()
-            self._attempt(change)
+            self._attempt_change(change)
             return
         self._finish(change, reply)
 

@@ -72,29 +72,29 @@ class Rebalancer:
     split_merge: SplitMergePolicy
     _loads: dict[int, Load] = field(default_factory=dict)
     """The latest load of each node, measured entirely after the last placement change."""
-    _warmed_up: set[int] = field(default_factory=set)
+    _warmed_up_nodes: set[int] = field(default_factory=set)
     """The nodes that have sent a sample since the last change. The first is discarded, as it spans the
     change.
     """
-    _steps: list[Step] = field(default_factory=list)
+    _pending_moves: list[Step] = field(default_factory=list)
     """The planned moves that have not appeared in the catalogue yet."""
     _cooldowns: dict[str, tuple[int, int]] = field(default_factory=dict)
     """The end time and the duration of each moved group's cooldown, during which it is not moved again."""
-    _planned: int = 0
+    _planned_move_count: int = 0
     """The number of moves in the original plan, for progress messages."""
-    _follow_up: bool = False
+    _next_plan_is_follow_up: bool = False
     """Whether the next plan is a follow-up that corrects the result of the previous one."""
 
     def record_load(self, node: int, load: Load) -> None:
         """Record a node's load sample, unless it is the first since a placement change."""
-        if node in self._warmed_up:
+        if node in self._warmed_up_nodes:
             self._loads[node] = load
-        self._warmed_up.add(node)
+        self._warmed_up_nodes.add(node)
 
     def discard_samples(self) -> None:
         """Discard all load samples, because a placement change has made them stale."""
         self._loads.clear()
-        self._warmed_up.clear()
+        self._warmed_up_nodes.clear()
 
     def next_change(
         self, catalogue: Catalogue, nodes: tuple[int, ...], protocols: Mapping[str, AnyProtocol]
@@ -104,22 +104,22 @@ class Rebalancer:
         The catalogue must have no reconfiguration in progress. `nodes` are the nodes that may hold replicas.
         """
         if len(nodes) < 2 or self.context.settings.text("comity-balance") == "no":
-            self._steps.clear()
+            self._pending_moves.clear()
             return None
-        if not self._steps and all(node in self._loads for node in nodes):
+        if not self._pending_moves and all(node in self._loads for node in nodes):
             resharded = self.split_merge.next_change(catalogue, self._loads, len(nodes))
             if resharded is not None:
                 self.discard_samples()
                 return resharded
             busy = {node: self._loads[node].busy / 1000 for node in nodes}
-            threshold = FOLLOW_UP_THRESHOLD if self._follow_up else START_THRESHOLD
-            self._steps = plan(
+            threshold = FOLLOW_UP_THRESHOLD if self._next_plan_is_follow_up else START_THRESHOLD
+            self._pending_moves = plan(
                 self._group_loads(catalogue, nodes, protocols), busy, catalogue.machines, threshold
             )
-            self._planned = len(self._steps)
-            self._follow_up = bool(self._steps) and not self._follow_up
+            self._planned_move_count = len(self._pending_moves)
+            self._next_plan_is_follow_up = bool(self._pending_moves) and not self._next_plan_is_follow_up
             self._loads.clear()
-        return self._start_moves(catalogue, nodes) if self._steps else None
+        return self._start_moves(catalogue, nodes) if self._pending_moves else None
 
     def _group_loads(
         self, catalogue: Catalogue, nodes: tuple[int, ...], protocols: Mapping[str, AnyProtocol]
@@ -149,23 +149,23 @@ class Rebalancer:
         """
         self.discard_samples()
         groups = catalogue.keyspaces
-        self._steps = [
+        self._pending_moves = [
             step
-            for step in self._steps
+            for step in self._pending_moves
             if step.name in groups and groups[step.name].nodes == step.before and step.target in nodes
         ]
         changed = catalogue
-        for at, step in enumerate(self._steps[:MAX_CONCURRENT_MOVES], 1):
+        for at, step in enumerate(self._pending_moves[:MAX_CONCURRENT_MOVES], 1):
             group = groups[step.name]
             self.context.log_event("balanced", keyspace=step.name, nodes=list(step.nodes), reason=step.reason)
             changed = definition.alter(changed, step.name, group.level, step.nodes, group.replicas)
             self._start_cooldown(step.name)
-            number = self._planned - len(self._steps) + at
-            counted = f" ({number} of {self._planned})" if self._planned > 1 else ""
+            number = self._planned_move_count - len(self._pending_moves) + at
+            counted = f" ({number} of {self._planned_move_count})" if self._planned_move_count > 1 else ""
             changed = definition.with_decision(
                 changed, self.context.wall_ms, f"{step.name}: {step.reason}{counted}"
             )
-        return changed if self._steps else None
+        return changed if self._pending_moves else None
 
     def _start_cooldown(self, group: str) -> None:
         """Start a cooldown for a moved group, so that it does not oscillate between nodes.

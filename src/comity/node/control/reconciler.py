@@ -34,7 +34,7 @@ from comity.node.dispatch.admission import Admission
 from comity.node.groups.base import ActiveGroup, GroupHandle
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.peers import Peers
-from comity.node.groups.router import STARTING
+from comity.node.groups.router import LOADING_ERROR
 from comity.node.groups.sharded import ShardedKeyspace
 from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS, HostConfig
@@ -79,7 +79,9 @@ class CatalogueReconciler:
         self.load_meter = LoadMeter(context, router, self.cpu_time_ns)
         self.dirty_key_feeds = DirtyKeyFeeds(context, router)
         self.memory = MemoryLimits(context, router)
-        self.migration_workers = MigrationWorkers(context, router, self._report_now, self.dirty_key_feeds)
+        self.migration_workers = MigrationWorkers(
+            context, router, self._schedule_report, self.dirty_key_feeds
+        )
         settings = {spec.name: spec for spec in self.config.wanted}
         self.static_keyspaces = StaticKeyspaces(
             context, metadata, self.protocols, settings, self.controller.candidate_nodes, self.admission
@@ -94,7 +96,7 @@ class CatalogueReconciler:
         self._static_groups = [group for group in router.replicas.values() if group.number]
         self._adopted_ns = 0
         self._decoder = definition.CatalogueDecoder()
-        self._touched: set[int] = set()
+        self._changed_groups: set[int] = set()
         """The IDs of the groups that changed since the last confirmed catalogue version."""
         self._full_check_ns = 0
         self._is_member = True
@@ -102,9 +104,9 @@ class CatalogueReconciler:
         self._ready_index = -1
         self._read_request_id = 0
         self._read_retry_ns = NEVER
-        self._report_ns = NEVER
-        self._reported = 0
-        self._sequence = 0
+        self._next_report_ns = NEVER
+        self._reported_version = 0
+        self._report_sequence = 0
         self.context.timers.register_computed(TimerId.CATALOGUE, self.on_timer, self._deadline_ns)
 
     # -- becoming ready
@@ -159,8 +161,8 @@ class CatalogueReconciler:
         self.acl_lease.tick()
         if self.confirmed < self.metadata.version and self._old_requests_drained():
             self.confirmed = self.metadata.version
-            self._touched.clear()
-            self._report_now()
+            self._changed_groups.clear()
+            self._schedule_report()
         self._advance_pending()
 
     def _advance_pending(self) -> None:
@@ -169,7 +171,7 @@ class CatalogueReconciler:
         """
         if self.metadata.pending:
             self.metadata.resolve_pending(self.controller.unconfirmed)
-        if not self.cluster_key.delivered:
+        if not self.cluster_key.delivered_key:
             self.cluster_key.tick()
         if not self.cluster_version.is_up_to_date:
             self.cluster_version.tick()
@@ -184,7 +186,7 @@ class CatalogueReconciler:
             return NEVER
         deadline_ns = min(
             self._read_retry_ns,
-            self._report_ns,
+            self._next_report_ns,
             self.acl_lease.deadline_ns,
             self.controller.deadline_ns,
             self.heartbeats.deadline_ns,
@@ -204,7 +206,7 @@ class CatalogueReconciler:
             deadline_ns = min(deadline_ns, self.migration_workers.deadline_ns)
         if self.metadata.pending:
             deadline_ns = min(deadline_ns, self.metadata.deadline_ns)
-        if not self.cluster_key.delivered:
+        if not self.cluster_key.delivered_key:
             deadline_ns = min(deadline_ns, self.cluster_key.deadline_ns)
         if not self.cluster_version.is_up_to_date:
             deadline_ns = min(deadline_ns, self.cluster_version.deadline_ns)
@@ -225,7 +227,7 @@ class CatalogueReconciler:
         if now >= self._read_retry_ns:
             self.router.default.core_callbacks.pop(self._read_request_id, None)
             self._request_read_index()
-        if now >= self._report_ns:
+        if now >= self._next_report_ns:
             if not self._is_member:
                 self.router.transfer_leaderships()  # A removed node gets no more views, so it must not lead.
             self._follow_views()
@@ -238,7 +240,7 @@ class CatalogueReconciler:
         catalogue.
         """
         groups: list[ActiveGroup] = [self.router.default]
-        for number in self._touched:
+        for number in self._changed_groups:
             groups += self.router.handles_of(number)
         return all(group.oldest_ns() > self._adopted_ns for group in groups)
 
@@ -297,7 +299,7 @@ class CatalogueReconciler:
         self.migration_workers.adopt(self.metadata.catalogue)
         for group in leaving:
             if group.name not in keyspaces:
-                self.metadata.unsettled.pop(group.name, None)
+                self.metadata.unsettled_groups.pop(group.name, None)
             self.factory.drop(group.number)
         self.memory.adopt(catalogue)
         self.factory.clients.parked.release()
@@ -309,7 +311,7 @@ class CatalogueReconciler:
             len(migration.workers) < len(migration.sources)
             for migration in self.metadata.catalogue.migrations.values()
         )
-        self._report_ns = self.context.now_ns + (0 if urgent else REPORT_INTERVAL_NS)
+        self._next_report_ns = self.context.now_ns + (0 if urgent else REPORT_INTERVAL_NS)
         self.controller.on_catalogue_changed()
 
     def _fail_stale_requests(self, migration: Migration) -> None:
@@ -326,7 +328,7 @@ class CatalogueReconciler:
         `before`.
         """
         for number in sorted(_groups_losing_keys(before, self.metadata.catalogue)):
-            self._touched.add(number)
+            self._changed_groups.add(number)
             for group in self.router.handles_of(number):
                 group.requeue_unsent()
                 group.close(group.closed_reason)
@@ -358,11 +360,11 @@ class CatalogueReconciler:
             self.factory.serve_locally(replica)
         else:
             self.factory.serve_by_proxy(keyspace)
-        self._touched.add(number)
+        self._changed_groups.add(number)
         if is_settled(self.protocols[keyspace.replication], keyspace):
-            self.metadata.unsettled.pop(keyspace.name, None)
+            self.metadata.unsettled_groups.pop(keyspace.name, None)
         else:
-            self.metadata.unsettled[keyspace.name] = keyspace
+            self.metadata.unsettled_groups[keyspace.name] = keyspace
         for group in self.router.handles_of(number):
             if group.level != keyspace.level:
                 # Client-side caches may be staler than the new level allows.
@@ -446,7 +448,7 @@ class CatalogueReconciler:
         self.router.unknown.close(
             self.static_keyspaces.rejection
             if self.metadata.ready and self.static_keyspaces.missing
-            else STARTING
+            else LOADING_ERROR
         )
         catalogue = self.metadata.catalogue
         shard_maps = {DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()}
@@ -479,7 +481,7 @@ class CatalogueReconciler:
     def _closed_reason(self, keyspace: GroupSpec) -> str:
         """Return the error with which a group rejects commands, or an empty string if it is open."""
         if not self.metadata.ready:
-            return STARTING
+            return LOADING_ERROR
         if not self._is_member:
             return NO_MEMBER[1:-2].decode()
         if keyspace.state != ACTIVE:
@@ -499,31 +501,31 @@ class CatalogueReconciler:
         if full_check:
             self._full_check_ns = now + FULL_CHECK_INTERVAL_NS
         stable_peers = {node for node in self.peers.up if now - self.peers.since_ns[node] > STABLE_PEER_NS}
-        for keyspace in (metadata.catalogue.keyspaces if full_check else metadata.unsettled).values():
+        for keyspace in (metadata.catalogue.keyspaces if full_check else metadata.unsettled_groups).values():
             group = self.router.replicas.get(keyspace.number)
             if group is not None and group.has_log and not group.uses_views:
                 follow_view(group, keyspace, self.metadata.members, stable_peers)
 
     # -- reporting
 
-    def _report_now(self) -> None:
-        self._report_ns = self.context.now_ns
+    def _schedule_report(self) -> None:
+        self._next_report_ns = self.context.now_ns
         self.context.timers.invalidate(TimerId.CATALOGUE)
 
     def _report(self) -> None:
         """Send this node's report to the metadata leader, and schedule the next one."""
         catalogue = self.metadata.catalogue
         known = catalogue.machines.get(self.context.node, UNLABELLED) == self.config.machine
-        self._report_ns = (
+        self._next_report_ns = (
             self.context.now_ns + REPORT_INTERVAL_NS if self.metadata.needs_controller or not known else NEVER
         )
-        self._sequence += 1
+        self._report_sequence += 1
         now = self.context.now_ns
         report = messages.NodeReport(
             self.confirmed,
-            self._positions(),
+            self._replica_positions(),
             self.context.incarnation,
-            self._sequence,
+            self._report_sequence,
             self.disk.fsync_ns,
             {peer: now - heard_ns for peer, heard_ns in sorted(self.peers.last_contact_ns.items())},
             self.migration_workers.progress(catalogue) if catalogue.migrations else {},
@@ -536,23 +538,23 @@ class CatalogueReconciler:
             self.controller.record_report(leader, report)
         elif leader:
             self.context.send(leader, 0, messages.KIND_REPORT, messages.encode(report))
-        if self.confirmed != self._reported or not leader:
-            self._reported = self.confirmed if leader else -1
-            self._report_ns = self.context.now_ns + REPORT_INTERVAL_NS
+        if self.confirmed != self._reported_version or not leader:
+            self._reported_version = self.confirmed if leader else -1
+            self._next_report_ns = self.context.now_ns + REPORT_INTERVAL_NS
 
     def _lagging_groups(self) -> tuple[int, ...]:
         """Return the IDs of the groups that the controller still manages and whose local replica has a large
         apply backlog.
         """
-        replicas = (self.router.replicas.get(each.number) for each in self.metadata.unsettled.values())
+        replicas = (self.router.replicas.get(each.number) for each in self.metadata.unsettled_groups.values())
         return tuple([group.number for group in replicas if group is not None and group.lags])
 
-    def _positions(self) -> dict[int, messages.Position]:
+    def _replica_positions(self) -> dict[int, messages.Position]:
         """Return the epoch and replication progress of the local replicas of the groups in
         `MetadataGroup.unsettled`, by group ID.
         """
         positions = {}
-        for keyspace in self.metadata.unsettled.values():
+        for keyspace in self.metadata.unsettled_groups.values():
             number, view = keyspace.number, keyspace.view
             group = self.router.replicas.get(number)
             if group is None:

@@ -38,7 +38,7 @@ def follow_view(
         if operation is None and eligible and set(keyspace.view.nodes) == set(keyspace.nodes):
             operation = TransferLeadership(preferred)
         if operation is not None:
-            group.administer(operation, _ignore)
+            group.administer(operation, _ignore_outcome)
 
 
 def next_membership_change(members: Members, keyspace: GroupSpec, cluster: Members) -> Operation | None:
@@ -62,5 +62,5 @@ def next_membership_change(members: Members, keyspace: GroupSpec, cluster: Membe
     return None
 
 
-def _ignore(outcome: Outcome) -> None:
+def _ignore_outcome(outcome: Outcome) -> None:
     """Discard the outcome: a rejected change is retried, and a successful one shows in the membership."""

@@ -45,7 +45,7 @@ class StaticKeyspaces:
         """The declared keyspaces that this node has not seen in the catalogue yet."""
         self.errors: dict[str, str] = {}
         """The reason why each failed keyspace is missing or differs from its declaration."""
-        self._queue: list[str] = []
+        self._names_to_create: list[str] = []
         self._creating = False
         self._retry_ns = 0
 
@@ -54,7 +54,7 @@ class StaticKeyspaces:
         """The time of the next creation attempt; NEVER if this node has none to make."""
         if not self.missing or self._creating or not self._can_create:
             return NEVER
-        return self.context.now_ns if self._queue else self._retry_ns
+        return self.context.now_ns if self._names_to_create else self._retry_ns
 
     @property
     def _can_create(self) -> bool:
@@ -92,15 +92,15 @@ class StaticKeyspaces:
         """
         if not self.missing or self._creating or not self._can_create:
             return
-        if not self._queue:
+        if not self._names_to_create:
             if self.context.now_ns < self._retry_ns:
                 return
             self._retry_ns = self.context.now_ns + RETRY_NS
-            self._queue = [name.decode() for name in self.missing]
+            self._names_to_create = [name.decode() for name in self.missing]
         if self.admission.rejection(self.metadata.router.default, write=True) is not None:
-            self._queue.clear()
+            self._names_to_create.clear()
             return
-        name = self._queue.pop(0)
+        name = self._names_to_create.pop(0)
         if name.encode() in self.missing:
             self._create(name)
 
@@ -110,7 +110,7 @@ class StaticKeyspaces:
                 self.protocols,
                 self.metadata.members.voters,
                 self.candidate_nodes,
-                self.metadata.local_worker,
+                self.metadata.local_migration_worker,
                 self.specs[name],
             )
         except KeyspaceError as error:

@@ -20,7 +20,7 @@ from comity.node.runtime.errors import HELD, LOADING, STOPPING
 from comity.node.storage.health import DiskHealth
 from comity.store.command_table import unknown_command, wrong_arity
 
-COUNTED_BYTES = 64 << 10
+EXACT_SIZE_THRESHOLD_BYTES = 64 << 10
 """Above this many queued bytes the size of a `CommandGroup` is counted; below it is estimated."""
 
 SEQUENCE_DIGITS = 19
@@ -135,7 +135,7 @@ def account_bytes(request: CommandGroup, total: int) -> None:
     connection = request.connection
     if not connection.queue:
         request.size = connection.queue_bytes
-    elif connection.queue_bytes > COUNTED_BYTES:
+    elif connection.queue_bytes > EXACT_SIZE_THRESHOLD_BYTES:
         request.size = sum([len(word) for command in request.commands for word in command])
     else:
         request.size = connection.queue_bytes * len(request.commands) // total

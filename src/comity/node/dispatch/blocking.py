@@ -45,7 +45,7 @@ POLL_MAX_NS = 1000 * MILLISECOND_NS
 WaitKey = tuple[int, bytes]
 """A key that clients block on, as (group ID, key)."""
 
-_ID = re.compile(rb"\d+-\d+")
+_STREAM_ID = re.compile(rb"\d+-\d+")
 
 
 class Waiter(msgspec.Struct, eq=False):
@@ -83,8 +83,8 @@ class BlockedClients:
     _by_key: dict[WaitKey, dict[int, Waiter]] = field(default_factory=dict)
     _groups: dict[int, GroupHandle] = field(default_factory=dict)
     """The handle of each group with blocked keys when it was last checked, to detect its replacement."""
-    _due: list[tuple[int, int, Waiter]] = field(default_factory=list)
-    _order: int = 0
+    _deadline_heap: list[tuple[int, int, Waiter]] = field(default_factory=list)
+    _heap_sequence: int = 0
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.BLOCKED_CLIENTS, self.on_timer)
@@ -177,7 +177,7 @@ class BlockedClients:
         waiter.in_flight = False
         if replies[0][:1] == b"-":
             return replies
-        ids = iter(_ID.findall(replies[0]))
+        ids = iter(_STREAM_ID.findall(replies[0]))
         at = _first_id(waiter.args)
         waiter.args = [
             next(ids) if wait_key >= at and word == b"$" else word
@@ -230,9 +230,9 @@ class BlockedClients:
         return group
 
     def _schedule(self, waiter: Waiter, at_ns: int) -> None:
-        self._order += 1
-        heappush(self._due, (at_ns, self._order, waiter))
-        self.timer.set(self._due[0][0])
+        self._heap_sequence += 1
+        heappush(self._deadline_heap, (at_ns, self._heap_sequence, waiter))
+        self.timer.set(self._deadline_heap[0][0])
 
     def _finish(self, waiter: Waiter) -> None:
         """Mark a waiter as finished and remove it from all tables."""
@@ -242,7 +242,7 @@ class BlockedClients:
             del self.waiters[number]
         self._unregister(waiter)
         if not self.waiters:
-            self._due.clear()
+            self._deadline_heap.clear()
             self.timer.set(NEVER)
             self._groups.clear()
 
@@ -332,15 +332,15 @@ class BlockedClients:
     def on_timer(self) -> None:
         """Time out or poll the waiters that are due."""
         now_ns = self.context.now_ns
-        while self._due and self._due[0][0] <= now_ns:
-            _, _, waiter = heappop(self._due)
+        while self._deadline_heap and self._deadline_heap[0][0] <= now_ns:
+            _, _, waiter = heappop(self._deadline_heap)
             if waiter.finished:
                 continue
             if waiter.deadline_ns <= now_ns:
                 self._time_out(waiter)
             else:
                 self._retry(waiter)
-        self.timer.set(self._due[0][0] if self._due else NEVER)
+        self.timer.set(self._deadline_heap[0][0] if self._deadline_heap else NEVER)
 
 
 def _wait_class(info: CommandInfo, args: list[bytes]) -> bytes:

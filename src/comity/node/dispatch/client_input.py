@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.node.auth.acl import AccessControl
 from comity.node.clients.connection import Connection
-from comity.node.clients.manager import HELD_BYTES_FREE, READ_BYTES_PER_TURN, ClientManager
+from comity.node.clients.manager import READ_BYTES_PER_TURN, UNCOUNTED_INPUT_BYTES, ClientManager
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INTERNAL_ERROR, OVERLOADED
@@ -112,7 +112,7 @@ class ClientInput:
             connection.queue_bytes += before + len(data) - partial
             self._dispatch_or_defer(connection)
         holds = partial or queue or connection.queued_bytes
-        if parser.error is not None or (holds and connection.buffered_bytes > HELD_BYTES_FREE):
+        if parser.error is not None or (holds and connection.buffered_bytes > UNCOUNTED_INPUT_BYTES):
             self._check_input(connection)
         if (
             self.clients.limits.has_rate_limits

@@ -86,16 +86,16 @@ class Dispatcher:
                 error = self.access.reject(connection, info, args, denied, where)
                 connection.queued_error = connection.queued is not None
             elif connection.queued is not None:
-                return self._exclusive(connection, self.executors.multi, info)
+                return self._dequeue_alone(connection, self.executors.multi, info)
             elif connection.subscriptions and connection.protocol == 2:
-                return self._exclusive(connection, self.executors.subscribed, info)
+                return self._dequeue_alone(connection, self.executors.subscribed, info)
             elif info.scripted:
-                return self._exclusive(connection, self.executors.scripts, info)
+                return self._dequeue_alone(connection, self.executors.scripts, info)
             elif info.may_block and connection.proxied_group == NO_GROUP and may_block(info, args):
-                return self._exclusive(connection, self.executors.blocking, info)
+                return self._dequeue_alone(connection, self.executors.blocking, info)
             elif info.kind == LOCAL and not self.admission.is_once(info, args):
                 if connection.proxied_group == NO_GROUP:
-                    return self._exclusive(connection, self.executors.local, info)
+                    return self._dequeue_alone(connection, self.executors.local, info)
                 error = MALFORMED_RELAY
             else:
                 # A pipeline that spans several groups can run in all of them in parallel.
@@ -115,7 +115,7 @@ class Dispatcher:
                     and info.first_key
                     and self.executors.can_commit_across_shards()
                 ):
-                    return self._exclusive(connection, self.executors.cross_shard, info)
+                    return self._dequeue_alone(connection, self.executors.cross_shard, info)
                 if group.admission_epoch != self.context.admission_epoch:
                     self.admission.refresh(group)
                 error = group.cached_rejections[info.admission_class]
@@ -144,7 +144,7 @@ class Dispatcher:
                     error = group.check_command(request, info, args) if group.validates_commands else None
                     if error is None:
                         if len(queue) > 1:
-                            self._extend(request, group)
+                            self._extend_request(request, group)
                         else:
                             queue.clear()
                             info.calls += 1
@@ -176,7 +176,7 @@ class Dispatcher:
         for _ in range(rest):
             self.clients.answer(connection, MOVED)
 
-    def _exclusive(
+    def _dequeue_alone(
         self, connection: Connection, executor: Executor, info: CommandInfo
     ) -> CommandGroup | None:
         """Dequeue the first command by itself, or return None until all earlier commands are answered."""
@@ -188,7 +188,7 @@ class Dispatcher:
 
     # -- batching
 
-    def _extend(self, request: CommandGroup, group: GroupHandle) -> None:
+    def _extend_request(self, request: CommandGroup, group: GroupHandle) -> None:
         """Dequeue the request's first command, and add the following ones that can be executed with it.
 
         Reads between two writes go through the log with them. Reads after the last write stay queued as

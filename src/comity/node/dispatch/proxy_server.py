@@ -18,7 +18,7 @@ from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.oom_votes import reject_growth
 from comity.node.dispatch.removals import only_removes
-from comity.node.groups.internal_requests import are_known, submit
+from comity.node.groups.internal_requests import are_valid_group_commands, submit
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
@@ -48,15 +48,15 @@ class ProxyServer:
     """Executes the commands in a connection's queue."""
     buffered_bytes: int = 0
     """The total size of the replies that are buffered until their request is complete."""
-    _seen: dict[int, DuplicateFilter] = field(default_factory=dict)
+    _duplicate_filter_by_peer: dict[int, DuplicateFilter] = field(default_factory=dict)
     _unused_parser: resp.RequestParser = field(default_factory=resp.RequestParser)
     """A parser that all internal connections share and never use, because creating one is expensive."""
 
     def on_relay(self, peer: int, number: int, relay: messages.Relay) -> None:
         """Execute a peer's proxied commands. The replies are sent back in one message when all are ready."""
-        if relay.importing and not are_known(relay.commands):
+        if relay.importing and not are_valid_group_commands(relay.commands):
             raise msgspec.ValidationError("a migration cannot contain these commands")
-        if not self._seen.setdefault(peer, DuplicateFilter()).is_new(relay):
+        if not self._duplicate_filter_by_peer.setdefault(peer, DuplicateFilter()).is_new(relay):
             return
         relayed = ProxiedRequest(peer, number, relay)
         connection = self._connection(relayed)

@@ -363,7 +363,7 @@ def _merge_in_key_order(fan_out: FanOut, router: KeyRouter) -> bytes:
     """Merge the replies into one array with an item for each key, in argument order."""
     found: dict[int, bytes] = {}
     for part in fan_out.parts:
-        items = [item for reply in part.replies for item in _items(reply)]
+        items = [item for reply in part.replies for item in _array_items(reply)]
         found.update(zip(part.positions, items, strict=True))
     return resp.array([found[position] for position in range(len(found))])
 
@@ -385,7 +385,9 @@ def _merge_key_lists(fan_out: FanOut, router: KeyRouter) -> bytes:
     for part in fan_out.parts:
         reply = part.replies[0]
         if part.group.number in router.leaving:
-            reply = resp.array([item for item in _items(reply) if _owns(router, part.group, _data(item))])
+            reply = resp.array(
+                [item for item in _array_items(reply) if _owns(router, part.group, _data(item))]
+            )
         head, _, body = reply.partition(b"\r\n")
         count += int(head[1:])
         bodies.append(body)
@@ -400,8 +402,8 @@ def _merge_scan_pages(fan_out: FanOut, router: KeyRouter) -> bytes:
     listed = []
     for part in fan_out.parts:
         _, _, body = part.replies[0].partition(b"\r\n")
-        end = _end(body, 0)
-        listed.append((part.group, int(_data(body[:end])), _items(body[end:])))
+        end = _bulk_end(body, 0)
+        listed.append((part.group, int(_data(body[:end])), _array_items(body[end:])))
     cursor = min([following for _, following, _ in listed if following], default=0)
     found = [
         item
@@ -419,8 +421,8 @@ def _merge_ranges(fan_out: FanOut, router: KeyRouter) -> bytes:
     following = b""
     for part in fan_out.parts:
         _, _, body = part.replies[0].partition(b"\r\n")
-        end = _end(body, 0)
-        following, items = body[:end], _items(body[end:])
+        end = _bulk_end(body, 0)
+        following, items = body[:end], _array_items(body[end:])
         room = limit - len(found)
         found += items[:room]
         if len(items) > room:
@@ -439,7 +441,7 @@ def _owns(router: KeyRouter, group: GroupHandle, key: bytes) -> bool:
     return router.route_key(key).number == group.number
 
 
-def _end(data: bytes, start: int) -> int:
+def _bulk_end(data: bytes, start: int) -> int:
     """Return the end offset of the RESP bulk string or null that begins at `start`."""
     end = data.index(b"\r\n", start) + 2
     size = int(data[start + 1 : end - 2]) if data[start] == 0x24 else -1  # "$"
@@ -450,11 +452,11 @@ def _data(item: bytes) -> bytes:
     return item[item.index(b"\r\n") + 2 : -2]
 
 
-def _items(reply: bytes) -> list[bytes]:
+def _array_items(reply: bytes) -> list[bytes]:
     """Split a RESP array of bulk strings into its encoded items."""
     found, at = [], reply.index(b"\r\n") + 2
     while at < len(reply):
-        end = _end(reply, at)
+        end = _bulk_end(reply, at)
         found.append(reply[at:end])
         at = end
     return found

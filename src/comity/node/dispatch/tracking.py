@@ -135,7 +135,7 @@ class TrackingTable:
                     self.readers.setdefault(key, {})[number] = tracking
                 else:
                     self._invalidate(tracking, [key])
-        for tracking in self._all():
+        for tracking in self._active_trackings():
             changed = expired if tracking.noloop and tracking.number in alone else keys
             for prefix in tracking.prefixes:
                 if found := [
@@ -153,14 +153,14 @@ class TrackingTable:
     def _invalidate_all(self) -> None:
         """Invalidate every client's whole cache."""
         self.readers.clear()
-        for tracking in self._all():
+        for tracking in self._active_trackings():
             self._invalidate(tracking, None)
 
     def prefixes(self) -> set[bytes]:
         """Return the BCAST prefixes of all clients."""
-        return {prefix for tracking in self._all() for prefix in tracking.prefixes}
+        return {prefix for tracking in self._active_trackings() for prefix in tracking.prefixes}
 
-    def _all(self) -> list[Tracking]:
+    def _active_trackings(self) -> list[Tracking]:
         return [each.tracking for each in self.tracked.values() if each.tracking is not None]
 
     def _invalidate(self, tracking: Tracking, keys: list[bytes] | None) -> None:

@@ -29,9 +29,9 @@ class WriteBarrier:
 
     context: NodeContext
     directory: KeyRouter
-    _next_ns: int = 0
+    _next_allowed_ns: int = 0
     _owner: object = None
-    _before: dict[int, tuple[Position | None, bool]] = field(default_factory=dict)
+    _state_at_start: dict[int, tuple[Position | None, bool]] = field(default_factory=dict)
     """For each log, its end when the barrier began and whether this node led it."""
 
     def __post_init__(self) -> None:
@@ -43,13 +43,13 @@ class WriteBarrier:
     def hold(self, owner: object) -> bool:
         """Begin the barrier. Return False if the previous one began too recently."""
         now_ns = self.context.now_ns
-        if now_ns < self._next_ns:
+        if now_ns < self._next_allowed_ns:
             return False
         self.on_timer()
-        self._owner, self._next_ns = owner, now_ns + MIN_INTERVAL_NS
+        self._owner, self._next_allowed_ns = owner, now_ns + MIN_INTERVAL_NS
         self.timer.set(now_ns + MAX_HOLD_NS)
-        self._before = {log.number: (_end_of(log), log.is_leader) for log in self._logs()}
-        self.context.at_barrier = {}
+        self._state_at_start = {log.number: (_end_of(log), log.is_leader) for log in self._logs()}
+        self.context.groups_at_barrier = {}
         return True
 
     def release(self, owner: object) -> dict[int, LogPosition]:
@@ -58,7 +58,7 @@ class WriteBarrier:
         """
         before, held = {}, False
         if owner == self._owner:
-            before, held, self._owner = self._before, self.timer.deadline_ns < NEVER, None
+            before, held, self._owner = self._state_at_start, self.timer.deadline_ns < NEVER, None
             self.on_timer()
         found = {}
         for log in self._logs():
@@ -72,8 +72,8 @@ class WriteBarrier:
 
     def on_timer(self) -> None:
         """Lift the barrier, on release or on timeout."""
-        self.context.dirty.update(self.context.at_barrier or {})
-        self.context.at_barrier = None
+        self.context.dirty.update(self.context.groups_at_barrier or {})
+        self.context.groups_at_barrier = None
         self.timer.set(NEVER)
 
 

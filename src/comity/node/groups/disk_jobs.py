@@ -78,16 +78,16 @@ class StorageJobs:
     _write_error: str = ""
     """The reason why the engine cannot write now, or "" if it can."""
     _retry_at_ns: int = 0
-    _retry_ns: int = RETRY_NS
+    _retry_delay_ns: int = RETRY_NS
     _flushing: bool = False
-    _due_ns: int = NEVER
-    _applied: bool = False
+    _flush_due_ns: int = NEVER
+    _flush_check_needed: bool = False
     _applied_bytes: int = 0
     """Bytes applied since the last flush began."""
     _measured_at_bytes: int = 0
     """The bytes applied since the last flush, as of the last measurement of the dirty bytes."""
     _flushing_bytes: int = 0
-    _journal_at_sync: int = 0
+    _wal_bytes_at_sync: int = 0
     _erasures: list[_Work] = field(default_factory=list)
     _finishing: bool = False
     _finished: bool = False
@@ -135,14 +135,14 @@ class StorageJobs:
             return
         if self._write_error:
             self.context.log_event("state engine writes again")
-            self._write_error, self.disk_full, self._retry_ns = "", False, RETRY_NS
+            self._write_error, self.disk_full, self._retry_delay_ns = "", False, RETRY_NS
             self.disk.on_engine_recovered()
         work.then()
         self.tick()
 
-    def try_now(self) -> None:
+    def retry_now(self) -> None:
         """Retry the failed job without further delay, because disk space has become available."""
-        self._retry_at_ns, self._retry_ns = 0, RETRY_NS
+        self._retry_at_ns, self._retry_delay_ns = 0, RETRY_NS
 
     def _fail(self, error: str) -> None:
         self.context.fail(f"the storage engine failed: {error}")
@@ -155,8 +155,8 @@ class StorageJobs:
             self.context.log_event("state engine cannot write, and is tried until it can", error=str(error))
         self._write_error = error.what
         self.disk_full = error.full
-        self._retry_at_ns = self.context.now_ns + self._retry_ns
-        self._retry_ns = min(2 * self._retry_ns, RETRY_MAX_NS)
+        self._retry_at_ns = self.context.now_ns + self._retry_delay_ns
+        self._retry_delay_ns = min(2 * self._retry_delay_ns, RETRY_MAX_NS)
 
     def _recover_engine(self) -> bool:
         """Try to make the engine writable again. This runs on the event loop, so there are no concurrent
@@ -188,20 +188,20 @@ class StorageJobs:
     def applied(self, size: int = 0) -> None:
         """Account for `size` applied bytes, and schedule a flush within one flush interval."""
         self._applied_bytes += size
-        self._applied = True
-        if self._due_ns == NEVER:
-            self._due_ns = self.context.now_ns + self.context.bounds.flush_interval_ns
+        self._flush_check_needed = True
+        if self._flush_due_ns == NEVER:
+            self._flush_due_ns = self.context.now_ns + self.context.bounds.flush_interval_ns
 
     def flush_soon(self) -> None:
         """Make a flush due now, because a caller waits for the engine to have the applied state."""
-        self._due_ns = self.context.now_ns
+        self._flush_due_ns = self.context.now_ns
 
     def logged(self) -> None:
         """After a WAL write, start a sync if enough of the WAL is unsynced. The write may finish long after
         the last apply, which would otherwise trigger this check.
         """
         if not self._flushing and self.unsynced_bytes >= self.context.bounds.log_bytes // 4:
-            self._applied = True
+            self._flush_check_needed = True
             self.tick()
 
     @property
@@ -224,7 +224,7 @@ class StorageJobs:
         """The bytes written to the WAL since the last completed sync began. They are replayed after
         a crash.
         """
-        return self.journal.bytes_written - self._journal_at_sync
+        return self.journal.bytes_written - self._wal_bytes_at_sync
 
     @property
     def pending_bytes(self) -> int:
@@ -236,7 +236,7 @@ class StorageJobs:
         `DiskHealth`.
         """
         bounds = self.context.bounds
-        late = self.context.now_ns >= self._due_ns
+        late = self.context.now_ns >= self._flush_due_ns
         if self._low_priority and self.context.now_ns >= self._low_priority_ns:
             self._start_low_priority()
         if self._flushing:
@@ -247,9 +247,9 @@ class StorageJobs:
             ):
                 self.disk.on_engine_stalled(self._write_error)
             return
-        if not (self._applied or late):
+        if not (self._flush_check_needed or late):
             return
-        self._applied = False
+        self._flush_check_needed = False
         dirty = 0
         if late or self._applied_bytes - self._measured_at_bytes >= bounds.flush_bytes // 64:
             self._measured_at_bytes = self._applied_bytes
@@ -265,12 +265,12 @@ class StorageJobs:
         if sync or much or (late and dirty) or self.full:
             self._flush(sync)
         elif late:
-            self._due_ns = NEVER
+            self._flush_due_ns = NEVER
         elif dirty >= LARGE_FLUSH_BYTES:
             interval_ns, context = bounds.flush_interval_ns, self.context
             own_ns = interval_ns * (2 * context.node % FLUSH_SLOTS) // FLUSH_SLOTS
             wait_ns = (own_ns - context.wall_ms * 1_000_000) % interval_ns
-            self._due_ns = min(self._due_ns, context.now_ns + wait_ns)
+            self._flush_due_ns = min(self._flush_due_ns, context.now_ns + wait_ns)
 
     def sync(self) -> None:
         """Start a sync of everything applied so far, unless a flush is in progress."""
@@ -284,12 +284,12 @@ class StorageJobs:
         """Return the time at which a flush, a retry or a low-priority snapshot read is due."""
         if self._waiting and self._running is None:
             return self._retry_at_ns
-        due_ns = NEVER if self._flushing else self._due_ns
+        due_ns = NEVER if self._flushing else self._flush_due_ns
         return min(due_ns, self._low_priority_ns) if self._low_priority else due_ns
 
     def _flush(self, sync: bool) -> None:
         self._flushing = True
-        self._due_ns = NEVER
+        self._flush_due_ns = NEVER
         self._flushing_bytes, self._applied_bytes, self._measured_at_bytes = self._applied_bytes, 0, 0
         flushes = []
         for group in self.replicas.values():
@@ -318,14 +318,14 @@ class StorageJobs:
                 group.machine.end_flush(job)
                 self.context.dirty[group.key] = None  # It may have waited for this to apply more.
             if sync:
-                self._journal_at_sync = logged
+                self._wal_bytes_at_sync = logged
                 self._waiting.extend(erasures)
-                self._synced()
+                self._on_synced()
 
         self.add("sync" if sync else "flush", run, then)
         self.on_flush_begin()
 
-    def _synced(self) -> None:
+    def _on_synced(self) -> None:
         """Let each replica compact its log, now that the flushed state is durable."""
         for group in self.replicas.values():
             group.compact(self.context.now_ns)

@@ -18,7 +18,15 @@ IDEMPOTENT = frozenset(command.name for command in two_phase.COMMANDS)
 """The internal commands that are safe to send repeatedly."""
 UNWRAPPABLE_FLAGS = frozenset({"script", "internal"})
 """The flags of the commands that cannot be wrapped in CLIENT ONCE."""
-NOT_DONE = (b"-TRYAGAIN", b"-CLUSTERDOWN", b"-LOADING", b"-MISCONF", b"-OOM", b"-NOPERM", b"-NOAUTH")
+NOT_EXECUTED_PREFIXES = (
+    b"-TRYAGAIN",
+    b"-CLUSTERDOWN",
+    b"-LOADING",
+    b"-MISCONF",
+    b"-OOM",
+    b"-NOPERM",
+    b"-NOAUTH",
+)
 """The prefixes of the errors with which a node rejects a command before it reaches the log."""
 NODE_CLIENT_PREFIX = b"node:"
 """The prefix of the client IDs that nodes generate."""
@@ -58,7 +66,9 @@ class InflightRequest(msgspec.Struct, eq=False):
         if not self.retried or len(replies) != len(self.run.validated):
             return replies
         return [
-            INDETERMINATE if route.kind != READ and reply.startswith(NOT_DONE) and reply != MOVED else reply
+            INDETERMINATE
+            if route.kind != READ and reply.startswith(NOT_EXECUTED_PREFIXES) and reply != MOVED
+            else reply
             for (route, _, _), reply in zip(self.run.validated, replies, strict=True)
         ]
 
@@ -69,9 +79,9 @@ class ProxyRequestIds:
     def __init__(self, context: NodeContext) -> None:
         self.context = context
         self._secret = context.random_bytes(8).hex().encode()
-        self._free: list[tuple[int, int]] = []
+        self._free_ids: list[tuple[int, int]] = []
         """The unused client IDs, each with its last sequence number."""
-        self._made = 0
+        self._ids_created = 0
 
     def build_request(self, run: CommandGroup, target: int, logged: bool) -> InflightRequest:
         """Build the request for a batch, and decide whether it can be retried. If the group has a log, a
@@ -92,10 +102,10 @@ class ProxyRequestIds:
         return inflight
 
     def _wrap(self, inflight: InflightRequest, args: list[bytes]) -> list[bytes]:
-        if not self._free:
-            self._made += 1
-            self._free.append((self._made, 0))
-        name, used = self._free.pop()
+        if not self._free_ids:
+            self._ids_created += 1
+            self._free_ids.append((self._ids_created, 0))
+        name, used = self._free_ids.pop()
         inflight.client_ids.append((name, used + 1))
         client = b"%b%b:%d" % (NODE_CLIENT_PREFIX, self._secret, name)
         return [b"CLIENT", b"ONCE", client, b"%d" % (used + 1), *args]
@@ -111,14 +121,14 @@ class ProxyRequestIds:
         if replies == [FORGOTTEN]:
             return False
         if replies == [OK]:
-            self._free += inflight.client_ids
+            self._free_ids += inflight.client_ids
             return True
         checked = zip(inflight.run.validated, replies, strict=False)
         answers = [reply for (route, _, _), reply in checked if route.kind == LOG]
         for (name, used), reply in zip(inflight.client_ids, answers, strict=False):
             # Reuse IDs where possible: each abandoned one takes up space in the log's shared table of
             # clients.
-            known = used > 1 or not reply.startswith(NOT_DONE)
+            known = used > 1 or not reply.startswith(NOT_EXECUTED_PREFIXES)
             if known and not reply.startswith(b"-INDETERMINATE"):
-                self._free.append((name, used))
+                self._free_ids.append((name, used))
         return True

@@ -26,7 +26,7 @@ _UNUSED_PARSER = resp.RequestParser()
 """Shared by all internal sessions. They receive no bytes, and a parser is expensive to create."""
 
 
-def are_known(commands: list[list[bytes]]) -> bool:
+def are_valid_group_commands(commands: list[list[bytes]]) -> bool:
     """Return whether the list is not empty, and each command is one that groups execute, with valid arity."""
     routes = [ROUTES.get(args[0]) for args in commands]
     return bool(routes) and all(

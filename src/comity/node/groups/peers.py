@@ -86,7 +86,7 @@ class Peers:
         """The last report of a peer contradicting this node's committed entries. One of the two nodes is
         faulty.
         """
-        self._introduced: dict[int, str] = {}
+        self._handshake_addresses: dict[int, str] = {}
         self._handshakes: dict[int, tuple[int, str]] = {}
         """The incarnation and the data directory name in each peer's last handshake."""
         self._join_tokens: dict[int, str] = {}
@@ -98,7 +98,7 @@ class Peers:
         self.lost_state = ""
         """A peer's report that this node has lost its state. The node then ignores all peers until it is
         restarted, so that it cannot form a quorum with members that have no record of it."""
-        self._counted: set[int] = set()
+        self._current_and_former_members: set[int] = set()
         """The current and former members, whose votes and acknowledgements may have counted towards
         a quorum.
         """
@@ -108,19 +108,19 @@ class Peers:
         """The time and the reason of each peer's last rejection of this node's handshake."""
         self.members: frozenset[int] = frozenset()
         """The current members of the metadata group, according to this node's replica."""
-        self._shared: dict[int, int] = {}
+        self._shared_label_counts: dict[int, int] = {}
         """The number of location labels that each node has in common with this one."""
-        self._removed_by = 0
+        self._removal_reported_at_index = 0
         """The applied index of a member that has reported this node as removed from the cluster."""
 
     def place(self, machines: Mapping[int, Machine]) -> None:
         """Record the location of each node, for `nearest`."""
         here = self.config.machine
-        self._shared = {node: shared_labels(here, machine) for node, machine in machines.items()}
+        self._shared_label_counts = {node: shared_labels(here, machine) for node, machine in machines.items()}
 
     def nearest(self, nodes: Sequence[int]) -> list[int]:
         """Return the nodes among `nodes` that share the most location labels with this one."""
-        near = [self._shared.get(node, 0) for node in nodes]
+        near = [self._shared_label_counts.get(node, 0) for node in nodes]
         return [node for node, count in zip(nodes, near, strict=True) if count == max(near)]
 
     def link_up(self, peer: NodeId, formats: Formats | None = None) -> None:
@@ -133,7 +133,7 @@ class Peers:
             self.up.add(peer)
             self.since_ns[peer] = self.context.now_ns
             self.context.log_event("peer linked", peer=peer)
-            self._count_voters()
+            self._update_quorum()
         for group in self.directory.replicas.values():
             group.on_link_up(peer)
         self.listener.on_link_up(peer)
@@ -153,7 +153,9 @@ class Peers:
         from the new leader but never reply. A node that returns with a different data directory is rejected:
         it has lost its votes and acknowledged writes, so counting it again could undo committed decisions.
         """
-        if (rejection := self.check_join_token(peer, directory, invitation)) and not self._chartered(peer):
+        if (rejection := self.check_join_token(peer, directory, invitation)) and not self._shares_charter(
+            peer
+        ):
             return rejection
         if rejection := self.directory_rejection(peer, incarnation, directory):
             self.lost_data[peer] = rejection
@@ -167,13 +169,13 @@ class Peers:
             self._join_tokens[peer] = invitation
             self.read[peer] = formats
         self._record_directory(peer, directory)
-        known = peer in self._introduced or len(self._introduced) < MAX_HANDSHAKE_PEERS
+        known = peer in self._handshake_addresses or len(self._handshake_addresses) < MAX_HANDSHAKE_PEERS
         if peer != self.context.node and known and address:
-            self._introduced[peer] = address
+            self._handshake_addresses[peer] = address
             self.members_changed()
         return self.unreadable(peer, formats)
 
-    def _chartered(self, peer: NodeId) -> bool:
+    def _shares_charter(self, peer: NodeId) -> bool:
         """Return whether the peer shares a Byzantine keyspace with this node.
 
         The metadata group is not trusted there, so the catalogue must not be able to disconnect such a peer.
@@ -183,7 +185,7 @@ class Peers:
     def _record_directory(self, peer: NodeId, directory: str) -> None:
         """Queue a WAL record with the name of a member's data directory, unless one is already known."""
         journal = self.jobs.journal
-        if directory and peer in self._counted and peer not in journal.directories:
+        if directory and peer in self._current_and_former_members and peer not in journal.directories:
             journal.record_directories({peer: directory})
             self.listener.on_directory_recorded()
 
@@ -199,7 +201,7 @@ class Peers:
             node: name
             for node, name in names.items()
             if node != self.context.node and journal.directories.get(node) != name
-            if not self._chartered(node)
+            if not self._shares_charter(node)
         }
         if changed:
             journal.record_directories(changed)
@@ -216,7 +218,7 @@ class Peers:
         them.
         """
         core = self.directory.default.core
-        if peer == core.leader or peer in core.members.voters or self._chartered(peer):
+        if peer == core.leader or peer in core.members.voters or self._shares_charter(peer):
             return ""
         return self.check_join_token(peer, directory, self._join_tokens[peer])
 
@@ -248,7 +250,11 @@ class Peers:
         lives, last = self._handshakes.get(peer, (0, ""))
         replaced = directory and recorded and directory != recorded
         # The incarnations of a wrong directory that was once accepted say nothing about the recorded one.
-        stale = incarnation < lives and peer in self._counted and (not recorded or last in ("", recorded))
+        stale = (
+            incarnation < lives
+            and peer in self._current_and_former_members
+            and (not recorded or last in ("", recorded))
+        )
         if not (replaced or stale):
             return ""
         return (
@@ -274,7 +280,7 @@ class Peers:
             self.context.log_event(
                 "peer lost", peer=peer, address=self.links.get(peer, ""), process_gone=refused
             )
-            self._count_voters()
+            self._update_quorum()
         for group in self.directory.active_groups():
             group.on_peer_lost(peer, refused)
         if refused:
@@ -282,7 +288,7 @@ class Peers:
                 group.core.peer_lost(self.context.now_ns, peer)
                 self.scheduler.on_input(group)
 
-    def _count_voters(self) -> None:
+    def _update_quorum(self) -> None:
         """Update `quorum`, and log an event when it changes."""
         voters = self.directory.default.core.members.voters
         missing = [node for node in voters if node not in self.up and node != self.context.node]
@@ -298,7 +304,7 @@ class Peers:
 
     def members_changed(self) -> None:
         """Recompute the peers to connect to, after the membership of a group may have changed."""
-        links: dict[int, str] = dict(self._introduced)
+        links: dict[int, str] = dict(self._handshake_addresses)
         for group in (*self.directory.logs(), *self.directory.chartered.values()):
             for member in group.known_members():  # An address in a charter takes precedence.
                 if member.node != self.context.node and member.peer:
@@ -310,11 +316,11 @@ class Peers:
             self.links = links
             self.links_changed = True
         self.members = frozenset(self.directory.default.core.members.everyone())
-        self._counted.update(self.members)
+        self._current_and_former_members.update(self.members)
         for peer, (_, directory) in self._handshakes.items():
             if peer not in self.rejected:
                 self._record_directory(peer, directory)
-        self._count_voters()
+        self._update_quorum()
         self.listener.on_members_changed()
 
     def member(self, node: NodeId) -> Member | None:
@@ -391,7 +397,7 @@ class Peers:
         if peer in self.members and not default.core.leader and index > default.machine.applied:
             if not self.removed:
                 self.context.log_event("this node was removed from the cluster", said_by=peer)
-            self._removed_by = index
+            self._removal_reported_at_index = index
 
     # -- queries
 
@@ -411,7 +417,7 @@ class Peers:
         default = self.directory.default
         if self.members and self.context.node not in self.members:
             return True
-        return not default.core.leader and self._removed_by > default.machine.applied
+        return not default.core.leader and self._removal_reported_at_index > default.machine.applied
 
     def refusal(self) -> str:
         """Return a message about a peer's recent rejection of this node's handshake, or about the loss of

@@ -56,7 +56,7 @@ class GroupProxy(RemoteGroup):
         self.request_ids = ProxyRequestIds(context)
         self.waiting_bytes = 0
         self._epoch = 0
-        self._behind_ns: dict[int, int] = {}
+        self._lag_reported_ns: dict[int, int] = {}
         """The time at which each replica last reported that it lags."""
 
     def apply_view(self, view: View) -> None:
@@ -169,9 +169,9 @@ class GroupProxy(RemoteGroup):
             linked = [node for node in linked if node in peers.members] or linked
             linked = [node for node in linked if node in peers.up] or linked
         linked = [node for node in linked if now - peers.since_ns.get(node, 0) >= WARM_UP_NS] or linked
-        if not self._behind_ns:
+        if not self._lag_reported_ns:
             return linked
-        late = {node for node, since_ns in self._behind_ns.items() if now - since_ns < AVOID_LAGGING_NS}
+        late = {node for node, since_ns in self._lag_reported_ns.items() if now - since_ns < AVOID_LAGGING_NS}
         return [node for node in linked if node not in late] or linked[:1]
 
     def _target(self, able: Sequence[int], run: CommandGroup, level: str) -> int:
@@ -197,7 +197,7 @@ class GroupProxy(RemoteGroup):
             return True
         self._finish(relayed.request)
         if inflight.may_decline and BEHIND in relayed.replies:
-            self._behind_ns[peer] = self.context.now_ns
+            self._lag_reported_ns[peer] = self.context.now_ns
             self._send(inflight)
             self._sort_requests()
             return True

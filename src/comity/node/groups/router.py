@@ -22,11 +22,11 @@ from comity.store.scan import LISTING, keyspace_of
 
 PLACEHOLDER_NUMBERS = (0xFFFF_FFFE, 0xFFFF_FFFD, 0xFFFF_FFFC)
 """Group numbers that no real group can have."""
-SEVERAL = (
+CROSSSLOT_ERROR = (
     "CROSSSLOT Keys in request don't belong to the same keyspace or shard: nothing was done; use "
     "one keyspace and a hash tag, as in o:{7}a and o:{7}b"
 )
-STARTING = "LOADING this node has not loaded the list of keyspaces yet"
+LOADING_ERROR = "LOADING this node has not loaded the list of keyspaces yet"
 
 
 class KeyRouter:
@@ -37,10 +37,10 @@ class KeyRouter:
         unknown, several, held = PLACEHOLDER_NUMBERS
         self.unknown: GroupHandle = UnavailableGroup(context, unknown, "?", protocol)
         """The placeholder for keys whose keyspace this node does not know yet."""
-        self.unknown.close(STARTING)
+        self.unknown.close(LOADING_ERROR)
         self.several: GroupHandle = UnavailableGroup(context, several, "?", protocol)
         """The placeholder for commands whose keys are in several groups."""
-        self.several.close(SEVERAL)
+        self.several.close(CROSSSLOT_ERROR)
         self.migrating: GroupHandle = MigratingGroup(context, held, "?", protocol)
         """The placeholder for keys that are frozen for a migration."""
         self.replicas: dict[int, Replica] = {}

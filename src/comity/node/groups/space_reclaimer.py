@@ -35,7 +35,7 @@ COPY_BYTES = 2 << 20
 """A replicated log up to this size is copied into a new segment, so that it pins no older one."""
 ROTATION_INTERVALS = 8
 """The WAL is left alone if the current write rate replaces it within this many intervals."""
-PASSES = 3
+WAL_SHORTENING_PASSES = 3
 """The number of timer runs needed to shorten the WAL: one each for a sync, the truncation of the replicated
 logs, and the start of a new segment, in that order.
 """
@@ -65,17 +65,17 @@ class SpaceReclaimer:
     """The storage engine's table files, or None for an engine that has no files."""
     copy_bytes: int = 0
     """Replicated logs up to this size are copied into the next WAL segment."""
-    _passes: int = 0
-    _written: int = 0
+    _wal_passes_left: int = 0
+    _last_wal_bytes_written: int = 0
     """The WAL's `bytes_written` when the timer last fired."""
     _usage: dict[int, _Usage] = field(default_factory=dict)
-    _erased: int = 0
+    _dropped_groups_queued: int = 0
     """The number of dropped groups in the WAL's `forgotten` list that have been queued for compaction."""
     _ranges: dict[bytes, bytes] = field(default_factory=dict)
     """The ranges of engine keys to compact, as end -> start."""
     _compacting: bool = False
     _retry_ns: int = 0
-    _swept: bool = False
+    _full_compaction_queued: bool = False
     """Whether a compaction of all groups has been queued, to remove garbage left from before the node
     started.
     """
@@ -94,7 +94,7 @@ class SpaceReclaimer:
         # Leaderless groups do not store their size, so it is unknown after a restart.
         known = all(group.has_log for group in self.jobs.replicas.values())
         if known and tables.table_bytes(*layout.ALL_GROUPS) > 2 * live + WAL_BYTES:
-            self._sweep()
+            self._queue_full_compaction()
 
     def on_flush_begin(self) -> None:
         """Record the group sizes that the flush writes, and set the timer."""
@@ -111,23 +111,28 @@ class SpaceReclaimer:
         if jobs.context.stopping:
             return
         full = bool(jobs.disk.problems)
-        written, self._written = jobs.journal.bytes_written - self._written, jobs.journal.bytes_written
-        if not self._passes and jobs.journal.size > WAL_BYTES + (0 if full else ROTATION_INTERVALS * written):
-            self._passes = PASSES
-        if self._passes:
-            self._passes -= 1
+        written, self._last_wal_bytes_written = (
+            jobs.journal.bytes_written - self._last_wal_bytes_written,
+            jobs.journal.bytes_written,
+        )
+        if not self._wal_passes_left and jobs.journal.size > WAL_BYTES + (
+            0 if full else ROTATION_INTERVALS * written
+        ):
+            self._wal_passes_left = WAL_SHORTENING_PASSES
+        if self._wal_passes_left:
+            self._wal_passes_left -= 1
             self._shorten_wal(full)
         if self.tables is not None:
             if full and jobs.unsynced_bytes:
                 jobs.flush_soon()
             self._find_garbage(self.tables, full)
             self._compact(self.tables)
-        if self._passes or self._ranges or jobs.journal.size > WAL_BYTES or (full and self.tables):
+        if self._wal_passes_left or self._ranges or jobs.journal.size > WAL_BYTES or (full and self.tables):
             self.timer.set(jobs.context.now_ns + self._interval_ns)
 
     @property
     def _interval_ns(self) -> int:
-        return SHORT_INTERVAL_NS if self._passes or self.jobs.disk.problems else INTERVAL_NS
+        return SHORT_INTERVAL_NS if self._wal_passes_left or self.jobs.disk.problems else INTERVAL_NS
 
     # -- the WAL
 
@@ -149,7 +154,7 @@ class SpaceReclaimer:
             journal.rotate()
         elif journal.current_bytes > copied + WAL_BYTES // 2:
             journal.rotate()  # Otherwise new records would keep pinning the segment.
-        if self._passes and jobs.unsynced_bytes:
+        if self._wal_passes_left and jobs.unsynced_bytes:
             jobs.sync()
 
     def _truncate(self, group: Replica, max_bytes: int) -> None:
@@ -168,20 +173,20 @@ class SpaceReclaimer:
             peak = max(size, before[number].peak if number in before else 0)
             self._usage[number] = _Usage(size, peak, group.has_log)
 
-    def _sweep(self) -> None:
-        self._swept = True
+    def _queue_full_compaction(self) -> None:
+        self._full_compaction_queued = True
         self._queue(*layout.ALL_GROUPS)
 
     def _queue(self, start: bytes, end: bytes) -> None:
         self._ranges[end] = start
 
     def _find_garbage(self, tables: Tables, full: bool) -> None:
-        if full and not self._swept:
-            self._sweep()
+        if full and not self._full_compaction_queued:
+            self._queue_full_compaction()
         forgotten = self.jobs.journal.forgotten
-        for number in forgotten[self._erased :]:
+        for number in forgotten[self._dropped_groups_queued :]:
             self._queue(*layout.group_range(number))
-        self._erased = len(forgotten)
+        self._dropped_groups_queued = len(forgotten)
         factor = FULL_DISK_REWRITE_FACTOR if full else REWRITE_FACTOR
         for number, usage in self._usage.items():
             freed, keys = usage.peak - usage.size, layout.group_range(number)

@@ -13,20 +13,20 @@ from typing import NamedTuple
 from comity.node.runtime.messages import GroupStatus, NodeStatus
 from comity.node.runtime.metrics import BUCKETS_NS
 
-SLOW_NS = 100_000_000
+SLOW_FSYNC_NS = 100_000_000
 MIN_SLOW_FSYNCS = 3
 """Slow WAL fsyncs required between two evaluations. One or two may be just a brief disk stall."""
 DISK_FREE_DIVISOR = 10
-CERTIFICATE_S = 14 * 86_400
+CERTIFICATE_WARNING_S = 14 * 86_400
 MAX_CLOCK_SKEW_MS = 2_000
-FULL = 0.8
+QUEUE_FULL_SHARE = 0.8
 BUSY = 0.8
-HOT = 0.5
-HOT_KEY = 0.25
+HOT_SHARD_SHARE = 0.5
+HOT_KEY_SHARE = 0.25
 RESENT_PER_S = 0.2
 DAY_S = 86_400
 MAX_DIGITS = 15
-BACKUP_S = 30
+MAX_BACKUP_AGE_S = 30
 VERDICT_MAX_AGE_S = 3600
 """Consistency probe verdicts older than this are ignored."""
 
@@ -101,9 +101,9 @@ def slow_disk(cluster: AlertInput) -> Findings:
         if last is None or last.incarnation != status.incarnation:
             continue
         counts = [now - then for now, then in zip(status.sync[1:], last.sync[1:], strict=True)]
-        slow = sum(counts[sum(edge <= SLOW_NS for edge in BUCKETS_NS) :])
+        slow = sum(counts[sum(edge <= SLOW_FSYNC_NS for edge in BUCKETS_NS) :])
         if slow >= MIN_SLOW_FSYNCS and 100 * slow > sum(counts):
-            text = f"{slow} of {sum(counts)} WAL fsyncs took over {SLOW_NS // 1_000_000} ms"
+            text = f"{slow} of {sum(counts)} WAL fsyncs took over {SLOW_FSYNC_NS // 1_000_000} ms"
             found[f"node {node}"] = text
     return found
 
@@ -122,7 +122,7 @@ def certificate_expiring(cluster: AlertInput) -> Findings:
     found = {}
     for node, status in cluster.statuses.items():
         left_s = status.certificate_ends_s - cluster.wall_s
-        if status.certificate_ends_s and left_s < CERTIFICATE_S:
+        if status.certificate_ends_s and left_s < CERTIFICATE_WARNING_S:
             ended = "has expired" if left_s <= 0 else f"expires in {int(left_s // DAY_S)} days"
             found[f"node {node}"] = f"its certificate {ended}"
     return found
@@ -175,7 +175,7 @@ def queue_full_soon(cluster: AlertInput) -> Findings:
         )
         for node, status in cluster.statuses.items()
         for group in status.groups
-        if group.waiting > FULL * cluster.commands_waiting
+        if group.waiting > QUEUE_FULL_SHARE * cluster.commands_waiting
     }
 
 
@@ -206,7 +206,7 @@ def hot_key(cluster: AlertInput) -> Findings:
         if node in cluster.previous
         and is_cpu_saturated(cluster.previous[node], status, cluster.elapsed_s[node])
         for key in status.keys
-        if key.share > HOT_KEY
+        if key.share > HOT_KEY_SHARE
     }
 
 
@@ -222,7 +222,7 @@ def hot_shard(cluster: AlertInput) -> Findings:
             {group.number: max(0, group.commands - known.get(group.number, 0)) for group in status.groups}
         )
         ((number, count),) = new.most_common(1) or ((0, 0),)
-        if len(new) > 1 and count > HOT * new.total() > 0:
+        if len(new) > 1 and count > HOT_SHARD_SHARE * new.total() > 0:
             name = cluster.names.get(number, number)
             found[f"keyspace {name}"] = (
                 f"receives {count / new.total():.0%} of the commands on node {node}, whose CPU is saturated"
@@ -237,7 +237,7 @@ def backup_old(cluster: AlertInput) -> Findings:
     ]
     age_ms, trouble = min(backups, default=(0, ""))
     text = f"no complete recovery point in the last {age_ms // 1000} s: {trouble or 'the target is slow'}"
-    return {"cluster": text} if age_ms > 1000 * BACKUP_S else {}
+    return {"cluster": text} if age_ms > 1000 * MAX_BACKUP_AGE_S else {}
 
 
 def backup_unverified(cluster: AlertInput) -> Findings:
@@ -246,7 +246,7 @@ def backup_unverified(cluster: AlertInput) -> Findings:
     return {"cluster": reason} if reason else {}
 
 
-_BUSY = (
+_CPU_SHARE_EXPRESSION = (
     "(rate(process_cpu_seconds_total{job='comity'}[2m]) + rate(comity_processor_lacked_seconds_total[2m]))"
 )
 RULES = (
@@ -356,7 +356,7 @@ RULES = (
         "hot-shard",
         "One shard receives most of the commands on a node whose CPU is saturated.",
         "[Split the keyspace](../operating/scaling.md) into more shards.",
-        f"{_BUSY} > {BUSY}",
+        f"{_CPU_SHARE_EXPRESSION} > {BUSY}",
         hot_shard,
         60,
     ),
@@ -365,7 +365,7 @@ RULES = (
         "One key receives more than 25% of the commands on a node whose CPU is saturated.",
         "Find the key in the dashboard's Commands view. Use [client-side "
         "caching](../developing/caching.md), or spread the value over several keys.",
-        f"comity_hottest_key_share > {HOT_KEY} and on (instance) ({_BUSY} > {BUSY})",
+        f"comity_hottest_key_share > {HOT_KEY_SHARE} and on (instance) ({_CPU_SHARE_EXPRESSION} > {BUSY})",
         hot_key,
         60,
     ),
@@ -374,7 +374,7 @@ RULES = (
         "The latest complete recovery point is more than 30 s old.",
         "Run `comity backup status` for [the cause](../operating/backup.md#troubleshooting). Usually "
         "the backup process stopped, the target rejects writes, or a keyspace is unavailable.",
-        f"min(comity_backup_age_seconds) > {BACKUP_S}",
+        f"min(comity_backup_age_seconds) > {MAX_BACKUP_AGE_S}",
         backup_old,
         0,
     ),

@@ -71,7 +71,7 @@ class NodeContext:
         """Whether shutdown has finished draining clients, so that new commands are rejected."""
         self.dirty: dict[int, None] = {}
         """The schedule keys of the groups that have work in this turn, as an ordered set."""
-        self.at_barrier: dict[int, None] | None = None
+        self.groups_at_barrier: dict[int, None] | None = None
         """The groups that wait at the backup's write barrier; None while there is no barrier."""
         self.backup_buffer = BackupBuffer(config.bounds.backup_bytes)
         self.undecided: dict[int, None] = {}
@@ -90,7 +90,7 @@ class NodeContext:
         """The (task ID, function) pairs that this turn hands to the thread pool."""
         self.task_callbacks: dict[int, Callable[[], None]] = {}
         """The completion callback of each unfinished thread pool task, by task ID."""
-        self._tasks = 0
+        self._last_task_id = 0
         self.engine_calls: list[EngineCall] = []
         """The calls to external backends that this turn hands to the I/O driver."""
         self._entropy = config.entropy or b"%d %d" % (config.node, incarnation)
@@ -125,9 +125,9 @@ class NodeContext:
 
         `work` must not touch the node's state.
         """
-        self._tasks += 1
-        self.task_callbacks[self._tasks] = then
-        self.offloaded.append((self._tasks, work))
+        self._last_task_id += 1
+        self.task_callbacks[self._last_task_id] = then
+        self.offloaded.append((self._last_task_id, work))
 
     def call_engine(
         self,

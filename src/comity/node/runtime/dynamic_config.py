@@ -18,7 +18,7 @@ from comity.store.commands import encodings
 
 VALUE_BYTES = 256
 UNITS = {"": 1, "b": 1, "k": 1000, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
-EVENTS = "g$lshzxetd"
+ALL_EVENT_CLASSES = "g$lshzxetd"
 """The classes of notifications that `A` stands for."""
 POLICIES = (
     *("noeviction", "allkeys-lru", "allkeys-lfu", "allkeys-random"),
@@ -86,10 +86,14 @@ def one_of(*words: str) -> Callable[[str], str]:
 
 def events(text: str) -> str:
     """Validate and normalize the event classes of `notify-keyspace-events`."""
-    if not set(text) <= set(EVENTS) | set("AKEnm"):
+    if not set(text) <= set(ALL_EVENT_CLASSES) | set("AKEnm"):
         raise SettingError("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
-    wanted = set(text) | set(EVENTS if "A" in text else "")
-    classes = "A" if set(EVENTS) <= wanted else "".join(each for each in EVENTS if each in wanted)
+    wanted = set(text) | set(ALL_EVENT_CLASSES if "A" in text else "")
+    classes = (
+        "A"
+        if set(ALL_EVENT_CLASSES) <= wanted
+        else "".join(each for each in ALL_EVENT_CLASSES if each in wanted)
+    )
     return classes + "".join(each for each in "KEmn" if each in wanted)
 
 

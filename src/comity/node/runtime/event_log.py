@@ -41,7 +41,7 @@ class EventRecorder:
         """The hybrid time of the latest event that this node knows of, on any node."""
         self.unannounced = False
         """Whether some peer may not have received `newest` yet."""
-        self._announced: dict[int, int] = {}
+        self._announced_time_by_peer: dict[int, int] = {}
         self._clocks = clocks
         self._sink = sink
         self._rate_limiter = EventRateLimiter()
@@ -66,10 +66,12 @@ class EventRecorder:
     def announce(self, frames: dict[int, list[Envelope]], peers: Collection[int]) -> None:
         """Prepend the latest event time to the frames for peers that have not received it."""
         for peer, envelopes in frames.items():
-            if self._announced.get(peer) != self.newest:
-                self._announced[peer] = self.newest
+            if self._announced_time_by_peer.get(peer) != self.newest:
+                self._announced_time_by_peer[peer] = self.newest
                 envelopes.insert(0, (0, KIND_TIME, encode(EventTime(self.newest))))
-                self.unannounced = any(self._announced.get(peer) != self.newest for peer in peers)
+                self.unannounced = any(
+                    self._announced_time_by_peer.get(peer) != self.newest for peer in peers
+                )
 
     def on_time(self, peer: int, number: int, message: EventTime) -> None:
         """Advance the hybrid clock to a peer's, so that events caused by its next messages sort later."""
@@ -81,7 +83,7 @@ class EventRecorder:
             self.record(PEER_CLOCK_AHEAD, peer=peer, ahead_s=ahead_ns // 1_000_000_000)
             return
         self.newest, self.unannounced = at_ns, True
-        self._announced[peer] = at_ns
+        self._announced_time_by_peer[peer] = at_ns
 
 
 def _events_after(events: deque[Event], time: int) -> Iterator[Event]:

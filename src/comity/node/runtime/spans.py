@@ -21,11 +21,11 @@ can stay open that long if, for example, its group was dropped.
 """
 MAX_LINKS = 32
 CONVERT_BATCH = 128
-LOST = "span did not finish"
+UNFINISHED_SPAN_ERROR = "span did not finish"
 _TRACEPARENT = re.compile(
     r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
 )
-_TRACE = re.compile("[0-9a-f]{32}")
+_TRACE_ID = re.compile("[0-9a-f]{32}")
 
 
 class SpanContext(msgspec.Struct, frozen=True, gc=False):
@@ -50,7 +50,7 @@ def parse_traceparent(text: str) -> tuple[SpanContext, bool] | None:
 
 def is_trace_id(name: str) -> bool:
     """Return whether `name` is a well-formed trace ID."""
-    return _TRACE.fullmatch(name) is not None
+    return _TRACE_ID.fullmatch(name) is not None
 
 
 class ActiveSpan(msgspec.Struct, eq=False, gc=False):
@@ -107,7 +107,7 @@ class Tracer:
         """The spans of client requests with their sequence numbers, so that listing them needs no scan."""
         self._clocks = clocks
         self._next_id = chain.from_iterable(_random_ids(seed)).__next__
-        self._ahead_ns = 0
+        self._unix_offset_ns = 0
         """The estimated offset of Unix time from the monotonic clock."""
 
     def begin(
@@ -122,7 +122,7 @@ class Tracer:
         )
         for oldest in self.open.values():
             if now_ns - oldest.began_ns > MAX_OPEN_NS or len(self.open) >= MAX_OPEN:
-                self.end(oldest, LOST)
+                self.end(oldest, UNFINISHED_SPAN_ERROR)
             break
         self.open[own] = found
         return found
@@ -163,16 +163,16 @@ class Tracer:
         ended, self._ended = self._ended, []
         for active in ended:
             ahead_ns = active.ended_ms * 1_000_000 - active.ended_ns
-            if not 0 <= self._ahead_ns - ahead_ns < 2_000_000:
+            if not 0 <= self._unix_offset_ns - ahead_ns < 2_000_000:
                 # Unix time is truncated to milliseconds, so the largest offset seen is the most accurate.
-                self._ahead_ns = ahead_ns
+                self._unix_offset_ns = ahead_ns
             span = Span(
                 active.context.trace,
                 active.context.span,
                 active.parent,
                 self.node,
                 active.name,
-                (active.began_ns + self._ahead_ns) // 1000,
+                (active.began_ns + self._unix_offset_ns) // 1000,
                 max(0, active.ended_ns - active.began_ns) // 1000,
                 active.fields,
                 [link.traceparent() for link in active.links] if active.links else [],

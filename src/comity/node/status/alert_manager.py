@@ -43,16 +43,16 @@ class AlertManager:
     """Sends a notification, see `DriverHooks.send_alert`."""
     _detected_ns: dict[str, tuple[int, int]] = field(default_factory=dict)
     """The first and the latest time at which each alert's condition was detected."""
-    _samples: dict[int, tuple[NodeStatus, ...]] = field(default_factory=dict)
+    _status_samples: dict[int, tuple[NodeStatus, ...]] = field(default_factory=dict)
     """The last two distinct statuses of each node, from which the rules compute rates."""
-    _firing: Mapping[str, str] = field(default_factory=dict)
+    _firing_conditions: Mapping[str, str] = field(default_factory=dict)
     """The message of each alert whose condition held in the latest evaluation."""
     _evaluated_ns: int = 0
-    _changing: bool = False
+    _change_in_flight: bool = False
     """Whether a catalogue change for alerts is in flight."""
-    _notifying: set[str] = field(default_factory=set)
+    _notifications_in_flight: set[str] = field(default_factory=set)
     """The alerts whose notification is being sent."""
-    _notified: set[str] = field(default_factory=set)
+    _notified_alerts: set[str] = field(default_factory=set)
     """The alerts whose notification was delivered, but that are not marked as notified in the
     catalogue yet.
     """
@@ -78,22 +78,22 @@ class AlertManager:
         self._check_leader(now_ns)
         if not self.metadata.is_leader:
             self._detected_ns.clear()
-            self._notified.clear()
-            self._samples.clear()
+            self._notified_alerts.clear()
+            self._status_samples.clear()
             self._evaluated_ns = 0
             return
         self.cluster_status.poll_peers()
         fresh = self.cluster_status.recent_statuses()
         for node, (_, status) in fresh.items():
-            last = self._samples.get(node, ())[-1:]
+            last = self._status_samples.get(node, ())[-1:]
             if not last or last[0].at_ms != status.at_ms:
-                self._samples[node] = (*last, status)
+                self._status_samples[node] = (*last, status)
         if self._evaluated_ns:  # Skip the first round, in which most peers have not responded yet.
             self._record_detections(now_ns, self._evaluate_rules(self._rule_input(now_ns, fresh)))
             self._update_catalogue(now_ns)
         self._evaluated_ns = now_ns
         for name, alert in self.metadata.catalogue.alerts.items():
-            if not alert.notified and name not in self._notifying | self._notified:
+            if not alert.notified and name not in self._notifications_in_flight | self._notified_alerts:
                 self._notify(name, alert)
 
     def _check_leader(self, now_ns: int) -> None:
@@ -118,7 +118,7 @@ class AlertManager:
             since_ns, last_ns = self._detected_ns.get(name, (now_ns, now_ns))
             interrupted = name not in known and now_ns - last_ns > 2 * EVALUATION_INTERVAL_NS
             self._detected_ns[name] = (now_ns if interrupted else since_ns, now_ns)
-        self._firing = found
+        self._firing_conditions = found
 
     def _update_catalogue(self, now_ns: int) -> None:
         """Propose recording new, resolved and notified alerts in the catalogue, then announce the resolved
@@ -130,7 +130,7 @@ class AlertManager:
         hold_ns = {rule.name: rule.pending_s * SECOND_NS for rule in RULES}
         raised = {
             name: Alert(self.context.wall_ms, text)
-            for name, text in self._firing.items()
+            for name, text in self._firing_conditions.items()
             if name not in known and now_ns - self._detected_ns[name][0] >= hold_ns[name.partition(" ")[0]]
         }
         raised = dict(list(raised.items())[: max(0, MAX_ALERTS - len(known))])
@@ -140,18 +140,18 @@ class AlertManager:
         self._detected_ns = {
             name: found for name, found in self._detected_ns.items() if name in known or name not in cleared
         }
-        self._notified &= known.keys()
-        ended, notified = cleared & known.keys(), set(self._notified)
-        if self._changing or not (raised or ended or notified):
+        self._notified_alerts &= known.keys()
+        ended, notified = cleared & known.keys(), set(self._notified_alerts)
+        if self._change_in_flight or not (raised or ended or notified):
             return
-        self._changing = True
+        self._change_in_flight = True
         edit = partial(with_alerts, begun=raised, ended=ended, notified=notified)
 
         def done(reply: bytes) -> None:
-            self._changing = False
+            self._change_in_flight = False
             self._evaluate_soon()
             if reply == resp.OK:
-                self._notified -= notified
+                self._notified_alerts -= notified
                 for name in ended:
                     self._detected_ns.pop(name, None)
                     self._send(name, "resolved", self.context.wall_ms, firing=False)
@@ -165,7 +165,7 @@ class AlertManager:
         )
         fresh = {node: each for node, each in statuses.items() if node in up and each[0] > cutoff_ns}
         catalogue = self.metadata.catalogue
-        pairs = {node: samples for node, samples in self._samples.items() if len(samples) > 1}
+        pairs = {node: samples for node, samples in self._status_samples.items() if len(samples) > 1}
         return AlertInput(
             members=self.metadata.members.everyone(),
             statuses={node: status for node, (_, status) in fresh.items()},
@@ -199,14 +199,14 @@ class AlertManager:
 
     def _notify(self, name: str, alert: Alert) -> None:
         """Send the notification for an alert in the catalogue, and remember whether it was delivered."""
-        self._notifying.add(name)
+        self._notifications_in_flight.add(name)
         self.context.log_event("alert", alert=name, text=alert.text)
 
         def on_sent(notified: bool) -> None:
-            self._notifying.discard(name)
+            self._notifications_in_flight.discard(name)
             now = self.metadata.catalogue.alerts.get(name)
             if notified and now is not None and now.since_ms == alert.since_ms:
-                self._notified.add(name)
+                self._notified_alerts.add(name)
                 self._evaluate_soon()
 
         self._send(name, alert.text, alert.since_ms, firing=True, on_done=on_sent)

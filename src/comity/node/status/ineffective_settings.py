@@ -31,7 +31,9 @@ def ineffective_settings(
         number = shards.groups[0]
         protocol = router.serving(number).protocol
         if number not in router.unsupported and not is_log(protocol):
-            found[name] = list(_without_log(settings, name, protocol, hashed=shards.partition == HASH))
+            found[name] = list(
+                _ineffective_without_log(settings, name, protocol, hashed=shards.partition == HASH)
+            )
     if settings.text("notify-keyspace-events"):
         voters = router.default.core.members.voters
         for name, nodes in _nodes_without_replica(catalogue, router, voters).items():
@@ -55,7 +57,9 @@ def _nodes_without_replica(
     return found
 
 
-def _without_log(settings: DynamicConfig, name: str, protocol: AnyProtocol, *, hashed: bool) -> Iterator[str]:
+def _ineffective_without_log(
+    settings: DynamicConfig, name: str, protocol: AnyProtocol, *, hashed: bool
+) -> Iterator[str]:
     policy, mode = settings.text("maxmemory-policy", name), protocol.name
     if settings.number("maxmemory", name) and not is_enforced(protocol, policy):
         if is_external(protocol):

@@ -108,12 +108,12 @@ class WriteAheadLog:
         self._segments: list[_Segment] = []
         self._current: _Segment | None = None
         self._next_sequence = 1
-        self._open = _Batch()
+        self._open_batch = _Batch()
         self._inflight: _Batch | None = None
         self._inflight_sequence = 0
-        self._totals: dict[int, int] = {}
+        self._record_count_by_group: dict[int, int] = {}
         self._forgotten: dict[int, None] = {}
-        self._opening = False
+        self._new_segment_due = False
 
     @classmethod
     def recover(
@@ -191,13 +191,13 @@ class WriteAheadLog:
         self.format = self.format or default_format
         self.incarnation += 1
         self._current = None
-        self._opening = True
+        self._new_segment_due = True
 
     def change_format(self, number: int, unnumbered: bool = False) -> None:
         """Switch to another format version, starting a new segment with the next write."""
         self.format, self.unnumbered = number, unnumbered
         self._current = None
-        self._opening = True
+        self._new_segment_due = True
 
     def record_directories(self, names: Mapping[int, str]) -> None:
         """Queue a record with the names of members' data directories, ahead of any record that their messages
@@ -221,7 +221,7 @@ class WriteAheadLog:
     def rotate(self) -> None:
         """Make the next write, which is now due, start a new segment and delete those that no group needs."""
         self._current = None
-        self._opening = True
+        self._new_segment_due = True
 
     def format_1_until(self, group: int) -> int:
         """Return the last index of a group in the segments that have the first release's format, see
@@ -237,18 +237,18 @@ class WriteAheadLog:
 
     def add(self, group: int, records: Sequence[Record]) -> None:
         """Queue records of a group, in order, for the next write."""
-        batch = self._open
+        batch = self._open_batch
         for record in records:
             batch.records.append((group, record.index, record.data))
             batch.size += len(record.data)
-        total = self._totals.get(group, 0) + len(records)
-        self._totals[group] = total
+        total = self._record_count_by_group.get(group, 0) + len(records)
+        self._record_count_by_group[group] = total
         batch.counts[group] = total
 
     def hold_until_durable(self, peer: int, envelope: Envelope) -> bool:
         """Hold a message until all records queued so far are durable. Return False if it can be sent now."""
-        if self._open.records:
-            self._open.gated.append((peer, envelope))
+        if self._open_batch.records:
+            self._open_batch.gated.append((peer, envelope))
         elif self._inflight is not None:
             self._inflight.gated.append((peer, envelope))
         else:
@@ -258,7 +258,7 @@ class WriteAheadLog:
     @property
     def idle(self) -> bool:
         """Whether no records are queued and no write is in flight."""
-        return self._inflight is None and not self._open.records
+        return self._inflight is None and not self._open_batch.records
 
     @property
     def write_in_flight(self) -> bool:
@@ -268,12 +268,12 @@ class WriteAheadLog:
     @property
     def queued_bytes(self) -> int:
         """The size of the records queued for the next write."""
-        return self._open.size
+        return self._open_batch.size
 
     @property
     def write_due(self) -> bool:
         """Whether there is something to write and no write is in flight."""
-        return self._inflight is None and bool(self._open.records or self._opening)
+        return self._inflight is None and bool(self._open_batch.records or self._new_segment_due)
 
     def write(
         self,
@@ -288,8 +288,8 @@ class WriteAheadLog:
         """
         if not self.write_due:
             return None
-        self._opening = False
-        batch, self._open = self._open, _Batch()
+        self._new_segment_due = False
+        batch, self._open_batch = self._open_batch, _Batch()
         sequence = self._next_sequence
         self._next_sequence += 1
         current = self._current
@@ -308,7 +308,7 @@ class WriteAheadLog:
                         segment.highest.pop(group, None)
             records = head + records
             current = self._current = _Segment(wal.segment_name(sequence), unnumbered=self.unnumbered)
-            removes = () if self.pinned else self._removable(compacted)
+            removes = () if self.pinned else self._drop_unneeded_segments(compacted)
             self._segments.append(current)
         for group, index, _ in records:
             if group not in self._forgotten:
@@ -329,19 +329,19 @@ class WriteAheadLog:
         self._inflight = None
         return Written(batch.counts, batch.gated)
 
-    def _removable(self, compacted: Callable[[int], int]) -> tuple[str, ...]:
+    def _drop_unneeded_segments(self, compacted: Callable[[int], int]) -> tuple[str, ...]:
         """Forget the oldest segments up to the first that a group still needs, and return their names. Later
         segments stay, because replay allows no gaps.
         """
-        names = tuple(segment.name for segment in self._unneeded(compacted))
+        names = tuple(segment.name for segment in self._unneeded_segments(compacted))
         del self._segments[: len(names)]
         return names
 
     def removable_bytes(self, compacted: Callable[[int], int]) -> int:
         """Return the size of the segments that a rotation would delete."""
-        return 0 if self.pinned else sum(segment.size for segment in self._unneeded(compacted))
+        return 0 if self.pinned else sum(segment.size for segment in self._unneeded_segments(compacted))
 
-    def _unneeded(self, compacted: Callable[[int], int]) -> Iterable[_Segment]:
+    def _unneeded_segments(self, compacted: Callable[[int], int]) -> Iterable[_Segment]:
         for segment in self._segments:
             if any(
                 index > compacted(group)

@@ -61,7 +61,7 @@ LEADERLESS_UNSUPPORTED = (
     b"-ERR keyspace '%b' (%b) is leaderless, so it can be in no transaction with other keyspaces or "
     b"shards: nothing was done; use a raft, chain or primary-backup keyspace\r\n"
 )
-CONTENDED = (
+CONTENTION_ERROR = (
     b"-TRYAGAIN the transaction kept conflicting with other transactions: nothing was done; try "
     b"again later\r\n"
 )
@@ -82,10 +82,10 @@ class TxnCoordinator(Commands):
     """True if `tick` must run in the next event-loop turn."""
     _ready: list[Txn] = field(default_factory=list)
     """Transactions that have left the wait queue and can be prepared."""
-    _undecided: dict[Name, TxnBatch] = field(default_factory=dict)
-    _holding_locks: dict[Name, TxnBatch] = field(default_factory=dict)
+    _undecided_batches: dict[Name, TxnBatch] = field(default_factory=dict)
+    _batches_holding_locks: dict[Name, TxnBatch] = field(default_factory=dict)
     """The batches that still hold locks in at least one participant."""
-    _outcomes: list[Request] = field(default_factory=list)
+    _unsent_outcomes: list[Request] = field(default_factory=list)
     """Outcomes that the clients already know, buffered to be sent to the participants."""
     _pending_bytes: int = 0
     """The total size of the commands of all unanswered transactions, for backpressure."""
@@ -240,7 +240,7 @@ class TxnCoordinator(Commands):
         else:
             reexecute = again and txn.reexecute is not None
             begin = partial(self._reexecute, txn, keys) if reexecute else partial(self._ready.append, txn)
-            on_timeout = partial(self.clients.deliver, [txn.request], [CONTENDED])
+            on_timeout = partial(self.clients.deliver, [txn.request], [CONTENTION_ERROR])
             queued = QueuedTxn(
                 keys, txn.request.arrived_ns, begin, on_timeout, not_before_ns, txn.batch_key()
             )
@@ -279,7 +279,7 @@ class TxnCoordinator(Commands):
             # A retry prepares its groups one by one in a global order, so that two retries cannot abort each
             # other.
             name = self.core.begin(list(parts), in_turn=txns[0].tries > 0)
-            batch = self._undecided[name] = self._holding_locks[name] = TxnBatch(txns, keys)
+            batch = self._undecided_batches[name] = self._batches_holding_locks[name] = TxnBatch(txns, keys)
             traces = [trace for txn in txns if (trace := txn.request.trace) is not None]
             if traces:
                 parents = [trace.context for trace in traces]
@@ -305,17 +305,17 @@ class TxnCoordinator(Commands):
             if not wait_queue.waiting:
                 # No transaction waits for these keys, so the outcomes can be sent with the next prepare
                 # request.
-                self._outcomes += [request for request in requests if request.step is Step.DECIDE]
+                self._unsent_outcomes += [request for request in requests if request.step is Step.DECIDE]
                 requests = [request for request in requests if request.step is not Step.DECIDE]
             if wait_queue.waiting or any(request.step is Step.PREPARE for request in requests):
                 requests = self._drain_outcomes() + requests
-            elif self._outcomes:
+            elif self._unsent_outcomes:
                 self._send_outcomes_ns = min(self._send_outcomes_ns, self.context.now_ns + OUTCOME_LINGER_NS)
             if requests:
                 self._send(requests)
 
     def _drain_outcomes(self) -> list[Request]:
-        outcomes, self._outcomes = self._outcomes, []
+        outcomes, self._unsent_outcomes = self._unsent_outcomes, []
         self._send_outcomes_ns = NEVER
         return outcomes
 
@@ -323,7 +323,7 @@ class TxnCoordinator(Commands):
         """Send protocol requests, in as few batches per participant as the size limits allow."""
         by_participant: dict[tuple[int, int], list[Request]] = {}
         for request in requests:
-            batch = self._holding_locks.get(request.name)
+            batch = self._batches_holding_locks.get(request.name)
             protocol = 2 if batch is None else batch.txns[0].request.connection.protocol
             by_participant.setdefault((request.participant, protocol), []).append(request)
         for (participant, protocol), requests_for_group in by_participant.items():
@@ -366,7 +366,7 @@ class TxnCoordinator(Commands):
         participants = self.core.transactions[name].participants if name in self.core.transactions else ()
         if step is Step.DECIDE:
             return two_phase.encode_decide(name, participants, request.committed, request.floor)
-        batch = self._undecided.get(name)
+        batch = self._undecided_batches.get(name)
         if step is Step.ASK or batch is None:
             return two_phase.encode_ask(name, participants)
         watches, commands = batch.prepare_payload(request.participant)
@@ -388,7 +388,7 @@ class TxnCoordinator(Commands):
     def _begin_span(self, requests: Iterable[Request], group: GroupHandle) -> ActiveSpan | None:
         """Start a span for a batch of requests to one group, if any of their transactions is traced."""
         for request in requests:
-            batch = self._holding_locks.get(request.name)
+            batch = self._batches_holding_locks.get(request.name)
             if batch is not None and batch.trace is not None:
                 return self.context.tracer.begin(
                     request.step.name.lower(), batch.trace.context, keyspace=group.name
@@ -418,17 +418,17 @@ class TxnCoordinator(Commands):
         elif reply == two_phase.COMMITTED:
             core.on_outcome(name, committed=True)
         elif reply == resp.OK or reply[:1] == b"$":
-            batch = self._undecided.get(name)
+            batch = self._undecided_batches.get(name)
             if batch is not None and reply != resp.OK:
                 batch.record_replies(participant, reply, tokens)
             core.on_vote(name, participant, yes=True)
         elif reply in ABORT_VOTES:
-            batch = self._undecided.get(name)
+            batch = self._undecided_batches.get(name)
             if batch is not None:
                 batch.abort_reason = reply if reply == two_phase.FORGOTTEN else batch.abort_reason or reply
             core.on_vote(name, participant, yes=False)
         elif reply.startswith(two_phase.CLIENT_ERROR):
-            batch = self._undecided.get(name)
+            batch = self._undecided_batches.get(name)
             if batch is not None:
                 batch.abort_reason = b"-" + reply[len(two_phase.CLIENT_ERROR) :]
             core.on_vote(name, participant, yes=False)
@@ -437,7 +437,7 @@ class TxnCoordinator(Commands):
 
     def _on_unlocked(self, name: Name, participant: int) -> None:
         """Release a batch's keys in the wait queue, now that one participant has acknowledged the outcome."""
-        batch = self._holding_locks.get(name)
+        batch = self._batches_holding_locks.get(name)
         if batch is not None and participant in batch.keys:
             keys = batch.keys.pop(participant)
             self._wait_queue.release(keys)
@@ -451,11 +451,11 @@ class TxnCoordinator(Commands):
                     self._wait_queue.yield_keys(keys, self.context.now_ns)
                 blocked.clear()
             if not batch.keys:
-                del self._holding_locks[name]
+                del self._batches_holding_locks[name]
 
     def _on_decided(self, decided: Decided) -> None:
         """Reply to the clients of a committed batch, or retry or fail the transactions of an aborted one."""
-        batch = self._undecided.pop(decided.name, None)
+        batch = self._undecided_batches.pop(decided.name, None)
         if batch is None:
             return
         if batch.trace is not None:
@@ -486,7 +486,7 @@ class TxnCoordinator(Commands):
         elif abort_reason and abort_reason not in ABORT_VOTES:
             self.clients.deliver([txn.request], [abort_reason])
         elif now_ns - txn.request.arrived_ns > self.context.bounds.request_deadline_ns or connection.closed:
-            self.clients.deliver([txn.request], [CONTENDED])
+            self.clients.deliver([txn.request], [CONTENTION_ERROR])
         else:
             txn.tries += 1
             # With local replicas of all groups, the wait queue sees the locks, so a short backoff is enough.
@@ -525,7 +525,7 @@ class TxnCoordinator(Commands):
         context, wait_queue = self.context, self._wait_queue
         if (
             context.undecided
-            or (context.lock_contended and self._outcomes)
+            or (context.lock_contended and self._unsent_outcomes)
             or (context.locks_released and wait_queue.waiting)
         ):
             self.context.timers.invalidate(TimerId.TRANSACTIONS)  # The result changes with the time.
@@ -543,23 +543,23 @@ class TxnCoordinator(Commands):
         if now_ns >= self._timeout_check_ns:
             self._timeout_check_ns = NEVER
             self._time_out(now_ns - self.context.bounds.request_deadline_ns)
-        if (now_ns >= self._send_outcomes_ns or self.context.lock_contended) and self._outcomes:
+        if (now_ns >= self._send_outcomes_ns or self.context.lock_contended) and self._unsent_outcomes:
             self._send(self._drain_outcomes())
         self.context.lock_contended = False
         self.core.on_timer(now_ns)
-        if self._undecided or self._wait_queue.waiting or self.core.requests:
+        if self._undecided_batches or self._wait_queue.waiting or self.core.requests:
             self._schedule()
 
     def _time_out(self, late_ns: int) -> None:
         """Fail the transactions that arrived at or before `late_ns`."""
         for queued in self._wait_queue.pop_expired(late_ns):
             queued.on_timeout()
-        for name, batch in list(self._undecided.items()):
+        for name, batch in list(self._undecided_batches.items()):
             late = [txn.request for txn in batch.txns if txn.request.arrived_ns <= late_ns]
             if late:
                 self.clients.deliver_error(late, INDETERMINATE)
                 self.core.time_out(name)
             if len(late) == len(batch.txns):
-                self._undecided.pop(name, None)
+                self._undecided_batches.pop(name, None)
                 if batch.trace is not None:
                     self.context.tracer.end(batch.trace, "timed out")

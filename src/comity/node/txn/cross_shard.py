@@ -24,7 +24,7 @@ from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
-from comity.node.txn.coordinator import CONTENDED, TxnCoordinator
+from comity.node.txn.coordinator import CONTENTION_ERROR, TxnCoordinator
 from comity.node.txn.model import Txn, TxnParticipant
 from comity.node.txn.read_only import ReadOnlyTxns
 from comity.replica import LINEARIZABLE
@@ -83,7 +83,7 @@ class CrossShardExecutor(Commands):
     read_only: ReadOnlyTxns
     publish: Callable[[list[bytes]], None]
     """Sends a message that a script has published."""
-    _attempts: int = 0
+    _attempt_counter: int = 0
     _fetched_bytes: int = 0
     """The total size of the fetched data that requests still hold, for backpressure."""
 
@@ -176,8 +176,8 @@ class CrossShardExecutor(Commands):
         self._start(state)
 
     def _start(self, state: CrossShardRequest) -> None:
-        self._attempts += 1
-        seed = self.context.incarnation << 40 | self.context.node << 32 | self._attempts
+        self._attempt_counter += 1
+        seed = self.context.incarnation << 40 | self.context.node << 32 | self._attempt_counter
         state.fetched, state.error = FetchedKeys(self.context.wall_ms, seed), b""
         state.version = self.context.version
         self._fetch(state, state.keys)
@@ -262,7 +262,7 @@ class CrossShardExecutor(Commands):
         assert fetched is not None
         late_ns = self.context.now_ns - self.context.bounds.request_deadline_ns
         if request.connection.closed or request.arrived_ns < late_ns:
-            self.clients.deliver([request], [CONTENDED])
+            self.clients.deliver([request], [CONTENTION_ERROR])
             return
         # A key may have migrated to a group with its own version numbers.
         if self.context.version != state.version:

@@ -19,14 +19,14 @@ class FunctionLibraries:
     sources: Callable[[], Mapping[str, bytes]]
     """Returns the source code of each library in the catalogue, by name."""
     _libraries: dict[str, Library] = field(default_factory=dict)
-    _codes: Mapping[str, bytes] = field(default_factory=dict)
+    _loaded_sources: Mapping[str, bytes] = field(default_factory=dict)
 
     @property
     def libraries(self) -> dict[str, Library]:
         """The current libraries by name. Reading this loads any that have changed."""
         codes = self.sources()
-        if codes is not self._codes:
-            if codes != self._codes:
+        if codes is not self._loaded_sources:
+            if codes != self._loaded_sources:
                 self.lua.retain(codes.values())
                 known, self._libraries = self._libraries, {}
                 for name, code in codes.items():
@@ -34,7 +34,7 @@ class FunctionLibraries:
                     self._libraries[name] = (
                         loaded if loaded and loaded.code == code else self._load(name, code)
                     )
-            self._codes = codes
+            self._loaded_sources = codes
         return self._libraries
 
     def _load(self, name: str, code: bytes) -> Library:

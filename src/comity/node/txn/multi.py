@@ -45,7 +45,7 @@ SCRIPTS_NEED_REPLICA = (
     b"-ERR a transaction that contains scripts must run on a replica of the keyspace: nothing was "
     b"done; KEYSPACE INFO lists the replicas\r\n"
 )
-ALL_KEYS = (
+ALL_KEYS_UNSUPPORTED = (
     b"-CROSSSLOT a command on all keys can be in no transaction that spans keyspaces or shards: "
     b"nothing was done; send it separately\r\n"
 )
@@ -56,7 +56,7 @@ ONCE_UNSUPPORTED = (
 )
 TOO_LARGE = b"-ERR transaction is too large: at most %d commands and %d bytes may be queued\r\n"
 
-Queued = list[tuple[CommandInfo, list[bytes]]]
+QueuedCommands = list[tuple[CommandInfo, list[bytes]]]
 
 
 @dataclass(eq=False)
@@ -77,8 +77,8 @@ class MultiExec(Commands):
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
             "multi": _multi,
-            "exec": _without_multi,
-            "discard": _without_multi,
+            "exec": _reject_without_multi,
+            "discard": _reject_without_multi,
             "watch": self._watch,
             "unwatch": _unwatch,
         }
@@ -123,7 +123,7 @@ class MultiExec(Commands):
         connection.queued_bytes += size
         connection.queue_bytes = max(0, connection.queue_bytes - size)
         if len(queued) >= bounds.transaction_commands or connection.queued_bytes > bounds.transaction_bytes:
-            error = self._too_large()
+            error = self._too_large_error()
         elif before >> 16 != connection.queued_bytes >> 16 and self.clients.exceeds_input_limit(connection):
             error = OVERLOADED
         else:
@@ -134,7 +134,7 @@ class MultiExec(Commands):
         connection.queued_bytes = 0
         return error
 
-    def _too_large(self) -> bytes:
+    def _too_large_error(self) -> bytes:
         return TOO_LARGE % (self.context.bounds.transaction_commands, self.context.bounds.transaction_bytes)
 
     def _execute(self, connection: Connection, info: CommandInfo, once: Sequence[bytes] = ()) -> bytes | None:
@@ -173,7 +173,7 @@ class MultiExec(Commands):
             return b"-EXECABORT Transaction discarded because of: " + rejection[1:]
         resolved = self._resolve_local_commands(connection, commands)
         if resolved is None:
-            return self._too_large()
+            return self._too_large_error()
         versions = [(key, version, bucket) for (_, key), (version, bucket) in watches.items()]
         if any(info.scripted for info, _ in commands):
             if not isinstance(group, LocalReplica):
@@ -188,7 +188,7 @@ class MultiExec(Commands):
         self,
         connection: Connection,
         info: CommandInfo,
-        commands: Queued,
+        commands: QueuedCommands,
         watches: dict[tuple[int, bytes], tuple[int, int]],
         requeue: Callable[[], None],
         once: bytes,
@@ -199,9 +199,9 @@ class MultiExec(Commands):
             return resp.null_array(connection.protocol)
         resolved = self._resolve_local_commands(connection, commands)
         if resolved is None:
-            return self._too_large()
+            return self._too_large_error()
         if any(queued.all_shards for queued, _ in commands):
-            return ALL_KEYS
+            return ALL_KEYS_UNSUPPORTED
         if connection.tracking is not None:
             connection.tracking.script_reads.update(key for _, args in commands for key in keys_read(args))
         watched: list[Read] = [(key, *version) for (_, key), version in watches.items()]
@@ -243,7 +243,7 @@ class MultiExec(Commands):
     def _requeue_exec(
         self,
         connection: Connection,
-        commands: Queued,
+        commands: QueuedCommands,
         watches: dict[tuple[int, bytes], tuple[int, int]],
         once: Sequence[bytes],
     ) -> None:
@@ -255,7 +255,11 @@ class MultiExec(Commands):
         self.clients.requeue_commands(connection, [args], hold=True)
 
     def _on_exec_reply(
-        self, connection: Connection, commands: Queued, requeue: Callable[[], None], replies: list[bytes]
+        self,
+        connection: Connection,
+        commands: QueuedCommands,
+        requeue: Callable[[], None],
+        replies: list[bytes],
     ) -> list[bytes] | None:
         """Pass on the reply to EXEC, or requeue the transaction and return None if its keys have moved."""
         if replies[0] in (HELD, MOVED):
@@ -319,7 +323,7 @@ class MultiExec(Commands):
         )
 
     def _resolve_local_commands(
-        self, connection: Connection, commands: Queued
+        self, connection: Connection, commands: QueuedCommands
     ) -> list[list[bytes] | bytes] | None:
         """Return the queued commands, with node-local and denied commands replaced by their replies.
 
@@ -344,7 +348,7 @@ class MultiExec(Commands):
         return resolved
 
     def _owning_group(
-        self, commands: Queued, watches: dict[tuple[int, bytes], tuple[int, int]]
+        self, commands: QueuedCommands, watches: dict[tuple[int, bytes], tuple[int, int]]
     ) -> GroupHandle:
         """Return the group that owns all keys of the transaction, or the router's marker for
         several groups.
@@ -382,7 +386,7 @@ def _multi(connection: Connection, args: list[bytes]) -> bytes:
     return resp.OK
 
 
-def _without_multi(connection: Connection, args: list[bytes]) -> bytes:
+def _reject_without_multi(connection: Connection, args: list[bytes]) -> bytes:
     return resp.error(f"ERR {args[0].decode().upper()} without MULTI")
 
 

@@ -43,7 +43,7 @@ LEADERLESS_UNSUPPORTED = (
     b"-ERR keyspace '%b' is leaderless and does not support scripts: nothing was done; use a raft, "
     b"chain or primary-backup keyspace\r\n"
 )
-BUSY_KEYS = (
+SCRIPT_CONTENTION_ERROR = (
     b"-TRYAGAIN the script kept conflicting with concurrent writes to its keys: nothing was done; "
     b"try again\r\n"
 )
@@ -434,7 +434,7 @@ class ScriptExecutor(Commands):
         else:
             late = self.context.now_ns - self.context.bounds.request_deadline_ns
             timed_out = [item for item in items if item.request.arrived_ns <= late]
-            self._answer(timed_out, [BUSY_KEYS] * len(timed_out))
+            self._answer(timed_out, [SCRIPT_CONTENTION_ERROR] * len(timed_out))
             retries = [item for item in items if item.request.arrived_ns > late]
             for item in retries:
                 item.is_retry, item.footprint = True, frozenset()  # It may access undeclared keys.

@@ -49,8 +49,8 @@ class TxnWaitQueue:
         self.waiting: list[QueuedTxn] = []
         self.deadline_ns = NEVER
         """When to call `pop_ready` again, even if no key is released before then."""
-        self._reserved: Counter[bytes] = Counter()
-        self._yielded: dict[bytes, int] = {}
+        self._reserved_keys: Counter[bytes] = Counter()
+        self._yielded_until_ns: dict[bytes, int] = {}
         """The keys that are yielded to other coordinators, each with the time when that ends."""
         self._lock_tables = lock_tables
 
@@ -62,7 +62,7 @@ class TxnWaitQueue:
 
     def release(self, keys: Collection[bytes]) -> None:
         """Release keys that were reserved for a transaction."""
-        reserved = self._reserved
+        reserved = self._reserved_keys
         for key in keys:
             reserved[key] -= 1
             if reserved[key] <= 0:
@@ -72,11 +72,11 @@ class TxnWaitQueue:
         """Hold back this node's transactions on `keys` for `YIELD_NS`, so that blocked coordinators on other
         nodes get a turn.
         """
-        self._yielded.update(dict.fromkeys(keys, now_ns + YIELD_NS))
+        self._yielded_until_ns.update(dict.fromkeys(keys, now_ns + YIELD_NS))
 
     def replace_reservation(self, before: Collection[bytes], keys: Collection[bytes]) -> None:
         """Replace a transaction's reservation of the keys `before` with a reservation of `keys`."""
-        self._reserved.update(keys)
+        self._reserved_keys.update(keys)
         self.release(before)
 
     def pop_expired(self, limit_ns: int) -> list[QueuedTxn]:
@@ -97,16 +97,18 @@ class TxnWaitQueue:
         before: set[bytes] = set()
         batch_key_of: dict[bytes, Hashable] = {}
         counts: Counter[Hashable] = Counter()
-        reserved, lock_tables = self._reserved, self._lock_tables()
-        if self._yielded:
-            self._yielded = {key: until_ns for key, until_ns in self._yielded.items() if until_ns > now_ns}
+        reserved, lock_tables = self._reserved_keys, self._lock_tables()
+        if self._yielded_until_ns:
+            self._yielded_until_ns = {
+                key: until_ns for key, until_ns in self._yielded_until_ns.items() if until_ns > now_ns
+            }
         for txn in self.waiting[:MAX_SCANNED_TXNS]:
             batch_key = txn.batch_key
             if (
                 txn.not_before_ns > now_ns
                 or counts[batch_key] == MAX_BATCH_TXNS
                 or not before.isdisjoint(txn.keys)
-                or any(key in self._yielded for key in txn.keys)
+                or any(key in self._yielded_until_ns for key in txn.keys)
                 or any(
                     key in reserved and (batch_key is None or batch_key_of.get(key) != batch_key)
                     for key in txn.keys
@@ -123,6 +125,6 @@ class TxnWaitQueue:
                 batch_key_of.update(dict.fromkeys(txn.keys, batch_key))
         self.waiting = still_waiting + self.waiting[MAX_SCANNED_TXNS:]
         later = [txn.not_before_ns for txn in still_waiting if txn.not_before_ns > now_ns]
-        later += self._yielded.values()
+        later += self._yielded_until_ns.values()
         self.deadline_ns = min([*later, now_ns + POLL_INTERVAL_NS]) if still_waiting else NEVER
         return ready

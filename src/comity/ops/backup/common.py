@@ -34,7 +34,7 @@ def archive_at(place: str, key: str) -> Archive:
     return Archive(target_at(place), load_master_key(key) if key else b"")
 
 
-def time_of(at: str) -> int:
+def parse_time_ms(at: str) -> int:
     """Parse the value of --at (UTC by default) and return Unix milliseconds. Reject a time more than a minute
     in the future.
     """
@@ -55,7 +55,7 @@ def time_of(at: str) -> int:
 
 def chosen(listing: Mapping[PackName, int], at: str) -> PackName:
     """Return the latest recovery point at or before `at`, or the latest complete one if `at` is empty."""
-    found = newest(listing, time_of(at), WHOLE, PARTIAL) if at else newest(listing, NEVER, WHOLE)
+    found = newest(listing, parse_time_ms(at), WHOLE, PARTIAL) if at else newest(listing, NEVER, WHOLE)
     if found is not None:
         return found
     if known := restorable_spans(listing):
@@ -68,7 +68,7 @@ def chosen(listing: Mapping[PackName, int], at: str) -> PackName:
 
 
 @contextmanager
-def scratch(within: Path | None, *, encrypted: bool) -> Iterator[tuple[Path, Engine]]:
+def scratch_storage(within: Path | None, *, encrypted: bool) -> Iterator[tuple[Path, Engine]]:
     """Create a temporary directory with an empty storage engine, encrypted with a throwaway key if
     `encrypted` is set.
     """
@@ -88,7 +88,7 @@ def disk_key(data: Path, given: str) -> str:
     return given or (f"file:{data / DISK_KEY}" if (data / DISK_KEY).exists() else "")
 
 
-def record_of(lines: Sequence[str]) -> list[Line]:
+def audit_records(lines: Sequence[str]) -> list[Line]:
     """Return an audit record for each line of text, with the current time, user and host."""
     user = str(os.getuid())
     with suppress(KeyError, OSError):

@@ -22,7 +22,7 @@ from comity.backup.salvage import (
 from comity.node import Host
 from comity.observe.messages import shown_subject
 from comity.observe.tables import aligned
-from comity.ops.backup.common import ProgressBar, disk_key, record_of, scratch
+from comity.ops.backup.common import ProgressBar, audit_records, disk_key, scratch_storage
 from comity.ops.redis_connection import CONNECT_TIMEOUT_S
 from comity.replica import ReplicaError
 from comity.server.config import ServerConfig
@@ -68,7 +68,9 @@ class Recovery:
         self.directory = next(iter(hosts))
         """The first readable survivor's directory, which becomes that of the new cluster."""
         self._config = hosts[self.directory].config
-        self._scratch, engine = stack.enter_context(scratch(self.directory, encrypted=bool(self._key)))
+        self._scratch, engine = stack.enter_context(
+            scratch_storage(self.directory, encrypted=bool(self._key))
+        )
         self._image, self.groups = salvage(list(hosts.values()), engine)
         self.table = _table(self.groups)
         """The lines of a table that shows each group's source and the writes that may be lost."""
@@ -95,7 +97,7 @@ class Recovery:
             data=str(staged), cluster=self._config.cluster, node=node, encryption_key=self._key
         )
         with bar("recovering") as advance:
-            record = record_of([f"recovered without {self.lost_label}", *self.table, *self.notes])
+            record = audit_records([f"recovered without {self.lost_label}", *self.table, *self.notes])
             keys = bootstrap_cluster(self._image, settings, record, advance)
         old_files = self.directory / f"before-recovery-{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}"
         new_files = staged.rename(self.directory / f"new-{old_files.name}")

@@ -20,7 +20,15 @@ from comity.backup.image import Image
 from comity.backup.replay import read_restore_point, replay
 from comity.backup.restore_online import definition_of, restore_commands, source_keyspaces
 from comity.keyspaces.catalogue import KeyspaceError, check_name
-from comity.ops.backup.common import ProgressBar, archive_at, chosen, disk_key, record_of, scratch, time_of
+from comity.ops.backup.common import (
+    ProgressBar,
+    archive_at,
+    audit_records,
+    chosen,
+    disk_key,
+    parse_time_ms,
+    scratch_storage,
+)
 from comity.ops.errors import CommandError
 from comity.ops.node_status import query_members
 from comity.ops.redis_connection import connect, execute
@@ -79,7 +87,7 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     else:
         data.mkdir(parents=True, exist_ok=True)
     data_key = disk_key(data, request.data_key) if data else request.encryption_key
-    with scratch(data, encrypted=bool(data_key)) as (path, engine):
+    with scratch_storage(data, encrypted=bool(data_key)) as (path, engine):
         with bar("replaying") as advance:
             image = replay(archive, listing, segment, engine, advance, str(path))
         image.adopt_external = request.engines
@@ -88,13 +96,15 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
         notes = keyspace_notes(image, point, names, listing, request.partial)
         if data is not None:
             notes += _cluster_notes(image, request, encrypted=bool(data_key))
-        if request.at and (gap_ms := time_of(request.at) - segment.at_ms) > GAP_MS:
+        if request.at and (gap_ms := parse_time_ms(request.at) - segment.at_ms) > GAP_MS:
             notes.append(f"the nearest recovery point is {gap_ms // 1000:,} s before --at")
         if data is None:
             keys = {request.new_name: _restore_keyspace(image, keyspace, request.new_name, request.url, bar)}
         else:
             settings = ServerConfig(data=str(path / "node"), cluster=request.cluster, encryption_key=data_key)
-            record = record_of([f"restored from {archive.url} as of {format_time(segment.at_ms)}", *notes])
+            record = audit_records(
+                [f"restored from {archive.url} as of {format_time(segment.at_ms)}", *notes]
+            )
             with bar("restoring") as advance:
                 keys = bootstrap_cluster(image, settings, record, advance)
             (path / "node").rename(data / "node-1")

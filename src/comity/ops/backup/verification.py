@@ -11,7 +11,7 @@ from comity.backup.image import Image
 from comity.backup.replay import replay
 from comity.backup.salvage import open_offline, salvage
 from comity.backup.verify import difference
-from comity.ops.backup.common import ProgressBar, archive_at, chosen, record_of, scratch
+from comity.ops.backup.common import ProgressBar, archive_at, audit_records, chosen, scratch_storage
 from comity.server.config import ServerConfig
 
 
@@ -24,7 +24,7 @@ def verify_by_restoring(
     Return the name of the recovery point's segment, the replayed `Image` (only its metadata remains
     readable), the number of keys in each keyspace, and the number of segments in the backup.
     """
-    temporary = partial(scratch, None, encrypted=bool(encryption_key))
+    temporary = partial(scratch_storage, None, encrypted=bool(encryption_key))
     with temporary() as (path, engine), temporary() as (_, other):
         archive = archive_at(backup_url, encryption_key)
         listing = archive.listing()
@@ -36,7 +36,7 @@ def verify_by_restoring(
                 archive.check(list(listing), advance)
         settings = ServerConfig(data=str(path / "node-1"), encryption_key=encryption_key)
         with bar("restoring") as advance:
-            keys = bootstrap_cluster(image, settings, record_of(["verification"]), advance)
+            keys = bootstrap_cluster(image, settings, audit_records(["verification"]), advance)
         with open_offline(settings) as host:
             if mismatch := difference(image, salvage([host], other)[0]):
                 raise DamageError(f"the test restore does not match {archive.url}/{name}: {mismatch}")

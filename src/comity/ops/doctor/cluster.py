@@ -18,7 +18,7 @@ MAX_CLOCK_SKEW_MS = 500
 MAX_LOCAL_CLOCK_OFFSET_MS = 5_000
 
 
-def _lost_state(node: NodeStatus) -> bool:
+def _has_lost_state(node: NodeStatus) -> bool:
     return node.status is not None and f"node {node.node} {LOST_STATE}" in node.status.get("health", "")
 
 
@@ -34,7 +34,7 @@ def nodes(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
         elif not each.status["ready"]:
             text = f"node {each.node} is not ready: {each.status['health']}"
             remedy = "start the nodes that are down, and see `comity logs`"
-            if _lost_state(each):
+            if _has_lost_state(each):
                 remedy = f"restart it on its original data directory, or run `comity rebuild {each.node}`"
             yield Finding(PROBLEM, "nodes", text, remedy)
         elif each.status["insecure"]:
@@ -52,7 +52,7 @@ def links(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     found = []
     for each, status in answering:
         for other, _ in answering:
-            if _lost_state(each) or _lost_state(other):
+            if _has_lost_state(each) or _has_lost_state(other):
                 continue  # The peers refuse this connection on purpose; `nodes` reports why.
             if other.node in each.addresses and status["links"].get(str(other.node)) is False:
                 address = each.addresses[other.node]["peer"]

@@ -128,7 +128,7 @@ def leftovers(directory: Path, rebuild: str, members: Collection[int]) -> Iterat
         yield Finding(WARNING, "leftovers", text, "delete it unless you need it to investigate the damage")
 
 
-def large_logs(data: Path) -> Iterator[Finding]:
+def check_log_sizes(data: Path) -> Iterator[Finding]:
     """Report large log files, which `comity up` never rotates."""
     for path in sorted(data.glob("*.log")):
         if (size := path.stat().st_size) > LARGE_LOG_BYTES:

@@ -16,9 +16,9 @@ from comity.ops.importer.target import WORKERS, Target
 
 BATCH_KEYS = 250
 """The number of keys in one pipeline."""
-SAMPLE = 1000
+SAMPLE_KEYS = 1000
 """The maximum number of keys that are compared after the import."""
-ELEMENTS = 100
+COMPARED_ELEMENTS = 100
 EXPIRY_TOLERANCE_MS = 2000
 """Two expiry times that differ by less than this count as equal, since each is computed from a PTTL reply."""
 LISTEN_S = 0.2
@@ -32,10 +32,10 @@ SIZES = {
     "stream": "XLEN",
     "string": "STRLEN",
 }
-CONTENTS = {
+CONTENT_COMMANDS = {
     "string": ("GET", ()),
-    "list": ("LRANGE", (0, ELEMENTS - 1)),
-    "stream": ("XRANGE", ("-", "+", "COUNT", ELEMENTS)),
+    "list": ("LRANGE", (0, COMPARED_ELEMENTS - 1)),
+    "stream": ("XRANGE", ("-", "+", "COUNT", COMPARED_ELEMENTS)),
 }
 """The command that reads a string, or the first elements of a list or stream, for comparison after the
 import. Sorted sets use ZRANGE, and other types are compared only by size.
@@ -50,7 +50,7 @@ class ChangeTracker:
         self.is_tracking = False
         self._keys: set[bytes] = set()
         self._lock = threading.Lock()
-        self._before: str | None = None
+        self._original_notify_setting: str | None = None
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._listen, daemon=True)
 
@@ -60,10 +60,10 @@ class ChangeTracker:
         with suppress(redis.RedisError):  # Without notifications, every pass scans all keys.
             before = str(self.source.config_get("notify-keyspace-events")["notify-keyspace-events"])
             self.source.config_set("notify-keyspace-events", f"{before}EA")
-            self._before = before
-            self._messages = self.source.pubsub(ignore_subscribe_messages=True)
-            self._messages.psubscribe("__keyevent@*")
-            self._messages.get_message(timeout=5)
+            self._original_notify_setting = before
+            self._subscription = self.source.pubsub(ignore_subscribe_messages=True)
+            self._subscription.psubscribe("__keyevent@*")
+            self._subscription.get_message(timeout=5)
             self.is_tracking = True
             self._thread.start()
         return self
@@ -74,16 +74,16 @@ class ChangeTracker:
         self._stop.set()
         if self._thread.is_alive():
             self._thread.join()
-        if self._before is not None:
+        if self._original_notify_setting is not None:
             with suppress(redis.RedisError):
-                self.source.config_set("notify-keyspace-events", self._before)
+                self.source.config_set("notify-keyspace-events", self._original_notify_setting)
 
     def _listen(self) -> None:
         import redis
 
         try:
             while not self._stop.is_set():
-                message = self._messages.get_message(timeout=LISTEN_S)
+                message = self._subscription.get_message(timeout=LISTEN_S)
                 if message is not None:
                     with self._lock:
                         self._keys.add(message["data"])
@@ -198,7 +198,7 @@ class LiveImport:
 
     def differences(self) -> list[bytes]:
         """Return the keys of a random sample that differ between source and target."""
-        keys = random.sample(sorted(self.copied), min(SAMPLE, len(self.copied)))
+        keys = random.sample(sorted(self.copied), min(SAMPLE_KEYS, len(self.copied)))
         here, there = _summaries(self.source, keys), _summaries(self.target.clients[0], keys)
         return [key for key, one, other in zip(keys, here, there, strict=True) if one != other]
 
@@ -216,10 +216,10 @@ def _summaries(client: Any, keys: list[bytes]) -> list[object]:
             pipe.type(key)
         kinds = [kind.decode() for kind in pipe.execute()]
         for key, kind in zip(keys, kinds, strict=True):
-            name, rest = CONTENTS.get(kind, ("", ()))
+            name, rest = CONTENT_COMMANDS.get(kind, ("", ()))
             pipe.execute_command(SIZES.get(kind, "EXISTS"), key)
             if kind == "zset":  # Scores are compared as numbers: in RESP2, servers format them differently.
-                pipe.zrange(key, 0, ELEMENTS - 1, withscores=True)
+                pipe.zrange(key, 0, COMPARED_ELEMENTS - 1, withscores=True)
             else:
                 pipe.execute_command(name or "EXISTS", key, *rest)
         found = pipe.execute(raise_on_error=False)

@@ -19,8 +19,8 @@ from comity.store.rdb.reading import decode_value
 
 BATCH_KEYS = 250
 BATCH_BYTES = 1 << 20
-SAMPLE = 1000
-SAMPLED_BYTES = 64 << 10
+SAMPLE_KEYS = 1000
+MAX_SAMPLED_VALUE_BYTES = 64 << 10
 """Values larger than this are left out of the sample that is verified after the import."""
 FOOTER_BYTES = 10
 
@@ -38,7 +38,7 @@ class RdbImport:
     other_database_keys: int = 0
     """The number of keys skipped because they belong to another database."""
     sample: list[tuple[bytes, bytes]] = field(default_factory=list)
-    _seen: int = 0
+    _sample_candidates: int = 0
     """The number of keys that were candidates for the sample."""
 
     def copy(self, advance: Callable[[int], None]) -> None:
@@ -61,7 +61,7 @@ class RdbImport:
             size = place = 0
             for entry in entries(cast("bytes", data)):
                 if entry.is_library:
-                    self._library(entry)
+                    self._load_library(entry)
                 elif entry.database != self.database:
                     self.other_database_keys += 1
                 elif matches(entry.key) and not 0 < entry.expires_ms <= now_ms:
@@ -77,7 +77,7 @@ class RdbImport:
             under_way.append(pool.submit(self.target.restore, items))
             self.keys += sum(len(each.result()) for each in under_way)
 
-    def _library(self, entry: Entry) -> None:
+    def _load_library(self, entry: Entry) -> None:
         import redis
 
         try:
@@ -87,12 +87,12 @@ class RdbImport:
 
     def _add_to_sample(self, entry: Entry) -> None:
         """Offer a key to the reservoir sample that is verified after the import."""
-        if len(entry.dump) > SAMPLED_BYTES:
+        if len(entry.dump) > MAX_SAMPLED_VALUE_BYTES:
             return
-        self._seen += 1
-        if len(self.sample) < SAMPLE:
+        self._sample_candidates += 1
+        if len(self.sample) < SAMPLE_KEYS:
             self.sample.append((entry.key, entry.dump))
-        elif (chosen := random.randrange(self._seen)) < SAMPLE:
+        elif (chosen := random.randrange(self._sample_candidates)) < SAMPLE_KEYS:
             self.sample[chosen] = entry.key, entry.dump
 
     def differences(self) -> list[bytes]:

@@ -12,7 +12,7 @@ from comity.store.rdb.crc64 import crc64
 WORKERS = 4
 MAX_VALUE_BYTES = 15 << 20
 """The maximum size of a serialized value. It leaves room within the 16 MB limit of a request."""
-UNCHECKED = b"\0" * 8
+ZERO_CHECKSUM = b"\0" * 8
 """An all-zero DUMP checksum, which comity accepts without verifying it."""
 
 Item = tuple[bytes, int, bytes]
@@ -28,16 +28,16 @@ class Target:
     """The error message for each key that could not be imported."""
     needs_checksums: bool | None = None
     """Whether the server requires checksums, as Redis does. None until the first `restore`."""
-    _free: list[Any] = field(default_factory=list)
+    _idle_clients: list[Any] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def __post_init__(self) -> None:
-        self._free = list(self.clients)
+        self._idle_clients = list(self.clients)
 
     def restore(self, items: Sequence[Item]) -> list[bytes]:
         """Write the items with RESTORE, replacing existing keys. Return the keys that were written."""
         with self._lock:
-            client = self._free.pop()
+            client = self._idle_clients.pop()
         try:
             if self.needs_checksums is None:
                 self.needs_checksums = "comity_version" not in client.info("server")
@@ -49,7 +49,7 @@ class Target:
                             f"value too large: {len(dump):,} bytes (limit {MAX_VALUE_BYTES:,})"
                         )
                         continue
-                    data = dump[:-8] + UNCHECKED
+                    data = dump[:-8] + ZERO_CHECKSUM
                     if self.needs_checksums:
                         data = dump if any(dump[-8:]) else dump[:-8] + crc64(dump[:-8]).to_bytes(8, "little")
                     pipe.execute_command("RESTORE", key, expires_ms, data, "REPLACE", "ABSTTL")
@@ -57,7 +57,7 @@ class Target:
                 answers = pipe.execute(raise_on_error=False)
         finally:
             with self._lock:
-                self._free.append(client)
+                self._idle_clients.append(client)
         kept = []
         for key, answer in zip(sent, answers, strict=True):
             if isinstance(answer, Exception):

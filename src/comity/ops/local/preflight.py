@@ -27,11 +27,11 @@ def wait_for_unused_nodes(
             break
         if not reported:
             reported = True
-            report(f"{_running(users)}; waiting up to {SHUTDOWN_WAIT_S:g} s for shutdown")
+            report(f"{_describe_running_nodes(users)}; waiting up to {SHUTDOWN_WAIT_S:g} s for shutdown")
         time.sleep(0.1)
     free = [node for node in nodes if node not in users]
     if users and free:
-        report(f"{_running(users)}; starting only the other nodes")
+        report(f"{_describe_running_nodes(users)}; starting only the other nodes")
     elif users:
         report(
             f"another `comity up` is running the cluster in {data}; stop it with `comity down`, "
@@ -40,7 +40,7 @@ def wait_for_unused_nodes(
     return free
 
 
-def _running(users: dict[int, int]) -> str:
+def _describe_running_nodes(users: dict[int, int]) -> str:
     found = ", ".join(f"node {node} (process {user})" for node, user in users.items())
     return f"{found} {'is' if len(users) == 1 else 'are'} running"
 

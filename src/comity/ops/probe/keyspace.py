@@ -17,11 +17,11 @@ from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, 
 
 Client = Session | RoamingSession
 KEYS = 4
-WRITES = 2
+WRITES_PER_BURST = 2
 """The number of sequential writes through one node in each call of `KeyspaceProbe.burst`."""
-READS = 12
+MAX_READS_PER_NODE = 12
 """The maximum number of reads through each reading node while a burst's writes are running."""
-PAUSE_S = 0.001
+FIRST_READ_PAUSE_S = 0.001
 """The first pause between a node's reads in a burst. It doubles each time, so that the reads also span a slow
 write.
 """
@@ -36,8 +36,8 @@ KEY_TTL_S = 600
 VIOLATION_RETENTION_S = 3600
 """How long after its latest violation a keyspace is still reported as violating its consistency level."""
 CHECK_LIMIT_NS = 5_000_000_000
-LATENCIES = 1000
-FLUSHES = ("flushall", "flushdb")
+MAX_LATENCY_SAMPLES = 1000
+FLUSH_COMMANDS = ("flushall", "flushdb")
 
 
 class KeyspaceProbe:
@@ -68,11 +68,11 @@ class KeyspaceProbe:
         )
         self._directory = directory
         self._generation = 0
-        self._latencies: deque[float] = deque(maxlen=LATENCIES)
+        self._latencies: deque[float] = deque(maxlen=MAX_LATENCY_SAMPLES)
         self._rng = random.Random(self._prefix)
         self._sessions: Sequence[Session] = ()
         self._roaming = RoamingSession()
-        self._counting = Lock()
+        self._count_lock = Lock()
         self._load_last_violation()
         self._start_history()
 
@@ -91,11 +91,11 @@ class KeyspaceProbe:
         self._recorder = Recorder()
         self._count = 0
         self._began_s = time.monotonic()
-        self._removed: dict[int, int] = {}
+        self._removals_at_start: dict[int, int] = {}
         """Each node's count of flushes and evictions at the start of the history."""
-        self._written = 0
-        self._times: dict[str, list[tuple[str, float]]] = {}
-        self._writers: dict[str, int] = {}
+        self._last_value = 0
+        self._acknowledged_writes: dict[str, list[tuple[str, float]]] = {}
+        self._last_writer_by_key: dict[str, int] = {}
 
     # -- workload
 
@@ -107,16 +107,16 @@ class KeyspaceProbe:
         """
         self._sessions = sessions
         if not self._count:
-            self._removed = self._removals()
+            self._removals_at_start = self._query_removal_counts()
         chosen = self._rng.sample(list(sessions), min(NODES_PER_BURST, len(sessions)))
         key = f"{self._prefix}-{self._generation}-{self._rng.randrange(KEYS)}"
         if self._rng.random() < 0.5:  # Prefer the key's last writer, which may use a fast path.
-            chosen.sort(key=lambda session: session.node != self._writers.get(key))
+            chosen.sort(key=lambda session: session.node != self._last_writer_by_key.get(key))
         writer, *readers = chosen
-        self._writers[key] = writer.node
+        self._last_writer_by_key[key] = writer.node
         began_s, count = time.monotonic(), self._count
-        values = [str(self._written + number + 1) for number in range(WRITES)]
-        self._written += WRITES
+        values = [str(self._last_value + number + 1) for number in range(WRITES_PER_BURST)]
+        self._last_value += WRITES_PER_BURST
         done = Event()
         under_way = [pool.submit(self._read_until, done, reader, key) for reader in readers]
         try:
@@ -129,8 +129,8 @@ class KeyspaceProbe:
         for each in under_way:
             each.result()
         if not any(written):  # Try the other nodes, to tell a failed node from an outage.
-            self._written += 1
-            written = [any(self._write(reader, key, str(self._written)) for reader in readers)]
+            self._last_value += 1
+            written = [any(self._write(reader, key, str(self._last_value)) for reader in readers)]
         for each in [pool.submit(self._read, session, key) for session in (writer, *readers)]:
             each.result()
         self._track_outage(began_s, any(written))
@@ -143,9 +143,9 @@ class KeyspaceProbe:
         Return the extra cost in operations, beyond the write and the read.
         """
         first, *others = self._rng.sample(list(sessions), min(2, len(sessions)))
-        self._written += 1
+        self._last_value += 1
         self._roaming.move_to(first)
-        self._write(self._roaming, key, str(self._written))
+        self._write(self._roaming, key, str(self._last_value))
         for session in others:
             self._roaming.move_to(session)
             self._read(self._roaming, key)
@@ -156,13 +156,13 @@ class KeyspaceProbe:
         """Write a value and return whether the write was acknowledged."""
         if self._execute(session, "write", key, value) is None:
             return False
-        self._times.setdefault(key, []).append((value, time.monotonic()))
+        self._acknowledged_writes.setdefault(key, []).append((value, time.monotonic()))
         return True
 
     def _read_until(self, done: Event, session: Session, key: str) -> None:
-        for number in range(READS):
+        for number in range(MAX_READS_PER_NODE):
             self._read(session, key)
-            if done.wait(PAUSE_S * 2**number):
+            if done.wait(FIRST_READ_PAUSE_S * 2**number):
                 return
 
     def _read(self, session: Client, key: str) -> None:
@@ -170,7 +170,9 @@ class KeyspaceProbe:
         found = self._execute(session, "read", key, None)
         if found is None:
             return
-        newer = [at_s for value, at_s in self._times.get(key, ()) if int(value) > int(found[0] or 0)]
+        newer = [
+            at_s for value, at_s in self._acknowledged_writes.get(key, ()) if int(value) > int(found[0] or 0)
+        ]
         if newer and newer[0] < began_s:
             self.stale_ms = max(self.stale_ms, 1000 * (began_s - newer[0]))
 
@@ -178,7 +180,7 @@ class KeyspaceProbe:
         """Execute and record a read or write. Return its result in a 1-tuple, or None if it failed or its
         outcome is unknown.
         """
-        with self._counting:
+        with self._count_lock:
             self._count += 1
         recorder = self._recorder
         process = recorder.process_of(session.client)
@@ -215,7 +217,7 @@ class KeyspaceProbe:
         since_s = self._outage_since_s
         return self._past_outages_s + (time.monotonic() - since_s if since_s else 0.0)
 
-    def _removals(self) -> dict[int, int]:
+    def _query_removal_counts(self) -> dict[int, int]:
         """Return the number of FLUSHALL and FLUSHDB calls plus evicted keys for each responding node."""
         found = {}
         for session in self._sessions:
@@ -223,7 +225,7 @@ class KeyspaceProbe:
                 info = session.execute("INFO", "everything")
             except (DefiniteFailureError, IndeterminateError):
                 continue
-            flushes = sum(int(info.get(f"cmdstat_{name}", {}).get("calls", 0)) for name in FLUSHES)
+            flushes = sum(int(info.get(f"cmdstat_{name}", {}).get("calls", 0)) for name in FLUSH_COMMANDS)
             found[session.node] = flushes + int(info.get("evicted_keys", 0))
         return found
 
@@ -239,7 +241,7 @@ class KeyspaceProbe:
         models = LEVELS.get(self.level, (self.level,))
         analysis = analyse(history, "register", models=models, limits=Limits(time_ns=CHECK_LIMIT_NS))
         broken = Status.VIOLATION in analysis.models.values()
-        if broken and self._removals().items() - self._removed.items():
+        if broken and self._query_removal_counts().items() - self._removals_at_start.items():
             self._start_history()  # A flush or eviction may have removed the keys, which is not a violation.
             return True
         if broken:

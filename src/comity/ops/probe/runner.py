@@ -51,7 +51,7 @@ class ProbeRunner:
         self._pool = ThreadPoolExecutor(4)
         self._refreshed_s = float("-inf")
         self._reported_s: dict[str, float] = {}
-        self._waiting: list[KeyspaceProbe] = []
+        self._remaining_probes: list[KeyspaceProbe] = []
 
     def close(self) -> None:
         """Close all connections."""
@@ -66,11 +66,11 @@ class ProbeRunner:
         began_s = time.monotonic()
         if began_s - self._refreshed_s > REFRESH_INTERVAL_S:
             self.refresh()
-        if not self._waiting:
-            self._waiting = list(self.probes.values())
+        if not self._remaining_probes:
+            self._remaining_probes = list(self.probes.values())
         operations = 1
-        if self._waiting:
-            probe = self._waiting.pop(0)
+        if self._remaining_probes:
+            probe = self._remaining_probes.pop(0)
             operations = probe.burst(self.nodes, self._pool)
             if not probe.check():
                 self.violations += 1
@@ -85,7 +85,7 @@ class ProbeRunner:
             self.nodes = _sessions(self.url, self.nodes)
         except NoNodeReachableError:
             return
-        levels = self._keyspaces()
+        levels = self._keyspace_levels()
         for name, level in levels.items():
             known = self.probes.get(name)
             if (not self.only or name in self.only) and (known is None or known.level != level):
@@ -93,7 +93,7 @@ class ProbeRunner:
         for name in self.probes.keys() - levels.keys():
             del self.probes[name]
 
-    def _keyspaces(self) -> dict[str, str]:
+    def _keyspace_levels(self) -> dict[str, str]:
         """Return the consistency level of each keyspace to probe, or the previous levels if no node
         responds.
         """

@@ -67,8 +67,8 @@ class ClusterState:
             absent = [node for node in nodes if node in leaving or not self.is_healthy(node)]
             if len(absent) * (1 if one_replica_suffices(protocol) else 2) >= copies:
                 yield (
-                    f"keyspace {name!r} stores each key on {copies} of the nodes {_listed(nodes)}, and "
-                    f"too few remain without {_listed(absent)}"
+                    f"keyspace {name!r} stores each key on {copies} of the nodes {_format_nodes(nodes)}, and "
+                    f"too few remain without {_format_nodes(absent)}"
                 )
 
     def warnings(self) -> Iterator[str]:
@@ -159,7 +159,7 @@ class ClusterState:
             if any(home not in members and (home - place) % REBUILD_ID_STEP == 0 for home in allowed_nodes):
                 yield each.name, sorted({node, *(home for home in allowed_nodes if home in members)})
 
-    def unfinished(self) -> list[str]:
+    def unfinished_keyspaces(self) -> list[str]:
         """Return the keyspaces that still have a replica on a former member, or are still moving replicas."""
         members = self.leader.addresses.keys()
         names = {name.partition(":")[0] for name, _, nodes in self._replica_sets() if set(nodes) - members}
@@ -178,5 +178,5 @@ def leader_among(seen: Collection[NodeStatus], log: str) -> NodeStatus | None:
     return max(leaders, key=lambda each: each.keyspaces[log]["term"], default=None)
 
 
-def _listed(nodes: Collection[int]) -> str:
+def _format_nodes(nodes: Collection[int]) -> str:
     return ", ".join(map(str, sorted(nodes)))

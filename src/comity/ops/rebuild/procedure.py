@@ -253,7 +253,7 @@ def _step(url: str, successor: Replacement) -> str:
         args = ["ALTER", name, "NODES", ",".join(map(str, allowed_nodes))]
         _, answer = admin_http.post_json(state.leader.admin, "/keyspaces", {"words": args})
         return str(answer.get("error", f"keyspace {name!r} is moving to new nodes"))
-    if names := state.unfinished():
+    if names := state.unfinished_keyspaces():
         return f"keyspaces are being copied: {', '.join(names[:5])}"
     status = state.responding[node].status
     assert status is not None

@@ -73,7 +73,7 @@ class BlockStore:
         """Whether `unwritten` must be written in this turn."""
         self.count = 0
         """The number of records created since the replica started."""
-        self._undecided: list[Record] = []
+        self._undecided_records: list[Record] = []
         """The records of votes and locks at the undecided height."""
 
     def recover(self, records: Iterable[Record]) -> Height:
@@ -114,7 +114,7 @@ class BlockStore:
         """Restore the locks and votes from before a restart, so that this replica does not
         contradict them.
         """
-        self._undecided = [Record(height.number, encode(each)) for each in (*locks, *votes)]
+        self._undecided_records = [Record(height.number, encode(each)) for each in (*locks, *votes)]
         for lock in locks:
             height.lock(lock)
         for vote in votes[-2:]:
@@ -126,7 +126,7 @@ class BlockStore:
 
     def record_vote(self, vote_or_lock: Vote | Certificate) -> None:
         """Queue a vote or a lock to be written in this turn."""
-        self._undecided.append(self._write(vote_or_lock.height, vote_or_lock))
+        self._undecided_records.append(self._write(vote_or_lock.height, vote_or_lock))
         self.flush_needed = True
 
     def decide(self, certificate: Certificate, locked: Certificate | None) -> list[Request]:
@@ -138,7 +138,7 @@ class BlockStore:
         self._write(
             certificate.height, msgspec.structs.replace(certificate, block=b"") if has else certificate
         )
-        self._undecided = []
+        self._undecided_records = []
         self.flush_needed |= len(self.unwritten) > 1
         return self._append(certificate)
 
@@ -151,7 +151,7 @@ class BlockStore:
     def skip(self, base: Base) -> None:
         """Discard all decisions and restart at `base`, after a state transfer."""
         self.base, self.last, self.charter = base, base.height, base.charter
-        self.decisions, self.size, self._undecided = deque(), 0, []
+        self.decisions, self.size, self._undecided_records = deque(), 0, []
         self._write(0, base)
         self.flush_needed = True
 
@@ -201,4 +201,4 @@ class BlockStore:
 
     def entries(self) -> list[Record]:
         """Return the records of the retained decisions and of the undecided height."""
-        return [Record(each.height, encode(each)) for each, _ in self.decisions] + self._undecided
+        return [Record(each.height, encode(each)) for each, _ in self.decisions] + self._undecided_records

@@ -23,7 +23,7 @@ class CatchUp:
         self.block_store, self.effects = block_store, effects
         self.options = block_store.charter.options
         self.early: dict[NodeId, deque[ConsensusMessage]] = {}
-        self._requested: dict[NodeId, int] = {}
+        self._height_at_last_request: dict[NodeId, int] = {}
         """For each peer, our last decided height when we last asked it."""
         self._sent: dict[NodeId, tuple[int, int]] = {}
         """For each peer, the last height sent to it and the time of sending."""
@@ -54,8 +54,8 @@ class CatchUp:
 
     def request_decisions(self, peer: NodeId) -> None:
         """Request missing decisions from `peer` by sending our status, at most once per height."""
-        if self._requested.get(peer) != self.block_store.last:
-            self._requested[peer] = self.block_store.last
+        if self._height_at_last_request.get(peer) != self.block_store.last:
+            self._height_at_last_request[peer] = self.block_store.last
             self.effects().send.append(Send(peer, self.status()))
 
     def send_decisions(self, now_ns: int, peer: NodeId, height: int, *, gone: bool) -> None:

@@ -91,9 +91,9 @@ class ByzantineCore(Core):
         """The peers that missed a proposal or exited, and have not voted since. We skip waiting for them."""
         self.dropped = 0
         self._dirty = True
-        self._retried_ns = self._stalls = self._rests = 0
-        self._waited: set[bytes] = set()
-        self._adopt()
+        self._last_retry_ns = self._retries_since_vote = self._retries_at_height = 0
+        self._own_requests_at_last_retry: set[bytes] = set()
+        self._adopt_charter()
         self.handlers: dict[type, Callable[[int, NodeId, Any], None]] = {
             Request: self.on_request,
             Vote: self.on_vote,
@@ -101,13 +101,13 @@ class ByzantineCore(Core):
             Certificate: self.on_certificate,
             DoubleVote: lambda _now_ns, _sender, proof: self.on_equivocation(proof),
             messages.Status: self.on_status,
-            messages.SnapshotWanted: self.on_wanted,
+            messages.SnapshotWanted: self.on_snapshot_wanted,
             messages.SnapshotOffer: self.on_offer,
             messages.SnapshotFetch: self.transfer_server.fetch,
             messages.SnapshotPiece: lambda _now_ns, _sender, piece: self.transfer_client.on_piece(piece),
         }
 
-    def _adopt(self) -> None:
+    def _adopt_charter(self) -> None:
         """Switch to the block store's current charter, and recompute the peers."""
         self.charter = charter = self.block_store.charter
         self.newest: Charter = max(charter, self.versions[-1], key=lambda each: each.version)
@@ -141,14 +141,14 @@ class ByzantineCore(Core):
         while self.advance(now_ns):
             pass
         self.deliver(now_ns)
-        if now_ns >= self._retried_ns + self._pause_ns():
+        if now_ns >= self._last_retry_ns + self._retry_interval_ns():
             self.retry(now_ns)
         self.effects.write += self.block_store.drain_records()
-        self.deadline_ns = min(self.height.deadline_ns, self._retried_ns + self._pause_ns())
+        self.deadline_ns = min(self.height.deadline_ns, self._last_retry_ns + self._retry_interval_ns())
         self._dirty = False
         return super().take(now_ns)
 
-    def _pause_ns(self) -> int:
+    def _retry_interval_ns(self) -> int:
         waits = (
             self.pool or self.height.reached or self.transfer_server.transfers or self.transfer_client.needed
         )
@@ -167,9 +167,9 @@ class ByzantineCore(Core):
 
         The paper assumes reliable gossip, but peer connections here can lose messages.
         """
-        self._retried_ns, stalls = now_ns, self._stalls
-        self._stalls += 1
-        self._rests += 1
+        self._last_retry_ns, stalls = now_ns, self._retries_since_vote
+        self._retries_since_vote += 1
+        self._retries_at_height += 1
         self.block_store.flush_needed = True
         again = stalls in (1, 2, 4) or (stalls and not stalls % RESEND_PERIOD)
         if stalls or not self.height.reached:
@@ -180,11 +180,13 @@ class ByzantineCore(Core):
                 self.broadcast_durable(own_message)
         own = self.pool.queues.get(self.node, {})
         if again or not stalls:
-            for digest in [digest for digest in own if digest in self._waited][:RESEND_PERIOD]:
+            for digest in [digest for digest in own if digest in self._own_requests_at_last_retry][
+                :RESEND_PERIOD
+            ]:
                 self.broadcast(own[digest])
-        self._waited = set(own)
+        self._own_requests_at_last_retry = set(own)
         self.transfer_server.expire(now_ns)
-        if self._rests > 2 and self.delivered == self.block_store.last and not self._is_paused():
+        if self._retries_at_height > 2 and self.delivered == self.block_store.last and not self._is_paused():
             self.transfer_server.on_applied(now_ns, self.delivered, self.charter, idle=True)
         self.transfer_client.retry(now_ns, self.height.number, self.peers)
 
@@ -322,7 +324,7 @@ class ByzantineCore(Core):
         elif status.height > self.height.number:
             self.catch_up.request_decisions(sender)
 
-    def on_wanted(self, now_ns: int, sender: NodeId, wanted: messages.SnapshotWanted) -> None:
+    def on_snapshot_wanted(self, now_ns: int, sender: NodeId, wanted: messages.SnapshotWanted) -> None:
         """Serve a snapshot request, but only if the peer's next height has been compacted here."""
         if self.key and 0 < wanted.height <= self.block_store.base.height:
             self.transfer_server.on_request(now_ns, sender, wanted)
@@ -406,7 +408,10 @@ class ByzantineCore(Core):
             )
             self.vote(PREVOTE, digest_of(block), block)
         elif proposal is not None and height.allows(digest := proposal.vote.block):
-            self.vote(PREVOTE, digest if digest in height.prevoted or self.is_valid(proposal.block) else NIL)
+            self.vote(
+                PREVOTE,
+                digest if digest in height.prevote_round_by_block or self.is_valid(proposal.block) else NIL,
+            )
         # Skip the timeout in early rounds only, in case the proposer is merely slow.
         elif proposal is None and proposer in self.suspected and height.round <= self.charter.max_faulty:
             self.vote(PREVOTE, NIL)
@@ -450,7 +455,7 @@ class ByzantineCore(Core):
         self.block_store.record_vote(vote)
         self.unsynced_votes.append((self.block_store.count, vote))
         self.broadcast_durable(outgoing)
-        self._stalls = 0
+        self._retries_since_vote = 0
 
     def decide(self, certificate: Certificate) -> None:
         """Commit the certified block, complete its read barriers, and move to the next height (line 49)."""
@@ -465,10 +470,10 @@ class ByzantineCore(Core):
 
     def _next_height(self) -> None:
         if self.block_store.charter.version != self.charter.version:
-            self._adopt()
+            self._adopt_charter()
             self.context.note("charter in force", version=self.charter.version)
         self.height = Height(self.block_store.last + 1, self.charter)
-        self._stalls = self._rests = 0
+        self._retries_since_vote = self._retries_at_height = 0
         self._dirty = True
 
     def deliver(self, now_ns: int) -> None:

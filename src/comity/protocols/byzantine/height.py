@@ -37,7 +37,7 @@ class Height:
         self.valid: Certificate | None = None
         """The latest known prevote certificate: validValue and validRound."""
         self.decision: Certificate | None = None
-        self.prevoted: dict[bytes, int] = {}
+        self.prevote_round_by_block: dict[bytes, int] = {}
         """For each block digest, the latest round in which a quorum prevoted for it."""
         self.proposals: dict[int, Proposal] = {}
         """The proposals, by round."""
@@ -51,10 +51,10 @@ class Height:
     def enter(self, round_: int) -> None:
         """Move to a later round, and discard the votes and proposals of distant rounds."""
         self.round, self.step, self.deadline_ns = round_, PROPOSE, NEVER
-        self.votes = {key: votes for key, votes in self.votes.items() if self.is_near(key[0])}
-        self.proposals = {at: each for at, each in self.proposals.items() if self.is_near(at)}
+        self.votes = {key: votes for key, votes in self.votes.items() if self.is_round_in_window(key[0])}
+        self.proposals = {at: each for at, each in self.proposals.items() if self.is_round_in_window(at)}
 
-    def is_near(self, round_: int) -> bool:
+    def is_round_in_window(self, round_: int) -> bool:
         """Return True if `round_` is close enough to the current round for its messages to be kept."""
         return abs(round_ - self.round) <= ROUND_WINDOW
 
@@ -66,19 +66,19 @@ class Height:
         """Return True if `vote` could add information, so that its signature is worth verifying."""
         if earlier := self.earlier(vote):
             return earlier.block != vote.block
-        return vote.step == PRECOMMIT or self.prevoted.get(vote.block) != vote.round
+        return vote.step == PRECOMMIT or self.prevote_round_by_block.get(vote.block) != vote.round
 
     def count(self, vote: Vote) -> None:
         """Count a vote, unless its replica has already voted in that round and step."""
         self.reached[vote.node] = max(self.reached.get(vote.node, (0, 0)), (vote.round, vote.step))
-        if self.is_near(vote.round):
+        if self.is_round_in_window(vote.round):
             self.votes.setdefault((vote.round, vote.step), {}).setdefault(vote.node, vote)
             self.certify(vote.round, vote.step)
 
     def add_proposal(self, proposal: Proposal) -> None:
         """Record a round's first proposal, and check whether earlier votes already certify it."""
         round_ = proposal.vote.round
-        if self.is_near(round_) and round_ not in self.proposals:
+        if self.is_round_in_window(round_) and round_ not in self.proposals:
             self.proposals[round_] = proposal
             self.certify(round_, PREVOTE)
             self.certify(round_, PRECOMMIT)
@@ -106,7 +106,7 @@ class Height:
         if certificate.step == PRECOMMIT:
             self.decision = certificate
             return
-        self.prevoted[block] = max(certificate.round, self.prevoted.get(block, 0))
+        self.prevote_round_by_block[block] = max(certificate.round, self.prevote_round_by_block.get(block, 0))
         if self.valid is None or certificate.round > self.valid.round:
             self.valid = certificate
 
@@ -127,7 +127,7 @@ class Height:
 
         It does if we hold no lock, or if a quorum prevoted for the block in or after the locked round.
         """
-        return self.locked is None or self.prevoted.get(block, -1) >= self.locked.round
+        return self.locked is None or self.prevote_round_by_block.get(block, -1) >= self.locked.round
 
     def has_nil_quorum(self) -> bool:
         """Return True if a quorum has voted nil in the current step."""

@@ -75,7 +75,7 @@ class StateTransferServer:
         """Register a peer's snapshot request, or send it the offer if its checkpoint is ready."""
         transfer = self.transfers.get(peer)
         if transfer is None or (
-            transfer.wanted.attempt != message.attempt and self._is_over(now_ns, transfer)
+            transfer.wanted.attempt != message.attempt and self._may_replace_transfer(now_ns, transfer)
         ):
             self.transfers[peer] = PeerTransfer(message, now_ns, now_ns)
             return
@@ -83,7 +83,7 @@ class StateTransferServer:
         if transfer.checkpoint is not None and transfer.checkpoint.offer is not None:
             self.effects().send_durable.append(Send(peer, transfer.checkpoint.offer))
 
-    def _is_over(self, now_ns: int, transfer: PeerTransfer) -> bool:
+    def _may_replace_transfer(self, now_ns: int, transfer: PeerTransfer) -> bool:
         taken = transfer.checkpoint
         if taken is None:
             return True
@@ -168,8 +168,8 @@ class StateTransferClient:
         self.staging = self.installing = False
         self._offers: dict[NodeId, bytes] = {}
         self._sources: list[NodeId] = []
-        self._number = self._timeouts = self._attempts = self._attempt = 0
-        self._until_ns = 0
+        self._number = self._timeouts = self._attempts = self._attempt_id = 0
+        self._retry_deadline_ns = 0
 
     def retry(self, now_ns: int, height: int, peers: Iterable[NodeId]) -> None:
         """Run the retry timer: request a timed-out chunk from the next source, or ask all peers for offers.
@@ -184,15 +184,17 @@ class StateTransferClient:
         ):
             self.end()
         if self.trusted_offer is not None:
-            if now_ns >= self._until_ns:
+            if now_ns >= self._retry_deadline_ns:
                 self._timeouts += 1
                 self._sources.append(self._sources.pop(0))
                 self._fetch(now_ns)
         elif self.needed == height:
-            if now_ns >= self._until_ns:
-                self._until_ns = now_ns + (OFFER_TIMEOUT * self.options.retry_ns << self._attempts // 2)
-                self._attempt, self._attempts = self.stream.below(1 << 48), min(self._attempts + 1, 9)
-            wanted = SnapshotWanted(height, self._attempt, 2 << self._attempts)
+            if now_ns >= self._retry_deadline_ns:
+                self._retry_deadline_ns = now_ns + (
+                    OFFER_TIMEOUT * self.options.retry_ns << self._attempts // 2
+                )
+                self._attempt_id, self._attempts = self.stream.below(1 << 48), min(self._attempts + 1, 9)
+            wanted = SnapshotWanted(height, self._attempt_id, 2 << self._attempts)
             self.effects().send.extend(Send(peer, wanted) for peer in peers)
         elif self.needed:
             self.end()
@@ -217,7 +219,7 @@ class StateTransferClient:
 
     def _fetch(self, now_ns: int) -> None:
         assert self.trusted_offer is not None
-        self._until_ns = now_ns + (1 + self._timeouts) * self.options.retry_ns
+        self._retry_deadline_ns = now_ns + (1 + self._timeouts) * self.options.retry_ns
         self.effects().send.append(
             Send(self._sources[0], SnapshotFetch(self.trusted_offer.height, self._number))
         )
@@ -248,4 +250,4 @@ class StateTransferClient:
         """Reset after the transfer has finished or been abandoned."""
         self.trusted_offer, self._offers = None, {}
         self.staging = self.installing = False
-        self.needed = self._attempts = self._until_ns = 0
+        self.needed = self._attempts = self._retry_deadline_ns = 0

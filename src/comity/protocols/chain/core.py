@@ -87,7 +87,7 @@ class ChainCore(LoggedCore):
         """Tail only: the highest index that this replica may have reported as committed before a restart."""
         self.reported: tuple[NodeId, ...] = ()
         """The joining nodes reported as caught up. They are durably recorded as required for commits."""
-        self.to_report: dict[NodeId, int] = {}
+        self.unreported_caught_up: dict[NodeId, int] = {}
         """The joining nodes that will be reported as caught up, each once `disk.synced` reaches its value."""
         self.handlers: dict[type, Handler] = {
             Append: self.on_append,
@@ -128,7 +128,7 @@ class ChainCore(LoggedCore):
         self.leases.fence_ns = max(self.leases.fence_ns, self.leases.fence_for(now_ns, view))
         self.chain.adopt(view)
         self.reported, self.min_commit = (), 0
-        self.to_report.clear()
+        self.unreported_caught_up.clear()
         self.peer_reads.clear()
         self.log.matched = self.recovered_match()
         self.leases.begin_epoch()
@@ -221,7 +221,7 @@ class ChainCore(LoggedCore):
         if self.acknowledgement_due:
             self.acknowledge()
         self.send_query(now_ns)
-        self.answer_peers()
+        self.answer_peer_queries()
         self.followers.pending = False
 
     # -- the head
@@ -335,7 +335,7 @@ class ChainCore(LoggedCore):
         if message.commit > self.log.commit:
             self.learn_commit(message.commit)
         if message.rejected:
-            self.followers.back_track(peer, message.rejected, message.hint_index, message.hint_term)
+            self.followers.on_append_rejected(peer, message.rejected, message.hint_index, message.hint_term)
         if self.followers.acknowledged(now_ns, peer, message.match):
             self.followers.pending = True
         if self.chain.position.is_tail and sender not in self.chain.counted and self.may_count(now_ns, peer):
@@ -383,15 +383,15 @@ class ChainCore(LoggedCore):
         """Require `node` for all further commits in this epoch, and persist that decision."""
         self.chain.count((node,))
         self.chain.write_counted()
-        self.to_report[node] = self.disk.written
+        self.unreported_caught_up[node] = self.disk.written
         self.leases.renew()
         self.history.remember("count", now_ns, node)
 
     def report_caught_up(self) -> None:
         """Report joining nodes as caught up once the WAL record that requires them for commits is durable."""
-        for node, written in list(self.to_report.items()):
+        for node, written in list(self.unreported_caught_up.items()):
             if written <= self.disk.synced:
-                del self.to_report[node]
+                del self.unreported_caught_up[node]
                 done = {*self.reported, node}
                 self.reported = tuple(other for other in self.chain.counted if other in done)
 
@@ -494,7 +494,7 @@ class ChainCore(LoggedCore):
         else:
             self.disk.send(sender, ReadIndexReply(self.chain.epoch, message.number, 0))
 
-    def answer_peers(self) -> None:
+    def answer_peer_queries(self) -> None:
         """Tail only: answer the deferred version queries, if the commit index is known."""
         if self.peer_reads and self.knows_commit():
             for node, number in self.peer_reads.items():
@@ -539,7 +539,7 @@ class ChainCore(LoggedCore):
     def snapshot_installed(self, now_ns: int, index: int) -> None:
         """Reset the log to the snapshot just installed. A head that was waiting for it opens its epoch."""
         log = self.log
-        log.install(index, self.incoming.installed(index).term)
+        log.install(index, self.incoming.on_installed(index).term)
         log.matched = max(log.matched, index)
         log.write_base()
         self.acknowledgement_due = self.followers.pending = True
@@ -615,7 +615,7 @@ class ChainCore(LoggedCore):
             return f"the position or successors disagree with the view: {tuple(self.followers.progress)}"
         if not set(self.reported) <= set(chain.counted) <= set(chain.view.joining):
             return f"{self.reported} were reported, {chain.counted} count, {chain.view.joining} join"
-        if set(self.reported) & set(self.to_report) or (self.reported and not place.is_tail):
+        if set(self.reported) & set(self.unreported_caught_up) or (self.reported and not place.is_tail):
             return f"{self.reported} are reported as caught up while still pending, or by a non-tail"
         if place.is_head and not self.has_epoch_entry() and not self.incoming.installing:
             return "a head without an entry of its epoch"

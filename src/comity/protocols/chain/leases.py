@@ -49,7 +49,7 @@ class Leases:
         """The number of each peer's latest heartbeat in this epoch."""
         self.promised_ns: dict[NodeId, int] = {}
         """The arrival time of each peer's latest heartbeat, in any epoch. Our grant to it starts then."""
-        self.granted_ns: dict[NodeId, int] = {}
+        self.grants_received_ns: dict[NodeId, int] = {}
         """For each peer, the send time of our latest heartbeat that it has echoed in this epoch."""
         self.until_ns = LONG_AGO_NS
         """The expiry time of this replica's lease."""
@@ -61,7 +61,7 @@ class Leases:
     def begin_epoch(self) -> None:
         """Discard the received grants, which are valid only in the epoch in which they were given."""
         self.last_received.clear()
-        self.granted_ns.clear()
+        self.grants_received_ns.clear()
         self.sent.clear()
         self.renew()
 
@@ -93,14 +93,16 @@ class Leases:
                 position = echo.number - self.sent[0][0] if self.sent else -1
                 if 0 <= position < len(self.sent):
                     sent_ns = self.sent[position][1]
-                    self.granted_ns[sender] = max(self.granted_ns.get(sender, LONG_AGO_NS), sent_ns)
+                    self.grants_received_ns[sender] = max(
+                        self.grants_received_ns.get(sender, LONG_AGO_NS), sent_ns
+                    )
         self.renew()
 
     # -- holding a lease
 
     def renew(self) -> None:
         """Recompute the lease's expiry time from the oldest of the peers' grants that it depends on."""
-        granted = self.granted_ns
+        granted = self.grants_received_ns
         if not self.chain.position.in_chain:
             self.until_ns = LONG_AGO_NS
             return
@@ -157,7 +159,7 @@ class Leases:
         if (self.deadline_ns != NEVER) != bool(self.chain.position.others):
             return "the heartbeat timer must be set exactly when there are peers"
         if self.until_ns != NEVER and any(
-            self.granted_ns.get(node, self.until_ns) + self.options.lease_ns < self.until_ns
+            self.grants_received_ns.get(node, self.until_ns) + self.options.lease_ns < self.until_ns
             for node in self.chain.grantors()
         ):
             return "the lease outlasts one of its grants"

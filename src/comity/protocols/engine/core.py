@@ -164,20 +164,24 @@ class EngineCore(KeyedCore):
             del self._ready[key]
             self._keys_in_flight[key] = next(reversed(self._waiting[key]))
         # After a failure, read even before a blind write. A failed read leaves no outcome in doubt.
-        unknown = [key for key in keys if self.last_error or not self._overwritten(key)]
+        unknown = [key for key in keys if self.last_error or not self._has_only_blind_writes(key)]
         space, places = self.space, list(map(place_of, unknown))
         if self.abilities is None:
-            self._call(keys, lambda engine: engine.abilities, partial(self._learned, keys))
+            self._call(keys, lambda engine: engine.abilities, partial(self._on_abilities, keys))
         elif unknown:
-            self._call(keys, lambda engine: engine.read(space, places), partial(self._change, keys, unknown))
+            self._call(
+                keys,
+                lambda engine: engine.read(space, places),
+                partial(self._apply_operations, keys, unknown),
+            )
         else:
-            self._change(keys, [], [])
+            self._apply_operations(keys, [], [])
 
     def expired(self, row: Row) -> bool:
         """Return True if the whole value of `row` has expired."""
         return 0 < self.semantics.expiry(row.value)[1] <= self.context.wall_ms()
 
-    def _overwritten(self, key: bytes) -> bool:
+    def _has_only_blind_writes(self, key: bytes) -> bool:
         """Return True if all operations waiting on `key` overwrite it, so that it need not be read."""
         return all(self.semantics.overwrites(each.payload) for each in self._waiting[key].values())
 
@@ -193,12 +197,12 @@ class EngineCore(KeyedCore):
         self.counts["calls"] += 1
         self.ask(call, done, partial(self._failed, keys))
 
-    def _learned(self, keys: list[bytes], abilities: Abilities) -> None:
+    def _on_abilities(self, keys: list[bytes], abilities: Abilities) -> None:
         self.abilities = abilities
         for key in keys:
             self._settle(key, {})
 
-    def _change(self, keys: list[bytes], unknown: list[bytes], found: list[Row]) -> None:
+    def _apply_operations(self, keys: list[bytes], unknown: list[bytes], found: list[Row]) -> None:
         """Apply the waiting operations to the rows that were read, and write the changed rows in one call.
 
         Operations that change nothing are answered at once. Keys that do not fit in the call are requeued.
@@ -268,9 +272,11 @@ class EngineCore(KeyedCore):
         space = self.space
         if self.marking:
             rows += [Row(place_of(row.place[PLACE_BYTES:], MARKS), b"", ANY) for row in rows]
-        self._call(list(pending), lambda engine: engine.write(space, rows), partial(self._written, pending))
+        self._call(
+            list(pending), lambda engine: engine.write(space, rows), partial(self._on_write_finished, pending)
+        )
 
-    def _written(self, pending: dict[bytes, Outcomes], written: list[bool]) -> None:
+    def _on_write_finished(self, pending: dict[bytes, Outcomes], written: list[bool]) -> None:
         for (key, outcomes), done in zip(pending.items(), written, strict=False):
             if not done:
                 self._sent.difference_update(outcomes)

@@ -441,7 +441,7 @@ class GossipCore(RegisterCore):
     def log_batch(self, now_ns: int, batch: Batch) -> None:
         """Append an applied batch to its origin's delta log, and advance the version vector."""
         # A peer that is receiving the full state will need every delta since its transfer began.
-        room = 4 if now_ns < self.exchange.sending_until_ns else 1
+        room = 4 if now_ns < self.exchange.sending_state_until_ns else 1
         self.logs.append(now_ns, batch, room * self.options.max_log_bytes)
         self.metadata_dirty = True
 

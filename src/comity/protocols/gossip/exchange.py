@@ -40,7 +40,7 @@ class Exchange:
         self.buffer = buffer
         self.incoming = incoming
         self.round_deadline_ns = NEVER
-        self.sending_until_ns = 0
+        self.sending_state_until_ns = 0
         """Until this time a peer may be receiving our full state, so the delta logs may grow larger."""
         self.advertised_vector: list[tuple[int, int]] = []
         """The version vector in this turn's messages. Empty while our membership is unconfirmed."""
@@ -80,7 +80,7 @@ class Exchange:
         return (
             not self.buffer.count
             and not self.states.collectable
-            and self.states.scan_at < 0
+            and self.states.scan_cursor < 0
             and self.membership.ready
             and self.membership.in_sync()
             and all(peer.counted is not None for peer in self.membership.peers.values())
@@ -150,7 +150,7 @@ class Exchange:
 
     def read_chunk(self, now_ns: int, start: int) -> Cells:
         """Read one message's worth of the full state, starting at key hash `start`."""
-        self.sending_until_ns = now_ns + 20 * self.options.round_ns
+        self.sending_state_until_ns = now_ns + 20 * self.options.round_ns
         transfer = self.metadata.transfer
         # If we are in a transfer ourselves, our keys may reflect writes beyond our own vector.
         horizon = (

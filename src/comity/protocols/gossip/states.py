@@ -29,7 +29,7 @@ class States:
         """Keys known to have tombstones worth collecting. Incomplete until the scan after a restart ends."""
         self.collectable: deque[bytes] = deque()
         """Keys with tombstones that were in no logged batch when queued."""
-        self.scan_at = 0 if len(self.cells) else -1
+        self.scan_cursor = 0 if len(self.cells) else -1
         """The key hash at which the tombstone scan after a restart continues, or -1 when it is done."""
 
     def get(self, key: bytes) -> bytes | None:
@@ -90,17 +90,17 @@ class States:
 
     def scan(self, limit: int) -> None:
         """Scan about `limit` more records to rebuild the tombstone index after a restart."""
-        if self.scan_at < 0:
+        if self.scan_cursor < 0:
             return
-        for seen, (position, stored, state) in enumerate(self.cells.walk(self.scan_at)):
-            if (seen >= limit or (seen and self.cells.full)) and position > self.scan_at:
-                self.scan_at = position
+        for seen, (position, stored, state) in enumerate(self.cells.walk(self.scan_cursor)):
+            if (seen >= limit or (seen and self.cells.full)) and position > self.scan_cursor:
+                self.scan_cursor = position
                 return
             key = stored[1:]
             if stored[:1] == CLIENT and key not in self.tombstones and self.semantics.worth_collecting(state):
                 self.tombstones[key] = None
                 self.queue_if_collectable(key)
-        self.scan_at = -1
+        self.scan_cursor = -1
 
     # -- state transfer
 

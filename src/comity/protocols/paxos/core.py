@@ -128,7 +128,7 @@ class PaxosCore(RegisterCore):
         if self.context.view.epoch > epoch:
             self.view(now_ns, self.context.view)
         elif epoch:
-            self.wipe(now_ns, self.reconfigurer.wiper)
+            self.wipe(now_ns, self.reconfigurer.wipe_timer)
             self.begin_migration(now_ns)
             self.collector.start_sweep(now_ns)
         self.common.reserve_ballots()
@@ -166,7 +166,7 @@ class PaxosCore(RegisterCore):
         if self.reconfigurer.move is not None:
             for key in self.reconfigurer.next_keys(self.reconfigurer.move):
                 self.reads.add(now_ns, key, PendingOperation(0, None))
-            if self.reconfigurer.has_moved(self.reconfigurer.move):
+            if self.reconfigurer.is_migration_complete(self.reconfigurer.move):
                 self.reconfigurer.settle()
         self.reads.begin(now_ns)
         self.proposers.begin(now_ns)
@@ -186,7 +186,7 @@ class PaxosCore(RegisterCore):
             or self.effects
             or (
                 move is not None
-                and (self.reconfigurer.has_moved(move) or self.reconfigurer.can_start_keys(move))
+                and (self.reconfigurer.is_migration_complete(move) or self.reconfigurer.can_start_keys(move))
             )
         )
 
@@ -201,7 +201,7 @@ class PaxosCore(RegisterCore):
 
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
         """Queue a write for the key's next round, or start a read by the cheapest path its level allows."""
-        pendings = self.proposers.pendings
+        pendings = self.proposers.pending_operations
         if refusal := self.rejection(operation):
             self.reply(request, refusal)
         elif not operation.writes and (answered := self.reads.read_locally(operation)):
@@ -241,7 +241,7 @@ class PaxosCore(RegisterCore):
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
         """Cancel a timed-out request. Return `Refused` only if no acceptor can have accepted it."""
-        pending = self.proposers.pendings.pop(request, None)
+        pending = self.proposers.pending_operations.pop(request, None)
         if pending is None:
             return Unknown("this replica has no record of the request")
         pending.abandoned = True
@@ -327,7 +327,7 @@ class PaxosCore(RegisterCore):
         self.reconfigurer.move = None
         if self.is_joining(view):
             self.reconfigurer.enter()
-        self.wipe(now_ns, self.reconfigurer.wiper)
+        self.wipe(now_ns, self.reconfigurer.wipe_timer)
         if self.node not in quorums.voters:
             self.leave()
         for collection in list(self.collector.collections.values()):
@@ -343,7 +343,7 @@ class PaxosCore(RegisterCore):
 
     def leave(self) -> None:
         """Fail all pending operations, because this node was removed from the view."""
-        for pending in list(self.proposers.pendings.values()):
+        for pending in list(self.proposers.pending_operations.values()):
             exposed = self.proposers.may_be_accepted(pending)
             pending.abandoned = True
             outcome = Unknown("this replica left the keyspace") if exposed else self.not_a_replica()
@@ -429,7 +429,7 @@ class PaxosCore(RegisterCore):
             "keys": len(self.disk.cells),
             "round_trip_ns": self.common.rtt.estimate()[0],
             "floor": self.acceptors.floor,
-            "waiting": len(proposers.pendings),
+            "waiting": len(proposers.pending_operations),
             "keys_waiting": len(proposers.slots),
             "reading": len(self.reads.inflight),
             "rounds": rounds,

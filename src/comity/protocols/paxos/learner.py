@@ -41,18 +41,18 @@ class PollingLearner(Learner):
     Under continuous writes, the latest reports of a quorum may never agree.
     """
 
-    __slots__ = ("named",)
+    __slots__ = ("acceptors_by_ballot",)
 
     def __init__(self, quorum: Quorum) -> None:
         super().__init__(quorum)
-        self.named: dict[Ballot, dict[NodeId, bool]] = {}
+        self.acceptors_by_ballot: dict[Ballot, dict[NodeId, bool]] = {}
 
     def learn(self, node: NodeId, ballot: Ballot) -> bool:
         """Record that `node` accepted `ballot`. Return True if any ballot is known to be chosen."""
         if ballot < self.accepted.get(node, ballot):
             return self.chosen is not None
         self.accepted[node] = ballot
-        nodes = self.named.setdefault(ballot, {})
+        nodes = self.acceptors_by_ballot.setdefault(ballot, {})
         nodes[node] = True
         if self.chosen is None and self.quorum(nodes):
             self.chosen = ballot

@@ -46,7 +46,7 @@ class Outbox:
         """The local responses from earlier turns, each with the disk write that must be durable before they
         count.
         """
-        self.learns: dict[bytes, int] = {}
+        self.unsent_learns: dict[bytes, int] = {}
         """For each key with an unsent `Learn` notice, the counter of our last chosen ballot."""
         self.learn_timer = LearnTimer()
 
@@ -97,15 +97,15 @@ class Outbox:
     def announce_chosen(self, now_ns: int, key: bytes, ballot: Ballot) -> None:
         """Queue a notice that our `ballot` is chosen for `key`."""
         if self.common.quorums.peers:
-            self.learns[key] = ballot[0]
-            if len(self.learns) >= self.options.max_message_items:
+            self.unsent_learns[key] = ballot[0]
+            if len(self.unsent_learns) >= self.options.max_message_items:
                 self.flush_chosen(now_ns, self.learn_timer)
-            elif len(self.learns) == 1:
+            elif len(self.unsent_learns) == 1:
                 self.common.timers.arm(self.learn_timer, now_ns + self.options.learn_ns)
 
     def flush_chosen(self, now_ns: int, timer: LearnTimer) -> None:
         """Turn all queued notices into `Learn` requests."""
-        learns, self.learns = self.learns, {}
+        learns, self.unsent_learns = self.unsent_learns, {}
         timer.deadline_ns = -1
         keys: list[bytes] = []
         room = self.options.max_message_bytes
@@ -128,7 +128,7 @@ class Outbox:
         """Emit all queued messages. Requests wait for the disk if their ballots are not durably reserved."""
         epoch = self.common.quorums.view.epoch
         if self.broadcasts or self.requests:
-            if self.broadcasts and self.learns:
+            if self.broadcasts and self.unsent_learns:
                 self.flush_chosen(now_ns, self.learn_timer)  # Piggyback the notices on this broadcast.
             lane = self.effects.send if self.common.counter.safe else self.effects.send_durable
             shared = [Asks(epoch, floor, part, now_ns) for part in self.parts(self.broadcasts)]

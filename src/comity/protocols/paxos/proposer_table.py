@@ -74,7 +74,7 @@ class ProposerTable:
         self.slots: dict[bytes, Slot] = {}
         self.ready: dict[bytes, Slot] = {}
         """Keys whose next round may start at the end of this turn."""
-        self.pendings: dict[RequestId, PendingOperation] = {}
+        self.pending_operations: dict[RequestId, PendingOperation] = {}
         """The client operations that have no outcome yet."""
         self.cache: KeyCache[CachedPromise] = KeyCache(self.options.max_cached)
         """The promises held for the next ballot of recently written keys."""
@@ -311,7 +311,7 @@ class ProposerTable:
 
     def reply(self, pending: PendingOperation, outcome: Outcome) -> None:
         """Reply to an operation, unless it was abandoned."""
-        if self.pendings.pop(pending.request, None) is not None:
+        if self.pending_operations.pop(pending.request, None) is not None:
             self.outbox.effects.reply.append(Reply(pending.request, outcome))
 
     def after_round(self, slot: Slot) -> None:
@@ -469,8 +469,8 @@ class ProposerTable:
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "". Only a sample of the keys is checked."""
         options, counter = self.options, self.counter.value
-        if len(self.pendings) > options.max_waiting:
-            return f"{len(self.pendings)} operations wait"
+        if len(self.pending_operations) > options.max_waiting:
+            return f"{len(self.pending_operations)} operations wait"
         if max(len(self.cache), len(self.acceptors.known_chosen)) > options.max_cached:
             return f"{len(self.cache)} promises and {len(self.acceptors.known_chosen)} ballots are cached"
         if self.cache and not self.quorums.active:

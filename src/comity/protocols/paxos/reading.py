@@ -28,7 +28,16 @@ MAX_POLLS = 8
 class QuorumRead(Timed):
     """A quorum read of one key, shared by all reads of that key that arrived in the same turn."""
 
-    __slots__ = ("disagreed", "interval_ns", "item", "learner", "moved_ns", "pendings", "polls", "values")
+    __slots__ = (
+        "disagreed",
+        "interval_ns",
+        "item",
+        "last_ballot_change_ns",
+        "learner",
+        "pendings",
+        "polls",
+        "values",
+    )
 
     def __init__(
         self, item: Peek, pendings: list[PendingOperation], learner: PollingLearner, interval_ns: int
@@ -44,7 +53,7 @@ class QuorumRead(Timed):
         """Whether a quorum has replied without agreeing on a ballot."""
         self.polls = 0
         """The number of repeated polls so far."""
-        self.moved_ns = 0
+        self.last_ballot_change_ns = 0
         """The last time that an acceptor reported a higher ballot than before."""
 
 
@@ -96,7 +105,7 @@ class Reads:
             return
         known = reading.values.get(sender)
         if known is None or known[0] < item.accepted:
-            reading.moved_ns = now_ns
+            reading.last_ballot_change_ns = now_ns
         reading.values[sender] = (item.accepted, item.value)
         reading.learner.learn(sender, item.accepted)
         found = self.value_read(reading)
@@ -153,7 +162,7 @@ class Reads:
         """Return True if polls remain and the ballots changed recently, which suggests a write in flight."""
         options, timeout_ns = self.options, self.common.rtt.estimate()[1]
         settled_ns = max(options.backoff_ns, min(timeout_ns, options.retry_max_ns))
-        return reading.polls < MAX_POLLS and now_ns < reading.moved_ns + settled_ns
+        return reading.polls < MAX_POLLS and now_ns < reading.last_ballot_change_ns + settled_ns
 
     def on_timer(self, now_ns: int, reading: QuorumRead) -> None:
         """Handle a read's timer: resend, poll again, or fall back to a Paxos round."""

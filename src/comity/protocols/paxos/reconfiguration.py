@@ -56,7 +56,7 @@ class Reconfigurer:
         self.moved = 0
         """The number of keys migrated since this process started."""
         self.move: KeyMigration | None = None
-        self.wiper = WipeTimer()
+        self.wipe_timer = WipeTimer()
 
     # -- joining
 
@@ -73,7 +73,7 @@ class Reconfigurer:
         names: list[bytes] = []
         for _, name, _ in self.disk.cells.walk():
             if len(names) == WIPE_BATCH_KEYS or (names and self.disk.cells.full):
-                self.common.timers.arm(self.wiper, now_ns + 1)
+                self.common.timers.arm(self.wipe_timer, now_ns + 1)
                 break
             if name[:1] == CLIENT:
                 names.append(name)
@@ -132,7 +132,7 @@ class Reconfigurer:
         if self.move is not None and self.move.inflight.pop(key, None) is not None:
             self.moved += 1
 
-    def has_moved(self, move: KeyMigration) -> bool:
+    def is_migration_complete(self, move: KeyMigration) -> bool:
         """Return True if all keys are migrated and a quorum has confirmed the view.
 
         The previous view can then choose nothing more, and our floor covers the tombstones that it erased.

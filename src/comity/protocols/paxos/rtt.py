@@ -72,7 +72,7 @@ class RttTable:
         return 0 if trip is None else trip.timeout_ns
 
 
-def until_quorum(
+def quorum_wait_ns(
     node: NodeId,
     peers: Iterable[NodeId],
     wait_ns: Callable[[NodeId], int],
@@ -115,8 +115,8 @@ class QuorumRtt:
         if self.known is None:
             node, peers, decide = self.quorums.node, self.quorums.peers, self.quorums.has_quorum
             self.known = (
-                until_quorum(node, peers, self.table.smoothed_ns, decide),
-                until_quorum(node, peers, self.table.timeout_ns, decide),
+                quorum_wait_ns(node, peers, self.table.smoothed_ns, decide),
+                quorum_wait_ns(node, peers, self.table.timeout_ns, decide),
             )
         return self.known
 

@@ -22,13 +22,13 @@ class Timers:
 
     def __init__(self) -> None:
         self.heap: list[tuple[int, int, Timed]] = []
-        self.armed = 0
+        self.armed_count = 0
 
     def arm(self, timed: Timed, due_ns: int) -> None:
         """Schedule `timed`, replacing its previous deadline."""
         timed.deadline_ns = due_ns
-        self.armed += 1
-        heapq.heappush(self.heap, (due_ns, self.armed, timed))
+        self.armed_count += 1
+        heapq.heappush(self.heap, (due_ns, self.armed_count, timed))
 
     def due(self, now_ns: int) -> Iterator[Timed]:
         """Yield all expired timers, including those armed during the iteration."""

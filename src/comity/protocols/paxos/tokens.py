@@ -13,7 +13,7 @@ import msgspec
 
 from comity.protocols.paxos.ballots import NONE, Ballot
 
-MANY = b"*"
+MANY_KEYS_TOKEN = b"*"
 """The token of a session that has seen more than one key."""
 
 
@@ -35,13 +35,13 @@ def digest_of(key: bytes) -> bytes:
 
 def token_after(token: bytes, key: bytes, ballot: Ballot) -> bytes:
     """Return the session token after the session has seen `ballot` of `key`."""
-    if token == MANY:
-        return MANY
+    if token == MANY_KEYS_TOKEN:
+        return MANY_KEYS_TOKEN
     digest = digest_of(key)
     if token:
         seen = _read(token)
         if seen is None or seen.digest != digest:
-            return MANY
+            return MANY_KEYS_TOKEN
         ballot = max(ballot, seen.ballot)
     return _encode(Seen(digest, ballot))
 
@@ -51,8 +51,8 @@ def merge_tokens(first: bytes, second: bytes) -> bytes:
     if not first or not second or first == second:
         return first or second
     left, right = _read(first), _read(second)
-    if MANY in (first, second) or left is None or right is None or left.digest != right.digest:
-        return MANY
+    if MANY_KEYS_TOKEN in (first, second) or left is None or right is None or left.digest != right.digest:
+        return MANY_KEYS_TOKEN
     return first if left.ballot >= right.ballot else second
 
 
@@ -60,7 +60,7 @@ def ballot_seen(token: bytes, key: bytes) -> Ballot | None:
     """Return the minimum ballot for a local read of `key`, or None if the session needs a quorum read."""
     if not token:
         return NONE
-    if token == MANY:
+    if token == MANY_KEYS_TOKEN:
         return None
     seen = _read(token)
     return seen.ballot if seen is not None and seen.digest == digest_of(key) else None

@@ -240,7 +240,7 @@ class PrimaryBackupCore(LoggedCore):
                 f"view {view.epoch} of nodes {view.nodes} has duplicate nodes or too large an epoch"
             )
         self.history.remember("view", now_ns, view.epoch, view.nodes, view.joining)
-        self.retire()
+        self.clear_role_state()
         self.view_state.adopt(view)
         self.assume_role(now_ns)
 
@@ -257,7 +257,7 @@ class PrimaryBackupCore(LoggedCore):
             else:
                 self.begin_following()
 
-    def retire(self) -> None:
+    def clear_role_state(self) -> None:
         """Clear the state of the current role, before a view change."""
         self.role = OUTSIDE
         self.suspend_reads()
@@ -289,7 +289,7 @@ class PrimaryBackupCore(LoggedCore):
         self.reset_match()
         self.rounds.begin(now_ns)
         self.rounds.waiting = self.read_index.drain()
-        self.joining.settled_commit = log.commit
+        self.joining.commit_at_last_heartbeat = log.commit
         self.followers.term = adopted.term
         everyone = {*adopted.view.nodes, *adopted.view.joining} - {self.node}
         self.followers.set_followers(now_ns, sorted(everyone), log.last + 1)
@@ -403,7 +403,7 @@ class PrimaryBackupCore(LoggedCore):
             if peer.transfer is None:
                 followers.begin_snapshot(now_ns, peer)
         elif message.rejected:
-            followers.back_track(peer, message.rejected, message.hint_index, message.hint_term)
+            followers.on_append_rejected(peer, message.rejected, message.hint_index, message.hint_term)
             if peer.retracted:
                 self.losses.update(self.joining.required)
         elif followers.acknowledged(now_ns, peer, message.match):
@@ -500,7 +500,7 @@ class PrimaryBackupCore(LoggedCore):
         self.start_round(now_ns)
         self.followers.retransmit(now_ns, self.log.last)
         self.joining.advance(now_ns)
-        self.joining.settled_commit = self.log.commit
+        self.joining.commit_at_last_heartbeat = self.log.commit
 
     def start_round(self, now_ns: int) -> None:
         """Start a heartbeat round, in which each backup confirms that it has adopted no later view."""
@@ -619,7 +619,7 @@ class PrimaryBackupCore(LoggedCore):
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
         """Reset the log to the snapshot just installed."""
-        arrived, log, incoming = self.incoming.installed(index), self.log, self.incoming
+        arrived, log, incoming = self.incoming.on_installed(index), self.log, self.incoming
         replaces_history = incoming.replaces or index <= log.base
         log.install(index, arrived.term, keep=not incoming.replaces)
         log.write_base(replaced_record(index, log.base_term) if replaces_history else None)

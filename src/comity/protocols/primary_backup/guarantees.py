@@ -55,7 +55,7 @@ def _sync(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
         ),
         staleness=(
             "linearizable reads are never stale. Weaker reads return what the local replica has applied, "
-            f"which usually lags by one network message plus {_notice(options)}. On a partitioned replica, "
+            f"which usually lags by one network message plus {_commit_notice_delay(options)}. On a partitioned replica, "
             "the lag grows until the partition heals"
         ),
         minority=(
@@ -76,7 +76,7 @@ def _async(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
     """Return the guarantees of async mode, where only the primary's disk has an acknowledged write."""
     alone = replicas == 1
     write: RoundTrips = (0, 0) if alone else (0, 1)
-    bounds = _bounds(options)
+    bounds = _loss_limit_phrases(options)
     bound = (
         f"at most {' and at most '.join(bounds)}"
         if bounds
@@ -142,7 +142,7 @@ def _async(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
     )
 
 
-def _bounds(options: PrimaryBackupOptions) -> list[str]:
+def _loss_limit_phrases(options: PrimaryBackupOptions) -> list[str]:
     """Return the configured loss limits as phrases. A log entry holds the commands of one turn."""
     bounds = []
     if options.loss_entries:
@@ -167,5 +167,5 @@ def _missing(options: PrimaryBackupOptions) -> str:
     return "missing on any backup" if options.loss_counts == EVERY else "missing on every reachable backup"
 
 
-def _notice(options: PrimaryBackupOptions) -> str:
+def _commit_notice_delay(options: PrimaryBackupOptions) -> str:
     return "one event-loop iteration" if options.eager_commit else spelled(options.commit_notify_ns)

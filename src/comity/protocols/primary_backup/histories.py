@@ -37,7 +37,7 @@ class IncomingHistory(IncomingSnapshot):
         """Whether the snapshot being installed may roll back applied entries."""
         self.last: SnapshotWrite | None = None
         """The snapshot's last chunk, held back until the WAL records that must precede it are durable."""
-        self.last_needs = 0
+        self.records_before_last_chunk = 0
 
     def merge_entries(self, message: Append) -> bool:
         """Merge an Append into the log, overwriting any conflicting uncommitted suffix.
@@ -48,7 +48,7 @@ class IncomingHistory(IncomingSnapshot):
         previous = max(message.previous_index, log.base)
         held = previous - message.previous_index
         if held > len(message.entries):
-            self.before_base(message)
+            self.on_append_below_base(message)
             return False
         last_term = message.entries[held - 1].term if held else message.previous_term
         entries = message.entries[held:]
@@ -67,7 +67,7 @@ class IncomingHistory(IncomingSnapshot):
             return True
         return False
 
-    def before_base(self, message: Append) -> None:
+    def on_append_below_base(self, message: Append) -> None:
         """Handle an Append that lies entirely below our compaction point.
 
         Terms never decrease along a log, so a term above the base's proves divergence. Otherwise the primary
@@ -125,15 +125,15 @@ class IncomingHistory(IncomingSnapshot):
         # longer be compared, so assume that they have.
         unknown = not self.sync and log.matched < log.commit
         self.replaces = unknown or self.diverged or arriving.index <= log.commit
-        self.last_needs = disk.hard_state_written
+        self.records_before_last_chunk = disk.hard_state_written
         if self.replaces:
             disk.write(replacing_record(arriving.index, arriving.term))
-            self.last_needs = disk.written
+            self.records_before_last_chunk = disk.written
         self.last = SnapshotWrite(last, self.replaces)
         self.release()
 
     def release(self) -> None:
         """Hand the last chunk to the host if the records that it waits for are durable."""
-        if self.last is not None and self.disk.synced >= self.last_needs:
+        if self.last is not None and self.disk.synced >= self.records_before_last_chunk:
             self.disk.effects.snapshot.append(self.last)
             self.last = None

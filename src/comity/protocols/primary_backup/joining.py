@@ -23,7 +23,7 @@ class Joining:
         """
         self.declared: tuple[NodeId, ...] = ()
         """The joining nodes reported as caught up in this view."""
-        self.settled_commit = 0
+        self.commit_at_last_heartbeat = 0
         """The commit index as of the last heartbeat."""
 
     def counting(self) -> set[NodeId]:
@@ -48,7 +48,7 @@ class Joining:
         """
         if self.options.sync:
             return peer.match >= self.log.commit
-        return peer.match >= self.settled_commit and not self.losses.exceeds_limit(peer.match)
+        return peer.match >= self.commit_at_last_heartbeat and not self.losses.exceeds_limit(peer.match)
 
     def advance(self, now_ns: int) -> None:
         """Move the joining nodes toward membership.
@@ -76,7 +76,7 @@ class Joining:
 
     def find_violation(self) -> str:
         """Describe a violated invariant of the required backups, or return ""."""
-        commit, held = self.log.commit, self.losses.secured_match(self.required)
+        commit, held = self.log.commit, self.losses.replicated_match(self.required)
         if self.options.sync and commit >= self.view_state.first_index:
             behind = [peer.node for peer in self.required if peer.match < commit and not peer.retracted]
             if any(node in self.view_state.view.nodes or node in self.declared for node in behind):

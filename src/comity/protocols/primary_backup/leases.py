@@ -21,13 +21,13 @@ class Leases:
         self.lease_ns = options.lease_ns if options.reads == LEASE else 0
         self.until_ns: dict[NodeId, int] = {}
         """The expiry time of the lease granted to each primary."""
-        self.restart_ns = LONG_AGO_NS
+        self.pre_restart_expiry_ns = LONG_AGO_NS
         """The time by which any lease granted before the last restart has expired."""
 
     def restart(self, now_ns: int) -> None:
         """Assume, after a restart, that a lease was granted just before it."""
         if self.lease_ns:
-            self.restart_ns = now_ns + self.lease_ns
+            self.pre_restart_expiry_ns = now_ns + self.lease_ns
 
     def grant(self, now_ns: int, primary: NodeId) -> None:
         """Record a lease for `primary`, whose heartbeat round is about to be acknowledged."""
@@ -42,4 +42,4 @@ class Leases:
         A member's lease needs no wait: it must acknowledge each commit, and has given up its lease by then.
         """
         others = [until_ns for node, until_ns in self.until_ns.items() if node not in members]
-        return max([self.restart_ns, *others])
+        return max([self.pre_restart_expiry_ns, *others])

@@ -26,14 +26,14 @@ class LossTracker:
         self.unreplicated_bytes = payload_bytes(self.log.entries)
         """The payload size of the entries after `secured`."""
 
-    def secured_match(self, backups: tuple[Progress, ...]) -> int:
+    def replicated_match(self, backups: tuple[Progress, ...]) -> int:
         """Return the match index of the best backup or the worst, depending on `loss_counts`."""
         matches = [peer.match for peer in backups] or [0]
         return max(matches) if self.options.loss_counts == BEST else min(matches)
 
     def update(self, backups: tuple[Progress, ...]) -> None:
         """Update the counts after a change in the backups or their match indexes."""
-        best, log = self.secured_match(backups), self.log
+        best, log = self.replicated_match(backups), self.log
         if log.base <= self.secured < best:
             first = self.secured - log.base
             self.unreplicated_bytes -= payload_bytes(log.entries[first : first + best - self.secured])

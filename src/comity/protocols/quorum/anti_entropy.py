@@ -28,7 +28,7 @@ from comity.protocols.quorum.versions import decode_copy
 from comity.replica import NEVER, NodeId, SeededRng
 from comity.replica.registers import CLIENT
 
-STRIDE = 4
+LEVELS_PER_COMPARE = 4
 """Number of tree levels that one `Compare` descends."""
 ROOT = 1
 
@@ -201,8 +201,8 @@ class AntiEntropy:
             self.list_range(now_ns, current)
             return
         nodes: list[int] = []
-        while current.nodes and len(nodes) + (1 << STRIDE) <= self.options.compare_nodes:
-            nodes.extend(self.copies.forest.descendants(current.nodes.pop(), STRIDE))
+        while current.nodes and len(nodes) + (1 << LEVELS_PER_COMPARE) <= self.options.compare_nodes:
+            nodes.extend(self.copies.forest.descendants(current.nodes.pop(), LEVELS_PER_COMPARE))
         if nodes:
             self.compare(now_ns, current, nodes)
             return

@@ -32,7 +32,7 @@ def promise(options: QuorumOptions, replicas: int) -> Guarantees:
         refusals=_refusals(options, quorums, strongest),
         partition="A" if gives_up_consistency else "C",
         otherwise="C" if strongest == LINEARIZABLE else "L",
-        pacelc_reason=_reason(options, quorums, strongest),
+        pacelc_reason=_pacelc_reason(options, quorums, strongest),
         read_quorum=first.read_quorum,
         write_quorum=first.write_quorum,
         crash_faults=(replicas if options.sloppy else quorums.n) - max(first.read_quorum, first.write_quorum),
@@ -173,7 +173,7 @@ def _why_only_eventual(options: QuorumOptions, quorums: Quorums) -> str:
     return "; ".join([*reasons, f"or use {ATOMIC_ELSEWHERE}"])
 
 
-def _reason(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
+def _pacelc_reason(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
     sums = f"R+W = {quorums.r + quorums.w} {'>' if quorums.overlap else '<='} N = {quorums.n}"
     if strongest == LINEARIZABLE:
         return (

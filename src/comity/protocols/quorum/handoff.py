@@ -102,7 +102,7 @@ class Handoff:
             if room <= 0 or room_bytes <= 0:
                 return
             if target not in self.placement.replicas(key):
-                self.rehome(now_ns, target, key)
+                self.reassign_hint(now_ns, target, key)
                 continue
             copy = self.hints.get(target, key)
             if copy.entries:
@@ -111,7 +111,7 @@ class Handoff:
                     room -= 1
                     room_bytes -= len(cell)
 
-    def rehome(self, now_ns: int, target: NodeId, key: bytes) -> None:
+    def reassign_hint(self, now_ns: int, target: NodeId, key: bytes) -> None:
         """Reassign a hint whose target no longer replicates `key`: merge it locally, or keep it for a new
         replica.
         """

@@ -52,7 +52,7 @@ class Hints:
                 except msgspec.DecodeError:
                     continue
                 self.index(int.from_bytes(cell_key[1:9], "big"), cell_key[9:], hint)
-        self._restored = sorted(
+        self._recovered_by_expiry = sorted(
             (
                 (expires_ms, target, key)
                 for target, held in self.by_target.items()
@@ -130,9 +130,9 @@ class Hints:
                 self.drop(target, key)
                 self.report.count("hints_expired")
         for _ in range(MAX_EXPIRED_PER_PASS):
-            if not self._restored or self._restored[-1][0] > now_ms:
+            if not self._recovered_by_expiry or self._recovered_by_expiry[-1][0] > now_ms:
                 break
-            _, target, key = self._restored.pop()
+            _, target, key = self._recovered_by_expiry.pop()
             entry = self.by_target.get(target, {}).get(key)
             if entry is not None and entry[0] <= now_ms:
                 self.drop(target, key)

@@ -45,7 +45,7 @@ class Placement:
         ]
         self.nodes = tuple(sorted({*view.nodes, *view.outgoing}))
         self.fully_replicated = all(quorums.n >= len(nodes) for nodes, quorums in self.memberships)
-        self.all_lists = [(tuple(sorted(nodes)), quorums) for nodes, quorums in self.memberships]
+        self.full_preference_lists = [(tuple(sorted(nodes)), quorums) for nodes, quorums in self.memberships]
         self.cache: dict[bytes, tuple[NodeId, ...]] = {}
         self.rejection_cache: dict[tuple[str, int, int], Refused | None] = {}
         """Validation results by (level, read quorum, write quorum). Used only when `fully_replicated`."""
@@ -55,7 +55,7 @@ class Placement:
         membership first.
         """
         if self.fully_replicated:
-            return self.all_lists
+            return self.full_preference_lists
         return [(preference(key, nodes)[: quorums.n], quorums) for nodes, quorums in self.memberships]
 
     def replicas(self, key: bytes) -> tuple[NodeId, ...]:

@@ -356,7 +356,7 @@ class RaftCore(LoggedCore):
         if peer is None:
             return
         if message.rejected:
-            self.followers.back_track(peer, message.rejected, message.hint_index, message.hint_term)
+            self.followers.on_append_rejected(peer, message.rejected, message.hint_index, message.hint_term)
         elif self.followers.acknowledged(now_ns, peer, message.match):
             self.advance_commit(now_ns)
             if self.transfer.target:
@@ -595,7 +595,7 @@ class RaftCore(LoggedCore):
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
         """Reset the log and membership to the snapshot just installed (figure 13, steps 6 to 8)."""
-        arrived, log = self.incoming.installed(index), self.log
+        arrived, log = self.incoming.on_installed(index), self.log
         log.install(index, arrived.term)
         log.matched = max(log.matched, index)
         log.write_base()

@@ -109,7 +109,7 @@ class Elections:
         """The election deadline. Heartbeats do not move it; `on_timer` extends it when it expires."""
         self.attempt = 0
         """The number of campaigns since a leader was last known."""
-        self.yielded = False
+        self.yielded_to_rival = False
         """Whether this replica has delayed its campaign for a rival candidate since it last knew a leader."""
         self.grace_given = False
         """Whether the election timer fired late, and the campaign was already postponed once
@@ -236,7 +236,7 @@ class Elections:
         self.history.remember(role.name, now_ns, self.term)
         self.role, self.leader, self.changed = role, leader, True
         if leader:
-            self.attempt, self.yielded, self.transferring = 0, False, False
+            self.attempt, self.yielded_to_rival, self.transferring = 0, False, False
 
     def become_pre_candidate(self, now_ns: int) -> None:
         """Start a pre-vote, which changes neither term nor vote (thesis 9.6)."""
@@ -358,10 +358,10 @@ class Elections:
             and not self.refuses_votes(now_ns, sender)
             and not self.wins_tie_break(sender, message)
         )
-        if granted and not self.yielded and self.role is FOLLOWER:
+        if granted and not self.yielded_to_rival and self.role is FOLLOWER:
             # Delay our own campaign to avoid a split vote. Only once, so that a candidate that keeps failing
             # cannot keep us from campaigning.
-            self.yielded = True
+            self.yielded_to_rival = True
             self.deadline_ns = max(self.deadline_ns, now_ns + self.options.campaign_ns)
         self.disk.send(sender, PreVoteReply(self.term, message.term, granted))
 

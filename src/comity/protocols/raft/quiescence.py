@@ -42,7 +42,7 @@ class Quiescence:
         """Leader only: the replicas that agreed to quiesce in the latest round."""
         self.round = 0
         """Leader only: the heartbeat round that proposed quiescence, or 0 after any activity."""
-        self.busy_ns = LONG_AGO_NS
+        self.last_activity_ns = LONG_AGO_NS
         """Leader only: the time of the last activity."""
         self.last = 0
         """Leader only: the last log index at the time of the last activity."""
@@ -57,10 +57,10 @@ class Quiescence:
         log, rounds, options = self.log, self.rounds, self.options
         self.agreed.clear()
         if rounds.had_reads or log.last != self.last or log.commit < log.last:
-            rounds.had_reads, self.last, self.busy_ns = False, log.last, now_ns
+            rounds.had_reads, self.last, self.last_activity_ns = False, log.last, now_ns
         idle = (
             self.allowed
-            and now_ns - self.busy_ns >= options.quiet_ns
+            and now_ns - self.last_activity_ns >= options.quiet_ns
             and all(peer.match == log.last or not self.must_agree(peer.node) for peer in self.followers.peers)
         )
         self.round = rounds.round + 1 if idle else 0
@@ -123,7 +123,7 @@ class Quiescence:
         elections = self.elections
         self.quiesced = elections.quiesced = False
         if elections.role is LEADER:
-            self.busy_ns = now_ns
+            self.last_activity_ns = now_ns
             self.rounds.deadline_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
             # These followers were silent by agreement, so their silence must not count as a failure.
             for peer in self.followers.peers:

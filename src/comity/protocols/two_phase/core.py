@@ -70,7 +70,7 @@ class CommitProtocol:
         self.requests: list[Request] = []
         self.decided: list[Decided] = []
         self._number = 0
-        self._live: dict[int, None] = {}
+        self._unfinished_numbers: dict[int, None] = {}
         """The numbers of this node's unfinished transactions, in ascending order."""
         self._floor_sent: dict[int, int] = {}
         """For each participant, the last value of `floor` that it was sent."""
@@ -87,7 +87,7 @@ class CommitProtocol:
         same order, one of them always succeeds.
         """
         self._number += 1
-        self._live[self._number] = None
+        self._unfinished_numbers[self._number] = None
         name = (self.node, self.incarnation, self._number)
         self._start(name, TxnState(participants, own=True, in_turn=in_turn))
         return name
@@ -109,11 +109,11 @@ class CommitProtocol:
         if txn is not None and txn.committed is None and txn.step is Step.PREPARE:
             txn.step, txn.in_turn = Step.ASK, False
             txn.retry_at_ns.clear()
-            self._ask(name, txn)
+            self._queue_requests(name, txn)
 
     def _start(self, name: Name, txn: TxnState) -> None:
         self.transactions[name] = txn
-        self._ask(name, txn)
+        self._queue_requests(name, txn)
 
     # -- responses from participants
 
@@ -129,7 +129,7 @@ class CommitProtocol:
         elif len(txn.votes) == len(txn.participants):
             self._decide(name, txn, committed=True)
         elif txn.in_turn:
-            self._ask(name, txn)
+            self._queue_requests(name, txn)
 
     def on_outcome(self, name: Name, committed: bool) -> None:
         """Adopt an outcome that a participant has already learned from another node."""
@@ -152,7 +152,7 @@ class CommitProtocol:
         else:
             txn.step = Step.FORGET
             txn.acknowledged.clear()
-            self._ask(name, txn)
+            self._queue_requests(name, txn)
 
     def on_failure(self, now_ns: int, name: Name, participant: int) -> None:
         """Schedule a retry, with exponential backoff, of a participant's failed request."""
@@ -197,7 +197,7 @@ class CommitProtocol:
     @property
     def floor(self) -> int:
         """The number up to which all of this node's transactions have finished."""
-        return next(iter(self._live), self._number + 1) - 1
+        return next(iter(self._unfinished_numbers), self._number + 1) - 1
 
     def _request(self, name: Name, txn: TxnState, participant: int) -> Request:
         floor = 0
@@ -205,7 +205,7 @@ class CommitProtocol:
             floor = self._floor_sent[participant] = self.floor
         return Request(name, participant, txn.step, bool(txn.committed), floor)
 
-    def _ask(self, name: Name, txn: TxnState) -> None:
+    def _queue_requests(self, name: Name, txn: TxnState) -> None:
         recipients = txn.missing[:1] if txn.in_turn and txn.committed is None else txn.missing
         self.requests += [self._request(name, txn, participant) for participant in recipients]
 
@@ -213,12 +213,12 @@ class CommitProtocol:
         txn.committed, txn.step = committed, Step.DECIDE
         txn.retry_at_ns.clear()
         self.decided.append(Decided(name, committed))
-        self._ask(name, txn)
+        self._queue_requests(name, txn)
 
     def _end(self, now_ns: int, name: Name, txn: TxnState) -> None:
         del self.transactions[name]
         if txn.own:
-            del self._live[name[2]]
+            del self._unfinished_numbers[name[2]]
             self._floor_deadline_ns = min(self._floor_deadline_ns, now_ns + FLOOR_INTERVAL_NS)
 
     def find_violation(self) -> str:

@@ -44,13 +44,13 @@ class HeartbeatRounds:
         self.log, self.disk = followers.log, followers.disk
         self.heartbeat, self.reply = heartbeat, reply
         self.interval_ns = followers.options.heartbeat_ns
-        self.notify_ns = notify_ns
+        self.commit_notice_delay_ns = notify_ns
         """The maximum delay before followers are sent a new commit index."""
         self.deadline_ns = self.commit_deadline_ns = NEVER
         """The deadlines of the next heartbeat and of the next commit notice."""
         self.waiting: list[RequestId] = []
         """Reads of this node that wait for the next round."""
-        self.peers_waiting: dict[NodeId, int] = {}
+        self.waiting_peer_reads: dict[NodeId, int] = {}
         """For each follower, the ID of its ReadIndex batch that waits for the next round."""
         self.had_reads = False
         """Whether a read has arrived since this flag was last cleared by the check that suspends heartbeats
@@ -67,7 +67,7 @@ class HeartbeatRounds:
         """The send times of the most recent rounds."""
         self.confirmed_ns = LONG_AGO_NS
         """The send time of the latest confirmed round."""
-        self.ticked_ns = self.counted_ns = now_ns
+        self.last_quorum_check_ns = self.quorum_timeout_start_ns = now_ns
         """The time of the last `quorum_timed_out` call, and the time from which it measures the timeout."""
         self.read_round = self.read_index = 0
         """The round that will confirm `reads` and `peer_reads` (0 for none), and their read index."""
@@ -80,14 +80,14 @@ class HeartbeatRounds:
 
         The rejections carry the old term, which is already durable, so they need not wait for an fsync.
         """
-        for node, number in (*self.peer_reads.items(), *self.peers_waiting.items()):
+        for node, number in (*self.peer_reads.items(), *self.waiting_peer_reads.items()):
             refusal = self.reply(self.followers.term, number, 0, refused=True)
             self.disk.effects.send.append(Send(node, refusal))
 
     def drain(self) -> list[RequestId]:
         """Remove and return all pending local reads, and forget those of followers."""
         taken, self.waiting = [*self.reads, *self.waiting], []
-        self.reads, self.peer_reads, self.peers_waiting, self.read_round = [], {}, {}, 0
+        self.reads, self.peer_reads, self.waiting_peer_reads, self.read_round = [], {}, {}, 0
         return taken
 
     def end(self) -> None:
@@ -119,13 +119,13 @@ class HeartbeatRounds:
 
         Call on each heartbeat. The timeout is extended after a pause of this process.
         """
-        if now_ns - self.ticked_ns > timeout_ns // 2:
+        if now_ns - self.last_quorum_check_ns > timeout_ns // 2:
             # This process was paused, and acknowledgements may be waiting in its sockets.
-            self.counted_ns = max(self.counted_ns, now_ns - timeout_ns // 2)
-        self.ticked_ns = now_ns
-        if now_ns >= self.counted_ns + timeout_ns:
-            self.counted_ns = self.confirmed_ns
-        return now_ns >= self.counted_ns + timeout_ns
+            self.quorum_timeout_start_ns = max(self.quorum_timeout_start_ns, now_ns - timeout_ns // 2)
+        self.last_quorum_check_ns = now_ns
+        if now_ns >= self.quorum_timeout_start_ns + timeout_ns:
+            self.quorum_timeout_start_ns = self.confirmed_ns
+        return now_ns >= self.quorum_timeout_start_ns + timeout_ns
 
     # -- commits
 
@@ -150,7 +150,7 @@ class HeartbeatRounds:
         if notified:
             self.send_commit(notified)
         if len(notified) < len(behind):
-            self.commit_deadline_ns = min(self.commit_deadline_ns, now_ns + self.notify_ns)
+            self.commit_deadline_ns = min(self.commit_deadline_ns, now_ns + self.commit_notice_delay_ns)
         else:
             self.commit_deadline_ns = NEVER
 
@@ -171,19 +171,19 @@ class HeartbeatRounds:
         if at_once:
             self.disk.send(node, self.reply(self.followers.term, message.number, self.log.commit))
         elif self.peer_reads.get(node) != message.number:
-            self.peers_waiting[node] = message.number
+            self.waiting_peer_reads[node] = message.number
             self.followers.pending = True
 
     @property
     def needs_read_round(self) -> bool:
         """Whether reads are waiting and no heartbeat round for earlier reads is in flight."""
-        return not self.read_round and bool(self.waiting or self.peers_waiting)
+        return not self.read_round and bool(self.waiting or self.waiting_peer_reads)
 
     def begin_reads(self) -> None:
         """Assign all waiting reads to the next round, with the current commit index as their read index."""
         self.read_index = self.log.commit
         self.reads, self.waiting = self.waiting, []
-        self.peer_reads, self.peers_waiting = self.peers_waiting, {}
+        self.peer_reads, self.waiting_peer_reads = self.waiting_peer_reads, {}
         self.read_round = self.round + 1
 
     def answer_reads(self) -> None:

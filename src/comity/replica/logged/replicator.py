@@ -129,7 +129,7 @@ class Replicator:
         elif transfer is not None and 0 < transfer.index <= peer.match:
             self.begin_snapshot(now_ns, peer)  # The log was compacted past it meanwhile.
 
-    def back_track(self, peer: Progress, rejected: int, hint: int, hint_term: int) -> None:
+    def on_append_rejected(self, peer: Progress, rejected: int, hint: int, hint_term: int) -> None:
         """Handle a rejected Append: schedule a probe at the last entry that both logs may share
         (Raft 5.3).
         """

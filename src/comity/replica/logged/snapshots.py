@@ -171,7 +171,7 @@ class IncomingSnapshot:
         self.installing = 0
         self.pause_until_ns = now_ns + REJECTED_PAUSE_NS
 
-    def installed(self, index: int) -> PartialSnapshot:
+    def on_installed(self, index: int) -> PartialSnapshot:
         """Finish the installation of the snapshot at `index` and return its metadata."""
         arriving = self.partial
         if arriving is None or index != self.installing:

@@ -18,15 +18,15 @@ class FutureViewBuffer:
     """A bounded buffer of the most recent messages from future views."""
 
     def __init__(self) -> None:
-        self._kept: deque[tuple[NodeId, Any]] = deque(maxlen=MAX_BUFFERED_MESSAGES)
+        self._messages: deque[tuple[NodeId, Any]] = deque(maxlen=MAX_BUFFERED_MESSAGES)
 
     def keep(self, sender: NodeId, message: Any) -> None:
         """Buffer a message whose epoch is later than the current view's."""
-        self._kept.append((sender, message))
+        self._messages.append((sender, message))
 
     def take(self, epoch: int) -> list[tuple[NodeId, Any]]:
         """Remove and return the messages of `epoch`, and discard those of earlier epochs."""
-        kept = list(self._kept)
-        self._kept.clear()
-        self._kept.extend(each for each in kept if each[1].epoch > epoch)
+        kept = list(self._messages)
+        self._messages.clear()
+        self._messages.extend(each for each in kept if each[1].epoch > epoch)
         return [each for each in kept if each[1].epoch == epoch]

@@ -45,7 +45,13 @@ OPTIONS = [
     ("grpc.http2.ping_timeout_ms", 3000),
     ("grpc.http2.max_pings_without_data", 0),
 ]
-NOT_BEGUN = ("failed to connect", "DNS resolution", "errors resolving", "no leader", "too many requests")
+NOT_EXECUTED_ERRORS = (
+    "failed to connect",
+    "DNS resolution",
+    "errors resolving",
+    "no leader",
+    "too many requests",
+)
 STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
 REJECTED = ("permission denied", "user name is", "authentication", "request is too", "too many operations")
 """These three lists have the prefixes of errors that guarantee that the request was not executed."""
@@ -146,7 +152,7 @@ class Etcd:
             self._member = self.members[(self.members.index(member) + 1) % len(self.members)]
             for watch in list(self._watches.values()):
                 watch.stream.cancel()
-            if not details.startswith(NOT_BEGUN):
+            if not details.startswith(NOT_EXECUTED_ERRORS):
                 raise EngineError(
                     message
                 )  # "database space exceeded" too: such a write may have been applied.
@@ -154,12 +160,12 @@ class Etcd:
             raise Unavailable(message)
         return self._call(method, request, tries + 1)
 
-    def _fence(self, name: str) -> bytes:
+    def _fence_key(self, name: str) -> bytes:
         return f"{self.prefix}/{name}".encode()
 
-    def _fenced(self, space: Space, request: Any) -> Any:
+    def _run_fenced_txn(self, space: Space, request: Any) -> Any:
         """Run a transaction guarded by the namespace's fencing epoch, and return its responses."""
-        fence, above = self._fence(space.name), b"%020d" % (space.epoch + 1)
+        fence, above = self._fence_key(space.name), b"%020d" % (space.epoch + 1)
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.LESS, value=above)
         request.failure.add().request_range.key = fence
         answer = self._call(lambda member: member.keys.Txn, request)
@@ -175,7 +181,7 @@ class Etcd:
         The put is in a nested transaction, which etcd's quota check ignores, so that a keyspace can still be
         migrated away from a full etcd.
         """
-        fence, value, request = self._fence(space.name), b"%020d" % space.epoch, rpc.TxnRequest()
+        fence, value, request = self._fence_key(space.name), b"%020d" % space.epoch, rpc.TxnRequest()
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.GREATER, value=value)
         request.failure.add().request_txn.success.add(request_put=rpc.PutRequest(key=fence, value=value))
         self._call(lambda member: member.keys.Txn, request)
@@ -205,13 +211,13 @@ class Etcd:
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
         """Read rows in one read-only transaction, which bypasses etcd's log."""
-        prefix = self._fence(space.name) + b"/"
+        prefix = self._fence_key(space.name) + b"/"
 
         def ask(batch_size: int) -> list[Row]:
             request = rpc.TxnRequest()
             for place in places[:batch_size]:
                 request.success.add().request_range.key = prefix + place
-            found = [answer.response_range.kvs for answer in self._fenced(space, request)]
+            found = [answer.response_range.kvs for answer in self._run_fenced_txn(space, request)]
             return [
                 Row(place, rows[0].value, rows[0].mod_revision) if rows else Row(place, None, ABSENT)
                 for place, rows in zip(places[:batch_size], found, strict=True)
@@ -221,20 +227,20 @@ class Etcd:
 
     def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
         """Read up to `most` rows with one range request."""
-        prefix = self._fence(space.name) + b"/"
+        prefix = self._fence_key(space.name) + b"/"
 
         def ask(fitting: int) -> list[Row]:
             request = rpc.TxnRequest()
             wanted = rpc.RangeRequest(key=prefix + start, range_end=prefix + end, limit=min(most, fitting))
             request.success.add(request_range=wanted)
-            found = self._fenced(space, request)[0].response_range.kvs
+            found = self._run_fenced_txn(space, request)[0].response_range.kvs
             return [Row(row.key[len(prefix) :], row.value, row.mod_revision) for row in found]
 
         return self._fetch_adaptively(f"scan {space.name} {end!r}", ask)
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
         """Write rows in one transaction, with a nested transaction for each conditional row."""
-        prefix, request = self._fence(space.name) + b"/", rpc.TxnRequest()
+        prefix, request = self._fence_key(space.name) + b"/", rpc.TxnRequest()
         for row in rows:
             key, operation = prefix + row.place, request.success.add()
             if row.version != ANY:
@@ -248,7 +254,7 @@ class Etcd:
         if any(row.value and row.version != ANY for row in rows):
             # etcd's quota check ignores nested puts, so add a top-level one.
             request.success.add().request_put.key = prefix + b"quota"
-        answers = zip(rows, self._fenced(space, request), strict=False)
+        answers = zip(rows, self._run_fenced_txn(space, request), strict=False)
         return [row.version == ANY or answer.response_txn.succeeded for row, answer in answers]
 
     def changes(self, space: Space) -> list[bytes] | None:
@@ -259,7 +265,7 @@ class Etcd:
                 if now_s - other.polled_s > 60:
                     self._watches.pop(name, other).stream.cancel()
             self.read(space, [b""])  # Find a working member and authenticate.
-            fence = self._fence(space.name)
+            fence = self._fence_key(space.name)
             request = rpc.WatchRequest(
                 create_request=rpc.WatchCreateRequest(key=fence, range_end=fence + b"0")
             )
@@ -276,7 +282,7 @@ class Etcd:
 
     def erase(self, name: str) -> bool:
         """Delete one batch of a namespace's rows. Return True if none remain."""
-        start, end = self._fence(name) + b"/", self._fence(name) + b"0"
+        start, end = self._fence_key(name) + b"/", self._fence_key(name) + b"0"
         request = rpc.RangeRequest(key=start, range_end=end, limit=ANSWER_BYTES // 4400, keys_only=True)
         found = self._call(lambda member: member.keys.Range, request)
         request = rpc.DeleteRangeRequest(key=start, range_end=found.kvs[-1].key if found.more else end)
@@ -285,7 +291,7 @@ class Etcd:
 
     def inspect(self) -> Findings:
         """Report etcd's members and alarms. Its command-line flags are not available."""
-        self._call(lambda member: member.keys.Range, rpc.RangeRequest(key=self._fence("")))
+        self._call(lambda member: member.keys.Range, rpc.RangeRequest(key=self._fence_key("")))
         status = self._call(lambda member: rpc.MaintenanceStub(member.channel).Status, rpc.StatusRequest())
         listed = self._call(
             lambda member: rpc.ClusterStub(member.channel).MemberList, rpc.MemberListRequest()

@@ -63,7 +63,10 @@ class ProtocolAttacker(FaultyNode):
         self._locks: tuple[int, dict[NodeId, bytes]] = (0, {})
         self._requests: deque[Request] = deque(maxlen=MAX_REMEMBERED)
         self._answer = b""
-        self._receive, self._chunk = log.core.receive, log.machine.checkpoint_chunk
+        self._original_receive, self._original_checkpoint_chunk = (
+            log.core.receive,
+            log.machine.checkpoint_chunk,
+        )
         vars(log.core)["receive"] = self._on_message
         vars(log.signed_requests)["_reply"] = self._sign_reply
         self._forges_snapshots = self.should("snapshot", 0.5)
@@ -74,7 +77,7 @@ class ProtocolAttacker(FaultyNode):
         secret = self.secrets.get(vote.node, self.core.context.secret)
         return replace(vote, signature=signatures.sign(secret, vote.digest(self.core.identity)))
 
-    def _votes(self, like: Vote) -> list[Vote]:
+    def _colluding_votes(self, like: Vote) -> list[Vote]:
         """Return the vote `like`, signed by each colluding node."""
         return [self._signed(replace(like, node=node)) for node in self.secrets]
 
@@ -101,7 +104,7 @@ class ProtocolAttacker(FaultyNode):
             case Certificate() if self.should("flatter"):
                 said = []
             case SnapshotPiece() as piece if not self._forges_snapshots and self.should("snapshot"):
-                said = [replace(piece, data=_other_state(piece.data))]
+                said = [replace(piece, data=_falsified_chunk(piece.data))]
             case _:
                 return [body]
         return [encode(each) for each in said]
@@ -124,7 +127,11 @@ class ProtocolAttacker(FaultyNode):
         variant = self._proposal(vote, block)
         if self.should("flatter"):
             return [variant]
-        return [variant, *self._votes(variant.vote), *self._votes(replace(variant.vote, step=PRECOMMIT))]
+        return [
+            variant,
+            *self._colluding_votes(variant.vote),
+            *self._colluding_votes(replace(variant.vote, step=PRECOMMIT)),
+        ]
 
     def _forged_requests(self, height: int) -> list[Request]:
         """Forge a FLUSHALL in a client's name and in this node's, and a self-signed charter amendment."""
@@ -145,7 +152,7 @@ class ProtocolAttacker(FaultyNode):
         """Return a forged certificate, built from duplicated, mislabelled or replayed signatures."""
         block, ledger = encode(Block(self.stream.below(1000), [])), self.core.block_store
         like = replace(vote, step=PRECOMMIT, block=digest_of(block))
-        own = [(each.node, each.signature) for each in self._votes(like)]
+        own = [(each.node, each.signature) for each in self._colluding_votes(like)]
         borrowed = [(node, own[0][1]) for node in ledger.charter.replicas]
         forged = [
             Certificate(vote.height, vote.round, PRECOMMIT, block, signed)
@@ -172,7 +179,7 @@ class ProtocolAttacker(FaultyNode):
                     self.injected.append((sender, self.log.number, encode(replace(message, signature=b"x"))))
             case Proposal(vote=vote) | (Vote() as vote) if sender not in self.secrets:
                 self._echo_vote(sender, vote)
-        self._receive(now_ns, sender, message)
+        self._original_receive(now_ns, sender, message)
 
     def _echo_vote(self, peer: NodeId, vote: Vote) -> None:
         if vote.step == PRECOMMIT and vote.block:
@@ -181,7 +188,7 @@ class ProtocolAttacker(FaultyNode):
             self.deserted |= len(set(self._locks[1].values())) > 1 and self.should("desert")
         if self.deserted or not self.should("flatter"):
             return
-        said: list[Any] = self._votes(vote if self.stream.chance(0.6) else replace(vote, block=NIL))
+        said: list[Any] = self._colluding_votes(vote if self.stream.chance(0.6) else replace(vote, block=NIL))
         following = replace(vote, round=vote.round + 1, node=self.core.node)
         if (
             vote.step == PRECOMMIT
@@ -194,8 +201,8 @@ class ProtocolAttacker(FaultyNode):
     # -- snapshots and client replies
 
     def _forged_chunk(self, *asked: Any) -> Any:
-        chunk = self._chunk(*asked)
-        return chunk and replace(chunk, data=_other_state(chunk.data))
+        chunk = self._original_checkpoint_chunk(*asked)
+        return chunk and replace(chunk, data=_falsified_chunk(chunk.data))
 
     def _sign_reply(self, testimony: SignedReply) -> bytes:
         secret = self.core.context.secret
@@ -209,7 +216,7 @@ class ProtocolAttacker(FaultyNode):
         return b"".join([resp.bulk(each.signed(secret)) for each in said]) or resp.bulk(before)
 
 
-def _other_state(chunk: bytes) -> bytes:
+def _falsified_chunk(chunk: bytes) -> bytes:
     pairs, part = decode_chunk(chunk)
     return (
         chunk if part else encode_chunk([(key, falsified(value) if key else value) for key, value in pairs])

@@ -24,7 +24,7 @@ SMALL = ByzantineOptions(keep_log_bytes=2 << 10, max_log_bytes=256 << 10, chunk_
 """Small log limits, so that lagging replicas often need a snapshot."""
 
 _key_of = cache(signatures.key_of)
-IDEAL = (
+IDEAL_SIGNATURE_PATCHES = (
     (signatures, "sign", lambda secret, digest: sha256(_key_of(secret) + digest).digest()),
     (signatures, "is_signed", lambda key, digest, signature: signature == sha256(key + digest).digest()),
 )

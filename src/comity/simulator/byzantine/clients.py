@@ -81,7 +81,7 @@ class SimulatedBftClient(SimulatedClient):
         if order is not self.order:
             return
         if self.world.now_ns >= until_ns:
-            self._end(UNKNOWN)
+            self._finish_request(UNKNOWN)
             return
         for line in self.connections:
             line.send(order)
@@ -89,9 +89,9 @@ class SimulatedBftClient(SimulatedClient):
 
     def _on_reply(self, line: ReplicaConnection, data: bytes) -> None:
         if self.order and (believed := self.bft_client.on_reply(data)) is not None:
-            self._end(b"".join(believed.replies or [UNKNOWN]))
+            self._finish_request(b"".join(believed.replies or [UNKNOWN]))
         line.send(self.order)
 
-    def _end(self, replies: bytes) -> None:
+    def _finish_request(self, replies: bytes) -> None:
         self.order = b""
         self.received(self.connection, replies)

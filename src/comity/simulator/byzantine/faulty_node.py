@@ -51,8 +51,8 @@ class FaultyNode:
         self.host, self.stream, self.lies, self.control = host, stream, lies, control
         self.injected: list[Outgoing] = []
         """Extra messages to send at the end of the node's next event loop turn."""
-        self._old: deque[Outgoing] = deque(maxlen=MAX_REMEMBERED)
-        self._late: deque[tuple[int, Outgoing]] = deque(maxlen=MAX_REMEMBERED)
+        self._replayable_messages: deque[Outgoing] = deque(maxlen=MAX_REMEMBERED)
+        self._delayed_messages: deque[tuple[int, Outgoing]] = deque(maxlen=MAX_REMEMBERED)
         self._period = -1
         self._favoured: dict[NodeId, bool] = {}
 
@@ -92,17 +92,17 @@ class FaultyNode:
     def _disrupt(self, said: list[Outgoing]) -> list[Outgoing]:
         now_ns, stream = self.host.context.now_ns, self.stream
         leaving: list[Outgoing] = []
-        while self._late and self._late[0][0] <= now_ns:
-            leaving.append(self._late.popleft()[1])
+        while self._delayed_messages and self._delayed_messages[0][0] <= now_ns:
+            leaving.append(self._delayed_messages.popleft()[1])
         for each in said:
             peer, number, body = each
-            self._old.append(each)
+            self._replayable_messages.append(each)
             if self.should("replay", 0.1):
-                leaving.append(self._old[stream.below(len(self._old))])
+                leaving.append(self._replayable_messages[stream.below(len(self._replayable_messages))])
             if self.should("mutate", 0.1):
                 leaving.append((peer, number, self.mutated(body)))
             elif self.should("delay", 0.2):
-                self._late.append((now_ns + stream.below(FAVOUR_PERIOD_NS), each))
+                self._delayed_messages.append((now_ns + stream.below(FAVOUR_PERIOD_NS), each))
             elif not self.should("withhold") or self.favours(peer):
                 leaving.append(each)
         return leaving
@@ -111,9 +111,9 @@ class FaultyNode:
         """Alter one field of a message slightly (Winter et al., "Randomized testing of Byzantine fault
         tolerant algorithms", 2023).
         """
-        return msgspec.msgpack.encode(self._changed(msgspec.msgpack.decode(body)))
+        return msgspec.msgpack.encode(self._mutated_value(msgspec.msgpack.decode(body)))
 
-    def _changed(self, value: Any) -> Any:
+    def _mutated_value(self, value: Any) -> Any:
         match value:
             case bool():
                 return not value
@@ -124,5 +124,5 @@ class FaultyNode:
                 return value[:at] + bytes([value[at] ^ 1]) + value[at + 1 :]
             case list() if value:
                 at = self.stream.below(len(value))
-                return [*value[:at], self._changed(value[at]), *value[at + 1 :]]
+                return [*value[:at], self._mutated_value(value[at]), *value[at + 1 :]]
         return value

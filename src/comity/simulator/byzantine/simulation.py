@@ -16,7 +16,7 @@ from comity.replica import RemoveMember, SeededRng, TransferLeadership, View
 from comity.simulator.byzantine.charters import secret_of
 from comity.simulator.byzantine.clients import SimulatedBftClient
 from comity.simulator.errors import ViolationFound
-from comity.simulator.faults.mixed_versions import STEPS
+from comity.simulator.faults.mixed_versions import UPGRADE_FAULTS
 from comity.simulator.runtime.process import Process
 from comity.simulator.settings import Case, Client, Fault, Operation
 from comity.simulator.sim_profiles import NAME
@@ -50,10 +50,12 @@ def as_byzantine_case(case: Case, usurped: bool) -> Case:
             operation = replace(operation, kind="get", key=f"{NAME}:register{operation.at_ms % 4}")
         return replace(operation, pipelined=False)
 
-    faults = [fault for fault in case.faults if fault.kind not in ("rot", *STEPS)]
+    faults = [fault for fault in case.faults if fault.kind not in ("rot", *UPGRADE_FAULTS)]
     faults.append(Fault(at_ms=stream.below(case.duration_ms), kind="amend"))
     if usurped:
-        faults.append(Fault(at_ms=0, kind="usurp", nodes=case.liars[:1], amount=stream.below(len(ABUSES))))
+        faults.append(
+            Fault(at_ms=0, kind="usurp", nodes=case.liars[:1], amount=stream.below(len(METADATA_ATTACKS)))
+        )
     return replace(
         case,
         settings=replace(case.settings, misdirect=0.0, earlier=(), replicas=0),
@@ -66,7 +68,7 @@ def as_byzantine_case(case: Case, usurped: bool) -> Case:
 class ByzantineSimulation(Simulation):
     """A simulation in which every node is a replica of one Byzantine keyspace."""
 
-    usurping = False
+    takeover_pending = False
     """Whether an attack on the metadata group has yet to take effect."""
 
     def client(self, plan: Client) -> SimulatedClient:
@@ -99,8 +101,8 @@ class ByzantineSimulation(Simulation):
         affected.
         """
         honest = [self.cluster.processes[node] for node in self.cluster.honest]
-        self.usurping = not any(map(_is_affected, honest))
-        if not self.usurping:
+        self.takeover_pending = not any(map(_is_affected, honest))
+        if not self.takeover_pending:
             return
         self.world.after(STEP_NS, self._usurp, fault)
         leader = self.cluster.leader()
@@ -111,7 +113,7 @@ class ByzantineSimulation(Simulation):
                 leader.generation, host.administer, "default", TransferLeadership(fault.nodes[0]), _ignore
             )
         elif host.control.ready:
-            leader.deliver(leader.generation, ABUSES[fault.amount], host)
+            leader.deliver(leader.generation, METADATA_ATTACKS[fault.amount], host)
 
     def _restore_members(self) -> bool:
         return False
@@ -127,7 +129,7 @@ class ByzantineSimulation(Simulation):
                 raise ViolationFound("time", "keys expire more than a day early", node)
         if waiting := sum(len(client.waiting) + len(client.sent) for client in self.clients.values()):
             return f"{waiting} operations have no reply"
-        if self.usurping:
+        if self.takeover_pending:
             return "the Byzantine node's change to the metadata group has not been applied"
         applied = {log.machine.applied for log in logs.values()}
         if len(applied) != 1 or len(logs) < len(self.cluster.honest):
@@ -144,15 +146,15 @@ def _is_affected(process: Process) -> bool:
     return bool(host.control.catalogue.users) or len(host.control.members.voters) < process.case.nodes
 
 
-def _put(host: Host, **fields: Any) -> None:
+def _lock_out_users(host: Host, **fields: Any) -> None:
     catalogue: Catalogue = replace(host.control.catalogue, **fields)
     users = {b"default": b"off", b"liar": b"on nopass ~* &* +@all"}
     host.control.propose(definition.with_users(catalogue, users), _ignore)
 
 
-def _claim(host: Host, number: int) -> None:
+def _claim_keyspace_name(host: Host, number: int) -> None:
     if host.control.catalogue.numbers:
-        _put(host, keyspaces={})
+        _lock_out_users(host, keyspaces={})
         return
     own = (host.context.node,)
     group = GroupSpec(
@@ -168,7 +170,7 @@ def _claim(host: Host, number: int) -> None:
     host.control.propose(replace(host.control.catalogue, keyspaces={NAME: group}, numbers=1), _ignore)
 
 
-def _expel(host: Host) -> None:
+def _remove_other_member(host: Host) -> None:
     other = next(node for node in host.control.members.voters if node != host.context.node)
     host.default.administer(RemoveMember(other), _ignore)
 
@@ -177,14 +179,14 @@ def _ignore(outcome: object) -> None:
     """Discard the outcome of an attack, which is retried until it takes effect."""
 
 
-ABUSES = (
-    lambda host: _put(
+METADATA_ATTACKS = (
+    lambda host: _lock_out_users(
         host, settings={f"maxmemory:{NAME}": "1", f"maxmemory-policy:{NAME}": "allkeys-random"}
     ),
-    lambda host: _claim(host, definition.FIRST_GROUP_ID),
-    lambda host: _claim(host, host.chartered[0].number),
-    lambda host: _put(host, format=99),
-    _expel,
+    lambda host: _claim_keyspace_name(host, definition.FIRST_GROUP_ID),
+    lambda host: _claim_keyspace_name(host, host.chartered[0].number),
+    lambda host: _lock_out_users(host, format=99),
+    _remove_other_member,
 )
 """Attacks by a Byzantine metadata leader: lock out all users and enable eviction; create and drop a keyspace
 with the Byzantine keyspace's name, or also its group number; set an unsupported format; or remove a member.

@@ -18,9 +18,9 @@ MAX_LABELLED_OPERATIONS = 24
 interactive page.
 """
 INSTANT_NS = 30_000
-LONG_NS = 10 * MILLISECOND_NS
-"""On a non-linear axis, time gaps far below `INSTANT_NS` get almost no width, and gaps above `LONG_NS` are
-drawn as if they lasted `LONG_NS`.
+LONG_GAP_NS = 10 * MILLISECOND_NS
+"""On a non-linear axis, time gaps far below `INSTANT_NS` get almost no width, and gaps above `LONG_GAP_NS` are
+drawn as if they lasted `LONG_GAP_NS`.
 """
 
 
@@ -64,7 +64,7 @@ def window_of(recording: Recording, length_ms: int = 1_000) -> Window:
     return between(start_ns, start_ns + length_ns)
 
 
-def thin(frames: Sequence[Frame], limit: int, kinds: Sequence[str]) -> list[Frame]:
+def thin_frames(frames: Sequence[Frame], limit: int, kinds: Sequence[str]) -> list[Frame]:
     """Reduce `frames` to at most `limit`, dropping evenly spaced frames of the last of `kinds` first."""
     kept = list(frames)
     for kind in reversed(kinds):
@@ -94,7 +94,7 @@ def without_repeats(frames: Iterable[Frame], moments: Sequence[int]) -> list[Fra
     unanswered: dict[tuple[int, int], int] = {}
     for frame in frames:
         link = frame.source, frame.target
-        answers = 0 <= unanswered.get(link, -1) <= frame.sent_ns < unanswered.pop(link) + LONG_NS
+        answers = 0 <= unanswered.get(link, -1) <= frame.sent_ns < unanswered.pop(link) + LONG_GAP_NS
         alike = bisect_right(moments, frame.sent_ns), link, frame.words, frame.arrival_ns < 0
         if answers or alike not in seen:
             kept.append(frame)
@@ -112,14 +112,16 @@ class Axis:
 
     def __init__(self, moments: Iterable[int], left: float, right: float) -> None:
         self.moments = sorted(set(moments))
-        room = [math.log1p(min(end - start, LONG_NS) / INSTANT_NS) for start, end in pairwise(self.moments)]
+        room = [
+            math.log1p(min(end - start, LONG_GAP_NS) / INSTANT_NS) for start, end in pairwise(self.moments)
+        ]
         scale = (right - left) / sum(room)
-        self._places = [left + scale * each for each in accumulate(room, initial=0.0)]
+        self._x_positions = [left + scale * each for each in accumulate(room, initial=0.0)]
 
     def x(self, time_ns: int) -> float:
         """Return the x coordinate of a time, extrapolating beyond the ends."""
         at = min(max(bisect_right(self.moments, time_ns) - 1, 0), len(self.moments) - 2)
-        (start, end), (left, right) = self.moments[at : at + 2], self._places[at : at + 2]
+        (start, end), (left, right) = self.moments[at : at + 2], self._x_positions[at : at + 2]
         return left + (right - left) * (time_ns - start) / (end - start)
 
 
@@ -137,7 +139,7 @@ class LabelPlacer:
 
     def __init__(self, left: float, right: float) -> None:
         self._left, self._right = left, right
-        self._taken: list[tuple[float, float, float]] = []
+        self._placed_labels: list[tuple[float, float, float]] = []
 
     def place(self, width: float, places: Iterable[tuple[float, float]]) -> tuple[float, float] | None:
         """Reserve and return the first free centre among `places`, clamped to the margins, or None."""
@@ -146,8 +148,8 @@ class LabelPlacer:
             x = min(max(wanted, self._left + half), self._right - half)
             if all(
                 abs(y - top) >= self.LINE or abs(x - middle) >= half + reach
-                for middle, top, reach in self._taken
+                for middle, top, reach in self._placed_labels
             ):
-                self._taken.append((x, y, half))
+                self._placed_labels.append((x, y, half))
                 return x, y
         return None

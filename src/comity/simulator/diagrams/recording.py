@@ -132,7 +132,7 @@ def record(case: Case) -> Recording:
         case=case,
         result=result,
         frames=watch.frames,
-        leader_spans=watch.reigns,
+        leader_spans=watch.leader_spans,
         isolations=watch.absences,
         operations=watch.asked,
         events=watch.cluster.events,
@@ -154,12 +154,12 @@ class _Recorder:
 
     def __init__(self) -> None:
         self.frames: list[Frame] = []
-        self.reigns: list[LeaderSpan] = []
+        self.leader_spans: list[LeaderSpan] = []
         self.absences: list[Isolation] = []
         self.asked: list[RecordedOperation] = []
         self.statuses: list[tuple[int, int, dict[str, Any]]] = []
-        self._kinds: dict[str, str] = {}
-        self._leading: dict[tuple[int, int], LeaderSpan] = {}
+        self._style_kind_by_message: dict[str, str] = {}
+        self._open_leader_spans: dict[tuple[int, int], LeaderSpan] = {}
         self._in_flight: dict[int, tuple[Request, RecordedOperation]] = {}
 
     def attach(self, simulation: Simulation) -> None:
@@ -209,7 +209,7 @@ class _Recorder:
     def _frame(
         self, source: int, target: int, sent_ns: int, arrival_ns: int, envelopes: Sequence[Envelope]
     ) -> None:
-        for node, number in list(self._leading):
+        for node, number in list(self._open_leader_spans):
             host = self.cluster.processes[node].host
             if host is None or number not in host.router.replicas:
                 self._end_leadership(node, number)  # The replica is gone, as after a migration.
@@ -241,13 +241,13 @@ class _Recorder:
 
         If no keyword matches, add a style for that name.
         """
-        if name not in self._kinds:
+        if name not in self._style_kind_by_message:
             words = {word.lower(): drawn.kind for drawn in reversed(self.styles) for word in drawn.messages}
             fitting = [word for word in words if word in name.lower()]
-            self._kinds[name] = words[max(fitting, key=len)] if fitting else name
+            self._style_kind_by_message[name] = words[max(fitting, key=len)] if fitting else name
             if not fitting:
                 self.styles.insert(-1, DiagramStyle(name, COLOURS[len(self.styles) % len(COLOURS)], ()))
-        return self._kinds[name]
+        return self._style_kind_by_message[name]
 
     def _watch_replica(self, node: int, group: Replica) -> None:
         if group.name.startswith("group") and not self.cluster.trial.prefix:
@@ -271,17 +271,17 @@ class _Recorder:
     def _update_leadership(self, node: int, number: int, status: dict[str, Any]) -> None:
         era = next((name for name in TERM_FIELDS if isinstance(status.get(name), int)), "")
         term, role = status.get(era, 0), status.get("role", "leader")
-        leads, reign = status.get("leader") == node, self._leading.get((node, number))
+        leads, reign = status.get("leader") == node, self._open_leader_spans.get((node, number))
         if leads and reign is not None and reign.term == term:
             return
         self._end_leadership(node, number)
         if leads:
             words = "leads" + (f" {era} {term}" if era else "") + (f" as {role}" if role != "leader" else "")
-            self.reigns.append(LeaderSpan(node, term, self.cluster.world.now_ns, -1, words))
-            self._leading[node, number] = self.reigns[-1]
+            self.leader_spans.append(LeaderSpan(node, term, self.cluster.world.now_ns, -1, words))
+            self._open_leader_spans[node, number] = self.leader_spans[-1]
 
     def _end_leadership(self, node: int, number: int) -> None:
-        reign = self._leading.pop((node, number), None)
+        reign = self._open_leader_spans.pop((node, number), None)
         if reign is not None:
             reign.end_ns = self.cluster.world.now_ns
 
@@ -299,19 +299,19 @@ class _Recorder:
             send(request)
 
         def ended(request: Request, outcome: str) -> None:
-            self._ended(request, outcome)
+            self._record_outcome(request, outcome)
             end(request, outcome)
 
         def compared_or_read(request: Request) -> None:
             failed = request.expected_replies == 3 and request.replies[2] is None
-            self._ended(request, "fail" if failed else "ok")
+            self._record_outcome(request, "fail" if failed else "ok")
             compared(request)
 
         client.send = sent  # type: ignore[method-assign]
         client.end = ended  # type: ignore[method-assign]
         client.continue_cas = compared_or_read  # type: ignore[method-assign]
 
-    def _ended(self, request: Request, outcome: str) -> None:
+    def _record_outcome(self, request: Request, outcome: str) -> None:
         under_way = self._in_flight.pop(id(request), None)
         if under_way is not None:
             asked = under_way[1]

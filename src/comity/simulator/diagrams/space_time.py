@@ -10,7 +10,7 @@ from comity.simulator.diagrams.layout import (
     Axis,
     LabelPlacer,
     Window,
-    thin,
+    thin_frames,
     width_of,
     window_of,
     without_repeats,
@@ -30,7 +30,7 @@ RIGHT = 28
 TOP = 92
 NODE_GAP = 108
 NODE_GAP_MANY = 84
-LANE = 28
+CLIENT_LANE_HEIGHT = 28
 LINE = 16
 MAX_FRAMES = 700
 MAX_OPERATIONS = 500
@@ -42,8 +42,8 @@ EVENT_WIDTH = 22
 LABEL_POSITIONS = (0.5, 0.65, 0.35, 0.75, 0.25, 0.58, 0.42, 0.82, 0.18, 0.1)
 """Candidate positions for a message's label, as fractions of its arrow."""
 RED = "#e03131"
-DEATHS = ("crash", "crash in turn", "crash at a delicate moment", "stopped", "retreat")
-DEATH_LABELS = {
+CRASH_EVENTS = ("crash", "crash in turn", "crash at a delicate moment", "stopped", "retreat")
+CRASH_LABELS = {
     "crash in turn": "crash mid-turn",
     "crash at a delicate moment": "targeted crash",
     "refused": "failed to start",
@@ -94,13 +94,18 @@ class Drawing:
         self.end_ns = recording.began_ns + int(shown.end_ms * MILLISECOND_NS)
         self.nodes = case.nodes
         self.gap = NODE_GAP if self.nodes <= 3 else NODE_GAP_MANY
-        self.down = _spans(recording, DEATHS, ("boot",))
-        self.paused = _spans(recording, ("pause",), ("resume", "boot", *DEATHS))
+        self.down = _spans(recording, CRASH_EVENTS, ("boot",))
+        self.paused = _spans(recording, ("pause",), ("resume", "boot", *CRASH_EVENTS))
         asked = [
-            each for each in recording.operations if self._is_visible(each.start_ns, _end(each, recording))
+            each
+            for each in recording.operations
+            if self._is_visible(each.start_ns, _operation_end_ns(each, recording))
         ]
         if window is None and (guilty := [each for each in asked if each.violates]):
-            keys, last_ns = {each.key for each in guilty}, max(_end(each, recording) for each in guilty)
+            keys, last_ns = (
+                {each.key for each in guilty},
+                max(_operation_end_ns(each, recording) for each in guilty),
+            )
             asked = [
                 each
                 for each in asked
@@ -111,7 +116,7 @@ class Drawing:
         self.top = TOP + (len(self.schedule_lines) + 1) // 2 * LINE
         self.lanes = sorted({each.client for each in self.operations})
         self.lanes_y = self.y(self.nodes) + 54
-        self.axis_y = self.lanes_y + len(self.lanes) * LANE
+        self.axis_y = self.lanes_y + len(self.lanes) * CLIENT_LANE_HEIGHT
         self.close_up = wide or (window is None and len(asked) <= MAX_LABELLED_OPERATIONS)
         self._choose_frames()
         moments = self._moments()
@@ -121,7 +126,7 @@ class Drawing:
         self.axis = Axis(moments, LEFT, self.width - RIGHT)
         self.placer = LabelPlacer(LEFT - 4, self.width - 6)
         self.labels: list[Markup] = []
-        self._named: set[tuple[int, int, str]] = set()
+        self._labelled_broadcasts: set[tuple[int, int, str]] = set()
         """Broadcasts already labelled, so that each gets only one label."""
 
     # -- selection
@@ -143,8 +148,8 @@ class Drawing:
             frames = without_repeats(frames, self._key_times())
             if len(frames) > MAX_LABELLED_MESSAGES:
                 frames = [frame for frame in frames if frame.kind != "heartbeat"]
-        self.frames = thin(frames, MAX_FRAMES, list(self.recording.colours))
-        self.left_out = len(inside) - len(self.frames)
+        self.frames = thin_frames(frames, MAX_FRAMES, list(self.recording.colours))
+        self.omitted_frames = len(inside) - len(self.frames)
 
     def _moments(self) -> set[int]:
         times = [*self._key_times(), *(each.end_ns for each in self.operations)]
@@ -190,10 +195,10 @@ class Drawing:
             )
         return place is not None
 
-    def _mark(self, x: float, y: float, words: str, colour: str) -> None:
+    def _label_event(self, x: float, y: float, words: str, colour: str) -> None:
         self._label(words, [(x, y + 23), (x, y - 15), (x, y + 37)], colour)
 
-    def _part(self, letter: str, number: int) -> str:
+    def _element_id(self, letter: str, number: int) -> str:
         """Return the ID by which the interactive page refers to an element, or "" in a plain diagram."""
         return f"{letter}{number}" if self.wide else ""
 
@@ -210,8 +215,8 @@ class Drawing:
 
     def svg(self) -> str:
         """Render the diagram. Its most important labels are placed first."""
-        above = [*self._leader_spans(), *self._clients(), *self._marks()]
-        below = [*self._header(), *self._axis(), *self._lines(), *self._messages()]
+        above = [*self._leader_spans(), *self._clients(), *self._event_marks()]
+        below = [*self._header(), *self._axis(), *self._node_timelines(), *self._messages()]
         legend, height = self._legend()
         return document(self.width, height, self.title, [*below, *above, *self.labels, *legend], STYLE)
 
@@ -220,8 +225,8 @@ class Drawing:
         violation = self.recording.result.violation
         words = f"{self.ms(self.start_ns):.0f} to {self.ms(self.end_ns):.0f} ms of virtual time"
         words += f"{', not to scale' * self.close_up}, {len(self.frames)} messages"
-        if self.left_out:
-            words += f" ({self.left_out} more omitted, mostly retries and heartbeats)"
+        if self.omitted_frames:
+            words += f" ({self.omitted_frames} more omitted, mostly retries and heartbeats)"
         yield text(24, 56, words, "small")
         for number, line in enumerate(self.schedule_lines):
             column, row = divmod(number, (len(self.schedule_lines) + 1) // 2)
@@ -257,7 +262,7 @@ class Drawing:
         yield path(f"M{LEFT} {self.axis_y}H{self.width - RIGHT}", stroke="#ced4da")
         yield text(24, self.axis_y + 16, "ms", "small")
 
-    def _lines(self) -> Iterable[Markup]:
+    def _node_timelines(self) -> Iterable[Markup]:
         for node in range(1, self.nodes + 1):
             y = self.y(node)
             yield text(24, y + 5, f"node {node}", "node")
@@ -283,7 +288,7 @@ class Drawing:
                     }
                     yield rect(x, y - 11, width, 22, "partitioned", rx=4, stroke_dasharray="3 3", **colours)
                     if width > 60:
-                        self._mark(x + width / 2, y, "partitioned", "#e03131")
+                        self._label_event(x + width / 2, y, "partitioned", "#e03131")
             for start, end in self.paused[node]:
                 if self._is_visible(start, end):
                     x, width = self._span(start, end)
@@ -302,7 +307,7 @@ class Drawing:
         layers = []
         for kind, colour in self.recording.colours.items():
             frames = [
-                self._message(each, self._part("m", at))
+                self._message(each, self._element_id("m", at))
                 for at, each in enumerate(self.frames)
                 if each.kind == kind
             ]
@@ -323,12 +328,13 @@ class Drawing:
         x1, y1, x2, y2, cut = _clip(x1, y1, x2, y2, LEFT, self.width - RIGHT)
         sending = frame.source, frame.sent_ns, frame.words
         if self.wide or (
-            len(self.frames) <= MAX_LABELLED_MESSAGES * (1 + self.close_up) and sending not in self._named
+            len(self.frames) <= MAX_LABELLED_MESSAGES * (1 + self.close_up)
+            and sending not in self._labelled_broadcasts
         ):
             along = [(x1 + share * (x2 - x1), y1 + share * (y2 - y1)) for share in LABEL_POSITIONS]
             free = [(x, y + 4) for x, y in along if 13 < (y - self.y(1)) % self.gap < self.gap - 13]
             if self._label(shortened(frame.words, 28), free, self.recording.colours[frame.kind], part):
-                self._named.add(sending)
+                self._labelled_broadcasts.add(sending)
         length = ((x2 - x1) ** 2 + (y2 - y1) ** 2) ** 0.5 or 1.0
         ux, uy = (x2 - x1) / length, (y2 - y1) / length
         line = f"M{x1:.1f} {y1:.1f}L{x2:.1f} {y2:.1f}"
@@ -360,31 +366,31 @@ class Drawing:
             yield rect(place[0] - wide / 2, place[1] - 11, wide, 15, rx=3, fill=colour)
             yield text(*place, words, "term", "middle")
 
-    def _marks(self) -> Iterable[Markup]:
+    def _event_marks(self) -> Iterable[Markup]:
         for time_ns, node, what in self.recording.events:
             if not (1 <= node <= self.nodes and self._is_visible(time_ns, time_ns)):
                 continue
             x, y, when = self.x(time_ns), self.y(node), f"{self.ms(time_ns):.1f} ms"
-            if what in (*DEATHS, "refused"):
-                cross, name = f"M{x - 6:.1f} {y - 6}l12 12m0-12l-12 12", DEATH_LABELS.get(what, what)
+            if what in (*CRASH_EVENTS, "refused"):
+                cross, name = f"M{x - 6:.1f} {y - 6}l12 12m0-12l-12 12", CRASH_LABELS.get(what, what)
                 yield path(cross, f"{name}, {when}", stroke="#e03131", stroke_width=3, stroke_linecap="round")
-                self._mark(x, y, name, "#e03131")
+                self._label_event(x, y, name, "#e03131")
             elif what == "boot" and time_ns > 0:
                 yield circle(x, y, 6, f"starts, {when}", fill="#fff", stroke="#2f9e44", stroke_width=2.5)
-                self._mark(x, y, "restart", "#2f9e44")
+                self._label_event(x, y, "restart", "#2f9e44")
             elif what == "pause":
-                self._mark(x, y, "pause", "#d9480f")
+                self._label_event(x, y, "pause", "#d9480f")
             elif what.startswith("fault ") and what[6:] not in FAULTS_WITH_MARKS:
                 yield path(f"M{x:.1f} {y - 12}v24", stroke="#d9480f", stroke_width=2)
-                self._mark(x, y, what[6:], "#d9480f")
+                self._label_event(x, y, what[6:], "#d9480f")
 
     def _clients(self) -> Iterable[Markup]:
         for position, client in enumerate(self.lanes):
-            y = self.lanes_y + position * LANE
+            y = self.lanes_y + position * CLIENT_LANE_HEIGHT
             yield text(20 if client == FINAL_READER else 24, y + 4, client_name(client))
             yield path(f"M{LEFT} {y}H{self.width - RIGHT}", stroke="#f1f3f5")
             own = [
-                (each, self._part("o", at))
+                (each, self._element_id("o", at))
                 for at, each in enumerate(self.operations)
                 if each.client == client
             ]
@@ -395,7 +401,7 @@ class Drawing:
                     self._label_operation(each, y, part)
 
     def _operation(self, each: RecordedOperation, y: float, part: str) -> Iterable[Markup]:
-        x, width = self._span(each.start_ns, _end(each, self.recording))
+        x, width = self._span(each.start_ns, _operation_end_ns(each, self.recording))
         words = f"{each.words} at node {each.node}: {OUTCOME_WORDS[each.outcome]}"
         words += f", from {self.ms(each.start_ns):.1f} ms"
         colour = OUTCOME_COLOURS[each.outcome]
@@ -412,7 +418,7 @@ class Drawing:
                     yield circle(self.x(at), self.y(each.node), 3.5, fill="#495057", data_part=part)
 
     def _label_operation(self, each: RecordedOperation, y: float, part: str) -> None:
-        x, width = self._span(each.start_ns, _end(each, self.recording))
+        x, width = self._span(each.start_ns, _operation_end_ns(each, self.recording))
         answer = "in progress" if each.end_ns > self.end_ns else each.answer or OUTCOME_WORDS[each.outcome]
         words = shortened(f"{each.words} → {answer}", MAX_LABEL_LENGTH)
         half = width_of(words) / 2
@@ -447,7 +453,7 @@ FAULTS_WITH_MARKS = frozenset(
 """Faults that need no marker of their own, because their effect is drawn."""
 
 
-def _end(each: RecordedOperation, recording: Recording) -> int:
+def _operation_end_ns(each: RecordedOperation, recording: Recording) -> int:
     return each.end_ns if each.end_ns >= 0 else recording.end_ns
 
 

@@ -436,7 +436,7 @@ class Nemesis:
             after = _split_or_merge(catalogue, name, wanted, part) if part else wanted
             wished = migrations.with_desired_state(catalogue, name, after)
             return begin_if_ready(
-                wished, name, host.keyspaces.controller.candidate_nodes, host.control.local_worker
+                wished, name, host.keyspaces.controller.candidate_nodes, host.control.local_migration_worker
             )
 
         leader.deliver(leader.generation, host.control.change, edit, name, lambda _: True, _ignore_reply)

@@ -14,8 +14,8 @@ from comity.store.engines.memory import MemoryEngine
 
 FIRST_SEED, EVERY_SEEDS = 14, 16
 """The seeds with a lost disk are those equal to `FIRST_SEED` modulo `EVERY_SEEDS`."""
-BEHIND_MS = 700
-LOST_MS = 2000
+MISSED_WRITES_MS = 700
+DISK_LOST_MS = 2000
 
 
 def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
@@ -27,14 +27,19 @@ def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
     order = stream.shuffled(list(range(1, nodes + 1)))
     behind, (emptied, *late) = order[: nodes // 2], order[nodes // 2 :]
     return (
-        *(Fault(at_ms=at_ms, kind="crash", nodes=(node,), duration_ms=BEHIND_MS + 1) for node in behind),
-        Fault(at_ms=at_ms + BEHIND_MS, kind=EMPTY_DISK, nodes=(emptied, *late), duration_ms=LOST_MS),
+        *(
+            Fault(at_ms=at_ms, kind="crash", nodes=(node,), duration_ms=MISSED_WRITES_MS + 1)
+            for node in behind
+        ),
+        Fault(
+            at_ms=at_ms + MISSED_WRITES_MS, kind=EMPTY_DISK, nodes=(emptied, *late), duration_ms=DISK_LOST_MS
+        ),
     )
 
 
 def with_lost_disk(seed: int, faults: tuple[Fault, ...], nodes: int, duration_ms: int) -> tuple[Fault, ...]:
     """Return a seed's faults, with one lost-disk `episode` added for some seeds."""
-    room_ms = duration_ms - BEHIND_MS - LOST_MS
+    room_ms = duration_ms - MISSED_WRITES_MS - DISK_LOST_MS
     if seed % EVERY_SEEDS != FIRST_SEED or nodes < 3 or room_ms < 1000:
         return faults
     stream = SeededRng(seed, "lost disk")

@@ -19,7 +19,7 @@ from comity.store.meta import decode_meta
 from comity.store.values.records import EXPIRES, STRING
 
 PREVIOUS_FORMATS = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)
-STEPS = ("upgrade", "downgrade", "finalize", "configure")
+UPGRADE_FAULTS = ("upgrade", "downgrade", "finalize", "configure")
 """The kinds of fault that an upgrade consists of."""
 
 

@@ -45,7 +45,7 @@ def count_from_receipt(self: Leases, sender: NodeId, message: Heartbeat) -> None
     """Start a lease from the latest heartbeat sent, instead of the one that was acknowledged."""
     echoed = any(echo.node == self.chain.node for echo in message.echoes)
     if echoed and self.sent:
-        self.granted_ns[sender] = self.sent[-1][1]
+        self.grants_received_ns[sender] = self.sent[-1][1]
     self.renew()
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from comity import elapsed
 
-PARTS = 1_000_000
+PPM_SCALE = 1_000_000
 """Drift is in parts per million."""
-WALL_PARTS = PARTS * 1_000_000
+WALL_PPM_SCALE = PPM_SCALE * 1_000_000
 
 
 class NodeClock:
@@ -21,42 +21,42 @@ class NodeClock:
     def __init__(self, now_ns: int, monotonic_ns: int, wall_ms: int, drift_ppm: int = 0) -> None:
         self._anchor_ns = now_ns
         self._monotonic_ns = monotonic_ns
-        self._rate = PARTS + drift_ppm
+        self._rate = PPM_SCALE + drift_ppm
         self._wall_anchor_ns = now_ns
         self._wall_ms = wall_ms
-        self._wall_rate = PARTS + drift_ppm
+        self._wall_rate = PPM_SCALE + drift_ppm
 
     def read(self, now_ns: int) -> tuple[int, int]:
         """Return (monotonic nanoseconds, Unix milliseconds) at virtual time `now_ns`."""
         return (
-            self._monotonic_ns + (now_ns - self._anchor_ns) * self._rate // PARTS,
-            self._wall_ms + (now_ns - self._wall_anchor_ns) * self._wall_rate // WALL_PARTS,
+            self._monotonic_ns + (now_ns - self._anchor_ns) * self._rate // PPM_SCALE,
+            self._wall_ms + (now_ns - self._wall_anchor_ns) * self._wall_rate // WALL_PPM_SCALE,
         )
 
     def monotonic(self, now_ns: int) -> int:
         """Return the monotonic clock's reading at virtual time `now_ns`."""
-        return self._monotonic_ns + (now_ns - self._anchor_ns) * self._rate // PARTS
+        return self._monotonic_ns + (now_ns - self._anchor_ns) * self._rate // PPM_SCALE
 
     def wall(self, now_ns: int) -> int:
         """Return the wall clock's reading at virtual time `now_ns`."""
-        return self._wall_ms + (now_ns - self._wall_anchor_ns) * self._wall_rate // WALL_PARTS
+        return self._wall_ms + (now_ns - self._wall_anchor_ns) * self._wall_rate // WALL_PPM_SCALE
 
     def virtual_time_of(self, monotonic_ns: int) -> int:
         """Return the earliest virtual time at which the monotonic clock has reached `monotonic_ns`."""
-        return self._anchor_ns + -((self._monotonic_ns - monotonic_ns) * PARTS // self._rate)
+        return self._anchor_ns + -((self._monotonic_ns - monotonic_ns) * PPM_SCALE // self._rate)
 
     def set_drift(self, now_ns: int, drift_ppm: int) -> None:
         """Change the drift rate of the monotonic clock from now on."""
         self._monotonic_ns = self.monotonic(now_ns)
         self._anchor_ns = now_ns
-        self._rate = PARTS + drift_ppm
+        self._rate = PPM_SCALE + drift_ppm
 
     def resume(self, suspended_ns: int) -> None:
         """Account for a machine suspend: the monotonic clock loses that time, unless nodes use
         CLOCK_BOOTTIME.
         """
         if elapsed.clock_name("linux") != "CLOCK_BOOTTIME":
-            self._monotonic_ns -= suspended_ns * self._rate // PARTS
+            self._monotonic_ns -= suspended_ns * self._rate // PPM_SCALE
 
     def jump(self, now_ns: int, by_ms: int) -> None:
         """Move the wall clock, as an operator or a time daemon would."""

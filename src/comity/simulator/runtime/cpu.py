@@ -24,7 +24,7 @@ class Processor:
         self.speed = speed
         self.spent_ns = 0
         self.busy_until_ns = 0
-        self._charged: dict[int, int] = {}
+        self._charged_by_group: dict[int, int] = {}
         """For each group, the applied index or command count charged so far."""
 
     def charge_turn(self, now_ns: int, directory: KeyRouter) -> None:
@@ -32,8 +32,8 @@ class Processor:
         count = 0
         for number, served in directory.replicas.items():
             done = served.machine.applied if served.has_log else served.commands
-            count += max(0, done - self._charged.get(number, 0)) * (2 if served.is_leader else 1)
-            self._charged[number] = done
+            count += max(0, done - self._charged_by_group.get(number, 0)) * (2 if served.is_leader else 1)
+            self._charged_by_group[number] = done
         cost_ns = round((TURN_NS + min(count, MAX_CHARGED_COMMANDS) * COMMAND_NS) / self.speed)
         self.spent_ns += cost_ns
         self.busy_until_ns = now_ns + cost_ns

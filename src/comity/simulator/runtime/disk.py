@@ -28,8 +28,8 @@ class Disk:
         self.damaged: set[str] = set()
         self.written = 0
         """Sequence number of the last durable write."""
-        self._durable: dict[str, int] = {}
-        self._removed: list[tuple[str, bytearray]] = []
+        self._durable_bytes: dict[str, int] = {}
+        self._unsynced_removals: list[tuple[str, bytearray]] = []
         self._stream = stream
 
     def fits(self, write: WalWrite) -> bool:
@@ -51,19 +51,19 @@ class Disk:
         self.pending = None
         self.written = write.sequence
         self._append(write.segment, write.data)
-        self._durable[write.segment] = len(self.files[write.segment])
+        self._durable_bytes[write.segment] = len(self.files[write.segment])
         if write.creates:
-            self._removed.clear()
+            self._unsynced_removals.clear()
         for name in write.removes:
             removed = self.files.pop(name, None)
             if removed is not None and name not in self.damaged:
-                self._removed.append((name, removed))
+                self._unsynced_removals.append((name, removed))
             self.damaged.discard(name)
         return write
 
     def crash(self, misdirect: bool = False, torn: bool = True) -> str:
         """Apply a crash to the unsynced write and deletions, and return a label for the write's fate."""
-        self._forget_removals()
+        self._undo_unsynced_removals()
         write = self.pending
         self.pending = None
         if write is None:
@@ -88,7 +88,9 @@ class Disk:
                 data = write.data[:kept] + bytes(self._stream.between(1, len(write.data) - kept))
             self._append(write.segment, data)
             return "torn"
-        self._append(write.segment, self._holes(len(self.files.get(write.segment, b"")), write.data))
+        self._append(
+            write.segment, self._with_missing_sectors(len(self.files.get(write.segment, b"")), write.data)
+        )
         return "holes"
 
     def segments(self) -> list[tuple[str, bytes]]:
@@ -104,22 +106,22 @@ class Disk:
 
         Remains of unacknowledged writes are spared, because recovery may legitimately discard them.
         """
-        names = [name for name in sorted(self.files) if self._durable.get(name)]
+        names = [name for name in sorted(self.files) if self._durable_bytes.get(name)]
         if not names:
             return False
         name = self._stream.pick(names)
         data = self.files[name]
-        data[self._stream.below(self._durable[name])] ^= 1 << self._stream.below(8)
+        data[self._stream.below(self._durable_bytes[name])] ^= 1 << self._stream.below(8)
         self.damaged.add(name)
         return True
 
     def cut(self) -> bool:
         """Truncate the last file within its synced data. Return False if it has none."""
         name = max(self.files, default="")
-        if not self._durable.get(name):
+        if not self._durable_bytes.get(name):
             return False
-        self._durable[name] = self._stream.below(self._durable[name])
-        del self.files[name][self._durable[name] :]
+        self._durable_bytes[name] = self._stream.below(self._durable_bytes[name])
+        del self.files[name][self._durable_bytes[name] :]
         self.damaged.add(name)
         return True
 
@@ -129,22 +131,22 @@ class Disk:
         self.files.clear()
         self.pending = None
         self.damaged.clear()
-        self._durable.clear()
-        self._removed.clear()
+        self._durable_bytes.clear()
+        self._unsynced_removals.clear()
 
     def _append(self, name: str, data: bytes) -> None:
         self.files.setdefault(name, bytearray()).extend(data)
 
-    def _forget_removals(self) -> None:
+    def _undo_unsynced_removals(self) -> None:
         # A deletion is durable only after the next directory sync. The latest ones are undone first, as on a
         # file system that orders its metadata operations.
-        if self._removed:
-            back = self._stream.below(len(self._removed) + 1)
-            for name, data in self._removed[len(self._removed) - back :]:
+        if self._unsynced_removals:
+            back = self._stream.below(len(self._unsynced_removals) + 1)
+            for name, data in self._unsynced_removals[len(self._unsynced_removals) - back :]:
                 self.files[name] = data
-            self._removed.clear()
+            self._unsynced_removals.clear()
 
-    def _holes(self, start: int, data: bytes) -> bytes:
+    def _with_missing_sectors(self, start: int, data: bytes) -> bytes:
         result = bytearray(len(data))
         position = 0
         while position < len(data):

@@ -85,7 +85,7 @@ class Environment(ABC):
         """Message codecs of the groups under test, by group number."""
         self.watchers: list[Callable[[int, Replica], None]] = []
         """Callbacks invoked whenever a node starts a replica of a group under test."""
-        self.move_failure = ""
+        self.migration_failure = ""
         """Why the controller last restarted or abandoned a migration, such as a keyspace's creation."""
         self._connections: dict[int, ClientEndpoint] = {}
         self._next_connection = 0
@@ -103,7 +103,7 @@ class Environment(ABC):
         all others.
         """
         if event in ("move begins anew", "move given up"):
-            self.move_failure = str(fields["reason"])
+            self.migration_failure = str(fields["reason"])
 
     def watch(self, node: int, group: Replica) -> None:
         """Attach the safety oracle and the `watchers`, where they apply, to a replica that `node` has just

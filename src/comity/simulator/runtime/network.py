@@ -210,16 +210,16 @@ class Network:
                 self._redial(link, 0, link.stream.below(5 * MILLISECOND_NS))
             elif not wanted and link.wanted:
                 link.wanted = False
-                self._drop(link)
+                self._close_connection(link)
 
     def process_died(self, number: int) -> None:
         """Close a crashed node's connections, as its kernel would."""
         for (source, target), link in self.links.items():
             if source == number:
                 link.wanted = False
-                self._drop(link)
+                self._close_connection(link)
             elif target == number and link.up:
-                self._drop(link)
+                self._close_connection(link)
                 if link.cuts or self.links[target, source].cuts:
                     self.world.after(
                         LINK_TIMEOUT_NS,
@@ -242,7 +242,7 @@ class Network:
     def _generation(self, number: int) -> int:
         return self.processes[number].generation
 
-    def _drop(self, link: Link) -> None:
+    def _close_connection(self, link: Link) -> None:
         link.up = False
         link.dialled = False
         link.generation += 1
@@ -301,7 +301,7 @@ class Network:
         reverse = self.links[link.target, link.source]
         if generation != link.generation or not link.up or not (link.cuts or reverse.cuts):
             return
-        self._drop(link)
+        self._close_connection(link)
         source = self.processes[link.source]
         source.link_lost(source.generation, link.target, False)
         self._redial(link, REDIAL_NS)

@@ -101,7 +101,7 @@ class Process:
         self.byzantine_only = False
         """Whether the node hit a fatal error and restarted to serve only its Byzantine keyspace."""
         self.liar: FaultyNode | None = None
-        self._backlog: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
+        self._events_while_paused: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self._turn_due = False
         self._wake_ns = -1
         self._turns = 0
@@ -213,7 +213,7 @@ class Process:
         self.listening = False
         self.paused = False
         self.crash_in_turn = False
-        self._backlog.clear()
+        self._events_while_paused.clear()
         self._turn_due = False
         settings = self.case.settings
         misdirect = settings.misdirect > 0 and self.stream.chance(settings.misdirect)
@@ -239,7 +239,7 @@ class Process:
             return
         self.paused = False
         self.environment.event(self.number, "resume")
-        backlog, self._backlog = self._backlog, []
+        backlog, self._events_while_paused = self._events_while_paused, []
         for action, arguments in backlog:
             action(*arguments)
         self._wake()
@@ -288,7 +288,7 @@ class Process:
         if generation != self.generation or host is None:
             return
         if self.paused:
-            self._backlog.append((self.deliver, (generation, action, *arguments)))
+            self._events_while_paused.append((self.deliver, (generation, action, *arguments)))
             return
         host.set_time(*self.clock.read(self.world.now_ns))
         try:
@@ -346,7 +346,7 @@ class Process:
         if generation != self.generation or self.host is None:
             return
         if self.paused:
-            self._backlog.append((self._turn, (generation,)))
+            self._events_while_paused.append((self._turn, (generation,)))
             return
         self._turn_due = False
         self._update_clock()
@@ -370,7 +370,7 @@ class Process:
             )
         if self.processor is not None:
             self.processor.charge_turn(self.world.now_ns, self.host.router)
-        self._perform(turn)
+        self._perform_effects(turn)
         if generation != self.generation:
             return
         if self.host.stopped:
@@ -403,7 +403,7 @@ class Process:
             self.crash("crash at a delicate moment")
             self.world.after(down_ns, self.boot)
 
-    def _perform(self, turn: Turn) -> None:
+    def _perform_effects(self, turn: Turn) -> None:
         if self.crash_in_turn and (turn.frames or turn.wal_write or turn.replies):
             self._perform_some_and_crash(turn)
             return
@@ -471,9 +471,9 @@ class Process:
         due = max(self.clock.virtual_time_of(self.host.deadline_ns), self.world.now_ns)
         if self._wake_ns < 0 or due < self._wake_ns:
             self._wake_ns = due
-            self.world.at(due, self._woken, self.generation, due)
+            self.world.at(due, self._on_wake_timer, self.generation, due)
 
-    def _woken(self, generation: int, due: int) -> None:
+    def _on_wake_timer(self, generation: int, due: int) -> None:
         if generation != self.generation or due != self._wake_ns:
             return
         self._wake_ns = -1
@@ -483,7 +483,7 @@ class Process:
         if self.host is None:
             return
         if self.paused:
-            self._backlog.append((self._wake, ()))
+            self._events_while_paused.append((self._wake, ()))
             return
         self._update_clock()
         try:
@@ -520,13 +520,13 @@ class Process:
         self.world.trace(write.data)
         self.disk.begin(write)
         delay = self._duration_ns("sync", self.case.settings.fsync_us, self.disk.slow)
-        self.world.after(delay, self._written, self.generation)
+        self.world.after(delay, self._on_write_finished, self.generation)
 
     def _retry_write(self, generation: int, write: WalWrite) -> None:
         if generation == self.generation and self.host is not None:
             self._begin_write(write)
 
-    def _written(self, generation: int) -> None:
+    def _on_write_finished(self, generation: int) -> None:
         # A write completes even while the process is paused. After a crash, `Disk.crash` has settled it.
         if generation != self.generation or self.host is None:
             return

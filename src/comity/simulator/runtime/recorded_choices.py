@@ -49,14 +49,14 @@ class Timing:
         """
         self.match_counts = dict.fromkeys(map(_name, case.delays), 0)
         """Number of frames or other actions affected, by delay kind and message name."""
-        self._last_ms = case.duration_ms + RECORD_INTO_RECOVERY_MS
-        self._upcoming: dict[Channel, list[Delay]] = {}
-        self._active: dict[Channel, list[Delay]] = {}
+        self._record_until_ms = case.duration_ms + RECORD_INTO_RECOVERY_MS
+        self._upcoming_delays: dict[Channel, list[Delay]] = {}
+        self._active_delays: dict[Channel, list[Delay]] = {}
         self._last_lookup: dict[Channel, tuple[float, int]] = {}
-        self._spans: dict[Channel, tuple[int, int]] = {}
+        self._last_recorded_span: dict[Channel, tuple[int, int]] = {}
         for delay in sorted(case.delays, key=lambda delay: delay.from_ms)[::-1]:
             for peer in delay.peers or (0,):
-                self._upcoming.setdefault(_channel(delay.kind, delay.node, peer), []).append(delay)
+                self._upcoming_delays.setdefault(_channel(delay.kind, delay.node, peer), []).append(delay)
 
     def until_ns(self, delay: Delay) -> int:
         """Return the virtual time at which `delay` ends."""
@@ -67,13 +67,13 @@ class Timing:
         successive delays.
         """
         line, now_ms = _channel(kind, node, peer), self._ms(self.world.now_ns)
-        coming = self._upcoming.get(line)
+        coming = self._upcoming_delays.get(line)
         if coming is None:
             return None
-        found = self._active.get(line, [])
+        found = self._active_delays.get(line, [])
         while coming and coming[-1].from_ms <= now_ms:
             found.append(coming.pop())
-        found = self._active[line] = [delay for delay in found if now_ms <= delay.to_ms]
+        found = self._active_delays[line] = [delay for delay in found if now_ms <= delay.to_ms]
         names: list[str] = []
         if any(self.recording or delay.message for delay in found):
             names = [
@@ -103,16 +103,16 @@ class Timing:
     def record(self, kind: DelayKind, node: int, peer: int, until_ns: int) -> None:
         """Record that an action starting now ends at `until_ns`, if random timing is being recorded."""
         now_ns, line = self.world.now_ns, _channel(kind, node, peer)
-        if not self.recording or self.steady or self._ms(now_ns) > self._last_ms:
+        if not self.recording or self.steady or self._ms(now_ns) > self._record_until_ms:
             return
-        from_ns, to_ns = self._spans.get(line, (0, self.began_ns - 1))
+        from_ns, to_ns = self._last_recorded_span.get(line, (0, self.began_ns - 1))
         if kind == "turn":
             # Every input until then is handled by the same turn.
             from_ns, to_ns = now_ns, max(now_ns, until_ns - 1)
         elif kind == "duplicate":
-            from_ns, to_ns = self._spans["delay", node, peer]
+            from_ns, to_ns = self._last_recorded_span["delay", node, peer]
         elif to_ns != now_ns:
-            from_ns, to_ns = self._spans[line] = max(to_ns + 1, now_ns - EARLY_NS), now_ns
+            from_ns, to_ns = self._last_recorded_span[line] = max(to_ns + 1, now_ns - EARLY_NS), now_ns
         self.recorded.append(
             Delay(
                 kind=kind,

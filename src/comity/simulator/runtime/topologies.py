@@ -134,7 +134,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, nodes=nodes)
 
 
-def _published(name: str, nodes: Sequence[str]) -> Topology:
+def _published_topology(name: str, nodes: Sequence[str]) -> Topology:
     between: dict[str, dict[str, int]] = {here: {} for here in nodes}
     for here, there in permutations(between, 2):
         published = PUBLISHED_MS[REGIONS.index(here)][REGIONS.index(there)]
@@ -164,8 +164,10 @@ TOPOLOGIES: Mapping[str, Topology] = MappingProxyType(
             source="two zones with a 20 ms round trip between them; latency within a zone as published "
             "by IBM Cloud",
         ),
-        "three-regions": _published("three-regions", ("washington", "dallas", "frankfurt")),
-        "five-regions": _published("five-regions", ("washington", "london", "tokyo", "sao-paulo", "sydney")),
+        "three-regions": _published_topology("three-regions", ("washington", "dallas", "frankfurt")),
+        "five-regions": _published_topology(
+            "five-regions", ("washington", "london", "tokyo", "sao-paulo", "sydney")
+        ),
     }
 )
 
@@ -179,7 +181,7 @@ def uniform(nodes: int, one_way_us: int) -> Topology:
     return Topology(name="even", nodes=names, inside_us=one_way_us, between_us=between)
 
 
-class _File(msgspec.Struct, forbid_unknown_fields=True):
+class _TopologyFile(msgspec.Struct, forbid_unknown_fields=True):
     nodes: list[str]
     inside_ms: float
     one_way_ms: dict[str, dict[str, float]] = {}
@@ -194,7 +196,11 @@ def parse(data: bytes, name: str, *, json: bool) -> Topology:
     regions. An omitted direction has the delay of the opposite one.
     """
     try:
-        file = msgspec.json.decode(data, type=_File) if json else msgspec.toml.decode(data, type=_File)
+        file = (
+            msgspec.json.decode(data, type=_TopologyFile)
+            if json
+            else msgspec.toml.decode(data, type=_TopologyFile)
+        )
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise TopologyError(
             f"{name} is not a valid topology: {error}; it needs nodes (the region of each), inside_ms, and "

@@ -17,7 +17,7 @@ class Volume:
         self.name = f"disk of {node}" if any(fault.kind == EMPTY_DISK for fault in case.faults) else ""
         self.unmounted: tuple[str, Disk, MemoryEngine] | None = None
         """The original name, log and state, while the node runs on an empty directory."""
-        self._recorded_by: dict[int, int] = {}
+        self._recording_write_by_peer: dict[int, int] = {}
         """For each peer, the sequence number of a WAL write that began after its handshake.
 
         Once that write is durable, a correct node has stored the peer's directory ID.
@@ -26,13 +26,15 @@ class Volume:
     def on_handshake(self, peer: int, disk: Disk) -> None:
         """Note which WAL write will store the peer's directory ID, skipping one that may be in progress."""
         if self.unmounted is None:
-            self._recorded_by.setdefault(peer, disk.written + 2)
+            self._recording_write_by_peer.setdefault(peer, disk.written + 2)
 
     def has_recorded(self, peer: int, disk: Disk) -> bool:
         """Return True if a correct node would have a durable record of the peer's directory by now."""
-        return peer in self._recorded_by and disk.written >= self._recorded_by[peer]
+        return peer in self._recording_write_by_peer and disk.written >= self._recording_write_by_peer[peer]
 
     def on_crash(self, disk: Disk) -> None:
         """Forget the peers whose record may not have reached the disk."""
         if self.unmounted is None:
-            self._recorded_by = {peer: at for peer, at in self._recorded_by.items() if disk.written >= at}
+            self._recording_write_by_peer = {
+                peer: at for peer, at in self._recording_write_by_peer.items() if disk.written >= at
+            }

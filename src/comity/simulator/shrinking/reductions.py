@@ -24,7 +24,7 @@ MAX_INDIVIDUAL_ITEMS = 16
 SLACK_MS = 5
 CUT_UNIT_MS = 300
 """Time is cut in multiples of this, so that periodic timers keep their phase."""
-MILD = Settings(torn=False, drift_ppm=0, job_late=0.0)
+MILDEST_SETTINGS = Settings(torn=False, drift_ppm=0, job_late=0.0)
 """The settings that disturb a run least."""
 SETTING_GROUPS = (
     ("earlier",),
@@ -33,7 +33,7 @@ SETTING_GROUPS = (
     ("options", "bounds"),
     ("fsync_us", "latency_us"),
 )
-"""Groups of settings that are reset to `MILD` together, and then one by one."""
+"""Groups of settings that are reset to `MILDEST_SETTINGS` together, and then one by one."""
 SIMPLER_FAULTS = {
     **dict.fromkeys(("crash-in-turn", "crash-all", "restart", "rot", "upgrade", "downgrade"), "crash"),
     "flap": "isolate",
@@ -110,7 +110,7 @@ def fails_before_recovery(case: Case, result: Result) -> bool:
     return _violation_span_ms(result)[1] + 1 < case.duration_ms
 
 
-def _changed(case: Case, name: str, position: int, **changes: Any) -> Case:
+def _with_item_changed(case: Case, name: str, position: int, **changes: Any) -> Case:
     items = list(getattr(case, name))
     items[position] = replace(items[position], **changes)
     return replace(case, **{name: tuple(items)})
@@ -241,7 +241,7 @@ def narrowed_to_message(case: Case, delay: Delay, names: Sequence[str]) -> Itera
     for early_ms in (50, 3, 0):
         for name in dict.fromkeys(reversed(names)):
             from_ms = max(0.0, round(delay.from_ms - early_ms, 6))
-            yield _changed(case, "delays", case.delays.index(delay), message=name, from_ms=from_ms)
+            yield _with_item_changed(case, "delays", case.delays.index(delay), message=name, from_ms=from_ms)
 
 
 def merged_delays(case: Case, result: Result) -> Iterator[Case]:
@@ -291,21 +291,21 @@ def lateral_changes(case: Case, result: Result) -> Iterator[Case]:
     nodes, end_ms = range(1, case.nodes + 1), case.duration_ms
     for position, delay in enumerate(case.delays):
         until_ms = delay.until_ms and max(delay.until_ms, end_ms)
-        yield _changed(case, "delays", position, to_ms=max(delay.to_ms, end_ms), until_ms=until_ms)
-        yield _changed(case, "delays", position, from_ms=0)
+        yield _with_item_changed(case, "delays", position, to_ms=max(delay.to_ms, end_ms), until_ms=until_ms)
+        yield _with_item_changed(case, "delays", position, from_ms=0)
         peers = tuple(node for node in nodes if node != delay.node and delay.peers)
-        yield _changed(case, "delays", position, peers=peers)
+        yield _with_item_changed(case, "delays", position, peers=peers)
     for position, fault in enumerate(case.faults):
-        yield _changed(
+        yield _with_item_changed(
             case, "faults", position, duration_ms=max(fault.duration_ms, end_ms - int(fault.at_ms))
         )
     for position, operation in enumerate(case.operations):
         for node in nodes:
-            yield _changed(case, "operations", position, node=node)
+            yield _with_item_changed(case, "operations", position, node=node)
         later = [each.until_ms for each in case.delays if operation.at_ms < each.until_ms < end_ms]
-        yield _changed(case, "operations", position, at_ms=min(later, default=operation.at_ms))
+        yield _with_item_changed(case, "operations", position, at_ms=min(later, default=operation.at_ms))
         before = [each.at_ms + SLACK_MS for each in case.operations[:position][-1:]]
-        yield _changed(case, "operations", position, at_ms=min([operation.at_ms, *before]))
+        yield _with_item_changed(case, "operations", position, at_ms=min([operation.at_ms, *before]))
 
 
 # -- nodes, faults and operations
@@ -369,11 +369,11 @@ def milder_settings(case: Case, result: Result) -> Iterator[Case]:
     """Reset the settings in `SETTING_GROUPS` to their mildest values."""
     for together in SETTING_GROUPS:
         for names in (together, *((name,) for name in together)):
-            mild = {name: getattr(MILD, name) for name in names}
+            mild = {name: getattr(MILDEST_SETTINGS, name) for name in names}
             yield replace(case, settings=replace(case.settings, **mild))
 
 
-def one_less(case: Case, result: Result) -> Iterator[Case]:
+def without_one_fault_or_delay(case: Case, result: Result) -> Iterator[Case]:
     """Remove one fault or one delay."""
     for fault in case.faults:
         yield replace(case, faults=tuple(each for each in case.faults if each is not fault))
@@ -394,9 +394,11 @@ def merged_faults(case: Case, result: Result) -> Iterator[Case]:
 def gentler_faults(case: Case, result: Result) -> Iterator[Case]:
     """Replace a fault by a simpler kind, or shorten it."""
     for position, fault in enumerate(case.faults):
-        yield _changed(case, "faults", position, kind=SIMPLER_FAULTS.get(fault.kind, fault.kind))
+        yield _with_item_changed(case, "faults", position, kind=SIMPLER_FAULTS.get(fault.kind, fault.kind))
         for duration_ms in (10, 100, 500):
-            yield _changed(case, "faults", position, duration_ms=min(duration_ms, fault.duration_ms))
+            yield _with_item_changed(
+                case, "faults", position, duration_ms=min(duration_ms, fault.duration_ms)
+            )
 
 
 def simpler_clients(case: Case, result: Result) -> Iterator[Case]:
@@ -423,4 +425,4 @@ def simpler_clients(case: Case, result: Result) -> Iterator[Case]:
     )
     for position, operation in enumerate(operations if plain else ()):
         for kind in ("set", "get") if operation.kind not in ("get", "set", "put", "look") else ():
-            yield _changed(case, "operations", position, kind=kind, value=f"v{position}", amount=0)
+            yield _with_item_changed(case, "operations", position, kind=kind, value=f"v{position}", amount=0)

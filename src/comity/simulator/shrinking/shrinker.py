@@ -34,7 +34,7 @@ class NotFailing(Exception):
     """The case to be shrunk does not fail."""
 
 
-class _Exhausted(Exception):
+class _BudgetExhausted(Exception):
     pass
 
 
@@ -62,7 +62,7 @@ def shrink(
     complete = True
     try:
         work.reduce()
-    except _Exhausted:
+    except _BudgetExhausted:
         complete = False
     for small in reversed(work.kept):
         result = first if small is case else run(small, None)
@@ -98,18 +98,18 @@ class _Shrinker:
         """
         self.result = result
         self.runs = 1
-        self._limit = limit
+        self._max_runs = limit
         self._expired = expired
         self._progress = progress
         self._run = run
-        self._seen: set[bytes] = {_digest(case)}
+        self._tried_digests: set[bytes] = {_digest(case)}
 
     def reduce(self) -> None:
         """Apply all reductions in rounds until none helps, starting with those that make runs cheaper."""
         self._apply(reductions.earlier_end)
         while True:
             before = self.case
-            self._record()
+            self._make_timing_explicit()
             self._apply(reductions.no_listeners, reductions.no_delays)
             self._apply(reductions.no_listeners, reductions.later_start, reductions.only_failing_key)
             self._minimise_list("faults")
@@ -126,8 +126,8 @@ class _Shrinker:
         self._apply(reductions.closer_operations, reductions.earlier_end, reductions.rounder_times)
 
     def _spend_run(self) -> None:
-        if self.runs >= self._limit or self._expired():
-            raise _Exhausted
+        if self.runs >= self._max_runs or self._expired():
+            raise _BudgetExhausted
         self.runs += 1
 
     def _run_recording(self) -> Simulation:
@@ -139,10 +139,10 @@ class _Shrinker:
         """Run `candidate` unless it was tried before. Keep it, and return True, if it fails in the
         same way.
         """
-        if candidate == self.case or (digest := _digest(candidate)) in self._seen:
+        if candidate == self.case or (digest := _digest(candidate)) in self._tried_digests:
             return False
         self._spend_run()
-        self._seen.add(digest)
+        self._tried_digests.add(digest)
         result = self._run(
             candidate, _skip_recovery if reductions.fails_before_recovery(self.case, self.result) else None
         )
@@ -173,7 +173,7 @@ class _Shrinker:
 
         minimise(getattr(self.case, name), fails)
 
-    def _record(self) -> None:
+    def _make_timing_explicit(self) -> None:
         ran = self._run_recording()
         self._attempt(reductions.with_recorded_timing(ran))
         self._apply(lambda case, _: reductions.explicit_crashes(case, ran))
@@ -190,7 +190,7 @@ class _Shrinker:
         places = len(list(reductions.lateral_changes(self.case, self.result)))
         for place in 2 * list(range(places)):
             if self._attempt(list(reductions.lateral_changes(self.case, self.result))[place]):
-                self._apply(reductions.one_less, reductions.merged_delays)
+                self._apply(reductions.without_one_fault_or_delay, reductions.merged_delays)
                 if _size(self.case)[0] < faults:
                     return True
         self.case, self.result, self.kept = before

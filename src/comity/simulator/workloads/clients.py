@@ -191,7 +191,7 @@ class SimulatedClient(RespConnection):
         if kind in PLAIN and not weak:
             command, *rest = PLAIN[kind]
             arguments = [value if word == VALUE else word for word in rest]
-            f = BLIND.get(kind, command)
+            f = REPLY_UNCHECKED_KINDS.get(kind, command)
             recorder.invoke(process, f, key, arguments or None, time_ns=self.world.now_ns)
             self.send(Request(operation, process, [encode(command, key, *arguments)]))
         elif kind == "create":
@@ -225,7 +225,7 @@ class SimulatedClient(RespConnection):
         else:
             # These kinds are not recorded in a history. Kinds that need linearizability become a GET on a
             # weaker connection.
-            self.send(Request(operation, process, [encode(*UNRECORDED.get(kind, _get)(operation))]))
+            self.send(Request(operation, process, [encode(*UNRECORDED_COMMANDS.get(kind, _get)(operation))]))
 
     def _weak_request(self, operation: Operation, process: int) -> Request:
         """Build a GET or SET, and record its invocation in the history of this client's consistency level.
@@ -350,7 +350,7 @@ class SimulatedClient(RespConnection):
         if unexpected and request.operation.kind == "create":
             # Another client created the keyspace first.
             return []
-        if request.operation.kind in BLIND and self.cluster.trial.source:
+        if request.operation.kind in REPLY_UNCHECKED_KINDS and self.cluster.trial.source:
             # DEL is not a blind write, so an external protocol may reject it. The key must then be unchanged.
             unexpected = [error for error in unexpected if not error.startswith("ERR")]
         if request.operation.kind in collections.NAMES and all(
@@ -401,7 +401,7 @@ class SimulatedClient(RespConnection):
         if operation.kind in transactions.NAMES and self.plan.level == "linearizable":
             self._record_transaction_outcome(request, outcome)
             return
-        recorded = operation.kind in RECORDED and self.plan.level == "linearizable"
+        recorded = operation.kind in RECORDED_KINDS and self.plan.level == "linearizable"
         now = self.world.now_ns
         if operation.kind in ("count", "tally") and outcome != "fail":
             self.cluster.totals.setdefault(operation.key, [0, 0])[outcome != "ok"] += 1
@@ -464,9 +464,9 @@ PLAIN = {
     "delete": ("DEL",),
 }
 """Operation kind -> its command and the arguments that follow the key."""
-BLIND = {"delete": "delete"}
+REPLY_UNCHECKED_KINDS = {"delete": "delete"}
 """Kinds of which only the effect is checked, not the reply: two concurrent deletes may both return 1."""
-RECORDED = frozenset({*PLAIN, "once", "cas", "behind"})
+RECORDED_KINDS = frozenset({*PLAIN, "once", "cas", "behind"})
 
 
 def _get(operation: Operation) -> tuple[str | int, ...]:
@@ -477,7 +477,7 @@ def _incr(operation: Operation) -> tuple[str | int, ...]:
     return "INCR", operation.key
 
 
-UNRECORDED: dict[str, Callable[[Operation], tuple[str | int, ...]]] = {
+UNRECORDED_COMMANDS: dict[str, Callable[[Operation], tuple[str | int, ...]]] = {
     "pair": lambda of: ("MSET", f"{of.key}.a", of.value, f"{of.key}.b", of.value),
     "both": lambda of: ("MGET", f"{of.key}.a", f"{of.key}.b"),
     "ttl": lambda of: ("SET", of.key, of.value, "PX", of.amount),

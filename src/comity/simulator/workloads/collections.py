@@ -68,8 +68,8 @@ SIZES = {
 }
 """For each type, the commands that return its size and its elements."""
 
-QUEUE = (("pushed", 8), ("popped", 12))
-KINDS = (("elements", 40), ("sized", 12), ("brief", 12), ("lasting", 16), *QUEUE, ("scripted", 12))
+QUEUE_KINDS = (("pushed", 8), ("popped", 12))
+KINDS = (("elements", 40), ("sized", 12), ("brief", 12), ("lasting", 16), *QUEUE_KINDS, ("scripted", 12))
 """Weighted operation kinds: a random command, a size check, writing a field with a short TTL, reading such a
 field, a queue push, a blocking pop, and a script that increments a counter.
 """
@@ -78,7 +78,7 @@ NAMES = frozenset(kind for kind, _ in KINDS)
 
 def key_of(stream: SeededRng, kind: str) -> str:
     """Choose a key for an operation of the given kind."""
-    if kind in dict(QUEUE):
+    if kind in dict(QUEUE_KINDS):
         return "queue0"
     name = kind if kind == "scripted" else ""
     name = name or ("brief" if kind in ("brief", "lasting") else stream.pick(tuple(COMMANDS)))
@@ -101,17 +101,17 @@ class CollectionChecker:
     """Builds the commands of collection operations, and checks their replies across all clients."""
 
     def __init__(self) -> None:
-        self._written: list[tuple[str, str]] = []
+        self._fields_with_ttl: list[tuple[str, str]] = []
         """(key, field) of each acknowledged field with a TTL."""
-        self._expired: set[tuple[str, str]] = set()
+        self._expired_fields: set[tuple[str, str]] = set()
         """The fields that some client has seen expire."""
         self._popped: set[tuple[str, str]] = set()
         """(key, element) of each element popped from a queue."""
         self._pushed: dict[str, set[str]] = {}
         """Queue -> elements whose push was acknowledged."""
-        self._unknown: dict[str, int] = {}
+        self._indeterminate_pops: dict[str, int] = {}
         """Queue -> number of pops with an unknown outcome."""
-        self._counted: set[tuple[str, int]] = set()
+        self._script_results: set[tuple[str, int]] = set()
         """(key, value) of each result of the increment script."""
 
     def commands(self, operation: Operation, stream: SeededRng) -> tuple[list[Words], Any]:
@@ -124,8 +124,8 @@ class CollectionChecker:
             expires = ("HPEXPIRE", key, operation.amount, "FIELDS", 1, value)
             return [("MULTI",), ("HSET", key, value, value), expires, ("EXEC",)], None
         if kind == "lasting":
-            field = stream.pick(self._written[-6:]) if self._written else (key, "none")
-            return [("HGET", *field)], (field, field in self._expired)
+            field = stream.pick(self._fields_with_ttl[-6:]) if self._fields_with_ttl else (key, "none")
+            return [("HGET", *field)], (field, field in self._expired_fields)
         if kind == "pushed":
             return [("RPUSH", key, value)], None
         if kind == "popped":
@@ -139,7 +139,7 @@ class CollectionChecker:
         `ViolationFound`.
         """
         if not known and operation.kind == "popped":
-            self._unknown[operation.key] = self._unknown.get(operation.key, 0) + 1
+            self._indeterminate_pops[operation.key] = self._indeterminate_pops.get(operation.key, 0) + 1
         if not known or isinstance(reply, Exception):
             return  # An error comes from a node whose release does not support collections.
         if operation.kind == "pushed":
@@ -151,13 +151,13 @@ class CollectionChecker:
         if operation.kind == "popped" and reply is not None:
             _check_unique(self._popped, tuple(reply), "element was popped")
         elif operation.kind == "scripted":
-            _check_unique(self._counted, (operation.key, reply), "counter value was returned")
+            _check_unique(self._script_results, (operation.key, reply), "counter value was returned")
         elif operation.kind == "brief":
-            self._written.append((operation.key, operation.value))
+            self._fields_with_ttl.append((operation.key, operation.value))
         elif operation.kind == "lasting":
             field, gone = context
             if reply is None:
-                self._expired.add(field)
+                self._expired_fields.add(field)
             elif gone:
                 raise ViolationFound(
                     "elements", f"field {field[1]} of {field[0]} reappeared after it expired"
@@ -177,7 +177,7 @@ class CollectionChecker:
             left = {word.decode() for word in reply.split(b"\r\n")[2::2]}
             taken = {element for queue, element in self._popped if queue == key}
             missing = pushed - left - taken
-            if len(missing) > self._unknown.get(key, 0):
+            if len(missing) > self._indeterminate_pops.get(key, 0):
                 raise ViolationFound("elements", f"elements {sorted(missing)} of {key} were lost")
 
 

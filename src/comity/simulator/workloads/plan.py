@@ -10,8 +10,8 @@ from comity.simulator.workloads import collections, transactions
 REGISTER_KINDS = (("set", 34), ("get", 40), ("cas", 14), ("setnx", 3), ("getset", 5), ("del", 4))
 OTHER_KINDS = (("pair", 4), ("both", 5), ("ttl", 5), ("gone", 4))
 
-LONG_BYTES = 5000
-LONG_EVERY = 7
+LONG_VALUE_BYTES = 5000
+LONG_VALUE_EVERY = 7
 
 
 def clients_of(stream: SeededRng, nodes: int, count: int, trial: Trial) -> tuple[Client, ...]:
@@ -50,7 +50,7 @@ def operations_of(
     for number in range(total):
         client = stream.pick(clients)
         at_ms = number * duration_ms // total + stream.below(20)
-        kind, key = _kind(stream, client, groups, trial)
+        kind, key = _choose_kind_and_key(stream, client, groups, trial)
         if kind == "get" and trial.log and client.number % 4 != 3 and ":" not in key and number % 2:
             kind = "behind"  # The same read, pipelined behind a write.
         operations.append(
@@ -83,12 +83,12 @@ def _padding(number: int, trial: Trial) -> str:
     """Return padding that makes some leaderless writes exceed the node's byte limits, to exercise
     backpressure.
     """
-    return "." * LONG_BYTES if not trial.log and number % LONG_EVERY == 0 else ""
+    return "." * LONG_VALUE_BYTES if not trial.log and number % LONG_VALUE_EVERY == 0 else ""
 
 
-def _kind(stream: SeededRng, client: Client, groups: int, trial: Trial) -> tuple[str, str]:
+def _choose_kind_and_key(stream: SeededRng, client: Client, groups: int, trial: Trial) -> tuple[str, str]:
     if not trial.log:
-        return _kind_of_registers(stream, client, trial)
+        return _choose_register_kind_and_key(stream, client, trial)
     if trial.transactions and client.level == "linearizable" and stream.chance(0.8):
         return _weighted(stream, transactions.KINDS), ""
     prefix = f"group{stream.below(groups)}:" if groups > 1 and stream.chance(0.3) else ""
@@ -120,7 +120,7 @@ def _kind(stream: SeededRng, client: Client, groups: int, trial: Trial) -> tuple
     return kind, f"{prefix}{'{pair}' if kind in ('pair', 'both') else 'ttl'}{stream.below(2)}"
 
 
-def _kind_of_registers(stream: SeededRng, client: Client, trial: Trial) -> tuple[str, str]:
+def _choose_register_kind_and_key(stream: SeededRng, client: Client, trial: Trial) -> tuple[str, str]:
     if client.level != "linearizable":
         if trial.level == "causal" and not trial.special and stream.chance(0.15):
             return "elements", collections.key_of(stream, "elements")

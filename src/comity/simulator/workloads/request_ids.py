@@ -21,24 +21,26 @@ class OnceNumbering:
     def __init__(self, cluster: Cluster, client: int) -> None:
         self._cluster = cluster
         self._name = f"c{client}"
-        self._last: Counter[str | None] = Counter()
-        self._creates = not cluster.trial.prefix and any(each.kind == "found" for each in cluster.case.faults)
+        self._last_sequence: Counter[str | None] = Counter()
+        self._run_creates_keyspace = not cluster.trial.prefix and any(
+            each.kind == "found" for each in cluster.case.faults
+        )
 
     def next(self, key: str) -> tuple[str, int, str]:
         """Return the client ID, sequence number and key of the next request.
 
         The key is `key`, with a prefix added if the request should go to the keyspace created mid-run.
         """
-        if self._creates and not self._cluster.case.settings.remembered and self._upgraded():
+        if self._run_creates_keyspace and not self._cluster.case.settings.remembered and self._upgraded():
             if key.endswith("1") and ":" not in key:
                 key = f"{LATE_KEYSPACE}:{key}"
             keyspace = key.rpartition(":")[0]
-            self._last[keyspace] += 1
-            return f"{self._name}-keyspaces", self._last[keyspace], key
-        self._last[None] += 1
+            self._last_sequence[keyspace] += 1
+            return f"{self._name}-keyspaces", self._last_sequence[keyspace], key
+        self._last_sequence[None] += 1
         if self._cluster.case.settings.remembered:
-            return f"{self._name}-{self._last[None]}", 1, key  # One id per request, as for payments.
-        return self._name, self._last[None], key
+            return f"{self._name}-{self._last_sequence[None]}", 1, key  # One id per request, as for payments.
+        return self._name, self._last_sequence[None], key
 
     def _upgraded(self) -> bool:
         hosts = [process.host for process in self._cluster.processes.values()]

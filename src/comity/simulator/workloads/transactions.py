@@ -14,12 +14,12 @@ from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.sim_profiles import NAME
 
-LISTS = tuple(f"{prefix}grown{number}" for prefix in ("", f"{NAME}:") for number in range(3))
+LIST_KEYS = tuple(f"{prefix}grown{number}" for prefix in ("", f"{NAME}:") for number in range(3))
 ACCOUNTS = tuple(f"{prefix}account{number}" for prefix in ("", f"{NAME}:") for number in range(3))
 KINDS = (("lists", 60), ("transfer", 15), ("script", 10), ("sum", 15))
 NAMES = frozenset(kind for kind, _ in KINDS)
 
-TRANSFER = """
+TRANSFER_SCRIPT = """
 redis.call('DECRBY', KEYS[1], ARGV[1])
 return redis.call('INCRBY', KEYS[2], ARGV[1])
 """
@@ -34,7 +34,7 @@ def random_transaction(stream: SeededRng, kind: str, number: int) -> str:
     """
     if kind == "lists":
         steps = [
-            (stream.pick(LISTS), 10 * number + at if stream.chance(0.6) else None)
+            (stream.pick(LIST_KEYS), 10 * number + at if stream.chance(0.6) else None)
             for at in range(stream.between(1, 5))
         ]
         return msgspec.json.encode(steps).decode()
@@ -57,7 +57,7 @@ def commands(kind: str, text: str) -> list[Words]:
         (source, amount), (target, _) = steps
         assert amount is not None
         if kind == "script":
-            return [("EVAL", TRANSFER, 2, source, target, amount)]
+            return [("EVAL", TRANSFER_SCRIPT, 2, source, target, amount)]
         inside = [("DECRBY", source, amount), ("INCRBY", target, amount)]
     return [("MULTI",), *inside, ("EXEC",)]
 

@@ -100,7 +100,7 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
         found = data[:-FOOTER_BYTES]
         value = (
             dumping.decode_stream(ctx, found)
-            if found[0] in dumping.FORMS
+            if found[0] in dumping.STREAM_RDB_TYPES
             else _value(ctx, *decode_value(found))
         )
     except FormatError:

@@ -61,10 +61,10 @@ def encoding_of(data: Any) -> bytes:
     """Return the name of the encoding that Redis would use for a value."""
     if data.__class__ is bytes:
         return b"int" if _is_integer(data) else b"embstr" if len(data) <= MAX_EMBSTR_BYTES else b"raw"
-    return _ENCODINGS.get(data.kind, _stream)(data)
+    return _ENCODINGS.get(data.kind, _stream_encoding)(data)
 
 
-def _stream(value: Value) -> bytes:
+def _stream_encoding(value: Value) -> bytes:
     return b"stream"
 
 
@@ -81,11 +81,11 @@ def _fits_listpack(value: Value, name: bytes) -> bool:
     return True
 
 
-def _hash(value: Value) -> bytes:
+def _hash_encoding(value: Value) -> bytes:
     return b"listpack" if _fits_listpack(value, b"hash") else b"hashtable"
 
 
-def _list(value: Value) -> bytes:
+def _list_encoding(value: Value) -> bytes:
     tree, limit = value.trees[0], max(-5, LIMITS[b"list-max-listpack-size"]) or 1
     if limit > 0:
         return b"listpack" if len(tree) <= limit else b"quicklist"
@@ -106,8 +106,8 @@ def _set(value: Value) -> bytes:
     return b"listpack" if _fits_listpack(value, b"set") else b"hashtable"
 
 
-def _sorted_set(value: Value) -> bytes:
+def _sorted_set_encoding(value: Value) -> bytes:
     return b"listpack" if _fits_listpack(value, b"zset") else b"skiplist"
 
 
-_ENCODINGS = {HASH: _hash, LIST: _list, SET: _set, SORTED_SET: _sorted_set}
+_ENCODINGS = {HASH: _hash_encoding, LIST: _list_encoding, SET: _set, SORTED_SET: _sorted_set_encoding}

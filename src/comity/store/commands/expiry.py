@@ -76,7 +76,7 @@ def pexpireat(ctx: CommandContext, args: list[bytes]) -> bytes:
     return _expire(ctx, args, 0, 1)
 
 
-def _time(ctx: CommandContext, key: bytes, base_ms: int, unit_ms: int) -> bytes:
+def _expiry_reply(ctx: CommandContext, key: bytes, base_ms: int, unit_ms: int) -> bytes:
     cell = ctx.cell(key)
     if cell is None:
         return NO_KEY
@@ -87,22 +87,22 @@ def _time(ctx: CommandContext, key: bytes, base_ms: int, unit_ms: int) -> bytes:
 
 def ttl(ctx: CommandContext, args: list[bytes]) -> bytes:
     """TTL: return a key's time to live in seconds; -1 if it has none, -2 if the key does not exist."""
-    return _time(ctx, args[1], ctx.now_ms, 1000)
+    return _expiry_reply(ctx, args[1], ctx.now_ms, 1000)
 
 
 def pttl(ctx: CommandContext, args: list[bytes]) -> bytes:
     """PTTL: return a key's time to live in milliseconds; -1 if it has none, -2 if the key does not exist."""
-    return _time(ctx, args[1], ctx.now_ms, 1)
+    return _expiry_reply(ctx, args[1], ctx.now_ms, 1)
 
 
 def expiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
     """EXPIRETIME: return a key's expiration time, in Unix seconds."""
-    return _time(ctx, args[1], 0, 1000)
+    return _expiry_reply(ctx, args[1], 0, 1000)
 
 
 def pexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
     """PEXPIRETIME: return a key's expiration time, in Unix milliseconds."""
-    return _time(ctx, args[1], 0, 1)
+    return _expiry_reply(ctx, args[1], 0, 1)
 
 
 def persist(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -29,7 +29,7 @@ class OncePart(msgspec.Struct, frozen=True, array_like=True):
 _encode = msgspec.msgpack.Encoder().encode
 _decode_part = msgspec.msgpack.Decoder(OncePart).decode
 _decode_replies = msgspec.msgpack.Decoder(list[bytes]).decode
-_decode_placed = msgspec.msgpack.Decoder(dict[int, bytes]).decode
+_decode_replies_by_position = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
 
 def encode_part(digest: bytes, places: Sequence[int]) -> bytes:
@@ -59,7 +59,7 @@ def earlier_replies(ctx: CommandContext, name: bytes, encoded_part: bytes) -> li
         place: _in_protocol(ctx, reply, receipt.protocol)
         for receipt in matching
         if receipt.reply is not None
-        for place, reply in _decode_placed(receipt.reply).items()
+        for place, reply in _decode_replies_by_position(receipt.reply).items()
     }
     if not all(place in known for place in part.places):
         raise CommandError(ANSWER_DROPPED)

@@ -61,7 +61,7 @@ def _growth(edit: Edit) -> int:
     return -int(edit.value) if edit.action is Action.CUT else int(edit.action is Action.INSERT)
 
 
-def _put(value: Value, tree: int, key: bytes, element: Any) -> Edit:
+def _put_edit(value: Value, tree: int, key: bytes, element: Any) -> Edit:
     return Edit(Action.PUT, tree, key, deadline_of(value, key) if value.kind is HASH else 0, element)
 
 
@@ -78,7 +78,7 @@ class PatchSender:
         self.number = value.rows.number
         self.complete = copied
         """Whether every element is already at the receiver or in a patch returned by `commands`."""
-        self._first = not copied
+        self._is_first_patch = not copied
         self._length = len(value.trees[0]) if copied else 0
         self._tree, self._next_key = 0, b""
         self._journals = value.rows.rows.journals
@@ -110,9 +110,9 @@ class PatchSender:
         journal.reset(value.elements)
         commands = []
         for batch in _batches(edits):
-            patch = Patch(value.kind.number, value.metadata, self._first, self._length, batch)
+            patch = Patch(value.kind.number, value.metadata, self._is_first_patch, self._length, batch)
             commands.append([PATCH, key, b"%d" % expires_ms, _encode(patch)])
-            self._first = False
+            self._is_first_patch = False
             self._length += sum(map(_growth, batch))
         return commands
 
@@ -123,7 +123,7 @@ class PatchSender:
         for number, key in changed:
             tree = value.trees[number]
             if key in tree:
-                yield _put(value, number, key, tree.get(key) if tree.valued else None)
+                yield _put_edit(value, number, key, tree.get(key) if tree.valued else None)
             else:
                 yield Edit(Action.REMOVE, number, key, 0, None)
 
@@ -140,12 +140,12 @@ class PatchSender:
                 size += _size(edit)
         else:
             self.complete = True
-        self._journal.copied += len(chunk)
+        self._journal.copied_elements += len(chunk)
         return chunk
 
     def _unsent(self, value: Value) -> Iterator[Edit]:
         if value.kind is LIST:
-            start = self._journal.copied
+            start = self._journal.copied_elements
             elements = (element for _, values in value.trees[0].spans(start) for element in values)
             for position, element in enumerate(elements, start):
                 yield Edit(Action.INSERT, 0, b"", position, element)
@@ -154,7 +154,7 @@ class PatchSender:
             tree = value.trees[number]
             for keys, values in tree.spans(tree.rank(self._next_key) if number == self._tree else 0):
                 for key, element in zip_longest(keys, values):
-                    yield _put(value, number, key, element)
+                    yield _put_edit(value, number, key, element)
 
 
 def _batches(edits: list[Edit]) -> Iterator[list[Edit]]:

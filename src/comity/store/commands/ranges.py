@@ -19,7 +19,7 @@ MAX_SCANNED = 10_000
 MAX_REPLY_BYTES = 1 << 20
 """A reply ends once its keys reach this many bytes."""
 
-NO_LIMIT = b"ERR LIMIT must be a number above 0"
+INVALID_LIMIT = b"ERR LIMIT must be a number above 0"
 NO_ORDER = (
     b"ERR the keys of '%b' are in no order yet: KEYSPACE ALTER %b PARTITION range puts them in their own, "
     b"and KEYSPACE INFO %b says how far that is"
@@ -42,7 +42,7 @@ def range_options(args: Sequence[bytes]) -> RangeOptions:
             backwards = True
         elif word == b"LIMIT" and at + 1 < len(args):
             at += 1
-            limit = positive(args[at], NO_LIMIT, 1)
+            limit = positive(args[at], INVALID_LIMIT, 1)
         else:
             raise syntax_error()
         at += 1

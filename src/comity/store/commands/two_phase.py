@@ -93,7 +93,7 @@ def encode_forget(name: TxnId, *, exactly: bool) -> list[bytes]:
     return [b"COMITY.FORGET", _encode((name, [])), b"%d" % exactly]
 
 
-def _named(args: list[bytes]) -> tuple[TxnId, list[int]]:
+def _decode_txn_and_participants(args: list[bytes]) -> tuple[TxnId, list[int]]:
     """Decode the transaction ID and the participants from a command's first argument."""
     try:
         return _decode_name(args[1])
@@ -134,7 +134,7 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         watches, commands = _decode_watches(args[3]), _decode_commands(args[4])
     except msgspec.MsgspecError:
         raise CommandError(MALFORMED) from None
-    name, participants = _named(args)
+    name, participants = _decode_txn_and_participants(args)
     txns = ctx.txns
     once: list[bytes] = []
     if commands and isinstance(commands[0], list) and commands[0][0] == ONCE:
@@ -215,7 +215,7 @@ def query_vote(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.ASK name: return this group's vote. If it has not voted, record a permanent no, unless the
     transaction is so old that its outcome may have been forgotten.
     """
-    name, participants = _named(args)
+    name, participants = _decode_txn_and_participants(args)
     if name in ctx.txns.votes:
         return OK
     outcome = ctx.txns.outcomes.get(name)
@@ -229,7 +229,7 @@ def query_vote(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def decide(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.DECIDE name committed floor: apply or discard the prepared writes, and release the locks."""
-    name, participants = _named(args)
+    name, participants = _decode_txn_and_participants(args)
     committed, floor = args[2] == b"1", integer(args[3])
     vote = ctx.txns.end(name, committed, participants, ctx.now_ms)
     if vote is not None and committed:
@@ -243,7 +243,7 @@ def forget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.FORGET name exactly: garbage-collect an outcome that all participants know. If `exactly` is 0,
     do so for a range of its coordinator's transactions; see `TxnTable.forget`.
     """
-    ctx.txns.forget(_named(args)[0], exactly=args[2] == b"1")
+    ctx.txns.forget(_decode_txn_and_participants(args)[0], exactly=args[2] == b"1")
     return OK
 
 

@@ -33,7 +33,7 @@ Cells = Mapping[bytes, Entries]
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[bytes, list[Entry]]).decode
 
-_MAPS = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
+_MSGPACK_MAP_MARKERS = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
 """The first bytes of msgpack maps. A key without elements is encoded as an array instead: its own cell."""
 
 _MAP_HEADERS = {0xDE: 3, 0xDF: 5}
@@ -57,7 +57,7 @@ def encode(cells: Cells) -> bytes:
 
 def decode(state: bytes | None) -> Cells:
     """Decode a state, which is empty for None. Raise `ValueError` if it is malformed."""
-    if state is None or state[:1] == b"" or state[0] not in _MAPS:
+    if state is None or state[:1] == b"" or state[0] not in _MSGPACK_MAP_MARKERS:
         entries = cell.decode(state)
         return {KEY: entries} if entries else {}
     try:
@@ -69,7 +69,7 @@ def decode(state: bytes | None) -> Cells:
 
 def has_own_cell(state: bytes) -> bool:
     """Return True if an encoded state has the key's own cell, without decoding it: `KEY` sorts first."""
-    if not state or state[0] not in _MAPS:
+    if not state or state[0] not in _MSGPACK_MAP_MARKERS:
         return True
     return state.startswith(_ENCODED_KEY, _MAP_HEADERS.get(state[0], 1))
 

@@ -27,34 +27,34 @@ class Changes:
     first access.
     """
 
-    __slots__ = ("_changed", "_write", "cells", "now_ms")
+    __slots__ = ("_change_by_cell", "_write", "cells", "now_ms")
 
     def __init__(self, cells: Cells, node: int, counter: int, stamp: int, now_ms: int) -> None:
         self.cells = cells
         """The cells before any of these writes."""
         self.now_ms = now_ms
         self._write = (node, counter, stamp, now_ms)
-        self._changed: dict[bytes, Change] = {}
+        self._change_by_cell: dict[bytes, Change] = {}
 
     def of(self, name: bytes) -> Change:
         """Return the pending change of the cell `name`, creating it if needed."""
-        change = self._changed.get(name)
+        change = self._change_by_cell.get(name)
         if change is None:
-            change = self._changed[name] = Change(self.cells.get(name, {}), *self._write)
+            change = self._change_by_cell[name] = Change(self.cells.get(name, {}), *self._write)
         return change
 
     def now(self) -> Cells:
         """Return all cells with the pending writes applied."""
-        return {**self.cells, **{name: change.entries for name, change in self._changed.items()}}
+        return {**self.cells, **{name: change.entries for name, change in self._change_by_cell.items()}}
 
     def remove(self) -> None:
         """Remove all observed writes from every cell of the key."""
-        for name in (*self.cells, *self._changed):
+        for name in (*self.cells, *self._change_by_cell):
             self.of(name).remove()
 
     def delta(self) -> Cells:
         """Return the changed entries as a delta that any replica can join."""
-        deltas = {name: change.delta() for name, change in self._changed.items()}
+        deltas = {name: change.delta() for name, change in self._change_by_cell.items()}
         return {name: delta for name, delta in deltas.items() if delta}
 
 

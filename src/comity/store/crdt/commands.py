@@ -60,20 +60,20 @@ _WRITES: dict[bytes, Write] = {
 docstrings.
 """
 
-_CONDITION = "replicas could evaluate its condition differently at the same time"
-_WHOLE = "it rewrites the whole value, so one of two concurrent updates would be lost"
-_PAIR = "it changes two keys, which cannot be done atomically"
-_STRONG = "use a raft or paxos keyspace"
+_CONDITIONAL_REASON = "replicas could evaluate its condition differently at the same time"
+_WHOLE_VALUE_REASON = "it rewrites the whole value, so one of two concurrent updates would be lost"
+_TWO_KEYS_REASON = "it changes two keys, which cannot be done atomically"
+_USE_STRONG_KEYSPACE = "use a raft or paxos keyspace"
 
-_SUMS = "floating-point sums depend on the order of the additions"
-_TAKES = "two replicas could pop the same element"
-_SEVERAL = "it needs a consistent snapshot of several keys"
-_FIELD = "only whole keys can expire"
+_FLOAT_SUM_REASON = "floating-point sums depend on the order of the additions"
+_POP_REASON = "two replicas could pop the same element"
+_MULTI_KEY_READ_REASON = "it needs a consistent snapshot of several keys"
+_FIELD_EXPIRY_REASON = "only whole keys can expire"
 
 _REMOVES = frozenset({*REMOVES, b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE", b"ZREMRANGEBYLEX"})
 """Commands that remove elements. A range is evaluated against this replica's state."""
 
-_NO_ORDER = {
+_UNSUPPORTED_GROUPS = {
     "list": (
         "concurrent pushes to a list have no defined order",
         "ZADD with timestamps as scores",
@@ -85,26 +85,44 @@ _NO_ORDER = {
 }
 """Unsupported command groups, each with the reason and an alternative."""
 
-_REFUSED: Mapping[bytes, tuple[str, str]] = MappingProxyType(
+_UNSUPPORTED_COMMANDS: Mapping[bytes, tuple[str, str]] = MappingProxyType(
     {
-        b"SETNX": (_CONDITION, f"use SET, or {_STRONG}"),
-        b"MSETNX": (_CONDITION, f"use MSET, or {_STRONG}"),
-        b"APPEND": (_WHOLE, f"write to separate keys and combine them when you read, or {_STRONG}"),
-        b"SETRANGE": (_WHOLE, _STRONG),
-        b"INCRBYFLOAT": (_SUMS, f"count in a smaller unit with INCRBY, or {_STRONG}"),
-        b"HINCRBYFLOAT": (_SUMS, f"count in a smaller unit with HINCRBY, or {_STRONG}"),
-        b"ZINCRBY": (_SUMS, f"count with HINCRBY, or {_STRONG}"),
-        b"HSETNX": (_CONDITION, f"use HSET, or {_STRONG}"),
-        **dict.fromkeys((b"SPOP", b"ZPOPMIN", b"ZPOPMAX", b"ZMPOP"), (_TAKES, _STRONG)),
-        **dict.fromkeys((b"SETBIT", b"BITFIELD"), (_WHOLE, f"keep the numbers in a set, or {_STRONG}")),
-        **dict.fromkeys((b"PFADD", b"PFMERGE", b"PFCOUNT"), (_WHOLE, f"use SADD and SCARD, or {_STRONG}")),
+        b"SETNX": (_CONDITIONAL_REASON, f"use SET, or {_USE_STRONG_KEYSPACE}"),
+        b"MSETNX": (_CONDITIONAL_REASON, f"use MSET, or {_USE_STRONG_KEYSPACE}"),
+        b"APPEND": (
+            _WHOLE_VALUE_REASON,
+            f"write to separate keys and combine them when you read, or {_USE_STRONG_KEYSPACE}",
+        ),
+        b"SETRANGE": (_WHOLE_VALUE_REASON, _USE_STRONG_KEYSPACE),
+        b"INCRBYFLOAT": (
+            _FLOAT_SUM_REASON,
+            f"count in a smaller unit with INCRBY, or {_USE_STRONG_KEYSPACE}",
+        ),
+        b"HINCRBYFLOAT": (
+            _FLOAT_SUM_REASON,
+            f"count in a smaller unit with HINCRBY, or {_USE_STRONG_KEYSPACE}",
+        ),
+        b"ZINCRBY": (_FLOAT_SUM_REASON, f"count with HINCRBY, or {_USE_STRONG_KEYSPACE}"),
+        b"HSETNX": (_CONDITIONAL_REASON, f"use HSET, or {_USE_STRONG_KEYSPACE}"),
+        **dict.fromkeys((b"SPOP", b"ZPOPMIN", b"ZPOPMAX", b"ZMPOP"), (_POP_REASON, _USE_STRONG_KEYSPACE)),
+        **dict.fromkeys(
+            (b"SETBIT", b"BITFIELD"),
+            (_WHOLE_VALUE_REASON, f"keep the numbers in a set, or {_USE_STRONG_KEYSPACE}"),
+        ),
+        **dict.fromkeys(
+            (b"PFADD", b"PFMERGE", b"PFCOUNT"),
+            (_WHOLE_VALUE_REASON, f"use SADD and SCARD, or {_USE_STRONG_KEYSPACE}"),
+        ),
         **dict.fromkeys(
             (b"HEXPIRE", b"HPEXPIRE", b"HEXPIREAT", b"HPEXPIREAT", b"HPERSIST"),
-            (_FIELD, f"use a separate key for each value that expires, or {_STRONG}"),
+            (
+                _FIELD_EXPIRY_REASON,
+                f"use a separate key for each value that expires, or {_USE_STRONG_KEYSPACE}",
+            ),
         ),
-        b"RENAME": (_PAIR, f"use GET, SET and DEL, or {_STRONG}"),
-        b"RENAMENX": (_PAIR, _STRONG),
-        b"COPY": (_PAIR, f"use GET and SET, or {_STRONG}"),
+        b"RENAME": (_TWO_KEYS_REASON, f"use GET, SET and DEL, or {_USE_STRONG_KEYSPACE}"),
+        b"RENAMENX": (_TWO_KEYS_REASON, _USE_STRONG_KEYSPACE),
+        b"COPY": (_TWO_KEYS_REASON, f"use GET and SET, or {_USE_STRONG_KEYSPACE}"),
         b"FLUSHALL": (
             "it could remove only the keys that one replica has seen",
             "use KEYSPACE DROP, or delete the keys with DEL",
@@ -113,14 +131,14 @@ _REFUSED: Mapping[bytes, tuple[str, str]] = MappingProxyType(
             "it could remove only the keys that one replica has seen",
             "use KEYSPACE DROP, or delete the keys with DEL",
         ),
-        b"WATCH": (_CONDITION, _STRONG),
+        b"WATCH": (_CONDITIONAL_REASON, _USE_STRONG_KEYSPACE),
         b"COMITY.RANGE": ("the keys are not stored in order", "use a raft or chain keyspace"),
     }
 )
 
 CONDITIONS_REFUSED = b"ERR SET with NX or XX is not supported in a gossip keyspace: %b; %b" % (
-    _CONDITION.encode(),
-    _STRONG.encode(),
+    _CONDITIONAL_REASON.encode(),
+    _USE_STRONG_KEYSPACE.encode(),
 )
 
 
@@ -130,15 +148,15 @@ def rejection(name: bytes) -> str | None:
     if name in _WRITES or name in ADDS or name in _REMOVES or name == EXPORT_KEY:
         return None
     entry = TABLE.get(name)
-    found = _REFUSED.get(name)
-    if found is None and entry is not None and entry.group in _NO_ORDER:
-        reason, instead = _NO_ORDER[entry.group]
-        found = reason, f"use {instead}, or {_STRONG}"
+    found = _UNSUPPORTED_COMMANDS.get(name)
+    if found is None and entry is not None and entry.group in _UNSUPPORTED_GROUPS:
+        reason, instead = _UNSUPPORTED_GROUPS[entry.group]
+        found = reason, f"use {instead}, or {_USE_STRONG_KEYSPACE}"
     if found is None and entry is not None and entry.first_key and "readonly" in entry.flags:
         if entry.format == FIRST or (len(entry.key_access) == 1 and entry.last_key == entry.first_key):
             return None
-        found = _SEVERAL, f"read each key separately, or {_STRONG}"
-    reason, instead = found or ("it needs a total order of writes", _STRONG)
+        found = _MULTI_KEY_READ_REASON, f"read each key separately, or {_USE_STRONG_KEYSPACE}"
+    reason, instead = found or ("it needs a total order of writes", _USE_STRONG_KEYSPACE)
     return f"{name.decode('utf-8', 'replace')} is not supported in a gossip keyspace: {reason}; {instead}"
 
 
@@ -169,7 +187,7 @@ class CrdtContext:
 
     def __init__(self, changes: Changes, protocol: int, held_bytes: int, *, writable: bool) -> None:
         self.changes = changes
-        self.held_bytes = held_bytes
+        self.state_bytes = held_bytes
         """The approximate size of the key's encoded state."""
         self.own = changes.of(KEY)
         self.protocol = protocol
@@ -178,10 +196,10 @@ class CrdtContext:
         self.null = b"_\r\n" if protocol == 3 else b"$-1\r\n"
         self.null_array = b"_\r\n" if protocol == 3 else b"*-1\r\n"
         self._writable = writable
-        self._name = b""
+        self._command_name = b""
         self._key: bytes | None = None
-        self._drawn = 0
-        self._seen: tuple[tuple[Any, int] | None] | None = None
+        self._random_counter = 0
+        self._cached_visible_value: tuple[tuple[Any, int] | None] | None = None
         """The cached result of `cell`, cleared by each write."""
 
     def run(self, args: list[bytes]) -> bytes:
@@ -201,14 +219,14 @@ class CrdtContext:
             return replies.error(_NO_WRITE % name)
         if name == b"SET" and _has_condition(args):
             return replies.error(CONDITIONS_REFUSED)
-        self._name = name
+        self._command_name = name
         write = ADDS.get(name) or REMOVES.get(name)
         try:
             if write is None:
                 return entry.apply(cast(CommandContext, self), args)
             if name in ADDS:
-                self.held_bytes += sum([len(each) + ENTRY_BYTES for each in args])
-                if self.held_bytes > MAX_LATTICE_BYTES:
+                self.state_bytes += sum([len(each) + ENTRY_BYTES for each in args])
+                if self.state_bytes > MAX_LATTICE_BYTES:
                     return TOO_LARGE_FOR_LATTICES
             return write(self.changes, args)
         except CommandError as error:
@@ -219,7 +237,7 @@ class CrdtContext:
             return INTERNAL_ERROR
         finally:
             if name not in _READS:
-                self._seen = None
+                self._cached_visible_value = None
 
     # -- the `CommandContext` interface
 
@@ -237,8 +255,10 @@ class CrdtContext:
 
     def random_word(self) -> int:
         """Return a 64-bit pseudo-random number determined by the time and the key."""
-        self._drawn += 1
-        return xxh3_64_intdigest(b"%d %d %b" % (self.own.stamp, self._drawn, self._key or b""), self.now_ms)
+        self._random_counter += 1
+        return xxh3_64_intdigest(
+            b"%d %d %b" % (self.own.stamp, self._random_counter, self._key or b""), self.now_ms
+        )
 
     def cell(self, key: bytes) -> Cell | None:
         """Return the key's cell as clients see it now, or None. Raise `CommandError` for a second key."""
@@ -246,9 +266,9 @@ class CrdtContext:
             self._key = key
         elif key != self._key:
             raise CommandError(_ONE_KEY)
-        if self._seen is None:
-            self._seen = (visible(self.changes.now(), self.now_ms),)
-        seen = self._seen[0]
+        if self._cached_visible_value is None:
+            self._cached_visible_value = (visible(self.changes.now(), self.now_ms),)
+        seen = self._cached_visible_value[0]
         return None if seen is None else (seen[0], 0, seen[1])
 
     def string(self, key: bytes) -> Cell | None:
@@ -291,7 +311,7 @@ class CrdtContext:
         """Translate a handler's write into the current command's CRDT operation: overwrite, expire or
         increment.
         """
-        write = _WRITES[self._name]
+        write = _WRITES[self._command_name]
         self._key = self._key or key
         before = self.get(key) if write is _count or key != self._key else None
         if 0 < expires_ms <= self.now_ms:

@@ -13,7 +13,7 @@ from typing import Protocol
 from comity.store import layout
 from comity.store.engines import Engine, EngineView
 
-_HIDDEN = frozenset({layout.FAMILY_CELLS, layout.FAMILY_EXPIRY, layout.FAMILY_FIELDS})
+_FAMILIES_WITH_KEY_NAMES = frozenset({layout.FAMILY_CELLS, layout.FAMILY_EXPIRY, layout.FAMILY_FIELDS})
 """The key families whose engine keys end with a client's key name."""
 _PLAIN_BYTES = layout.PREFIX_BYTES + 1 + 8
 """The number of leading bytes of such an engine key that stay in plain text."""
@@ -47,7 +47,7 @@ class EncryptedView:
         self._cipher = cipher
         self._writes = 0
         """A write counter that invalidates the cached order, since another thread may write during a scan."""
-        self._many: tuple[int, bytes, list[Row]] = (0, b"", [])
+        self._sorted_rows_cache: tuple[int, bytes, list[Row]] = (0, b"", [])
 
     def get(self, key: bytes) -> bytes | None:
         """Return the decrypted value of a key, or None."""
@@ -61,7 +61,7 @@ class EncryptedView:
         start_of = at_start if _has_key_name(start) else start
         if _has_key_name(end):
             stop = (int.from_bytes(end[:_PLAIN_BYTES], "big") + 1).to_bytes(_PLAIN_BYTES, "big")
-        seen, place_of_many, many = self._many
+        seen, place_of_many, many = self._sorted_rows_cache
         if place_of_many and (seen, place_of_many) == (writes, at_start):
             for row in many:  # An earlier scan already sorted these rows.
                 if start <= row[0] < end:
@@ -71,12 +71,12 @@ class EncryptedView:
         shown = b""
         for place, value in self._view.scan(start_of, stop):
             if place[:_PLAIN_BYTES] != shown or not _has_key_name(place):
-                yield from self._in_order(together, start, end, writes)
+                yield from self._decrypt_sorted(together, start, end, writes)
                 together, shown = [], place[:_PLAIN_BYTES]
             together.append((place, value))
-        yield from self._in_order(together, start, end, writes)
+        yield from self._decrypt_sorted(together, start, end, writes)
 
-    def _in_order(self, together: list[Row], start: bytes, end: bytes, writes: int) -> Iterator[Row]:
+    def _decrypt_sorted(self, together: list[Row], start: bytes, end: bytes, writes: int) -> Iterator[Row]:
         """Decrypt rows that share a plain-text prefix, and yield those in [start, end) in key order. If there
         are many, cache their order under the write count `writes`.
         """
@@ -91,7 +91,7 @@ class EncryptedView:
         else:
             found = together
         if len(found) > MIN_CACHED_ROWS:
-            self._many = (writes, first[:_PLAIN_BYTES], found)
+            self._sorted_rows_cache = (writes, first[:_PLAIN_BYTES], found)
         for key, value in found:
             if start <= key < end:
                 yield key, self._cipher.decrypt(value, _encrypt_key(self._cipher, key))
@@ -99,7 +99,7 @@ class EncryptedView:
     def invalidate(self) -> None:
         """Invalidate the cached row order, because of a write."""
         self._writes += 1
-        self._many = (0, b"", [])
+        self._sorted_rows_cache = (0, b"", [])
 
     def close(self) -> None:
         self._view.close()
@@ -111,10 +111,10 @@ class EncryptedEngine:
     def __init__(self, engine: Engine, cipher: RowCipher) -> None:
         self._engine = engine
         self._cipher = cipher
-        self._now = EncryptedView(engine, cipher)
+        self._live_view = EncryptedView(engine, cipher)
 
     def get(self, key: bytes) -> bytes | None:
-        return self._now.get(key)
+        return self._live_view.get(key)
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         places = [_encrypt_key(self._cipher, key) for key in keys]
@@ -130,9 +130,9 @@ class EncryptedEngine:
         """Encrypt and write `puts` after deleting the ranges in `clear`, whose bounds must not contain key
         names.
         """
-        self._now.invalidate()
+        self._live_view.invalidate()
         self._engine.write(self._encrypt_puts(puts), clear)
-        self._now.invalidate()
+        self._live_view.invalidate()
 
     def _encrypt_puts(
         self, puts: Iterable[tuple[bytes, bytes | None]]
@@ -143,7 +143,7 @@ class EncryptedEngine:
             yield place, None if value is None else encrypt(value, place)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
-        return self._now.scan(start, end)
+        return self._live_view.scan(start, end)
 
     def view(self) -> EncryptedView:
         return EncryptedView(self._engine.view(), self._cipher)
@@ -164,7 +164,7 @@ class EncryptedEngine:
 
 def _has_key_name(key: bytes) -> bool:
     """Return True if an engine key contains a client's key name."""
-    return len(key) > _PLAIN_BYTES and key[layout.PREFIX_BYTES] in _HIDDEN
+    return len(key) > _PLAIN_BYTES and key[layout.PREFIX_BYTES] in _FAMILIES_WITH_KEY_NAMES
 
 
 def _encrypt_key(cipher: RowCipher, key: bytes) -> bytes:

@@ -37,16 +37,16 @@ class MemoryEngine:
     a full disk: `sync` fails, and writes are then rejected until `recover` succeeds.
     """
 
-    __slots__ = ("_added", "_closed", "_data", "_order", "_stopped", "_unsynced", "full")
+    __slots__ = ("_closed", "_data", "_order", "_unindexed_keys", "_unsynced", "_writes_rejected", "full")
 
     def __init__(self, content: dict[bytes, bytes] | None = None) -> None:
         self._data: dict[bytes, bytes | None] = {**content} if content else {}
         self._order: list[bytes] = []
-        self._added: list[bytes] = [*self._data]
+        self._unindexed_keys: list[bytes] = [*self._data]
         self._unsynced: dict[bytes, bytes | None] = {}
         self._closed = False
         self.full = False
-        self._stopped = False
+        self._writes_rejected = False
 
     def get(self, key: bytes) -> bytes | None:
         return self._data.get(key)
@@ -61,7 +61,7 @@ class MemoryEngine:
         """Delete the ranges of `clear`, then put each key (value None deletes it)."""
         if self._closed:
             raise EngineError("the engine is closed", "memory", "open another one", damage=True)
-        if self._stopped:
+        if self._writes_rejected:
             raise _disk_full()
         changes: dict[bytes, bytes | None] = {}
         for start, end in clear:
@@ -81,13 +81,13 @@ class MemoryEngine:
                 added.append(key)
         # One call in C, so another thread sees all of it or nothing; the tombstones go afterwards.
         data.update(changes)
-        self._added.extend(added)
+        self._unindexed_keys.extend(added)
         for key in removed:
             del data[key]
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        if self._added or len(self._order) > 2 * len(self._data) + 64:
-            added, self._added = self._added, []
+        if self._unindexed_keys or len(self._order) > 2 * len(self._data) + 64:
+            added, self._unindexed_keys = self._unindexed_keys, []
             # A new list, never one in place: another thread may be scanning the old one.
             order = [key for key in self._order if key in self._data]
             order.extend(sorted(added))
@@ -100,16 +100,16 @@ class MemoryEngine:
 
     def sync(self) -> None:
         """Mark all writes as surviving a simulated crash, or fail if the disk is simulated as full."""
-        if self.full or self._stopped:
-            self._stopped = True
+        if self.full or self._writes_rejected:
+            self._writes_rejected = True
             raise _disk_full()
         self._unsynced = {}
 
     def recover(self) -> None:
         """Accept writes again, unless the simulated disk is still full."""
-        if self._stopped and self.full:
+        if self._writes_rejected and self.full:
             raise _disk_full()
-        self._stopped = False
+        self._writes_rejected = False
 
     def crashed(self) -> MemoryEngine:
         """Return a new engine with the content as of the last `sync`, as a crash would leave it."""

@@ -99,13 +99,13 @@ class RocksView:
         self._engine = engine
         self._iterator: RdictIter | None = iterator
 
-    def _opened(self) -> RdictIter:
+    def _open_iterator(self) -> RdictIter:
         if self._iterator is None:
             raise EngineError("the view is closed", self._engine.path, "take another one", damage=True)
         return self._iterator
 
     def get(self, key: bytes) -> bytes | None:
-        iterator = self._opened()
+        iterator = self._open_iterator()
         iterator.seek(key)
         found = iterator.value() if iterator.valid() and iterator.key() == key else None
         self._engine.check_status(iterator)
@@ -115,7 +115,7 @@ class RocksView:
         """Yield the (key, value) pairs with start <= key < end, in byte order. Only one scan may be
         active.
         """
-        return self._engine.scan_iterator(self._opened(), start, end)
+        return self._engine.scan_iterator(self._open_iterator(), start, end)
 
     def close(self) -> None:
         """Let RocksDB reclaim what only this view needed."""
@@ -138,9 +138,9 @@ class RocksEngine:
         self._open_tables = open_tables
         self._flush_bytes = flush_bytes
         self._written_bytes = 0
-        self._unsynced: list[bytes] = []
+        self._unsynced_writes: list[bytes] = []
         """The encoded writes since the last memtable flush, for `recover` to replay."""
-        self._stopped = False
+        self._read_only = False
         """Whether RocksDB has become read-only after a write error."""
         self._views: list[RocksView] = []
         self._write_options = WriteOptions()
@@ -168,16 +168,16 @@ class RocksEngine:
     @property
     def block_cache_bytes(self) -> int:
         """The capacity of the block cache."""
-        return self._opened().property_int_value("rocksdb.block-cache-capacity") or 0
+        return self._open_database().property_int_value("rocksdb.block-cache-capacity") or 0
 
-    def _opened(self) -> Rdict:
+    def _open_database(self) -> Rdict:
         if self._database is None:
             raise EngineError("the engine is closed", self.path, "open it again", damage=True)
         return self._database
 
     def get(self, key: bytes) -> bytes | None:
         try:
-            return self._opened().get(key)
+            return self._open_database().get(key)
         except EngineError:
             raise
         except Exception as error:
@@ -185,7 +185,7 @@ class RocksEngine:
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         try:
-            found: list[bytes | None] = self._opened().get(list(keys))  # type: ignore[assignment]
+            found: list[bytes | None] = self._open_database().get(list(keys))  # type: ignore[assignment]
         except EngineError:
             raise
         except Exception as error:
@@ -219,7 +219,7 @@ class RocksEngine:
             time.sleep(PAUSE_SECONDS)
         self._written_bytes += written
         if largest < LARGE_BYTES:
-            self._unsynced += packed
+            self._unsynced_writes += packed
         if largest >= LARGE_BYTES or self._written_bytes >= self._flush_bytes:
             self.sync()
             self._wait_for_compaction()
@@ -232,7 +232,7 @@ class RocksEngine:
             raise self._stop(error) from error
 
     def _wait_for_compaction(self) -> None:
-        database = self._opened()
+        database = self._open_database()
         max_files = LEVEL_ZERO_FILES if self._table_bytes == TABLE_BYTES else SMALL_DISK_LEVEL_ZERO_FILES
         errors = self._background_errors()
         for _ in range(MAX_COMPACTION_POLLS):
@@ -243,28 +243,28 @@ class RocksEngine:
             time.sleep(COMPACTION_POLL_SECONDS)
 
     def _writable(self) -> Rdict:
-        if self._stopped:
+        if self._read_only:
             raise EngineError(
                 "the database no longer accepts writes", self.path, "check the disk and restart the node"
             )
-        return self._opened()
+        return self._open_database()
 
     def _stop(self, error: Exception) -> EngineError:
         """Stop accepting writes after `error`, and return the `EngineError` to raise.
 
         Background work is cancelled: a retried flush could persist half of a write.
         """
-        self._stopped = True
+        self._read_only = True
         with contextlib.suppress(Exception):
-            self._opened().cancel_all_background(False)
+            self._open_database().cancel_all_background(False)
         return _engine_error(error, self.path)
 
     def recover(self) -> None:
         """Reopen the database if it has become read-only, and replay the unflushed writes."""
-        if not self._stopped:
+        if not self._read_only:
             return
         try:
-            _check_free_space(self.path, self._opening_bytes + sum(map(len, self._unsynced)))
+            _check_free_space(self.path, self._opening_bytes + sum(map(len, self._unsynced_writes)))
         except OSError as error:
             raise _engine_error(error, self.path) from error
         self._close_database()
@@ -279,8 +279,8 @@ class RocksEngine:
                     error.damage = True
                     raise
                 time.sleep(OPENING_SECONDS)
-        self._stopped = False
-        for data in self._unsynced:
+        self._read_only = False
+        for data in self._unsynced_writes:
             batches: list[WriteBatch] = []
             _add(batches, *_unpack(data))
             for batch in batches:
@@ -288,7 +288,7 @@ class RocksEngine:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the (key, value) pairs with start <= key < end, in byte order, as of this call."""
-        return self.scan_iterator(self._opened().iter(), start, end)
+        return self.scan_iterator(self._open_database().iter(), start, end)
 
     def scan_iterator(self, iterator: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield a range from `iterator`. Raise at a corrupt block, where rocksdict's own iteration
@@ -311,7 +311,7 @@ class RocksEngine:
             raise _engine_error(error, self.path) from error
 
     def view(self) -> RocksView:
-        view = RocksView(self, self._opened().iter())
+        view = RocksView(self, self._open_database().iter())
         self._views.append(view)
         return view
 
@@ -328,14 +328,14 @@ class RocksEngine:
         except Exception as error:
             raise self._stop(error) from error
         self._written_bytes = 0
-        self._unsynced = []
+        self._unsynced_writes = []
 
     @property
     def _opening_bytes(self) -> int:
         return min(MAX_OPENING_BYTES, 2 * self._table_bytes)
 
     def _background_errors(self) -> int:
-        return self._opened().property_int_value("rocksdb.background-errors") or 0
+        return self._open_database().property_int_value("rocksdb.background-errors") or 0
 
     def _tables(self, start: bytes, end: bytes) -> list[tuple[bytes, int]]:
         """Return the first key and the size of each SST file that overlaps the range."""
@@ -375,7 +375,7 @@ class RocksEngine:
         """Write a copy to `path`, sharing unchanged files where the file system allows it."""
         self.sync()
         try:
-            Checkpoint(self._opened()).create_checkpoint(path)
+            Checkpoint(self._open_database()).create_checkpoint(path)
         except EngineError:
             raise
         except Exception as error:
@@ -389,7 +389,7 @@ class RocksEngine:
     def _close_database(self) -> None:
         for view in [*self._views]:
             view.close()
-        database, self._database = self._opened(), None
+        database, self._database = self._open_database(), None
         with contextlib.suppress(Exception):  # Closing repeats any earlier write error.
             database.close()
 

@@ -16,7 +16,7 @@ from comity.store.rdb.reading import Reader
 MAGIC = re.compile(rb"(REDIS|VALKEY)(\d{3,4})")
 HEAD_BYTES = 9
 VERSION = (11).to_bytes(2, "little")
-UNCHECKED = b"\0" * 8
+NO_CHECKSUM = b"\0" * 8
 """The all-zero checksum, which tells RESTORE not to verify the payload."""
 
 END, DATABASE, SECONDS, MILLISECONDS, SIZES, AUX = 0xFF, 0xFE, 0xFD, 0xFC, 0xFB, 0xFA
@@ -63,14 +63,14 @@ class _Skipper(Reader):
                 size = 1 << size
             self.skip(size)
 
-    def old_scores(self) -> None:
+    def skip_text_sorted_set(self) -> None:
         """Skip a sorted set whose scores are stored as text."""
         for _ in range(self.number()):
             self.text()
             size = self.take(1)[0]
             self.skip(size if size < 253 else 0)
 
-    def scores(self) -> None:
+    def skip_sorted_set(self) -> None:
         """Skip a sorted set whose scores are stored as 8-byte doubles."""
         for _ in range(self.number()):
             self.text()
@@ -114,19 +114,19 @@ class _Skipper(Reader):
         """Skip a value of RDB type `form`."""
         if form in STREAMS:
             self.stream(STREAMS[form])
-        elif form in _FORMS:
-            _FORMS[form](self)
+        elif form in _SKIPPER_BY_RDB_TYPE:
+            _SKIPPER_BY_RDB_TYPE[form](self)
         else:
             raise FormatError(f"unsupported RDB value type {form}")
 
 
-_FORMS: dict[int, Callable[[_Skipper], None]] = {
+_SKIPPER_BY_RDB_TYPE: dict[int, Callable[[_Skipper], None]] = {
     0: _Skipper.text,
     1: lambda reader: reader.text(reader.number()),
     2: lambda reader: reader.text(reader.number()),
-    3: _Skipper.old_scores,
+    3: _Skipper.skip_text_sorted_set,
     4: lambda reader: reader.text(2 * reader.number()),
-    5: _Skipper.scores,
+    5: _Skipper.skip_sorted_set,
     MODULE: _Skipper.module,
     **dict.fromkeys((10, 11, 12, 13, 16, 17, 20), _Skipper.text),
     14: lambda reader: reader.text(reader.number()),
@@ -164,6 +164,6 @@ def entries(data: bytes) -> Iterator[Entry]:
         else:
             key, start = reader.string(), reader.at
             reader.value(kind)
-            dump = b"".join((bytes((kind,)), data[start : reader.at], VERSION, UNCHECKED))
+            dump = b"".join((bytes((kind,)), data[start : reader.at], VERSION, NO_CHECKSUM))
             yield Entry(database, key, dump, expires_ms, reader.at)
             expires_ms = 0

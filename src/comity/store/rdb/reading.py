@@ -97,7 +97,7 @@ def lzf_decompress(data: bytes, size: int) -> bytes:
     return bytes(found)
 
 
-def _old_scores(reader: Reader) -> list[bytes]:
+def _read_text_sorted_set(reader: Reader) -> list[bytes]:
     found = []
     for _ in range(reader.length()[0]):
         found.append(reader.string())
@@ -106,7 +106,7 @@ def _old_scores(reader: Reader) -> list[bytes]:
     return found
 
 
-def _scores(reader: Reader) -> list[bytes]:
+def _read_sorted_set(reader: Reader) -> list[bytes]:
     found = []
     for _ in range(reader.length()[0]):
         found.append(reader.string())
@@ -115,11 +115,11 @@ def _scores(reader: Reader) -> list[bytes]:
     return found
 
 
-def _packed_lists(reader: Reader) -> list[bytes]:
+def _read_ziplist_quicklist(reader: Reader) -> list[bytes]:
     return [element for _ in range(reader.length()[0]) for element in ziplist(reader.string())]
 
 
-def _packed_or_plain(reader: Reader) -> list[bytes]:
+def _read_quicklist(reader: Reader) -> list[bytes]:
     found = []
     for _ in range(reader.length()[0]):
         plain = reader.length()[0] == 1
@@ -128,21 +128,21 @@ def _packed_or_plain(reader: Reader) -> list[bytes]:
     return found
 
 
-FORMS: dict[int, tuple[str, Callable[[Reader], list[bytes]]]] = {
+DECODER_BY_RDB_TYPE: dict[int, tuple[str, Callable[[Reader], list[bytes]]]] = {
     0: ("string", lambda reader: [reader.string()]),
     1: ("list", lambda reader: reader.strings()),
     2: ("set", lambda reader: reader.strings()),
-    3: ("zset", _old_scores),
+    3: ("zset", _read_text_sorted_set),
     4: ("hash", lambda reader: reader.strings(2)),
-    5: ("zset", _scores),
+    5: ("zset", _read_sorted_set),
     10: ("list", lambda reader: ziplist(reader.string())),
     11: ("set", lambda reader: integers(reader.string())),
     12: ("zset", lambda reader: ziplist(reader.string())),
     13: ("hash", lambda reader: ziplist(reader.string())),
-    14: ("list", _packed_lists),
+    14: ("list", _read_ziplist_quicklist),
     16: ("hash", lambda reader: listpack(reader.string())),
     17: ("zset", lambda reader: listpack(reader.string())),
-    18: ("list", _packed_or_plain),
+    18: ("list", _read_quicklist),
     20: ("set", lambda reader: listpack(reader.string())),
 }
 """The type name and decoder for each RDB type byte."""
@@ -152,9 +152,9 @@ def decode_value(data: bytes) -> Content:
     """Decode a DUMP payload without its footer, or raise `FormatError`."""
     reader = Reader(data)
     form = reader.take(1)[0]
-    if form not in FORMS:
+    if form not in DECODER_BY_RDB_TYPE:
         raise FormatError(f"unsupported RDB value type {form}")
-    kind, elements = FORMS[form]
+    kind, elements = DECODER_BY_RDB_TYPE[form]
     found = elements(reader)
     if reader.at != len(data) or not found or (kind in ("hash", "zset") and len(found) % 2):
         raise FormatError("the payload is not exactly one value")

@@ -107,7 +107,7 @@ class Program(NamedTuple):
     """Whether it declares its flags, in which case they are checked before it starts."""
 
 
-class Loaded(NamedTuple):
+class LoadedLibrary(NamedTuple):
     """A loaded library: its functions, its table of globals and its approximate memory size."""
 
     functions: Any
@@ -121,19 +121,19 @@ class Lua:
     def __init__(self, log: Callable[[int, str], None], seed: Callable[[], int] = lambda: 0) -> None:
         self._log = log
         self._seed = seed
-        self._call: Call = _nothing
-        self._set_protocol: Callable[[int], None] = _ignore
+        self._call: Call = _reject_call
+        self._set_protocol: Callable[[int], None] = _ignore_protocol_change
         self.is_permitted: Callable[[list[bytes]], bool | None] = lambda _: True
         """Returns whether the script's user may run a command, or None if the command is unknown."""
         self._protocol = 2
-        self._room = 0
+        self._reply_bytes_left = 0
         self.timeout_ms = DEFAULT_TIMEOUT_MS
         """The time limit of a script."""
         self.aborted = False
         """Whether the last script was aborted, in which case its writes must be discarded."""
         self._reader = hiredis.Reader()
         self._scripts: dict[bytes, Any] = {}
-        self._libraries: dict[bytes, Loaded] = {}
+        self._libraries: dict[bytes, LoadedLibrary] = {}
         """The loaded libraries, by source text."""
         self._compiled_bytes = 0
         self._runtime: Any = None
@@ -148,7 +148,7 @@ class Lua:
             encoding=None,
             register_eval=False,
             register_builtins=False,
-            attribute_filter=_deny,
+            attribute_filter=_deny_attribute_access,
             unpack_returned_tuples=True,
             max_memory=HARD_LIMIT_BYTES,
         )
@@ -240,7 +240,7 @@ class Lua:
                     b"ERR libraries can use at most %d bytes of memory in total, and %d bytes each"
                     % (LIBRARIES_BYTES, LIBRARY_BYTES)
                 )
-            self._libraries[text] = Loaded(found, place, size)
+            self._libraries[text] = LoadedLibrary(found, place, size)
         described = {}
         for name, held in self._libraries[text].functions.items():
             flags = tuple(held[b"flags"].decode().split())
@@ -278,7 +278,7 @@ class Lua:
                 table = self._runtime.table_from
                 ok, found = self._run(script, place, self.timeout_ms, -1, table(keys), table(arguments))
             if ok:
-                self._room = MAX_RESULT_BYTES
+                self._reply_bytes_left = MAX_RESULT_BYTES
                 return self._encoded(found, protocol)
             if found == b"not enough memory":
                 found = _OUT_OF_MEMORY[5:-2]
@@ -294,7 +294,7 @@ class Lua:
             self.aborted = True
             return replies.error(TOO_LARGE)
         finally:
-            self._call = _nothing
+            self._call = _reject_call
 
     def _failed(self, found: Any, sha: bytes) -> bytes:
         """Return the error reply for a failed script, with the source line if known."""
@@ -364,23 +364,23 @@ class Lua:
         if reply.count(b"\r\n") > REPLY_LINES:
             return self._error(b"ERR this reply has too many elements for a script")
         self._reader.feed(reply)
-        return self._converted(self._reader.gets())
+        return self._to_lua(self._reader.gets())
 
     def _error(self, text: bytes) -> Any:
         return self._runtime.table_from({b"err": text})
 
-    def _converted(self, value: Any) -> Any:
+    def _to_lua(self, value: Any) -> Any:
         """Convert a parsed RESP reply to a Lua value."""
         table = self._runtime.table_from
         if value is None:
             return None if self._protocol == 3 else False
         if isinstance(value, list):
-            return table([self._converted(each) for each in value])
+            return table([self._to_lua(each) for each in value])
         if isinstance(value, dict):
-            pairs = {self._converted(key): self._converted(each) for key, each in value.items()}
+            pairs = {self._to_lua(key): self._to_lua(each) for key, each in value.items()}
             return table({b"map": table(pairs)})
         if isinstance(value, set | frozenset):
-            return table({b"set": table({self._converted(each): True for each in value})})
+            return table({b"set": table({self._to_lua(each): True for each in value})})
         if isinstance(value, float):
             return table({b"double": value})
         return value
@@ -389,8 +389,8 @@ class Lua:
 
     def _encoded(self, found: Any, protocol: int) -> bytes:
         """Encode a script's return value as a RESP reply."""
-        self._room -= ELEMENT_OVERHEAD_BYTES + (len(found) if isinstance(found, bytes) else 0)
-        if self._room < 0:
+        self._reply_bytes_left -= ELEMENT_OVERHEAD_BYTES + (len(found) if isinstance(found, bytes) else 0)
+        if self._reply_bytes_left < 0:
             raise ScriptError(b"ERR the script's reply exceeds %d bytes" % MAX_RESULT_BYTES)
         if found.__class__ is int:
             return resp.integer(max(INTEGER_MIN, min(found, INTEGER_MAX)))
@@ -424,7 +424,7 @@ class Lua:
         return resp.array(parts)
 
 
-def _deny(held: Any, name: Any, setting: bool) -> Any:
+def _deny_attribute_access(held: Any, name: Any, setting: bool) -> Any:
     """Deny scripts all access to the attributes of Python objects."""
     raise AttributeError("not for scripts")
 
@@ -436,11 +436,11 @@ def _format_number(held: Any) -> Any:
     return b"%.17g" % held if isinstance(held, float) else None
 
 
-def _nothing(args: list[bytes]) -> bytes:
+def _reject_call(args: list[bytes]) -> bytes:
     return b"-ERR no script is running\r\n"
 
 
-def _ignore(protocol: int) -> None:
+def _ignore_protocol_change(protocol: int) -> None:
     """Ignore a protocol change while no script is running."""
 
 

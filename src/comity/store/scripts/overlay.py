@@ -23,27 +23,27 @@ from comity.store.execution import execute_guarded, execute_within
 from comity.store.layout import ABSENT, Cell
 from comity.store.scripts.effects import Read
 from comity.store.values.node import Node
-from comity.store.values.rows import SHARED, Rows, ValueRows
+from comity.store.values.rows import SHARED_EPOCH, Rows, ValueRows
 from comity.store.values.tree import Tree
 from comity.store.values.value import Value
 
-OWN_VALUES = 1 << 60
+FIRST_OVERLAY_VALUE_ID = 1 << 60
 """The first ID for collections created in an overlay, higher than any in the underlying state."""
 EPOCH = -2
 """A flush epoch that no B-tree node of the underlying state has, so that each node is copied before it is
 changed.
 """
 
-ANY_KEYS = frozenset({b"SORT", b"SORT_RO"})
+READS_UNDECLARED_KEYS = frozenset({b"SORT", b"SORT_RO"})
 """Commands that may read keys that they do not name."""
 
 _FORBIDDEN_FLAGS = frozenset({"connection", "noscript", "internal"})
 """The flags of commands that scripts may not call."""
-_NOT_ALL = (
+_CROSSSLOT_ERROR = (
     b"-CROSSSLOT a command on all keys cannot be combined with keys of other keyspaces or shards: "
     b"send it separately\r\n"
 )
-_NOT_HERE = b"-ERR This Redis command is not allowed from script\r\n"
+_NOT_ALLOWED_IN_SCRIPT = b"-ERR This Redis command is not allowed from script\r\n"
 
 
 class _OverlayRows(Rows):
@@ -55,7 +55,7 @@ class _OverlayRows(Rows):
         super().__init__(MemoryEngine(), b"", below.cache_bytes)
         self.below = below
         self.set_inline_limit(below.max_inline_entries)
-        self.values, self.epoch = OWN_VALUES, EPOCH
+        self.values, self.epoch = FIRST_OVERLAY_VALUE_ID, EPOCH
 
     def load(self, number: int) -> Node:
         return self.dirty.get(number) or self.below.load(number)
@@ -122,7 +122,7 @@ class Overlay(CommandContext):
         """Return a copy-on-write view of a collection in the underlying state."""
         rows = ValueRows(self.rows, value.rows.number, value.rows.last, value.rows.held)
         trees = tuple([Tree(rows, tree.root, tree.valued, tree.number) for tree in value.trees])
-        return Value(value.kind, rows, trees, value.metadata, SHARED)
+        return Value(value.kind, rows, trees, value.metadata, SHARED_EPOCH)
 
     def store(self, key: bytes, cell: Cell) -> Cell:
         """Write the cell of a key and return the previous one, without size accounting."""
@@ -159,7 +159,11 @@ class Overlay(CommandContext):
             command = find(args[0])
             if command is None or not arity_fits(command, len(args)):
                 return execute_guarded(self, args)
-        return _NOT_HERE if not _FORBIDDEN_FLAGS.isdisjoint(command.flags) else self._do(args, command)
+        return (
+            _NOT_ALLOWED_IN_SCRIPT
+            if not _FORBIDDEN_FLAGS.isdisjoint(command.flags)
+            else self._do(args, command)
+        )
 
     def do(self, args: list[bytes]) -> bytes:
         """Execute a command of a transaction and return its reply."""
@@ -174,11 +178,11 @@ class Overlay(CommandContext):
 
     def _do(self, args: list[bytes], command: Command) -> bytes:
         if not (self.below.has_all_keys or command.first_key):
-            return _NOT_ALL
+            return _CROSSSLOT_ERROR
         self.reply_budget = self.reply_bytes_left
         writes = "write" in command.flags
         reply = execute_guarded(self, args, command.apply if writes else None)
-        keys = () if command.name in ANY_KEYS else keys_of(command, args)
+        keys = () if command.name in READS_UNDECLARED_KEYS else keys_of(command, args)
         self.touched.update(keys or (*self.reads, *self.dirty))
         if writes and reply[:1] != b"-":
             if command.name in _NONDETERMINISTIC:
@@ -225,7 +229,7 @@ _NONDETERMINISTIC = frozenset({b"SPOP", b"XADD"})
 """Commands that may have a different effect when they are executed again."""
 
 
-def _place_of_id(args: list[bytes]) -> int:
+def _xadd_id_index(args: list[bytes]) -> int:
     """Return the index of the entry ID in the arguments of XADD."""
     at = 2
     while (word := args[at].upper()) in (b"NOMKSTREAM", b"MAXLEN", b"MINID", b"LIMIT"):
@@ -242,6 +246,6 @@ def _deterministic_form(name: bytes, args: list[bytes], reply: bytes) -> list[li
         members = [found] if isinstance(found, bytes) else list(found or ())
         return [[b"SREM", args[1], *members]] if members else []
     if name == b"XADD" and reply[:1] == b"$" and reply[1:2] != b"-":
-        at = _place_of_id(args)
+        at = _xadd_id_index(args)
         return [[*args[:at], reply[reply.index(b"\n") + 1 : -2], *args[at + 1 :]]]
     return [args]

@@ -6,7 +6,7 @@ from comity.store.commands.excerpts import Excerpt
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError
 from comity.store.values.node import Node
-from comity.store.values.rows import ROW_BITS, SHARED, Rows, ValueRows, unpacked
+from comity.store.values.rows import ROW_BITS, SHARED_EPOCH, Rows, ValueRows, unpacked
 from comity.store.values.tree import Tree
 from comity.store.values.value import KINDS, Value
 
@@ -45,7 +45,7 @@ class PartialRows(Rows):
         node = self.dirty.get(number)
         if node is None:
             self.missing.add(number)
-            return _Placeholder([], [], None, SHARED)
+            return _Placeholder([], [], None, SHARED_EPOCH)
         return node
 
     def drop_value(self, number: int) -> None:
@@ -63,7 +63,7 @@ class PartialRows(Rows):
         rows = ValueRows(self, number, excerpt.last_row)
         roots = [unpacked(root, number) for root in excerpt.roots]
         trees = tuple([Tree(rows, root, kind.valued[at], at) for at, root in enumerate(roots)])
-        value = Value(kind, rows, trees, excerpt.facts, SHARED)
+        value = Value(kind, rows, trees, excerpt.facts, SHARED_EPOCH)
         rows.held = excerpt.weight - value.weight
         value.weight = value.counted = excerpt.weight
         return value

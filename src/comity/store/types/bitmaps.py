@@ -14,10 +14,10 @@ from comity.store.errors import CommandError
 from comity.store.limits import COPY_COST_DIVISOR, MAX_STRING_BYTES
 from comity.store.replies import ONE, ZERO
 
-OFFSET = b"ERR bit offset is not an integer or out of range"
+INVALID_OFFSET = b"ERR bit offset is not an integer or out of range"
 NOT_A_BIT = b"ERR bit is not an integer or out of range"
 NOT_FOUND = b":-1\r\n"
-COUNTED_BYTES = 64 << 10
+BITCOUNT_CHUNK_BYTES = 64 << 10
 """BITCOUNT converts the string to integers in chunks of this size."""
 
 
@@ -31,7 +31,7 @@ def _offset(text: bytes, width: int = 0) -> int:
     except CommandError:
         place = -1
     if not 0 <= place < 8 * MAX_STRING_BYTES:
-        raise CommandError(OFFSET)
+        raise CommandError(INVALID_OFFSET)
     return place
 
 
@@ -99,8 +99,8 @@ def bitcount(ctx: CommandContext, args: list[bytes]) -> bytes:
         backwards = len(args) > 3 and 0 > integer(args[2]) > integer(args[3])
         data = b"" if backwards else _masked(data, *span, 0)
     found = 0
-    for at in range(0, len(data), COUNTED_BYTES):
-        found += int.from_bytes(data[at : at + COUNTED_BYTES], "big").bit_count()
+    for at in range(0, len(data), BITCOUNT_CHUNK_BYTES):
+        found += int.from_bytes(data[at : at + BITCOUNT_CHUNK_BYTES], "big").bit_count()
     return number(found)
 
 
@@ -172,7 +172,9 @@ class _Field(NamedTuple):
     overflow: bytes
 
 
-_WIDTH = b"ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
+_INVALID_FIELD_TYPE = (
+    b"ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
+)
 
 
 def _fields(args: list[bytes]) -> list[_Field]:
@@ -193,7 +195,7 @@ def _fields(args: list[bytes]) -> list[_Field]:
         sign, digits = args[at + 1][:1], args[at + 1][1:]
         signed, width = sign == b"i", int(digits) if digits.isdigit() and len(digits) < 4 else 0
         if sign not in (b"i", b"u") or not 1 <= width <= 63 + signed:
-            raise CommandError(_WIDTH)
+            raise CommandError(_INVALID_FIELD_TYPE)
         place = _offset(args[at + 2], width)
         amount = integer(args[at + 3]) if count == 4 else 0
         found.append(_Field(name, signed, width, place, amount, overflow))

@@ -18,13 +18,13 @@ from comity.store.types.sorted_sets import changes
 from comity.store.types.sorted_sets.order import score_reply, sorted_set
 
 NOT_A_TIME = b"ERR timeout is not a float or out of range"
-NEGATIVE = b"ERR timeout is negative"
+NEGATIVE_TIMEOUT = b"ERR timeout is negative"
 
 
 def _seconds(text: bytes) -> float:
     seconds = decimal(text, NOT_A_TIME)
     if seconds < 0:
-        raise CommandError(NEGATIVE)
+        raise CommandError(NEGATIVE_TIMEOUT)
     if seconds * 1000 > INTEGER_MAX:
         raise CommandError(b"ERR timeout is out of range")
     return seconds
@@ -37,7 +37,7 @@ def milliseconds(text: bytes) -> int:
     except CommandError:
         raise CommandError(b"ERR timeout is not an integer or out of range") from None
     if found < 0:
-        raise CommandError(NEGATIVE)
+        raise CommandError(NEGATIVE_TIMEOUT)
     return found
 
 
@@ -120,16 +120,16 @@ def bzmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 _POP = ("RW access delete",)
 _MOVE = ("RW access delete", "RW insert")
-_SEVERAL = (1, -2, 1)
+_KEYS_BEFORE_TIMEOUT = (1, -2, 1)
 COMMANDS = (
     command(
         "BLPOP key... timeout", -3, "write blocking removes", blpop, "list", "2.0.0",
-        "Blocking variant of LPOP", key=_SEVERAL, access=_POP,
+        "Blocking variant of LPOP", key=_KEYS_BEFORE_TIMEOUT, access=_POP,
         complexity="O(N) in the number of keys", timeout_at=-1,
     ),
     command(
         "BRPOP key... timeout", -3, "write blocking removes", brpop, "list", "2.0.0",
-        "Blocking variant of RPOP", key=_SEVERAL, access=_POP,
+        "Blocking variant of RPOP", key=_KEYS_BEFORE_TIMEOUT, access=_POP,
         complexity="O(N) in the number of keys", timeout_at=-1,
     ),
     command(
@@ -152,12 +152,12 @@ COMMANDS = (
     ),
     command(
         "BZPOPMIN key... timeout", -3, "write fast blocking removes", bzpopmin, "sorted-set", "5.0.0",
-        "Blocking variant of ZPOPMIN", key=_SEVERAL, access=_POP,
+        "Blocking variant of ZPOPMIN", key=_KEYS_BEFORE_TIMEOUT, access=_POP,
         complexity="O(log N) in the size of the set", timeout_at=-1,
     ),
     command(
         "BZPOPMAX key... timeout", -3, "write fast blocking removes", bzpopmax, "sorted-set", "5.0.0",
-        "Blocking variant of ZPOPMAX", key=_SEVERAL, access=_POP,
+        "Blocking variant of ZPOPMAX", key=_KEYS_BEFORE_TIMEOUT, access=_POP,
         complexity="O(log N) in the size of the set", timeout_at=-1,
     ),
     command(

@@ -198,7 +198,7 @@ def decimal(text: bytes, error_text: bytes = b"ERR value is not a valid float") 
     return float(text)
 
 
-EXACT = 1 << 62
+MAX_INTEGRAL_DOUBLE = 1 << 62
 """Integral doubles up to this magnitude are formatted as integers."""
 
 
@@ -206,7 +206,7 @@ def format_double(number: float) -> bytes:
     """Format a double as Redis does, with the fewest digits that round-trip."""
     if number in (float("inf"), float("-inf")):
         return b"inf" if number > 0 else b"-inf"
-    if number == int(number) and abs(number) <= EXACT:
+    if number == int(number) and abs(number) <= MAX_INTEGRAL_DOUBLE:
         return b"%d" % int(number)
     sign, text = ("-", repr(-number)) if number < 0 else ("", repr(number))
     mantissa, _, exponent = text.partition("e")

@@ -12,7 +12,7 @@ from comity.store.types.elements import member_key
 from comity.store.values.field_ttl import deadline_of, set_deadline
 from comity.store.values.value import HASH
 
-NO_FIELD, NO_EXPIRY, NOT_MET, DONE, GONE = -2, -1, 0, 1, 2
+NO_FIELD, NO_EXPIRY, CONDITION_NOT_MET, EXPIRY_CHANGED, FIELD_DELETED = -2, -1, 0, 1, 2
 """The per-field result codes in replies."""
 
 _CONDITIONS = (b"NX", b"XX", b"GT", b"LT")
@@ -61,15 +61,15 @@ def _expire(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) 
         if place not in tree:
             results.append(NO_FIELD)
         elif not _condition_met(condition, deadline_of(value, place), at_ms):
-            results.append(NOT_MET)
+            results.append(CONDITION_NOT_MET)
         elif at_ms <= ctx.now_ms:
             set_deadline(value, place, 0)
             tree.remove(place)
-            results.append(GONE)
+            results.append(FIELD_DELETED)
         else:
             set_deadline(value, place, at_ms)
-            results.append(DONE)
-    if DONE in results or GONE in results:
+            results.append(EXPIRY_CHANGED)
+    if EXPIRY_CHANGED in results or FIELD_DELETED in results:
         ctx.save(args[1], value)
     return array([number(each) for each in results])
 
@@ -107,15 +107,15 @@ def hpersist(ctx: CommandContext, args: list[bytes]) -> bytes:
             results.append(NO_FIELD)
         elif deadline_of(value, place):
             set_deadline(value, place, 0)
-            results.append(DONE)
+            results.append(EXPIRY_CHANGED)
         else:
             results.append(NO_EXPIRY)
-    if DONE in results:
+    if EXPIRY_CHANGED in results:
         ctx.save(args[1], value)
     return array([number(each) for each in results])
 
 
-def _times(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) -> bytes:
+def _expiry_times_reply(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) -> bytes:
     fields = _fields(args, 2)
     value = ctx.value(args[1], HASH)
     results = []
@@ -131,22 +131,22 @@ def _times(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) -
 
 def httl(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HTTL: return the time to live of fields, in seconds."""
-    return _times(ctx, args, ctx.now_ms, 1000)
+    return _expiry_times_reply(ctx, args, ctx.now_ms, 1000)
 
 
 def hpttl(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HPTTL: return the time to live of fields, in milliseconds."""
-    return _times(ctx, args, ctx.now_ms, 1)
+    return _expiry_times_reply(ctx, args, ctx.now_ms, 1)
 
 
 def hexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HEXPIRETIME: return the expiration time of fields, in Unix seconds."""
-    return _times(ctx, args, 0, 1000)
+    return _expiry_times_reply(ctx, args, 0, 1000)
 
 
 def hpexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HPEXPIRETIME: return the expiration time of fields, in Unix milliseconds."""
-    return _times(ctx, args, 0, 1)
+    return _expiry_times_reply(ctx, args, 0, 1)
 
 
 def _expire_command(name: str, time: str, apply: Apply, summary: str) -> Command:

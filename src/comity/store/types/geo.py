@@ -188,7 +188,7 @@ class _Area(NamedTuple):
         return away if distance((self.middle[0], place[1]), place) <= self.width / 2 else None
 
 
-class _Found(NamedTuple):
+class _Match(NamedTuple):
     member: bytes
     distance: float
     score: float
@@ -216,9 +216,9 @@ def _cells(area: _Area) -> list[tuple[int, int]]:
     return sorted((cell << shift, cell + 1 << shift) for cell in cells)
 
 
-def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_Found]:
+def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_Match]:
     """Return the members within an area, in score order, stopping after `limit` unless that is 0."""
-    found: list[_Found] = []
+    found: list[_Match] = []
     cells = [tuple(order.rank(sortable(float(end))) for end in ends) for ends in _cells(area)]
     ctx.charge_visits(sum(max(0, stop - start) for start, stop in cells))
     for start, stop in cells:
@@ -227,7 +227,7 @@ def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_
                 score = score_of(key)
                 away = area.distance(decode_position(score))
                 if away is not None:
-                    found.append(_Found(key[SCORE_BYTES:], away, score))
+                    found.append(_Match(key[SCORE_BYTES:], away, score))
                     if len(found) == limit:
                         return found
     return found
@@ -297,7 +297,7 @@ class _Options:
             else:
                 raise syntax_error()
 
-    def search(self, ctx: CommandContext) -> list[_Found]:
+    def search(self, ctx: CommandContext) -> list[_Match]:
         """Run the search, and return the matches in the requested order and number."""
         assert self.middle is not None
         if self.order is None:
@@ -326,7 +326,7 @@ def _length(text: bytes, wrong: bytes, negative: bytes) -> float:
     return length
 
 
-def _reply(ctx: CommandContext, options: _Options, found: list[_Found]) -> bytes:
+def _reply(ctx: CommandContext, options: _Options, found: list[_Match]) -> bytes:
     if not any(options.shown.values()):
         return array([bulk(each.member) for each in found])
     replies = []
@@ -409,9 +409,9 @@ def georadiusbymember(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 # fmt: off
-_AREA = "O(N + log M), N members around the area"
-_SHOWN = "[WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC]"
-_BY = "{FROMMEMBER member|FROMLONLAT longitude latitude} {BYRADIUS radius unit|BYBOX width height unit}"
+_SEARCH_COMPLEXITY = "O(N + log M), N members around the area"
+_REPLY_OPTIONS_SYNTAX = "[WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC]"
+_SEARCH_AREA_SYNTAX = "{FROMMEMBER member|FROMLONLAT longitude latitude} {BYRADIUS radius unit|BYBOX width height unit}"
 COMMANDS = (
     command(
         "GEOADD key [NX|XX] [CH] {longitude latitude member}...", -5, "write denyoom", geoadd, "geo",
@@ -431,31 +431,31 @@ COMMANDS = (
         "Return the distance between two members", key=ONE_KEY, access=READ,
     ),
     command(
-        f"GEOSEARCH key {_BY} [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]", -7,
+        f"GEOSEARCH key {_SEARCH_AREA_SYNTAX} [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]", -7,
         "readonly", geosearch, "geo", "6.2.0", "List the members within an area", key=ONE_KEY, access=READ,
-        complexity=_AREA,
+        complexity=_SEARCH_COMPLEXITY,
     ),
     command(
-        f"GEOSEARCHSTORE destination source {_BY} [ASC|DESC] [COUNT count [ANY]] [STOREDIST]", -8,
+        f"GEOSEARCHSTORE destination source {_SEARCH_AREA_SYNTAX} [ASC|DESC] [COUNT count [ANY]] [STOREDIST]", -8,
         "write denyoom", geosearchstore, "geo", "6.2.0", "Store the members within an area", key=TWO_KEYS,
-        access=("OW update", "RO access"), complexity=_AREA,
+        access=("OW update", "RO access"), complexity=_SEARCH_COMPLEXITY,
     ),
     command(
-        f"GEORADIUS key longitude latitude radius unit {_SHOWN}", -6, "write denyoom movablekeys stores",
-        georadius, "geo", "3.2.0", "Deprecated form of GEOSEARCH", key=ONE_KEY, access=READ, complexity=_AREA,
+        f"GEORADIUS key longitude latitude radius unit {_REPLY_OPTIONS_SYNTAX}", -6, "write denyoom movablekeys stores",
+        georadius, "geo", "3.2.0", "Deprecated form of GEOSEARCH", key=ONE_KEY, access=READ, complexity=_SEARCH_COMPLEXITY,
     ),
     command(
-        f"GEORADIUSBYMEMBER key member radius unit {_SHOWN}", -5, "write denyoom movablekeys stores",
+        f"GEORADIUSBYMEMBER key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5, "write denyoom movablekeys stores",
         georadiusbymember, "geo", "3.2.0", "Deprecated form of GEOSEARCH with FROMMEMBER", key=ONE_KEY,
-        access=READ, complexity=_AREA,
+        access=READ, complexity=_SEARCH_COMPLEXITY,
     ),
     command(
-        f"GEORADIUS_RO key longitude latitude radius unit {_SHOWN}", -6, "readonly", georadius, "geo",
-        "3.2.10", "Read-only variant of GEORADIUS", key=ONE_KEY, access=READ, complexity=_AREA,
+        f"GEORADIUS_RO key longitude latitude radius unit {_REPLY_OPTIONS_SYNTAX}", -6, "readonly", georadius, "geo",
+        "3.2.10", "Read-only variant of GEORADIUS", key=ONE_KEY, access=READ, complexity=_SEARCH_COMPLEXITY,
     ),
     command(
-        f"GEORADIUSBYMEMBER_RO key member radius unit {_SHOWN}", -5, "readonly", georadiusbymember, "geo",
-        "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY, access=READ, complexity=_AREA,
+        f"GEORADIUSBYMEMBER_RO key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5, "readonly", georadiusbymember, "geo",
+        "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY, access=READ, complexity=_SEARCH_COMPLEXITY,
     ),
 )
 # fmt: on

@@ -24,7 +24,7 @@ MAX_RANK = 64 - INDEX_BITS + 1
 REGISTERS_PER_VISIT = 32
 """Reading this many registers is charged as scanning one key."""
 HEADER_BYTES = 16
-BYTES = HEADER_BYTES + REGISTERS * 6 // 8
+DENSE_BYTES = HEADER_BYTES + REGISTERS * 6 // 8
 DENSE, SPARSE = 0, 1
 UNKNOWN = b"\0" * 7 + b"\x80"
 """The header's cached cardinality, with the highest bit set to mark it as stale."""
@@ -66,20 +66,20 @@ def _get_hll(ctx: CommandContext, key: bytes) -> bytes | None:
         return None
     if data[:4] != b"HYLL" or len(data) < HEADER_BYTES or data[4] not in (DENSE, SPARSE):
         raise CommandError(NOT_A_HYPERLOGLOG)
-    if data[4] == DENSE and len(data) != BYTES:
+    if data[4] == DENSE and len(data) != DENSE_BYTES:
         raise CommandError(NOT_A_HYPERLOGLOG)
     return data
 
 
 def _registers(data: bytes) -> bytearray:
     """Decode a dense or sparse HyperLogLog into one byte per register."""
-    registers = _unpacked(data) if data[4] == DENSE else _expanded(data)
-    if registers.translate(None, _POSSIBLE):
+    registers = _decode_dense(data) if data[4] == DENSE else _decode_sparse(data)
+    if registers.translate(None, _VALID_REGISTER_VALUES):
         raise CommandError(CORRUPTED)
     return registers
 
 
-_POSSIBLE = bytes(range(MAX_RANK + 1))
+_VALID_REGISTER_VALUES = bytes(range(MAX_RANK + 1))
 """All valid register values."""
 
 # Base64 also has six bits per symbol, so its fast codec unpacks the registers if the bytes are reversed.
@@ -88,11 +88,11 @@ _LETTER_OF = _ALPHABET.ljust(256, b"A")
 _VALUE_OF = bytes(max(0, _ALPHABET.find(letter)) for letter in range(256))
 
 
-def _unpacked(data: bytes) -> bytearray:
+def _decode_dense(data: bytes) -> bytearray:
     return bytearray(b2a_base64(data[: HEADER_BYTES - 1 : -1], newline=False)[::-1].translate(_VALUE_OF))
 
 
-def _expanded(data: bytes) -> bytearray:
+def _decode_sparse(data: bytes) -> bytearray:
     """Decode Redis's sparse, run-length encoding into one byte per register."""
     found = bytearray()
     at = HEADER_BYTES
@@ -195,7 +195,7 @@ def _add_to_dense(ctx: CommandContext, key: bytes, data: bytes, elements: list[b
 
 
 def _save(ctx: CommandContext, key: bytes, data: bytes) -> None:
-    ctx.charge_bytes(BYTES)
+    ctx.charge_bytes(DENSE_BYTES)
     cell = ctx.cell(key)
     ctx.put(key, data, cell[2] if cell else 0)
 

@@ -86,7 +86,7 @@ def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
     return found if left else found[::-1]
 
 
-def _popped(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
+def _pop_command(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
     if len(args) > 3:
         raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())
     count = 1
@@ -100,12 +100,12 @@ def _popped(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
 
 def lpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LPOP: remove and return the first elements of a list."""
-    return _popped(ctx, args, left=True)
+    return _pop_command(ctx, args, left=True)
 
 
 def rpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """RPOP: remove and return the last elements of a list."""
-    return _popped(ctx, args, left=False)
+    return _pop_command(ctx, args, left=False)
 
 
 def llen(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -194,7 +194,7 @@ def _find(
     length = min(maxlen or size, size)
     if ctx.format < WITH_ENTRY_FORMATS:
         ctx.charge_visits(size)
-        found = _places(tree, element, backwards)
+        found = _all_positions_before_format_8(tree, element, backwards)
         return [at for at in found if (size - at if backwards else at + 1) <= length][: count or None]
     ctx.charge_visits(0)
     # Earlier formats checked the number of matches before each leaf, and so accepted one more leaf of them.
@@ -208,7 +208,7 @@ def _find(
     return found
 
 
-def _places(tree: Tree, element: bytes, backwards: bool) -> list[int]:
+def _all_positions_before_format_8(tree: Tree, element: bytes, backwards: bool) -> list[int]:
     """Return all positions of an element. Raise `CommandError` for too many matches, under the rule for log
     entries before format 8.
     """

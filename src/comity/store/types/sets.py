@@ -83,7 +83,7 @@ def smismember(ctx: CommandContext, args: list[bytes]) -> bytes:
     return array([ONE if tree is not None and member_key(each) in tree else ZERO for each in args[2:]])
 
 
-def _head(ctx: CommandContext) -> bytes:
+def _set_reply_marker(ctx: CommandContext) -> bytes:
     return b"~" if ctx.protocol == 3 else b"*"
 
 
@@ -91,9 +91,9 @@ def smembers(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SMEMBERS: list all members of a set."""
     tree = _tree(ctx, args[1])
     return (
-        strings_reply(ctx, 0, (), _head(ctx))
+        strings_reply(ctx, 0, (), _set_reply_marker(ctx))
         if tree is None
-        else strings_reply(ctx, len(tree), _members(tree), _head(ctx))
+        else strings_reply(ctx, len(tree), _members(tree), _set_reply_marker(ctx))
     )
 
 
@@ -122,7 +122,7 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
         count = positive(args[2], b"ERR value is out of range, must be positive")
     tree = _tree(ctx, args[1])
     if tree is None or not count:
-        return ctx.null if len(args) == 2 else strings_reply(ctx, 0, (), _head(ctx))
+        return ctx.null if len(args) == 2 else strings_reply(ctx, 0, (), _set_reply_marker(ctx))
     places = (
         range(check_count(len(tree)))
         if count >= len(tree)
@@ -137,7 +137,11 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
     for place in reversed(places):
         value.trees[0].cut(place, place + 1)
     ctx.save(args[1], value)
-    return bulk(found[0]) if len(args) == 2 else strings_reply(ctx, len(found), batched(found), _head(ctx))
+    return (
+        bulk(found[0])
+        if len(args) == 2
+        else strings_reply(ctx, len(found), batched(found), _set_reply_marker(ctx))
+    )
 
 
 def _pop_by_rebuilding(ctx: CommandContext, key: bytes, tree: Tree, places: Sequence[int]) -> bytes:
@@ -152,7 +156,7 @@ def _pop_by_rebuilding(ctx: CommandContext, key: bytes, tree: Tree, places: Sequ
         ctx.put(key, new_value(SET, ctx.rows).fill((kept, [])), cell[2])
     else:
         ctx.delete(key)
-    return strings_reply(ctx, len(found), batched(found), _head(ctx))
+    return strings_reply(ctx, len(found), batched(found), _set_reply_marker(ctx))
 
 
 def smove(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -186,7 +190,7 @@ def _trees(ctx: CommandContext, keys: list[bytes]) -> Inputs:
 
 def _combine(ctx: CommandContext, args: list[bytes], operation: Operation) -> bytes:
     found = operation(ctx, _trees(ctx, args[1:]))
-    return strings_reply(ctx, len(found), ([key[HASH_BYTES:]] for key in found), _head(ctx))
+    return strings_reply(ctx, len(found), ([key[HASH_BYTES:]] for key in found), _set_reply_marker(ctx))
 
 
 def _store(ctx: CommandContext, args: list[bytes], operation: Operation) -> bytes:

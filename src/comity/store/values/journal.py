@@ -40,10 +40,10 @@ class Edit(NamedTuple):
 class Journal:
     """The edits of one collection since they were last sent to its copy."""
 
-    __slots__ = ("copied", "count", "edits", "keys", "limit")
+    __slots__ = ("copied_elements", "count", "edits", "keys", "limit")
 
     def __init__(self, elements: int, copied: int) -> None:
-        self.copied = copied
+        self.copied_elements = copied
         """For a list, the number of leading elements that the copy has once `edits` are applied to it."""
         self.reset(elements)
 
@@ -85,12 +85,12 @@ class Journal:
         if not self._admit(1):
             return
         if action is Action.INSERT:
-            if position > self.copied:
+            if position > self.copied_elements:
                 return
-            self.copied += 1
-        elif position >= self.copied:
+            self.copied_elements += 1
+        elif position >= self.copied_elements:
             return
         elif action is Action.CUT:
-            value = min(value, self.copied - position)
-            self.copied -= value
+            value = min(value, self.copied_elements - position)
+            self.copied_elements -= value
         self.edits.append(Edit(action, 0, b"", position, value))

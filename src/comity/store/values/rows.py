@@ -24,7 +24,7 @@ collection ID.
 
 LAST_ROW = (1 << ROW_BITS) - 1
 
-SHARED = -1
+SHARED_EPOCH = -1
 """The flush epoch of nodes and values read from the engine. It is never the current epoch, so they must be
 made writable before they are changed.
 """
@@ -190,8 +190,8 @@ def unpacked(stored: Packed, value: int, size: int = -1) -> Node:
     """
     keys, values, counts = stored
     if counts is None:
-        return Node(keys, values, None, SHARED, size)
-    return Node(keys, [value << ROW_BITS | row for row in values], counts, SHARED)
+        return Node(keys, values, None, SHARED_EPOCH, size)
+    return Node(keys, [value << ROW_BITS | row for row in values], counts, SHARED_EPOCH)
 
 
 def puts(

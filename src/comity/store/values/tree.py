@@ -71,7 +71,7 @@ class Tree:
 
     def put(self, key: bytes, value: Any = None) -> Any:
         """Insert or update a key. Return None if it is new, and otherwise its old value (True in a set)."""
-        path, leaf = self._own_leaf_of(key)
+        path, leaf = self._writable_leaf_for_key(key)
         keys = leaf.keys
         at = bisect_left(keys, key)
         if at < len(keys) and keys[at] == key:
@@ -89,7 +89,7 @@ class Tree:
 
     def drop(self, key: bytes) -> None:
         """Remove a key that is known to exist."""
-        path, leaf = self._own_leaf_of(key)
+        path, leaf = self._writable_leaf_for_key(key)
         at = bisect_left(leaf.keys, key)
         self._delete(path, leaf, at, at + 1)
 
@@ -105,12 +105,12 @@ class Tree:
 
     def set(self, position: int, value: Any) -> None:
         """Replace the value at `position`, which must be in range."""
-        path, leaf, at = self._own_place_of(position)
+        path, leaf, at = self._writable_leaf_at(position)
         self._replace(path, leaf, at, value)
 
     def insert(self, position: int, value: Any) -> None:
         """Insert a value into a sequence so that it ends up at `position`."""
-        path, leaf, at = self._own_place_of(max(0, position - 1))
+        path, leaf, at = self._writable_leaf_at(max(0, position - 1))
         at += position > 0
         self._inserted(path, leaf, at, 0, value)
 
@@ -118,7 +118,7 @@ class Tree:
         """Remove and return the first or last value of a sequence. `check` sees it first, and may raise to
         cancel.
         """
-        path, leaf, at = self._own_place_of(0 if left else len(self) - 1)
+        path, leaf, at = self._writable_leaf_at(0 if left else len(self) - 1)
         value = leaf.values[at]
         check(value)
         self._delete(path, leaf, at, at + 1)
@@ -127,7 +127,7 @@ class Tree:
     def cut(self, start: int, stop: int) -> None:
         """Remove the entries at positions [start, stop), one leaf at a time."""
         while start < stop:
-            path, leaf, at = self._own_place_of(start)
+            path, leaf, at = self._writable_leaf_at(start)
             end = min(leaf.entries, at + stop - start)
             stop -= end - at
             self._delete(path, leaf, at, end)
@@ -201,17 +201,17 @@ class Tree:
 
     # -- copy-on-write updates
 
-    def _own_root(self) -> Node:
+    def _writable_root(self) -> Node:
         root, epoch = self.root, self.nodes.rows.epoch
         if root.epoch != epoch:
             root = self.root = root.copy(epoch)
         return root
 
-    def _own_leaf_of(self, key: bytes) -> tuple[Path, Node]:
+    def _writable_leaf_for_key(self, key: bytes) -> tuple[Path, Node]:
         path: Path = []
         node, rows = self.root, self.nodes.rows
         if node.epoch != rows.epoch:
-            node = self._own_root()
+            node = self._writable_root()
         if node.counts is not None:
             dirty = rows.dirty
             while node.counts is not None:
@@ -221,9 +221,9 @@ class Tree:
                 node = dirty.get(number) or rows.load_for_update(number)
         return path, node
 
-    def _own_place_of(self, position: int) -> tuple[Path, Node, int]:
+    def _writable_leaf_at(self, position: int) -> tuple[Path, Node, int]:
         path: Path = []
-        node, rows = self._own_root(), self.nodes.rows
+        node, rows = self._writable_root(), self.nodes.rows
         while node.counts is not None:
             at, position = node.child_at(position)
             path.append((node, at))

@@ -9,7 +9,7 @@ import msgspec
 
 from comity.formats.versions import WITH_ELEMENTS
 from comity.store.values.node import ENTRY_BYTES, Node, size_of
-from comity.store.values.rows import SHARED, Packed, Rows, ValueRows, encode, packed, unpacked
+from comity.store.values.rows import SHARED_EPOCH, Packed, Rows, ValueRows, encode, packed, unpacked
 from comity.store.values.tree import Tree
 
 OVERHEAD_BYTES = 64
@@ -174,4 +174,4 @@ def value_of(number: int, record: bytes | memoryview, rows: Rows) -> Value:
     )
     if found.held < 0:
         held.held = sum([tree.root.size if tree.root.counts is None else 64 * len(tree) for tree in trees])
-    return Value(kind, held, trees, found.facts, SHARED)
+    return Value(kind, held, trees, found.facts, SHARED_EPOCH)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from comity.learn.lab.adversary import Bivalent, Witnesses
 from comity.learn.lab.cores import NODES, BenOr, ChandraToueg, Deterministic, Message, Raft, Rounds
-from comity.learn.lab.flp import EXPERIMENTS, PATIENCE, Run, replay
+from comity.learn.lab.flp import EXPERIMENTS, MAX_WAIT_STEPS, Run, replay
 from comity.learn.lab.system import Event, Refuted, System
 from comity.replica import SeededRng
 
@@ -82,7 +82,7 @@ def test_withheld_message_is_measured_and_eventually_delivered() -> None:
 
     run = Run(EXPERIMENTS["raft-unbounded"], 0, unfair)
     assert (run.play(50).longest_delay, run.overruled) == (49, 0)
-    assert any(each.message is not None for each in run.play(PATIENCE + 2).schedule)
+    assert any(each.message is not None for each in run.play(MAX_WAIT_STEPS + 2).schedule)
     assert run.overruled == 1
 
 

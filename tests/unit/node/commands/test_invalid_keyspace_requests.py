@@ -9,7 +9,7 @@ from comity.node import NodeLimits
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log import reads
 from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED, PARTLY_EXECUTED
-from comity.node.txn.multi import ALL_KEYS
+from comity.node.txn.multi import ALL_KEYS_UNSUPPORTED
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.registers import MAX_REGISTER_BYTES, TOO_LARGE
 from comity.store.semantics import KEY_TOO_LONG, MAX_KEY_BYTES
@@ -165,7 +165,7 @@ def test_flushall_in_a_transaction_on_another_keyspace_is_rejected() -> None:
     connection = cluster.connect(1)
     cluster.send(1, connection, ("MULTI",), ("SET", "k:b", 1), ("FLUSHALL",), ("EXEC",))
     cluster.run(100)
-    assert cluster.received(1, connection).endswith(ALL_KEYS)
+    assert cluster.received(1, connection).endswith(ALL_KEYS_UNSUPPORTED)
     cluster.send(1, connection, ("MULTI",), ("SET", "b", 1), ("FLUSHALL",), ("DBSIZE",), ("EXEC",))
     cluster.run(100)
     assert cluster.received(1, connection).endswith(b"*3\r\n+OK\r\n+OK\r\n:0\r\n")

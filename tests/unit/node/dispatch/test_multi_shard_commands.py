@@ -11,7 +11,7 @@ from tests.support.memory_cluster import Cluster
 from comity.node import NodeLimits, Turn
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch import scatter_gather
-from comity.node.txn.multi import ALL_KEYS
+from comity.node.txn.multi import ALL_KEYS_UNSUPPORTED
 from comity.replica import NEVER
 
 OK = b"+OK\r\n"
@@ -90,7 +90,7 @@ def test_atomic_commands_work_across_raft_shards() -> None:
 def test_flushall_is_rejected_in_a_transaction_with_other_shards() -> None:
     cluster = sharded("raft")
     reply = cluster.call(1, ("MULTI",), ("SET", "o:1", "a"), ("FLUSHALL",), ("EXEC",), within_ms=500)
-    assert reply.endswith(ALL_KEYS)
+    assert reply.endswith(ALL_KEYS_UNSUPPORTED)
     assert call(cluster, "GET", "o:1") == b"1"
 
 

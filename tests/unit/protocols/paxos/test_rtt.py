@@ -7,7 +7,7 @@ from tests.unit.protocols.paxos.semantics import command, result
 
 from comity.protocols.paxos import PaxosOptions
 from comity.protocols.paxos.learner import PollingLearner
-from comity.protocols.paxos.rtt import MAX_SAMPLE_NS, RttEstimate, RttTable, until_quorum
+from comity.protocols.paxos.rtt import MAX_SAMPLE_NS, RttEstimate, RttTable, quorum_wait_ns
 from comity.replica import Answered, Outcome
 
 
@@ -31,8 +31,8 @@ def test_out_of_range_rtt_samples_are_ignored() -> None:
 
 def test_quorum_latency_is_that_of_slowest_required_member() -> None:
     rtts = {2: 30, 3: 10, 4: 20, 5: 40}
-    assert until_quorum(1, rtts, rtts.__getitem__, lambda nodes: len(nodes) >= 3) == 20
-    assert until_quorum(1, (), rtts.__getitem__, lambda nodes: len(nodes) >= 1) == 0
+    assert quorum_wait_ns(1, rtts, rtts.__getitem__, lambda nodes: len(nodes) >= 3) == 20
+    assert quorum_wait_ns(1, (), rtts.__getitem__, lambda nodes: len(nodes) >= 1) == 0
 
 
 def test_polling_learner_combines_reports_from_different_times() -> None:

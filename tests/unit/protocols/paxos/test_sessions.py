@@ -9,7 +9,7 @@ from tests.support.protocols.paxos_sessions import run_sessions
 from tests.unit.protocols.paxos.cluster import MS, Cluster
 from tests.unit.protocols.paxos.semantics import command, result
 
-from comity.protocols.paxos.tokens import MANY, ballot_seen, token_after
+from comity.protocols.paxos.tokens import MANY_KEYS_TOKEN, ballot_seen, token_after
 from comity.replica import Answered, Refused, View
 
 
@@ -27,14 +27,14 @@ def test_single_key_token_keeps_highest_ballot() -> None:
 
 def test_session_that_has_seen_two_keys_reads_through_quorums() -> None:
     token = token_after(token_after(b"", b"a", (3, 1)), b"b", (1, 1))
-    assert token == MANY
+    assert token == MANY_KEYS_TOKEN
     assert ballot_seen(token, b"a") is None
-    assert token_after(token, b"a", (9, 1)) == MANY
+    assert token_after(token, b"a", (9, 1)) == MANY_KEYS_TOKEN
 
 
 def test_malformed_token_forces_quorum_reads() -> None:
     assert ballot_seen(b"\xc1 nonsense", b"a") is None
-    assert token_after(b"\xc1 nonsense", b"a", (1, 1)) == MANY
+    assert token_after(b"\xc1 nonsense", b"a", (1, 1)) == MANY_KEYS_TOKEN
 
 
 def ask(cluster: Cluster, number: int, *payload: Any, **how: Any) -> Any:

@@ -6,7 +6,7 @@ from xml.etree import ElementTree
 import pytest
 from msgspec.structs import replace
 
-from comity.simulator.diagrams.layout import Window, thin, window_of
+from comity.simulator.diagrams.layout import Window, thin_frames, window_of
 from comity.simulator.diagrams.recording import Frame, Recording, record
 from comity.simulator.diagrams.space_time import draw
 from comity.simulator.errors import Violation
@@ -97,11 +97,11 @@ def test_thinning_drops_heartbeats_first() -> None:
         for at in range(1_000)
     ]
     priority = ["vote", "append", "heartbeat"]
-    kinds = Counter(frame.kind for frame in thin(frames, 700, priority))
+    kinds = Counter(frame.kind for frame in thin_frames(frames, 700, priority))
     assert kinds == {"heartbeat": 200, "append": 490, "vote": 10}
-    kinds = Counter(frame.kind for frame in thin(frames, 100, priority))
+    kinds = Counter(frame.kind for frame in thin_frames(frames, 100, priority))
     assert kinds == {"append": 90, "vote": 10}
-    assert thin(frames, 5_000, priority) == frames
+    assert thin_frames(frames, 5_000, priority) == frames
 
 
 def test_heading_shows_error_message_of_traceback(recording: Recording) -> None:

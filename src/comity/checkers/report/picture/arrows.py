@@ -11,20 +11,20 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 CHIP_HEIGHT = 18.0
-CHIP_CHARACTER = 7.0
+CHIP_CHARACTER_WIDTH = 7.0
 SAMPLES = 24
 ANCHOR_POSITIONS = (0.5, 0.28, 0.72, 0.12, 0.88)
 """Candidate end points of an arrow, as fractions of a box's width."""
 LABEL_POSITIONS = (0.5, 0.4, 0.6, 0.3, 0.7, 0.22, 0.78)
 """Candidate label positions, as fractions of the way along an arrow."""
-SWING = 40.0
+SAME_ROW_BEND = 40.0
 """Control-point offset, in pixels, of an arrow between two boxes in the same row."""
 HEAD = 10.0
 
 
 def chip_width(label: str) -> float:
     """Return the width of an arrow's label in pixels."""
-    return CHIP_CHARACTER * len(label) + 12
+    return CHIP_CHARACTER_WIDTH * len(label) + 12
 
 
 class Box(NamedTuple):
@@ -71,9 +71,9 @@ class _Curve(NamedTuple):
     the boxes.
     """
 
-    corners: tuple[tuple[float, float], ...]
+    control_points: tuple[tuple[float, float], ...]
     points: list[tuple[float, float]]
-    sides: tuple[tuple[int, bool, float], tuple[int, bool, float]]
+    attachments: tuple[tuple[int, bool, float], tuple[int, bool, float]]
 
 
 def route(arrows: Sequence[Arrow], boxes: Mapping[int, Box]) -> list[RoutedArrow]:
@@ -117,7 +117,7 @@ def _curves(arrow: Arrow, boxes: Mapping[int, Box]) -> list[_Curve]:
             for above in (True, False):
                 y1 = source.top if above else source.bottom
                 y2 = target.top if above else target.bottom
-                bend = -SWING if above else SWING
+                bend = -SAME_ROW_BEND if above else SAME_ROW_BEND
                 corners = ((x1, y1), (x1, y1 + bend), (x2, y2 + bend), (x2, y2))
                 curves.append(_curve(corners, ((arrow.source, above, x1), (arrow.target, above, x2))))
         else:
@@ -132,10 +132,10 @@ def _curves(arrow: Arrow, boxes: Mapping[int, Box]) -> list[_Curve]:
 def _curve(
     corners: tuple[tuple[float, float], ...], sides: tuple[tuple[int, bool, float], tuple[int, bool, float]]
 ) -> _Curve:
-    return _Curve(corners, [_at(corners, step / SAMPLES) for step in range(SAMPLES + 1)], sides)
+    return _Curve(corners, [_point_at(corners, step / SAMPLES) for step in range(SAMPLES + 1)], sides)
 
 
-def _at(corners: tuple[tuple[float, float], ...], t: float) -> tuple[float, float]:
+def _point_at(corners: tuple[tuple[float, float], ...], t: float) -> tuple[float, float]:
     weights = ((1 - t) ** 3, 3 * (1 - t) ** 2 * t, 3 * (1 - t) * t**2, t**3)
     return (
         sum(weight * x for weight, (x, _) in zip(weights, corners, strict=True)),
@@ -159,8 +159,8 @@ def _cost(
         cost += 3 * sum(
             abs(x - u) < 5 and abs(y - v) < 5 for x, y in curve.points for u, v in other.points[::2]
         )
-        for name, above, x in curve.sides:
-            for other_name, other_above, u in other.sides:
+        for name, above, x in curve.attachments:
+            for other_name, other_above, u in other.attachments:
                 if (name, above) == (other_name, other_above) and abs(x - u) < 18:
                     cost += 15
     if boxes[arrow.source].top == boxes[arrow.target].top:
@@ -170,7 +170,7 @@ def _cost(
 
 
 def _chip(curve: _Curve, along: float, label: str) -> Box:
-    x, y = _at(curve.corners, along)
+    x, y = _point_at(curve.control_points, along)
     half = chip_width(label) / 2
     return Box(x - half, y - CHIP_HEIGHT / 2, x + half, y + CHIP_HEIGHT / 2)
 
@@ -184,7 +184,7 @@ def _chip_cost(chip: Box, boxes: Mapping[int, Box], drawn: Sequence[_Curve], chi
 
 def _path(curve: _Curve) -> str:
     """Return the SVG path of the line, shortened to end at the arrowhead."""
-    (x1, y1), (a, b), (c, d), (x2, y2) = curve.corners
+    (x1, y1), (a, b), (c, d), (x2, y2) = curve.control_points
     ux, uy = _direction(curve)
     x, y = x2 - ux * (HEAD - 2), y2 - uy * (HEAD - 2)
     return f"M{x1:.1f} {y1:.1f}C{a:.1f} {b:.1f} {c:.1f} {d:.1f} {x:.1f} {y:.1f}"
@@ -199,6 +199,6 @@ def _head(curve: _Curve) -> str:
 
 def _direction(curve: _Curve) -> tuple[float, float]:
     """Return the unit tangent at the end of the curve, which points straight up or down."""
-    (c, d), (x, y) = curve.corners[2:]
+    (c, d), (x, y) = curve.control_points[2:]
     length = math.dist((c, d), (x, y)) or 1.0
     return (x - c) / length, (y - d) / length

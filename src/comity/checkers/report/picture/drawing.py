@@ -25,7 +25,7 @@ from comity.checkers.verdict import Edge
 from comity.svg import Markup, circle, document, element, path, rect, text
 
 TOP = 64.0
-PILLS = 30.0
+PILL_ROW_HEIGHT = 30.0
 
 EDGE_CAPTIONS = {
     "ww": "B overwrites A",
@@ -91,7 +91,7 @@ class _Drawing:
         return rows
 
     def _header_height(self) -> float:
-        return PILLS * len(self.pills) + (20 if self.shown.omission_note() else 0)
+        return PILL_ROW_HEIGHT * len(self.pills) + (20 if self.shown.omission_note() else 0)
 
     def _header_width(self) -> float:
         widest = max((x + wide + MARGIN for row in self.pills for _, _, x, wide in row), default=0.0)
@@ -106,7 +106,7 @@ class _Drawing:
                     yield text(x + wide / 2, y + 6.5, label, f"{colour}word", "middle")
                 else:
                     yield text(x, y + 6.5, label, "dim")
-            y += PILLS
+            y += PILL_ROW_HEIGHT
         if self.shown.omission_note():
             yield text(MARGIN, y + 4, self.shown.omission_note(), "dim")
 
@@ -154,7 +154,7 @@ class _Drawing:
         return element("g", *parts, element("title", _tooltip(o)), class_=classes)
 
     def _badges(self) -> Iterator[Markup]:
-        points = self._points()
+        points = self._linearization_points()
         for index, number in self.shown.order.items():
             if index not in points:
                 continue
@@ -165,7 +165,7 @@ class _Drawing:
                 box = self.bars[index].box
                 yield from _cross((box.left + box.right) / 2, box.top - 1)
 
-    def _points(self) -> dict[int, float]:
+    def _linearization_points(self) -> dict[int, float]:
         """Return the x coordinate of each linearization point, by operation index.
 
         Each point is about midway between its earliest and latest feasible position, and x never decreases

@@ -8,7 +8,7 @@ from typing import Any
 
 from comity.checkers.history import Operation, Outcome, Process, Table, thaw
 
-CHARACTER = 7.85
+CHARACTER_WIDTH = 7.85
 """Width of a label character in pixels: common monospaced fonts are about 0.6 of the font size, here 13."""
 PADDING = 12.0
 LINE_CHARACTERS = 26
@@ -43,7 +43,7 @@ def label_of(o: Operation, narrow: bool) -> list[str]:
 
 def bar_width(o: Operation, narrow: bool) -> float:
     """Return the minimum width of a bar that fits the operation's label."""
-    return CHARACTER * max(map(_columns_of, label_of(o, narrow))) + 2 * PADDING
+    return CHARACTER_WIDTH * max(map(_columns_of, label_of(o, narrow))) + 2 * PADDING
 
 
 def name_of(process: Process) -> str:

@@ -26,9 +26,9 @@ MIN_WIDTH = 720.0
 MAX_UNWRAPPED_WIDTH = 900.0
 """If the picture would be wider than this, labels are wrapped."""
 MARGIN = 24.0
-STEP = 24.0
+MIN_EVENT_SPACING = 24.0
 """Minimum horizontal distance between two events, in pixels."""
-BAR = 30.0
+BAR_HEIGHT = 30.0
 LINE = 17.0
 GAP = 24.0
 GAP_OF_ARROWS = 56.0
@@ -79,14 +79,14 @@ class Layout:
         x, right = self._stretched(x, right)
         rows = [
             (name_of(process) if number == 0 else "", row)
-            for process in self._in_order(processes, x, right)
+            for process in self._lane_order(processes, x, right)
             for number, row in enumerate(self._rows(process))
         ]
         gaps = self._gaps([row for _, row in rows])
         y = self.top + (28 if self.shown.faults else 0) + gaps[0] - 10
         for (name, row), gap in zip(rows, gaps[1:], strict=True):
             labels = {o.index: label_of(o, self.narrow) for o in row}
-            height = BAR + LINE * (max(map(len, labels.values())) - 1)
+            height = BAR_HEIGHT + LINE * (max(map(len, labels.values())) - 1)
             self.names.append((name, y + height / 2))
             for o in row:
                 start, end = span(o, x, right)
@@ -114,7 +114,7 @@ class Layout:
                     gaps[gap] = GAP_OF_ARROWS
         return gaps
 
-    def _in_order(self, processes: list[Process], x: dict[int, float], right: float) -> list[Process]:
+    def _lane_order(self, processes: list[Process], x: dict[int, float], right: float) -> list[Process]:
         """Return the top-to-bottom lane order, permuting the processes of a cycle so that arrows cross few
         bars.
         """
@@ -174,16 +174,16 @@ class Layout:
         for (before, event), (after, _) in itertools.pairwise(self.shown.faults):
             needs.setdefault(after, []).append((before, width_of(shortened(event.f, FAULT_CHARACTERS)) + 14))
         x: dict[int, float] = {}
-        at = self.left + 12 - STEP
+        at = self.left + 12 - MIN_EVENT_SPACING
         for place in sorted(places):
-            at = max([at + STEP, *(x[since] + room for since, room in needs.get(place, ()))])
+            at = max([at + MIN_EVENT_SPACING, *(x[since] + room for since, room in needs.get(place, ()))])
             x[place] = at
-        right = at + STEP
+        right = at + MIN_EVENT_SPACING
         for o in self.shown.operations:
             if is_open(o):
                 label_width = 0.0 if o.completed is None else width_of(NO_REPLY_LABEL) + 8
-                right = max(right, x[o.completed or o.invoked] + label_width + STEP)
-                right = max(right, x[o.invoked] + bar_width(o, self.narrow) + STEP)
+                right = max(right, x[o.completed or o.invoked] + label_width + MIN_EVENT_SPACING)
+                right = max(right, x[o.invoked] + bar_width(o, self.narrow) + MIN_EVENT_SPACING)
         if self.shown.faults:
             place, event = self.shown.faults[-1]
             right = max(right, x[place] + width_of(shortened(event.f, FAULT_CHARACTERS)) + 14)

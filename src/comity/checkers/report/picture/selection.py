@@ -61,7 +61,7 @@ class Selection:
         self.title = title or self._title()
         self.cycle = self._cycle()
         self.stuck = self._stuck()
-        self.operations = self._chosen()
+        self.operations = self._choose_operations()
         self.order = self._order(semantics)
         self.faults = self._faults()
 
@@ -119,7 +119,7 @@ class Selection:
             about = [*self.stuck, *itertools.islice(writes, WITNESS_TAIL), *last]
         return [whole[index] for index in list(dict.fromkeys(about))[:MAX_OPERATIONS]]
 
-    def _chosen(self) -> list[Operation]:
+    def _choose_operations(self) -> list[Operation]:
         if len(self.history) <= MAX_OPERATIONS:
             return list(self.history.operations)
         about = self._key_operations()

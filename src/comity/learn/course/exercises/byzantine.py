@@ -14,7 +14,7 @@ from comity.replica import SeededRng
 LIES: tuple[tuple[int | None, ...], ...] = ((0,), (1,), (None,), (0, 1), (0, 1, None))
 
 
-def _dealt(nodes: list[int], bits: tuple[int | None, ...], rng: SeededRng) -> dict[int, int | None]:
+def _distribute_bits(nodes: list[int], bits: tuple[int | None, ...], rng: SeededRng) -> dict[int, int | None]:
     """Assign one of `bits` to each node at random and as evenly as possible, because an even split is the
     hardest to resolve.
     """
@@ -38,14 +38,14 @@ class Generals(Run):
         suspects = self.nodes[: rng.pick((self.most, self.most, self.most + 1, len(self.nodes)))]
         traitors = rng.shuffled(suspects)[: self.most]
         loyal = [node for node in self.nodes if node not in traitors]
-        self.do("cast", _dealt(loyal, rng.pick(((0,), (1,), *[(0, 1)] * 8)), rng))
+        self.do("cast", _distribute_bits(loyal, rng.pick(((0,), (1,), *[(0, 1)] * 8)), rng))
         faces: dict[int, int | None] = dict(self.bits)
         fickle, united = rng.pick((0.0, 0.3, *[1.0] * 6)), rng.chance(0.8)
         mixed = rng.chance(0.3)
         for round_ in range(self.rounds):
             for traitor in traitors:
                 if (traitor == traitors[0] or not united) and rng.chance(fickle):
-                    faces = _dealt(loyal, rng.pick(LIES) if mixed else (0, 1), rng)
+                    faces = _distribute_bits(loyal, rng.pick(LIES) if mixed else (0, 1), rng)
                 self.do("lie", round_, traitor, faces)
 
     def cast(self, bits: dict[int, int]) -> None:

@@ -13,7 +13,7 @@ from comity.replica import SeededRng
 
 CAS, UNKNOWN, LONG = "cas", "unknown", "long"
 STALE, EARLY, FORGETS, ROLLS_BACK = "reads old values", "answers too early", "drops writes", "rolls back"
-BLIND, SHY = "swaps without comparing", "refuses swaps for no reason"
+SWAPS_BLINDLY, REFUSES_SWAPS = "swaps without comparing", "refuses swaps for no reason"
 REGISTER = CasRegister(initial=0, failed_cas="compare-failed")
 
 
@@ -25,12 +25,14 @@ def _apply(operation: dict[str, Any], values: list[int], bug: str) -> None:
         operation["result"] = values[-2:][0] if bug == STALE else values[-1]
         return
     if operation["kind"] == CAS:
-        operation["result"] = bug == BLIND or (bug != SHY and values[-1] == operation["expected"])
+        operation["result"] = bug == SWAPS_BLINDLY or (
+            bug != REFUSES_SWAPS and values[-1] == operation["expected"]
+        )
     if operation["result"] is not False and bug != FORGETS:
         values.append(operation["value"])
 
 
-def _named(operation: dict[str, Any]) -> str:
+def _format_operation(operation: dict[str, Any]) -> str:
     given = [operation[key] for key in ("expected", "value") if operation[key] is not None]
     return f"{operation['kind']}({show(*given)})"
 
@@ -48,7 +50,7 @@ class Histories(Run):
 
     def attack(self, rng: SeededRng) -> None:
         swaps, long = CAS in self.hazards, LONG in self.hazards
-        mutant = rng.pick(("", STALE, EARLY, FORGETS, ROLLS_BACK, *(BLIND, SHY) * swaps))
+        mutant = rng.pick(("", STALE, EARLY, FORGETS, ROLLS_BACK, *(SWAPS_BLINDLY, REFUSES_SWAPS) * swaps))
         free, planned = dict.fromkeys(self.nodes, 0), []
         count = 120 if long else rng.between(4, 8)
         for place in range(count):
@@ -88,7 +90,7 @@ class Histories(Run):
         for time, number in sorted(moments):
             client, o = self.operations[number]
             value = (o["expected"], o["value"]) if o["kind"] == CAS else o["value"]
-            words = f"at {time}, {_named(o)}"
+            words = f"at {time}, {_format_operation(o)}"
             if number in began:
                 kind = EventType.FAIL if o["result"] is False else EventType.OK
                 value = o["result"] if o["kind"] == "read" else value
@@ -113,7 +115,9 @@ class Histories(Run):
                 state = after
             else:
                 ordered = (self.operations[each.index][1] for each in order)
-                return ", in the order " + ", ".join(f"{_named(o)} started at {o['start']}" for o in ordered)
+                return ", in the order " + ", ".join(
+                    f"{_format_operation(o)} started at {o['start']}" for o in ordered
+                )
         return ""
 
     def finish(self) -> None:

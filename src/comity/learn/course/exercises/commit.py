@@ -19,7 +19,7 @@ class Commit(Network):
     def start(self) -> None:
         self.votes: dict[int, bool] = {}
         self.decided: dict[int, str] = {}
-        self.excused = False
+        self.abort_allowed = False
         super().start()
 
     def victims(self, rng: SeededRng) -> list[int]:
@@ -33,11 +33,11 @@ class Commit(Network):
 
     def vote(self, node: int, yes: bool) -> None:
         self.votes[node] = yes
-        self.excused |= not yes
+        self.abort_allowed |= not yes
         self.call(node, "vote", yes)
 
     def timeout(self, node: int) -> None:
-        self.excused = True
+        self.abort_allowed = True
         self.call(node, "timeout")
         if not self.votes.get(node) and node not in self.decided:
             raise Flaw(
@@ -45,7 +45,7 @@ class Commit(Network):
             )
 
     def restart(self, node: int) -> None:
-        self.excused = True
+        self.abort_allowed = True
         super().restart(node)
 
     def output(self, node: int, value: Any) -> None:
@@ -58,7 +58,7 @@ class Commit(Network):
                 raise Flaw("agreement", f"{said}, but node {other} has output {earlier!r}")
         if value == "commit" and (against := [each for each in self.nodes[1:] if not self.votes.get(each)]):
             raise Flaw("validity", f"{said}, but node {against[0]} has not voted yes")
-        if value == "abort" and not self.excused:
+        if value == "abort" and not self.abort_allowed:
             raise Flaw("validity", f"{said}, but no node voted no, timed out or restarted")
         self.decided[node] = value
 

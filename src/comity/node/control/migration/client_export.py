@@ -11,7 +11,7 @@ from comity.store.client_sessions import ClientRecord, SessionTable, compact, fo
 from comity.store.commands.migration import IMPORT_SESSIONS
 
 CLIENTS_PER_COMMAND = 256
-TRACES_PER_COMMAND = 5000
+EXPIRED_SESSIONS_PER_COMMAND = 5000
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -41,7 +41,7 @@ class ClientExport:
             end = at + CLIENTS_PER_COMMAND
             yield self._command(records[at:end], traces[at:end])
         place = b""
-        while first and (found := list(islice(clients.expired.flushed(place), TRACES_PER_COMMAND))):
+        while first and (found := list(islice(clients.expired.flushed(place), EXPIRED_SESSIONS_PER_COMMAND))):
             yield self._command([], found)
             place = found[-1] + b"\0"
 

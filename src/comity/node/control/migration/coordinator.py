@@ -140,7 +140,7 @@ class MigrationCoordinator:
             return self._apply_or_abort(
                 catalogue, name, lambda name: migrations.restart(catalogue, name, self.candidate_nodes)
             )
-        if workers := self._reassignments(migration):
+        if workers := self._worker_reassignments(migration):
             return migrations.assign_workers(catalogue, name, workers)
         done = all(source in progress and progress[source].done for source in migration.sources)
         awaited: list[int] = []
@@ -282,7 +282,7 @@ class MigrationCoordinator:
                 return f"leadership moved from node {node} to node {leader[0]}"
         return ""
 
-    def _reassignments(self, migration: Migration) -> dict[int, tuple[int, int]]:
+    def _worker_reassignments(self, migration: Migration) -> dict[int, tuple[int, int]]:
         """Return new (node, incarnation) workers for the source groups whose worker is missing or can no
         longer run.
         """

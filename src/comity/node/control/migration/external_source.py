@@ -53,7 +53,7 @@ class ExternalSource(MigrationSource):
         super().__init__(group, b"", on_ready)
         self.context = group.context
         self.space = Space(group.core.space.name, since)
-        self._fenced = -1
+        self._fenced_epoch = -1
         """The highest confirmed fence: the backend rejects writes from lower epochs."""
         self._freeze_version = 0
         self._rows_per_call = 0
@@ -62,9 +62,9 @@ class ExternalSource(MigrationSource):
         self._marker_scan_epoch = -1
         """The fence epoch at which the last scan of the dirty markers began."""
         self._keys: dict[bytes, None] = {}
-        self._marks: list[Row] = []
+        self._markers_to_delete: list[Row] = []
         self._read: KeyCopies = []
-        self._new_keys = self._next_call_ns = 0
+        self._changed_key_count = self._next_call_ns = 0
 
     def next_batch(self, limit: int) -> KeyCopies:
         """Return the keys read since the last call, and start the next backend call unless one is in flight
@@ -77,8 +77,8 @@ class ExternalSource(MigrationSource):
         return found
 
     def _start_next_call(self, limit: int) -> None:
-        space, marks = self.space, self._marks
-        if self._fenced < space.epoch:
+        space, marks = self.space, self._markers_to_delete
+        if self._fenced_epoch < space.epoch:
             self._call(partial(open_space, space), partial(self._on_fenced, space.epoch))
         elif self._keys:
             places = list(map(place_of, islice(self._keys, self._rows_per_call)))
@@ -110,10 +110,10 @@ class ExternalSource(MigrationSource):
         self.group.call(call, done, failed)
 
     def _on_fenced(self, epoch: int, rows_per_call: int) -> None:
-        self._fenced, self._rows_per_call = epoch, rows_per_call
+        self._fenced_epoch, self._rows_per_call = epoch, rows_per_call
 
     def _on_markers_deleted(self, _: object) -> None:
-        self._marks = []
+        self._markers_to_delete = []
 
     def _on_page(self, area: bytes, rows: list[Row]) -> None:
         if not rows:
@@ -125,11 +125,11 @@ class ExternalSource(MigrationSource):
             self._queue_rows(rows)
             return
         self.requeue([row.place[PLACE_BYTES:] for row in rows])
-        self._new_keys += len(rows)
+        self._changed_key_count += len(rows)
         if (
             not self._freeze_version
         ):  # Deletes are conditional on the version, so a marker that was rewritten survives.
-            self._marks = [row._replace(value=None) for row in rows]
+            self._markers_to_delete = [row._replace(value=None) for row in rows]
 
     def _queue_rows(self, rows: list[Row]) -> None:
         semantics = self.group.semantics
@@ -155,8 +155,8 @@ class ExternalSource(MigrationSource):
     @property
     def is_drained(self) -> bool:
         """Whether the fence is confirmed, all scans have finished, and every key has been handed out."""
-        left = self._scan_positions or self._keys or self._marks or self._read
-        return not left and self._fenced == self.space.epoch
+        left = self._scan_positions or self._keys or self._markers_to_delete or self._read
+        return not left and self._fenced_epoch == self.space.epoch
 
     def collect_changes(self) -> int:
         """Queue another scan of the dirty markers, and return the number of keys that the previous scan
@@ -166,8 +166,12 @@ class ExternalSource(MigrationSource):
         """
         if self.frozen:
             return 0
-        new_keys = self._new_keys if self._marker_scan_epoch >= 0 else NEVER
-        self._scan_positions[MARKS], self._marker_scan_epoch, self._new_keys = MARKS, self._fenced, 0
+        new_keys = self._changed_key_count if self._marker_scan_epoch >= 0 else NEVER
+        self._scan_positions[MARKS], self._marker_scan_epoch, self._changed_key_count = (
+            MARKS,
+            self._fenced_epoch,
+            0,
+        )
         return max(new_keys, bool(self._freeze_version))
 
     def freeze(self, since: int, absent: Sequence[int]) -> None:

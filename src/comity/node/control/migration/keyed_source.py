@@ -46,7 +46,7 @@ class DirtyKeyFeed:
         self.last_response = DirtyKeysResponse(migration_id, 0, [], more=True)
         """The last response, which is sent again if the request is retransmitted."""
         self.dirty_keys = group.machine.track_writes()
-        self._position: int | None = 0
+        self._scan_position: int | None = 0
         self._rewound = False
 
     def page(self, number: int, since: int, rewound: bool = False) -> DirtyKeysResponse:
@@ -56,16 +56,16 @@ class DirtyKeyFeed:
         if number == self.last_response.number:
             return self.last_response
         if rewound and not self._rewound:
-            self._rewound, self._position = True, 0
+            self._rewound, self._scan_position = True, 0
         group, context = self.group, self.group.context
         keys = list(islice(self.dirty_keys, MAX_PAGE_KEYS))
         changed = len(keys)
         for key in keys:
             del self.dirty_keys[key]
-        if self._position is not None and len(keys) < MAX_PAGE_KEYS:
+        if self._scan_position is not None and len(keys) < MAX_PAGE_KEYS:
             keys += self._scan()
         quiesced = group.idle and context.version >= since and not group.core.status().get("hints")
-        more = bool(self.dirty_keys) or self._position is not None
+        more = bool(self.dirty_keys) or self._scan_position is not None
         self.last_response = DirtyKeysResponse(
             self.migration_id, number, keys, more, quiesced and not more, changed=changed
         )
@@ -74,15 +74,15 @@ class DirtyKeyFeed:
     def _scan(self) -> list[bytes]:
         keys: list[bytes] = []
         last, size = -1, 0
-        for position, name, _ in self.group.machine.peek_walk(self._position or 0):
+        for position, name, _ in self.group.machine.peek_walk(self._scan_position or 0):
             if (len(keys) >= MAX_PAGE_KEYS or size >= MAX_PAGE_BYTES) and position != last:
-                self._position = position
+                self._scan_position = position
                 return keys
             last = position
             if name[:1] == CLIENT:
                 keys.append(name[1:])
                 size += len(name)
-        self._position = None
+        self._scan_position = None
         return keys
 
 
@@ -187,16 +187,16 @@ class KeyedSource(MigrationSource):
         """The catalogue version that froze the source; NEVER while it is not frozen."""
         self.absent: Sequence[int] = ()
         self._keys: dict[bytes, None] = {}
-        self._seen: OrderedDict[bytes, None] = OrderedDict()
+        self._recently_scanned_keys: OrderedDict[bytes, None] = OrderedDict()
         """The keys most recently seen in the replicas' full scans, used to skip duplicates from other
         replicas.
         """
-        self._reading: dict[bytes, bool] = {}
+        self._reads_in_flight: dict[bytes, bool] = {}
         """The keys being read, each with whether to read it again. Concurrent reads could finish out of
         order.
         """
         self._read: KeyCopies = []
-        self._new_keys = 0
+        self._changed_key_count = 0
         self._rewound = False
         self._request_pages()
 
@@ -243,12 +243,12 @@ class KeyedSource(MigrationSource):
             response.more,
             response.over,
         )
-        unseen = [key for key in response.keys[response.changed :] if key not in self._seen]
-        self._seen.update(dict.fromkeys(unseen))
-        while len(self._seen) > MAX_SEEN_KEYS:
-            self._seen.popitem(last=False)
+        unseen = [key for key in response.keys[response.changed :] if key not in self._recently_scanned_keys]
+        self._recently_scanned_keys.update(dict.fromkeys(unseen))
+        while len(self._recently_scanned_keys) > MAX_SEEN_KEYS:
+            self._recently_scanned_keys.popitem(last=False)
         self._keys.update(dict.fromkeys(response.keys[: response.changed] + unseen))
-        self._new_keys += response.changed + len(unseen)
+        self._changed_key_count += response.changed + len(unseen)
         if response.keys or self.freeze_version < NEVER:
             self.on_ready(0 if response.keys else MILLISECOND_NS)
         if response.token:
@@ -289,15 +289,15 @@ class KeyedSource(MigrationSource):
         )
         if incomplete and len(self._keys) < MAX_QUEUED_KEYS:
             self._request_pages()
-        for _ in range(min(limit - len(self._reading), len(self._keys))):
+        for _ in range(min(limit - len(self._reads_in_flight), len(self._keys))):
             self._read_key(self._keys.popitem()[0])
         found, self._read = self._read[:limit], self._read[limit:]
         self.keys_copied += len(found)
         return found
 
     def _read_key(self, key: bytes) -> None:
-        self._reading[key] = key in self._reading
-        if self._reading[key]:
+        self._reads_in_flight[key] = key in self._reads_in_flight
+        if self._reads_in_flight[key]:
             return
         group = self.group
         level = group.guarantees.levels[0]
@@ -310,7 +310,7 @@ class KeyedSource(MigrationSource):
         group.export_key(key, partial(self._on_read, key), self.token, quorum)
 
     def _on_read(self, key: bytes, outcome: Outcome) -> None:
-        if self._reading.pop(key):
+        if self._reads_in_flight.pop(key):
             self._keys[key] = None
         self.on_ready(0)
         if not isinstance(outcome, Answered):
@@ -327,7 +327,7 @@ class KeyedSource(MigrationSource):
     def rewind(self) -> None:
         """Ask every replica to restart its scan of all keys."""
         self._rewound = True
-        self._seen.clear()
+        self._recently_scanned_keys.clear()
         self._request_pages(from_all=True)
 
     @property
@@ -337,13 +337,13 @@ class KeyedSource(MigrationSource):
             replica.response_number == replica.request_number and not replica.has_more
             for replica in self._required_replicas()
         )
-        return heard and not (self._keys or self._reading or self._read)
+        return heard and not (self._keys or self._reads_in_flight or self._read)
 
     def collect_changes(self) -> int:
         """Poll the replicas for new writes, and return the number of keys reported since the
         previous call.
         """
-        new_keys, self._new_keys = self._new_keys, 0
+        new_keys, self._changed_key_count = self._changed_key_count, 0
         # A replica that was idle under an earlier, cancelled freeze must confirm the current one.
         self.frozen = self.freeze_version < NEVER and all(
             replica.is_final and replica.freeze_version == self.freeze_version

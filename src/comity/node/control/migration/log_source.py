@@ -111,7 +111,7 @@ class LogSource(MigrationSource):
         """The keys whose previous copy has not reached the target yet. None until `enable_patches`
         is called.
         """
-        self._senders: dict[bytes, PatchSender] = {}
+        self._patch_senders: dict[bytes, PatchSender] = {}
         """The patch sender of each large value that has been partly or fully copied to a target, by key."""
 
     def next_batch(self, limit: int) -> KeyCopies:
@@ -129,13 +129,13 @@ class LogSource(MigrationSource):
             return copy_commands(key, cell)
         if key in self._in_flight:
             return []
-        if key in self._senders and (cell is None or not self._senders[key].follows(cell[0])):
-            self._senders.pop(key).close()
-        if cell is None or not (key in self._senders or is_large(cell[0])):
+        if key in self._patch_senders and (cell is None or not self._patch_senders[key].follows(cell[0])):
+            self._patch_senders.pop(key).close()
+        if cell is None or not (key in self._patch_senders or is_large(cell[0])):
             return copy_commands(key, cell)
-        sender = self._senders.get(key)
+        sender = self._patch_senders.get(key)
         if sender is None:
-            sender = self._senders[key] = PatchSender(cell[0], copied=False)
+            sender = self._patch_senders[key] = PatchSender(cell[0], copied=False)
         commands = sender.commands(key, cell[0], cell[2])
         if not sender.complete:
             self.cursor.requeue([key])
@@ -153,8 +153,8 @@ class LogSource(MigrationSource):
     def requeue(self, keys: list[bytes]) -> None:
         """Copy these keys again in full, because the state of their copies is unknown."""
         for key in keys:
-            if key in self._senders:
-                self._senders.pop(key).close()
+            if key in self._patch_senders:
+                self._patch_senders.pop(key).close()
         self.cursor.requeue(keys)
 
     def rewind(self) -> None:
@@ -207,5 +207,5 @@ class LogSource(MigrationSource):
     def close(self) -> None:
         """Unregister the migration cursor, and stop tracking changes to large values."""
         self.machine.migration_cursors.remove(self.cursor)
-        for sender in self._senders.values():
+        for sender in self._patch_senders.values():
             sender.close()

@@ -16,8 +16,8 @@ class CopyVerifier:
 
     def __init__(self) -> None:
         self.compared = 0
-        self._scratch = Registers()
-        self._failures: dict[bytes, int] = {}
+        self._scratch_registers = Registers()
+        self._mismatch_counts: dict[bytes, int] = {}
 
     def find_mismatches(self, keys: KeyCopies, replies: list[bytes], now_ms: int) -> KeyCopies:
         """Return the keys whose value at the target differs, given the target's replies to COMITY.GIVE."""
@@ -33,7 +33,7 @@ class CopyVerifier:
                 and self._canonical_value(other, now_ms) == self._canonical_value(commands, now_ms)
             ):
                 self.compared += 1
-                self._failures.pop(key, None)
+                self._mismatch_counts.pop(key, None)
             else:
                 mismatches.append((key, commands))
         return mismatches
@@ -42,7 +42,7 @@ class CopyVerifier:
         """Return the value and expiry that copy commands produce, in a form that is independent of
         chunking.
         """
-        key, change = commands[0][1], self._scratch.change
+        key, change = commands[0][1], self._scratch_registers.change
         value = change(payload_of(2, commands, key), None, 1)[0]
         return change(
             payload_of(2, [[b"DUMP", key], [b"PEXPIRETIME", key]], key), value, now_ms + CLOCK_SKEW_MS
@@ -53,7 +53,7 @@ class CopyVerifier:
         `MAX_ATTEMPTS` times.
         """
         for key in keys:
-            self._failures[key] = self._failures.get(key, 0) + 1
-            if self._failures[key] >= MAX_ATTEMPTS:
+            self._mismatch_counts[key] = self._mismatch_counts.get(key, 0) + 1
+            if self._mismatch_counts[key] >= MAX_ATTEMPTS:
                 return f"key {key[:64]!r} still differs at the destination after {MAX_ATTEMPTS} copies"
         return ""

@@ -94,7 +94,7 @@ class MigrationWorker:
         self.router = router
         self.spaces = spaces
         """The namespace of each target that is stored in an external backend."""
-        self.verifies = bool(spaces) or is_external(source.group.protocol)
+        self.verifies_copies = bool(spaces) or is_external(source.group.protocol)
         self.verifier: CopyVerifier | None = None
         """Verifies the copy after the first full pass. Used only if an external backend is involved."""
         self.source = source
@@ -105,7 +105,7 @@ class MigrationWorker:
         self.error = self.fatal_error = ""
         self.read_tokens: dict[int, bytes] = {}
         self.inflight_commands = self.inflight_bytes = self.rounds = 0
-        self.batch_size = self.min_batch_size = MIN_EXTERNAL_BATCH if self.verifies else MIN_BATCH
+        self.batch_size = self.min_batch_size = MIN_EXTERNAL_BATCH if self.verifies_copies else MIN_BATCH
         self.inflight_keys: dict[bytes, bool] = {}
         """The keys in flight to targets that may reorder writes, each with whether a newer value is
         waiting.
@@ -121,10 +121,10 @@ class MigrationWorker:
         """The targets that have answered a probe and can accept keys."""
         self.probe_retry_ns: dict[int, int] = {}
         """The time of the next probe for each target whose last probe failed or is still to be sent."""
-        self.blind_only: set[int] = set()
+        self.blind_write_targets: set[int] = set()
         """Targets whose protocol rejects DEL because it accepts only blind writes."""
         self.stopped = False
-        self.last_reported = (0, False, "")
+        self.last_reported_state = (0, False, "")
         """The state last reported to the controller: the stage's version, whether it is done, and
         any error.
         """
@@ -190,7 +190,7 @@ class MigrationWorker:
         if self.context.now_ns < self.paused_until_ns and self.migration.stage != FROZEN:
             self.deadline_ns = min(self.deadline_ns, self.paused_until_ns)
             return False
-        if self.verifies:  # One batch at a time, so that no key is copied while it is being verified.
+        if self.verifies_copies:  # One batch at a time, so that no key is copied while it is being verified.
             return not self.inflight_commands
         return self.inflight_commands < 2 * self.batch_size and self.inflight_bytes < MAX_INFLIGHT_BYTES
 
@@ -207,7 +207,7 @@ class MigrationWorker:
             return
         if self.inflight_commands or self.source.error or not self.source.is_drained:
             return
-        if self.verifies and self.verifier is None:
+        if self.verifies_copies and self.verifier is None:
             self.verifier, self.deadline_ns = CopyVerifier(), 0
             self.source.rewind()
             return
@@ -235,7 +235,7 @@ class MigrationWorker:
         """
         return (
             self.context.format >= WITH_ENTRY_FORMATS
-            and not self.verifies
+            and not self.verifies_copies
             and all(self.router.serving(number).has_log for number in self.migration.targets)
         )
 
@@ -396,7 +396,7 @@ class MigrationWorker:
     ) -> None:
         """Submit commands to a group. `keys` are the keys that they copy, which are requeued on failure."""
         group = self.router.serving(number)
-        if number in self.blind_only:
+        if number in self.blind_write_targets:
             commands = [_blind_delete(args[1]) if args[0] == b"DEL" else args for args in commands]
         if is_lattice(group.protocol):
             try:
@@ -438,7 +438,7 @@ class MigrationWorker:
         group, connection = sent.target, sent.connection
         failed = [reply for reply in sent.replies if reply[:1] == b"-"]
         if failed and self._may_need_blind_writes(group, failed[0]):
-            self.blind_only.add(group.number)  # The next probe is a blind write.
+            self.blind_write_targets.add(group.number)  # The next probe is a blind write.
         elif failed:
             self.source.requeue(sent.keys)
             transient = (b"-TRYAGAIN", b"-CLUSTERDOWN", *([b"-INDETERMINATE"] if _keeps_order(group) else []))
@@ -466,7 +466,7 @@ class MigrationWorker:
             and isinstance(protocol, KeyedProtocol)
             and protocol.semantics == "register"
             and not protocol.atomic
-            and target.number not in (*self.ready_targets, *self.blind_only, *self.spaces)
+            and target.number not in (*self.ready_targets, *self.blind_write_targets, *self.spaces)
         )
 
 
@@ -549,8 +549,8 @@ class MigrationWorkers:
             if worker.deadline_ns <= self.context.now_ns:
                 worker.step()
                 state = worker.migration.since, worker.done, worker.error + worker.fatal_error
-                if worker.last_reported != state:
-                    worker.last_reported = state
+                if worker.last_reported_state != state:
+                    worker.last_reported_state = state
                     self.on_state_changed()
 
     def progress(self, catalogue: Catalogue) -> dict[int, MigrationProgress]:

@@ -36,14 +36,16 @@ class ExpirySweeper:
             return
         self.deadline_ns = NEVER
         if core.abilities is None or not core.abilities.expiry:
-            core.ask(lambda engine: engine.scan(space, start, end_of(VALUES), PAGE), self._page, self._pause)
+            core.ask(
+                lambda engine: engine.scan(space, start, end_of(VALUES), PAGE), self._on_page, self._pause
+            )
 
     def _pause(self, error: EngineError | None = None) -> None:
         if error is not None and not isinstance(error, Fenced):
             self.core.last_error = str(error)
         self.deadline_ns = self.context.now_ns + SWEEP_NS
 
-    def _page(self, rows: list[Row]) -> None:
+    def _on_page(self, rows: list[Row]) -> None:
         self.core.last_error = ""
         expired = list(filter(self.core.expired, rows))
         rest_ns = SWEEP_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
@@ -83,21 +85,21 @@ class ExternalWatch:
         if self._polling:
             return
         if not (self.context.changes.enabled and core.abilities and core.abilities.watch):
-            self._lose()
+            self._on_feed_lost()
             self.deadline_ns = NEVER
         elif self.deadline_ns == NEVER or self.context.now_ns >= self.deadline_ns:
             self._polling, self.deadline_ns = True, NEVER
-            core.ask(lambda engine: engine.changes(space), self._changed, self._failed)
+            core.ask(lambda engine: engine.changes(space), self._on_changes, self._failed)
 
-    def wrote(self, key: bytes) -> None:
+    def on_local_write(self, key: bytes) -> None:
         """Invalidate a key that a local client has written, before that client gets its reply."""
         if self.reliable:
             self._invalidate([key])
 
-    def _changed(self, places: list[bytes] | None) -> None:
+    def _on_changes(self, places: list[bytes] | None) -> None:
         self._polling, self.deadline_ns = False, self.context.now_ns + WATCH_NS
         if places is None:
-            self._lose()
+            self._on_feed_lost()
         else:
             keys = [place[PLACE_BYTES:] for place in places if place.startswith(VALUES)]
             self._changes.append((self.context.now_ns, keys + self.core.expiring))
@@ -105,9 +107,9 @@ class ExternalWatch:
 
     def _failed(self, error: EngineError) -> None:
         self._polling, self.deadline_ns = False, self.context.now_ns + SECOND_NS
-        self._lose()
+        self._on_feed_lost()
 
-    def _lose(self) -> None:
+    def _on_feed_lost(self) -> None:
         self._changes.clear()
         self.core.expiring.clear()
         if self.reliable:

@@ -25,7 +25,7 @@ from comity.store.semantics import Semantics
 
 Result = TypeVar("Result")
 
-LISTINGS = 8
+MAX_LISTINGS = 8
 LEFT = resp.error("TRYAGAIN this key has just moved: nothing was done; try again")
 
 
@@ -83,15 +83,15 @@ class ExternalGroup(KeyedReplica):
         """Execute commands. Key listings scan the backend instead of the local store."""
         if run.info.name not in LISTING_OR_COUNTING:
             super().submit(run)
-        elif len(self.listings) >= LISTINGS:
+        elif len(self.listings) >= MAX_LISTINGS:
             self.clients.answer(run.connection, OVERLOADED)
         else:
             run.connection.begin(LOG, self.number, run.count)
-            listing = ExternalScan(self.context, self.core, run, self._listed)
+            listing = ExternalScan(self.context, self.core, run, self._on_listing_finished)
             self.listings[listing] = None
             listing.begin()
 
-    def _listed(self, listing: ExternalScan, answer: bytes) -> None:
+    def _on_listing_finished(self, listing: ExternalScan, answer: bytes) -> None:
         del self.listings[listing]
         if answer is MOVED and listing.run.connection.queue:
             # On MOVED, the proxying node would resend the later commands, which do get executed here.
@@ -100,7 +100,7 @@ class ExternalGroup(KeyedReplica):
 
     def _on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
         if part.writes:
-            self.watcher.wrote(part.key)
+            self.watcher.on_local_write(part.key)
         super()._on_outcome(request, part, outcome)
 
     def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:

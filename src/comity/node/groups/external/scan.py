@@ -15,11 +15,11 @@ from comity.store.commands.keys import scan_options
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.registers import type_of
-from comity.store.scan import MAX_EXACT_COUNT, SPREAD
+from comity.store.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT
 
 PAGE = 1000
 MAX_REPLY_BYTES = 16 << 20
-HASHES = 1 << 64
+HASH_SPACE_SIZE = 1 << 64
 TOO_MANY = resp.error("ERR the external backend has too many keys to list at once: use SCAN")
 
 
@@ -35,7 +35,7 @@ class ExternalScan:
     ) -> None:
         self.context, self.core, self.run, self.done = context, core, run, done
         self.name = run.info.name
-        self.rows_left = {"dbsize": MAX_EXACT_COUNT, "randomkey": 10}.get(self.name, HASHES)
+        self.rows_left = {"dbsize": MAX_EXACT_COUNT, "randomkey": 10}.get(self.name, HASH_SPACE_SIZE)
         """The number of rows that may still be examined."""
         self.type_name = b""
         self.found: list[bytes] = []
@@ -51,7 +51,7 @@ class ExternalScan:
                 self.start, self.rows_left = options.position, min(options.count, PAGE)
                 pattern, self.type_name = options.pattern, options.type_name
             elif self.name == "randomkey":
-                self.start = self.context.next_request_id() * SPREAD % HASHES
+                self.start = self.context.next_request_id() * GOLDEN_RATIO_STEP % HASH_SPACE_SIZE
             self.matches = matcher(pattern)
         except CommandError as error:
             # The reply must not be delivered while the command is still being dispatched.
@@ -63,14 +63,14 @@ class ExternalScan:
     def _request_page(self, start: bytes) -> None:
         space, limit = self.core.space, min(max(self.rows_left, 10), PAGE) + 1
         self.core.ask(
-            lambda engine: engine.scan(space, start, end_of(VALUES), limit), self._page, self._failed
+            lambda engine: engine.scan(space, start, end_of(VALUES), limit), self._on_page, self._failed
         )
 
     def _failed(self, error: EngineError) -> None:
         reply = resp.error(f"CLUSTERDOWN the engine of '{self.core.context.group}': {error}")
         self.done(self, MOVED if isinstance(error, Fenced) else reply)
 
-    def _page(self, rows: list[Row]) -> None:
+    def _on_page(self, rows: list[Row]) -> None:
         try:
             answer = self._process_page(rows)
         except CommandError as error:  # A key may be longer than any that a client can write.
@@ -108,7 +108,7 @@ class ExternalScan:
         the keys.
         """
         if self.name == "dbsize":
-            return resp.integer(self.count * HASHES // (following or HASHES))
+            return resp.integer(self.count * HASH_SPACE_SIZE // (following or HASH_SPACE_SIZE))
         if self.name == "randomkey":
             return self.found[0] if self.found else resp.null(self.run.connection.protocol)
         keys = resp.array(self.found)

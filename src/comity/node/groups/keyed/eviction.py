@@ -48,7 +48,7 @@ class LeaderlessEviction:
         """The bytes that the current pass still has to evict."""
         self._began_ns = 0
         self._resume_ns = 0
-        self._measured = -1
+        self._measured_at_record = -1
         """The store's last applied record number when the last pass began. Until that number changes, the
         shard need not be measured again.
         """
@@ -69,18 +69,18 @@ class LeaderlessEviction:
         if self._position is None:
             self._bytes_to_evict = self._share_of(min(budget.excess(self), self.weight), reachable)
             if self._bytes_to_evict <= 0 and (
-                now_ns < self._resume_ns or replica.machine.applied == self._measured
+                now_ns < self._resume_ns or replica.machine.applied == self._measured_at_record
             ):
                 return PAUSE_NS
             self._position, self._counted_bytes, self._began_ns = 0, 0, now_ns
-            self._measured = replica.machine.applied
+            self._measured_at_record = replica.machine.applied
         weights, self._position = self._scan(self._position)
         self._evict(budget, weights)
         if self._position is None:
             self.weight = (
                 self._counted_bytes
-                * self._nodes()
-                // min(replica.guarantees.replication_factor, self._nodes())
+                * self._node_count()
+                // min(replica.guarantees.replication_factor, self._node_count())
             )
             self._resume_ns = now_ns + max(PAUSE_NS, PAUSE_FACTOR * (now_ns - self._began_ns))
         return STEP_NS
@@ -94,7 +94,7 @@ class LeaderlessEviction:
         first = next((node for node in nodes if node == own or node in reachable), None)
         return excess if first == own else 0
 
-    def _nodes(self) -> int:
+    def _node_count(self) -> int:
         return max(1, len(self.replica.core.current.nodes))
 
     def _scan(self, start: int) -> tuple[dict[bytes, int], int | None]:
@@ -145,4 +145,4 @@ class LeaderlessEviction:
 
     def _on_deleted(self, replies: list[bytes]) -> None:
         self._deleting = False
-        self._measured = -1  # A DEL may have failed, so the next pass has to measure again.
+        self._measured_at_record = -1  # A DEL may have failed, so the next pass has to measure again.

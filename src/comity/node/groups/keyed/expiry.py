@@ -44,9 +44,9 @@ reset and lost it.
 """
 IDLE_NS = 1000 * MILLISECOND_NS
 BUSY_NS = 20 * MILLISECOND_NS
-WINDOW = 128
+MAX_KEYS_PER_STEP = 128
 """The maximum number of keys reclaimed in one step, and of operations in flight."""
-WINDOW_BYTES = 8 << 20
+MAX_BYTES_PER_STEP = 8 << 20
 
 
 class ExpiryReclaimer:
@@ -64,20 +64,20 @@ class ExpiryReclaimer:
         """Whether writes are indexed. It is set when this node coordinates a write with a TTL, a scan finds a
         TTL, or another replica requests this node's time.
         """
-        self._trimming = group.core if isinstance(group.core, TrimmingCore) else None
-        self._stability = group.core if isinstance(group.core, StabilityCore) else None
+        self._trimming_core = group.core if isinstance(group.core, TrimmingCore) else None
+        self._stability_core = group.core if isinstance(group.core, StabilityCore) else None
         self._atomic = group.protocol.atomic and group.semantics.kind == "register"
         self._clocks: dict[int, int] = {}
         """The wall-clock time, in milliseconds, that each replica has reported since the last round of
         requests.
         """
-        self._requested_ns = -IDLE_NS
+        self._clocks_requested_ns = -IDLE_NS
         self._marker: tuple[bytes, int] | None = None
         """The session token of the pending gossip marker, and the time up to which data may be reclaimed once
         every replica has the marker.
         """
         self._stable_ms = 0
-        self._running: dict[bytes, int] = {}
+        self._in_flight_sizes: dict[bytes, int] = {}
         """The keys with an operation in flight, and the sizes of their records."""
 
     def _deadline(self, cell: bytes) -> int:
@@ -87,10 +87,10 @@ class ExpiryReclaimer:
         """
         group = self.group
         try:
-            if self._trimming is not None:
-                deadlines = map(group.semantics.first_deadline, self._trimming.values(cell))
+            if self._trimming_core is not None:
+                deadlines = map(group.semantics.first_deadline, self._trimming_core.values(cell))
                 return min(filter(None, deadlines), default=0)
-            value = cell if self._stability is not None else group.core.client_value(cell)
+            value = cell if self._stability_core is not None else group.core.client_value(cell)
             return group.semantics.first_deadline(value) if value else 0
         except (ValueError, msgspec.MsgspecError, ReplicaError):
             return 0
@@ -101,9 +101,9 @@ class ExpiryReclaimer:
         """
         self._watch()
         if self.index.index_writes(puts):
-            self._arm()
+            self._schedule_step()
 
-    def _arm(self) -> None:
+    def _schedule_step(self) -> None:
         self.deadline_ns = min(self.deadline_ns, self.context.now_ns + IDLE_NS)
 
     def _watch(self, *, announce: bool = True) -> None:
@@ -146,9 +146,9 @@ class ExpiryReclaimer:
 
     def _request_clocks(self) -> None:
         context = self.context
-        if context.now_ns - self._requested_ns < IDLE_NS:
+        if context.now_ns - self._clocks_requested_ns < IDLE_NS:
             return
-        self._requested_ns, self._clocks = context.now_ns, {}
+        self._clocks_requested_ns, self._clocks = context.now_ns, {}
         for node in self.group.core.current.nodes:
             if node != context.node:
                 self._request_clock(node)
@@ -178,7 +178,9 @@ class ExpiryReclaimer:
         ):
             self._watch(announce=index.first_ms != NEVER)
         if index.first_ms <= context.wall_ms - MARGIN_MS and self._may_write():
-            busy = self._reclaim(before_ms if self._stability is None else self._stable(before_ms))
+            busy = self._reclaim(
+                before_ms if self._stability_core is None else self._stable_until_ms(before_ms)
+            )
             self._request_clocks()
         if busy or index.scanning:
             self.deadline_ns = context.now_ns + BUSY_NS
@@ -192,7 +194,7 @@ class ExpiryReclaimer:
         """
         group, context = self.group, self.context
         return (
-            (self._atomic or self._trimming is not None or self._stability is not None)
+            (self._atomic or self._trimming_core is not None or self._stability_core is not None)
             and context.format >= WITH_ENTRY_FORMATS
             and context.serving
             and not (context.stopping or context.clock_unchecked or group.jobs.behind)
@@ -200,57 +202,57 @@ class ExpiryReclaimer:
             and context.node in group.core.current.nodes
         )
 
-    def _stable(self, before_ms: int) -> int:
+    def _stable_until_ms(self, before_ms: int) -> int:
         """Return the latest time, up to `before_ms`, for which this gossip replica has all earlier writes of
         all replicas.
         """
-        assert self._stability is not None
-        if self._marker is not None and self._stability.is_stable(self._marker[0]):
+        assert self._stability_core is not None
+        if self._marker is not None and self._stability_core.is_stable(self._marker[0]):
             self._stable_ms, self._marker = self._marker[1], None
         return min(before_ms, self._stable_ms)
 
     def _reclaim(self, before_ms: int) -> bool:
         """Reclaim a batch of keys that expired by `before_ms`, and return True if more are due."""
-        index, size = self.index, sum(self._running.values())
-        for _ in range(WINDOW - len(self._running)):
-            if size >= WINDOW_BYTES or not index.has_due(before_ms):
+        index, size = self.index, sum(self._in_flight_sizes.values())
+        for _ in range(MAX_KEYS_PER_STEP - len(self._in_flight_sizes)):
+            if size >= MAX_BYTES_PER_STEP or not index.has_due(before_ms):
                 break
             key = index.pop()
             cell = None if key is None else self.group.machine.peek(CLIENT + key)
             if key is not None and cell is not None:
                 size += len(cell)
                 self._reclaim_key(key, cell, before_ms)
-        if self._stability is not None and not index.has_due(before_ms):
+        if self._stability_core is not None and not index.has_due(before_ms):
             self._write_marker()
         return index.has_due(before_ms)
 
     def _reclaim_key(self, key: bytes, cell: bytes, before_ms: int) -> None:
         deadline_ms, group = self._deadline(cell), self.group
-        if not deadline_ms or key in self._running:
+        if not deadline_ms or key in self._in_flight_sizes:
             return
-        if self._trimming is None:
+        if self._trimming_core is None:
             nodes = group.core.current.nodes
             deadline_ms += (nodes.index(self.context.node) + xxh3_64_intdigest(key)) % len(nodes) * STAGGER_MS
         if deadline_ms > before_ms:
             self.index.add(key, deadline_ms)
-        elif self._trimming is not None:
+        elif self._trimming_core is not None:
             registers = group.semantics.meaning
             assert isinstance(registers, Registers)  # No protocol for CRDTs trims its cells.
             remainder = partial(registers.unexpired, before_ms=before_ms)
-            self._trimming.trim(self.context.now_ns, key, remainder)
+            self._trimming_core.trim(self.context.now_ns, key, remainder)
         else:
-            self._running[key] = len(cell)
+            self._in_flight_sizes[key] = len(cell)
             self._write(key, Reclaim(before_ms), partial(self._on_reclaimed, key))
 
     def _on_reclaimed(self, key: bytes, outcome: Outcome) -> None:
         """Index `key` again if it still has a deadline: the operation may have failed, or left other fields
         with a TTL.
         """
-        del self._running[key]
+        del self._in_flight_sizes[key]
         cell = self.group.machine.peek(CLIENT + key)
         if cell is not None and (deadline_ms := self._deadline(cell)):
             self.index.add(key, max(deadline_ms, self.context.wall_ms - MARGIN_MS + STAGGER_MS))
-            self._arm()
+            self._schedule_step()
 
     def _write_marker(self) -> None:
         """Write a gossip marker (see `MARKER_MS`) if expired keys are waiting for one.
@@ -260,9 +262,9 @@ class ExpiryReclaimer:
         """
         before_ms = self._agreed_ms()
         waits = self._marker is not None and before_ms < self._marker[1] + MARKER_MS
-        if not waits and not self._running and self.index.has_due(before_ms):
+        if not waits and not self._in_flight_sizes and self.index.has_due(before_ms):
             key = self.index.first_key
-            self._running[key] = 0
+            self._in_flight_sizes[key] = 0
             self._write(key, Marker(), partial(self._on_marker_written, key, before_ms))
 
     def _on_marker_written(self, key: bytes, before_ms: int, outcome: Outcome) -> None:

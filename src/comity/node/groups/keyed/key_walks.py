@@ -8,9 +8,9 @@ from comity.node.groups.keyed.pages import END, PAGE_CELLS
 from comity.node.runtime.messages import ListedKey, PageReply
 from comity.store.commands.keys import scan_options
 from comity.store.glob import matcher
-from comity.store.scan import MAX_EXACT_COUNT, MAX_REPLY_BYTES, SPREAD
+from comity.store.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT, MAX_REPLY_BYTES
 
-HASHES = 1 << 64
+HASH_SPACE_SIZE = 1 << 64
 RANDOM_CELLS = 16
 
 
@@ -38,9 +38,9 @@ class KeyWalk:
         """In a gossip keyspace, the ID of the read that waits for this replica to catch up with the client's
         session, or 0.
         """
-        self._found: list[bytes] = []
-        self._total = self._bytes = 0
-        self._wraps = False
+        self._encoded_keys: list[bytes] = []
+        self._key_count = self._bytes = 0
+        self._may_wrap_around = False
         self._scan_count = 0
         self._parse(run.commands[0], number)
 
@@ -53,36 +53,44 @@ class KeyWalk:
             self.pattern, self.type_name = options.pattern, options.type_name
             self._scan_count = options.count
         elif self.name == "randomkey":
-            self.position, self.count, self._wraps = number * SPREAD % HASHES, RANDOM_CELLS, True
+            self.position, self.count, self._may_wrap_around = (
+                number * GOLDEN_RATIO_STEP % HASH_SPACE_SIZE,
+                RANDOM_CELLS,
+                True,
+            )
         matcher(self.pattern)
 
     def on_page(self, keys: list[ListedKey], following: int) -> bytes | None:
         """Consume a merged page, and return the command's reply, or None if more pages are needed."""
         self.position = following
         if self.name == "dbsize":
-            self._total += len(keys)
-            done = following == END or self._total > MAX_EXACT_COUNT
-            return resp.integer(self._total * HASHES // (following or HASHES)) if done else None
+            self._key_count += len(keys)
+            done = following == END or self._key_count > MAX_EXACT_COUNT
+            return (
+                resp.integer(self._key_count * HASH_SPACE_SIZE // (following or HASH_SPACE_SIZE))
+                if done
+                else None
+            )
         if self.name == "randomkey":
             return self._random(keys, following)
         found = [resp.bulk(entry.key) for entry in keys if self.type_name in (b"", entry.type_name)]
-        self._found += found
+        self._encoded_keys += found
         self._bytes += sum(map(len, found))
         if self.name == "scan":
             self._scan_count -= self.count
             if following != END and self._scan_count > 0 and self._bytes < MAX_REPLY_BYTES // 2:
                 return None
-            return resp.array([resp.bulk(b"%d" % following), resp.array(self._found)])
+            return resp.array([resp.bulk(b"%d" % following), resp.array(self._encoded_keys)])
         if self._bytes > MAX_REPLY_BYTES:
             return resp.error(f"ERR the reply would exceed {MAX_REPLY_BYTES} bytes; use SCAN")
-        return resp.array(self._found) if following == END else None
+        return resp.array(self._encoded_keys) if following == END else None
 
     def _random(self, keys: list[ListedKey], following: int) -> bytes | None:
         if keys:
             return resp.bulk(keys[0].key)
         self.count = min(2 * self.count, PAGE_CELLS)
         if following == END:
-            if not self._wraps:
+            if not self._may_wrap_around:
                 return resp.null(self.run.connection.protocol)
-            self._wraps = False
+            self._may_wrap_around = False
         return None

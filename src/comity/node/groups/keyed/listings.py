@@ -35,16 +35,16 @@ class Listings:
         self.group = group
         self.context = group.context
         self.walks: dict[KeyWalk, None] = {}
-        self._versioned = group.core if isinstance(group.core, VersionedCore) else None
+        self._versioned_core = group.core if isinstance(group.core, VersionedCore) else None
         self._unresponsive: set[int] = set()
         """The replicas that an `eventual` listing does not wait for until they respond again."""
 
     @property
-    def merges(self) -> bool:
+    def queries_other_replicas(self) -> bool:
         """Whether listings merge pages from other replicas. Gossip keyspaces never do, nor do clusters whose
         format version predates page requests.
         """
-        return self._versioned is not None and self.context.format >= WITH_ENTRY_FORMATS
+        return self._versioned_core is not None and self.context.format >= WITH_ENTRY_FORMATS
 
     @property
     def deadline_ns(self) -> int:
@@ -131,12 +131,14 @@ class Listings:
 
     def _peers(self) -> list[int]:
         view = self.group.core.current
-        return sorted({*view.nodes, *view.outgoing} - {self.context.node}) if self.merges else []
+        return (
+            sorted({*view.nodes, *view.outgoing} - {self.context.node}) if self.queries_other_replicas else []
+        )
 
     def _has_enough_pages(self, walk: KeyWalk) -> bool:
-        if self._versioned is None or not self.merges:
+        if self._versioned_core is None or not self.queries_other_replicas:
             return True
-        return self._versioned.is_read_quorum(walk.pages)
+        return self._versioned_core.is_read_quorum(walk.pages)
 
     def _merge(self, walk: KeyWalk) -> None:
         """Merge the replicas' pages and advance `walk`, if enough replicas have responded."""
@@ -156,13 +158,13 @@ class Listings:
         """
         if request.epoch != self.group.core.current.epoch:
             return None
-        if self._versioned is not None and not self._versioned.listable:
+        if self._versioned_core is not None and not self._versioned_core.listable:
             return None
         return read_page(self.group.machine, request, self._describe)
 
     def _describe(self, place: int, key: bytes, cell: bytes) -> ListedKey:
         value = self.group.core.client_value(cell)
-        version = (0, 0) if self._versioned is None else self._versioned.version(cell)
+        version = (0, 0) if self._versioned_core is None else self._versioned_core.version(cell)
         type_name, expires_ms = (b"", 0) if value is None else self.group.semantics.describe(value)
         return ListedKey(place, key, version, type_name, expires_ms)
 

@@ -70,16 +70,16 @@ CAPACITY_POLL_NS = 5_000_000
 MAX_TRACE_MARKS, MAX_MARK_AGE_NS = 100, 1_000_000_000
 """The maximum number and age of the span contexts that wait for the next WAL record."""
 
-IN_ORDER = frozenset({SEQUENTIAL, CAUSAL, SESSION})
+ORDERED_LEVELS = frozenset({SEQUENTIAL, CAUSAL, SESSION})
 """The consistency levels at which a session's operations must take effect in order, even on
 different keys.
 """
 
-ONE_BY_ONE = {"mget": b"GET", "mset": b"SET"}
+SINGLE_KEY_COMMANDS = {"mget": b"GET", "mset": b"SET"}
 """The single-key form of each `per_key` command that has a different name."""
 
 REPLY_TOO_LARGE = "ERR the reply would exceed %d bytes: request fewer keys at a time"
-NOT_READ = (
+READ_REPLY_DROPPED = (
     b"-TRYAGAIN too many large replies are pending on this node: nothing was done; request fewer "
     b"keys at a time\r\n"
 )
@@ -115,11 +115,11 @@ class KeyedReplica(KeyedReplicaBase):
         self.machine = machine
         self.semantics = semantics
         self.bounds = self.context.bounds
-        self.run_bytes = self.bounds.register_bytes // BATCH_BUDGET_DIVISOR
+        self.max_batch_output_bytes = self.bounds.register_bytes // BATCH_BUDGET_DIVISOR
         """The limit on the estimated size of the values and replies of one batch."""
-        self.large_bytes = self.run_bytes
+        self.large_bytes = self.max_batch_output_bytes
         """The size above which a reply counts towards the limit on buffered replies."""
-        self.small_bytes = self.bounds.register_bytes // SMALL_BATCH_DIVISOR
+        self.small_batch_bytes = self.bounds.register_bytes // SMALL_BATCH_DIVISOR
         self.runs: dict[int, KeyedRequest] = {}
         """The unanswered requests, oldest first."""
         self.internal_operations = 0
@@ -136,7 +136,7 @@ class KeyedReplica(KeyedReplicaBase):
         """The total size of the unanswered commands."""
         self.marks: deque[tuple[int, SpanContext]] = deque(maxlen=MAX_TRACE_MARKS)
         """The (time added, span context) of each traced write that the next WAL record belongs to."""
-        self.kept_bytes = 0
+        self.buffered_reply_bytes = 0
         """The total size of the large replies that wait for the rest of their request."""
         self.key_listings = Listings(self)
         self.reclaimer = ExpiryReclaimer(self)
@@ -155,7 +155,7 @@ class KeyedReplica(KeyedReplicaBase):
             if error is not None:
                 return error
             makes = self._estimate_bytes(route, args, keys)
-            if run.validated and run.output_bytes + makes > self.run_bytes:
+            if run.validated and run.output_bytes + makes > self.max_batch_output_bytes:
                 return OVERLOADED
             run.output_bytes += makes
         run.validated.append((route, args, keys))
@@ -167,7 +167,7 @@ class KeyedReplica(KeyedReplicaBase):
         """Return the error reply if this keyspace does not support the command, else None."""
         if route.name == "mset" and len(args) % 2 == 0:
             return wrong_arity(route.command)
-        error = self.semantics.too_large(args, keys, self._holds)
+        error = self.semantics.too_large(args, keys, self._has_key)
         if error and not (run.connection.importing and self._may_import(error, args)):
             return error
         if "basic" in route.command.flags and len(args) <= 3:
@@ -195,7 +195,7 @@ class KeyedReplica(KeyedReplicaBase):
         place = f"keyspace '{self.keyspace_name}' ({self.protocol.name})"
         return resp.error(f"ERR {name} is not supported in {place}: {reason}")
 
-    def _holds(self, key: bytes) -> bool:
+    def _has_key(self, key: bytes) -> bool:
         """Return whether the key exists on this replica."""
         cell = self.machine.get(CLIENT + key)
         return cell is not None and self._exists(cell)
@@ -252,7 +252,7 @@ class KeyedReplica(KeyedReplicaBase):
     def _may_begin(self, run: CommandGroup) -> bool:
         """Return whether the memory budget, the WAL backlog and the clock check allow a batch to start."""
         full = self.context.keyed_output_bytes >= self.bounds.register_bytes
-        if (full and run.output_bytes + run.size > self.small_bytes) or self.context.clock_unchecked:
+        if (full and run.output_bytes + run.size > self.small_batch_bytes) or self.context.clock_unchecked:
             return False
         return not self.jobs.behind or not any(
             "write" in route.command.flags for route, _, _ in run.validated
@@ -264,15 +264,15 @@ class KeyedReplica(KeyedReplicaBase):
         self.context.keyed_output_bytes += run.output_bytes + run.size
         # CRDT operations run locally and so are in order anyway. Register operations could overtake each
         # other.
-        owner.in_order = run.level in IN_ORDER and self.semantics.kind == "register"
+        owner.in_order = run.level in ORDERED_LEVELS and self.semantics.kind == "register"
         for slot, (route, args, keys) in enumerate(run.validated):
             writes = "write" in route.command.flags
             if len(keys) == 1:
                 self._begin(KeyedSubRequest(owner, slot, keys[0], args, writes))
                 continue
-            owner.in_order = owner.in_order or run.output_bytes > self.run_bytes
+            owner.in_order = owner.in_order or run.output_bytes > self.max_batch_output_bytes
             gather = ReplyMerger(route.name, writes, [b""] * len(keys), len(keys))
-            name = ONE_BY_ONE.get(route.name, args[0])
+            name = SINGLE_KEY_COMMANDS.get(route.name, args[0])
             for position, key in enumerate(keys):
                 key_args = [name, key, args[2 + 2 * position]] if route.name == "mset" else [name, key]
                 self._begin(KeyedSubRequest(owner, slot, key, key_args, writes, gather, position))
@@ -306,7 +306,7 @@ class KeyedReplica(KeyedReplicaBase):
             payload=self.semantics.payload(owner.run.connection.protocol, [part.args], part.key),
             writes=part.writes,
             level=owner.run.level,
-            token=owner.run.connection.tokens.get(self.number) or self._floor(),
+            token=owner.run.connection.tokens.get(self.number) or self._min_read_token(),
             read_quorum=owner.quorums[0],
             write_quorum=owner.quorums[1],
         )
@@ -359,7 +359,7 @@ class KeyedReplica(KeyedReplicaBase):
             self.reclaimer.rescan()
         super().apply_view(view)
 
-    def _floor(self) -> bytes:
+    def _min_read_token(self) -> bytes:
         """Return one session token that covers all the data migrated into the group."""
         token = b""
         for each in self.min_read_tokens:
@@ -390,7 +390,7 @@ class KeyedReplica(KeyedReplicaBase):
             payload=self.semantics.payload(2, [[b"EXISTS", b""]], b""),
             writes=False,
             level=run.level,
-            token=tokens.get(self.number) or self._floor(),
+            token=tokens.get(self.number) or self._min_read_token(),
         )
         return self.execute_internal(operation, then)
 
@@ -415,7 +415,7 @@ class KeyedReplica(KeyedReplicaBase):
             payload=self.semantics.payload(2, [[EXPORT_KEY, key]], key),
             writes=False,
             level=self.guarantees.levels[0],
-            token=token or self._floor(),
+            token=token or self._min_read_token(),
             read_quorum=quorum,
         )
         self.execute_internal(operation, then)
@@ -458,7 +458,7 @@ class KeyedReplica(KeyedReplicaBase):
     def _answer(self, part: KeyedSubRequest, answer: bytes) -> None:
         owner = part.owner
         if len(answer) > self.large_bytes:
-            answer = self._keep(part, answer)
+            answer = self._buffer_large_reply(part, answer)
         gather = part.gather
         if gather is not None:
             gather.answers[part.position] = answer
@@ -471,16 +471,16 @@ class KeyedReplica(KeyedReplicaBase):
         if not owner.missing:
             self._deliver(owner, owner.answers)
 
-    def _keep(self, part: KeyedSubRequest, answer: bytes) -> bytes:
+    def _buffer_large_reply(self, part: KeyedSubRequest, answer: bytes) -> bytes:
         """Account for a large reply and return it, or return an error if too many are buffered already.
 
         The size of a value that this replica lacks is not known before its reply arrives.
         """
         owner = part.owner
-        if self.kept_bytes + len(answer) > self.bounds.waiting_bytes:
-            return REPLY_DROPPED if part.writes else NOT_READ
+        if self.buffered_reply_bytes + len(answer) > self.bounds.waiting_bytes:
+            return REPLY_DROPPED if part.writes else READ_REPLY_DROPPED
         owner.kept += len(answer)
-        self.kept_bytes += len(answer)
+        self.buffered_reply_bytes += len(answer)
         return answer
 
     def _deliver(self, owner: KeyedRequest, answers: list[bytes]) -> None:
@@ -488,7 +488,7 @@ class KeyedReplica(KeyedReplicaBase):
         run = owner.run
         del self.runs[owner.number]
         self.waiting_bytes -= run.size
-        self.kept_bytes -= owner.kept
+        self.buffered_reply_bytes -= owner.kept
         if owner.begun:
             self.context.keyed_output_bytes -= run.output_bytes + run.size
             if self.held:
@@ -641,7 +641,9 @@ class KeyedReplica(KeyedReplicaBase):
             f"{self.waiting_bytes} bytes wait, and those of runs are others"
         )
         kept = sum(owner.kept for owner in self.runs.values())
-        assert self.kept_bytes == kept, f"{self.kept_bytes} bytes of answers are counted, {kept} are kept"
+        assert self.buffered_reply_bytes == kept, (
+            f"{self.buffered_reply_bytes} bytes of answers are counted, {kept} are kept"
+        )
         assert len(self.core_callbacks) - self.internal_operations == sum(
             len(owner.in_flight) for owner in self.runs.values()
         ), "operations are under way that belong to no run, or are no more"

@@ -29,7 +29,7 @@ from comity.store.batches import Batch, decode_batch, decode_proposal
 from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.snapshots import SnapshotChunkData
 
-WORD_BYTES, BATCH_BYTES = 5, 1024
+ARGUMENT_OVERHEAD_BYTES, BATCH_BYTES = 5, 1024
 """Upper bounds on the encoding overhead of one command argument and of one batch."""
 
 
@@ -55,7 +55,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         super().__init__(context, clients, peers, jobs, number, name, protocol, core, machine)
         self.signed_requests = SignedRequests(self.context, self.clients, self.core, self.key)
         self._members = self.core.members
-        self._opening: SnapshotRead | None = None
+        self._pending_checkpoint_read: SnapshotRead | None = None
         self._expiry_checked_ns = 0
 
     # -- ordinary clients
@@ -131,10 +131,13 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         if self.core.members is not self._members:
             self._members = self.core.members
             self.peers.members_changed()
-        if self._opening is not None and self.machine.flushed >= self._opening.snapshot:
-            self._read(self._opening)
-            self._opening = None
-        elif self._opening is not None and not self.committed:
+        if (
+            self._pending_checkpoint_read is not None
+            and self.machine.flushed >= self._pending_checkpoint_read.snapshot
+        ):
+            self._read(self._pending_checkpoint_read)
+            self._pending_checkpoint_read = None
+        elif self._pending_checkpoint_read is not None and not self.committed:
             self.jobs.flush_soon()
         return more
 
@@ -172,7 +175,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         if isinstance(request, SnapshotWrite):
             super().snapshot(request)
         elif request.peer == SELF and not request.cursor:
-            self._opening = request
+            self._pending_checkpoint_read = request
             self.context.dirty[self.key] = None
         else:
             self._read(request)
@@ -228,4 +231,4 @@ def batches_of(request: Request) -> list[Batch]:
 
 
 def _size(args: list[bytes]) -> int:
-    return sum(map(len, args)) + WORD_BYTES * len(args)
+    return sum(map(len, args)) + ARGUMENT_OVERHEAD_BYTES * len(args)

@@ -18,7 +18,7 @@ from comity.store.commands.eviction import NAME
 from comity.store.layout import HASH_BYTES, Cell
 from comity.store.write_back_cache import weight_of
 
-SAMPLE = 64
+SAMPLE_KEYS = 64
 MAX_SAMPLES = 16
 """The maximum number of samples for one eviction command."""
 EVICT_ONE_IN = 4
@@ -36,7 +36,7 @@ class Eviction:
         self.budget: MemoryBudget | None = None
         """The keyspace's memory budget, or None if it has no limit."""
         self.policy = "noeviction"
-        self._draws = 0
+        self._samples_taken = 0
         self._in_flight = False
 
     def configure(self, budget: MemoryBudget | None) -> None:
@@ -102,10 +102,10 @@ class Eviction:
         """Sample keys from a pseudo-random position in hash order, and return those that the policy ranks
         lowest.
         """
-        self._draws += 1
+        self._samples_taken += 1
         context = self.machine.context
-        start = xxh3_64_intdigest(b"%d" % self._draws) if context.keys > SAMPLE else 0
-        found = [(place[HASH_BYTES:], cell) for place, cell in islice(context.walk(start), SAMPLE)]
+        start = xxh3_64_intdigest(b"%d" % self._samples_taken) if context.keys > SAMPLE_KEYS else 0
+        found = [(place[HASH_BYTES:], cell) for place, cell in islice(context.walk(start), SAMPLE_KEYS)]
         if self.policy.startswith("volatile"):
             found = [(key, cell) for key, cell in found if cell[2]]
             if not found and (first := context.expiry.first()) is not None:

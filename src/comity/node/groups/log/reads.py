@@ -49,7 +49,7 @@ class ReadPipeline:
         self.awaiting_apply: list[tuple[int, int, list[CommandGroup]]] = []
         """The reads that wait for the log to be applied, as (index, expiry cutoff in Unix ms, reads)."""
         self.linger = BatchLinger()
-        self.blocked_ns = 0
+        self.next_round_ns = 0
         """The earliest time for the next round, after the core has rejected one."""
 
     @property
@@ -72,7 +72,7 @@ class ReadPipeline:
             self.waiting.append(run)
             if len(self.waiting) >= self.context.bounds.commands_waiting:
                 log.admission_epoch = STALE  # Make admission notice that the queue is full.
-        elif log.min_read_tokens and (floor := self._floor()):
+        elif log.min_read_tokens and (floor := self._min_read_index()):
             connection.begin(READ, log.number, run.count)
             self.awaiting_apply.append((floor, 0, [run]))
         elif (
@@ -88,7 +88,7 @@ class ReadPipeline:
             self.clients.read_bytes += log.machine.visited_bytes
             self.clients.answer_reads(connection, run.commands, replies)
 
-    def _floor(self) -> int:
+    def _min_read_index(self) -> int:
         """Return the log index that covers the keys migrated into this group, which reads must wait for, or 0
         once it is applied.
         """
@@ -108,7 +108,7 @@ class ReadPipeline:
     def start_round(self, now_ns: int) -> None:
         """Start a ReadIndex round for the waiting reads, if one may start now."""
         self.linger.tick(now_ns, len(self.waiting))
-        if not self.waiting or self.held or now_ns < self.blocked_ns:
+        if not self.waiting or self.held or now_ns < self.next_round_ns:
             return
         runs, self.waiting = self.waiting, []
         for run in runs:
@@ -129,7 +129,7 @@ class ReadPipeline:
         if not isinstance(outcome, ReadAt):
             # Reads have no effect, so retry them until their deadline.
             self.waiting = found.runs + self.waiting
-            self.blocked_ns = self.context.now_ns + REFUSED_WAIT_NS
+            self.next_round_ns = self.context.now_ns + REFUSED_WAIT_NS
             return
         if self.context.tracer.open:
             for trace in [run.trace for run in found.runs if run.connection.trace and run.trace]:
@@ -227,7 +227,7 @@ class ReadPipeline:
         self.waiting, self.awaiting_apply = [], []
         self.clients.requeue(runs)
 
-    def history_replaced(self) -> None:
+    def on_history_replaced(self) -> None:
         """Move the reads that wait for an index back to the next ReadIndex round, because a snapshot has
         replaced the log's history.
         """
@@ -240,7 +240,7 @@ class ReadPipeline:
         """Return the time at which a round must be started or retried."""
         if self.round is not None:
             return self.round.started_ns + ROUND_TIMEOUT_NS
-        return max(self.blocked_ns, self.context.now_ns) if self.waiting and not self.held else NEVER
+        return max(self.next_round_ns, self.context.now_ns) if self.waiting and not self.held else NEVER
 
     def oldest_ns(self) -> int:
         """Return the arrival time of the oldest unanswered read, or `NEVER` if there is none."""

@@ -91,7 +91,7 @@ class LogReplica(LogReplicaBase):
         self._deferred_turns = 0
         self._throttled = False
         self._undecided_checked_ns = 0
-        self._faults = 0
+        self._logged_faults = 0
 
     # -- commands
 
@@ -185,7 +185,7 @@ class LogReplica(LogReplicaBase):
             self.context.changes.invalidate_all()  # Cached keys may go stale while there is no leader.
         self.leader = leader
         self.writes.leader_changed()
-        self.reads.blocked_ns = 0
+        self.reads.next_round_ns = 0
         self.reads.release()
 
     # -- apply
@@ -247,8 +247,8 @@ class LogReplica(LogReplicaBase):
                 jobs.applied(0)
         if self.traced_entries:
             self.entries.applied(machine.applied)
-        if machine.faults > self._faults:
-            self._faults = machine.faults
+        if machine.faults > self._logged_faults:
+            self._logged_faults = machine.faults
             self.context.log_event("command failed", group=self.name, fault=machine.fault)
         if self.reads.awaiting_apply:
             self.reads.release()
@@ -280,9 +280,9 @@ class LogReplica(LogReplicaBase):
         self.committed_bytes = sum(len(entry.payload) for entry in self.committed)
         self.core.snapshot_installed(now_ns, index)
         last = self.machine.last_sequence(self.context.node, self.context.incarnation)
-        self.writes.installed(last, replaces)
+        self.writes.on_snapshot_installed(last, replaces)
         if replaces:
-            self.reads.history_replaced()
+            self.reads.on_history_replaced()
             self.clients.reset_covered_reads()
         self.machine.invalidate_migrations()
         self.context.backup_buffer.drop(self.number)

@@ -20,7 +20,7 @@ from comity.protocols.byzantine.messages import BLOCK_REQUESTS, Request, read
 from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Batch
 
-KEPT_BYTES, ANSWER_BYTES = 64 << 20, 1024
+REPLY_CACHE_BYTES, ANSWER_BYTES = 64 << 20, 1024
 """The size limit of the reply cache, and the overhead that is counted for each entry."""
 MAX_UNVERIFIED = 4 * BLOCK_REQUESTS
 FORGED = b"-NOPERM this order is not signed by a client of the charter in force: see comity charter show\r\n"
@@ -49,7 +49,7 @@ class SignedRequests:
         self.waiting: dict[bytes, list[CommandGroup]] = {}
         """The commands that wait for each request, by request digest, oldest first."""
         self.kept: OrderedDict[bytes, SignedReply] = OrderedDict()
-        self.kept_bytes = 0
+        self.reply_cache_bytes = 0
         self._replies: dict[bytes, bytes] = {}
         """The signed form of each cached reply that a client has requested, kept so that a malicious client
         cannot force repeated signing.
@@ -58,7 +58,7 @@ class SignedRequests:
     def submit(self, run: CommandGroup, request: Request) -> None:
         """Queue a client's signed request for verification, or reject it if the queue is full."""
         size = sum([len(each.payload) for _, each in self.unchecked])
-        if len(self.unchecked) >= MAX_UNVERIFIED or size > KEPT_BYTES:
+        if len(self.unchecked) >= MAX_UNVERIFIED or size > REPLY_CACHE_BYTES:
             self.clients.deliver_error([run], OVERLOADED)
             return
         self.unchecked.append((run, request))
@@ -116,10 +116,10 @@ class SignedRequests:
         if digest in self.kept:
             return
         signed_reply = self.kept[digest] = SignedReply(digest, height, replies, self.context.node)
-        self.kept_bytes += _size(signed_reply)
-        while self.kept_bytes > KEPT_BYTES and len(self.kept) > 1:
+        self.reply_cache_bytes += _size(signed_reply)
+        while self.reply_cache_bytes > REPLY_CACHE_BYTES and len(self.kept) > 1:
             _, oldest = self.kept.popitem(last=False)
-            self.kept_bytes -= _size(oldest)
+            self.reply_cache_bytes -= _size(oldest)
             self._replies.pop(oldest.request, None)
         if runs := self.waiting.pop(digest, None):
             self.clients.deliver(runs, [self._reply(signed_reply)] * len(runs))

@@ -196,8 +196,8 @@ class WritePipeline:
         self.linger.tick(now_ns, self.waiting)
         if self.pending or self.closed or self.waiting:
             self._close_batches(leader)
-        if leader == self.context.node and self.context.at_barrier is not None:
-            self.context.at_barrier[self.log.key] = None
+        if leader == self.context.node and self.context.groups_at_barrier is not None:
+            self.context.groups_at_barrier[self.log.key] = None
         elif leader == self.context.node:
             self._propose(now_ns)
         elif leader and self.pending:
@@ -327,7 +327,7 @@ class WritePipeline:
         """Propose the batches as one log entry."""
         stamp = self.context.wall_ms  # The state machine ignores a stamp that is behind the log's time.
         request = self.context.next_request_id()
-        self.log.core_callbacks[request] = partial(self._proposed, own, origins)
+        self.log.core_callbacks[request] = partial(self._on_proposal_outcome, own, origins)
         self.log.core.propose(now_ns, request, encode_proposal(stamp, batches, self.context.format))
 
     def _forward(self, leader: int, now_ns: int) -> None:
@@ -382,11 +382,13 @@ class WritePipeline:
 
     # -- outcomes
 
-    def _proposed(self, own: list[InflightBatch], origins: list[Forwarded], outcome: Outcome) -> None:
+    def _on_proposal_outcome(
+        self, own: list[InflightBatch], origins: list[Forwarded], outcome: Outcome
+    ) -> None:
         """Handle the core's answer to a proposal that held local and forwarded batches."""
         if isinstance(outcome, Refused):
             if own:
-                self._refused(own)
+                self._on_proposal_refused(own)
             if outcome.reason == REASON_NOT_LEADER:
                 decline = messages.encode(messages.NotLeader(outcome.leader))
                 for peer in dict.fromkeys([each.peer for each in origins]):
@@ -405,7 +407,7 @@ class WritePipeline:
             if marks and outcome.index:
                 self.entries.begin(outcome.index, marks)
 
-    def _refused(self, own: list[InflightBatch]) -> None:
+    def _on_proposal_refused(self, own: list[InflightBatch]) -> None:
         for pending in own:
             pending.refused = True
         for pending in self.pending.values():
@@ -454,7 +456,7 @@ class WritePipeline:
         self.draining = bool(self.pending)
         self.clients.requeue(runs)
 
-    def installed(self, last: int, replaces: bool) -> None:
+    def on_snapshot_installed(self, last: int, replaces: bool) -> None:
         """After a snapshot was installed, report the batches up to sequence number `last` as indeterminate:
         it contains their effects but not their replies. `replaces` means that it discarded the log's history.
         """
@@ -463,7 +465,7 @@ class WritePipeline:
         if replaces:
             # The next batch cannot follow one that was applied only in the discarded history.
             self.answered = last
-            self._relink()
+            self._relink_batches()
 
     # -- timers
 
@@ -516,10 +518,10 @@ class WritePipeline:
             if pending.trace is not None:
                 self.context.tracer.end(pending.trace, "timed out")
         if abandoned or reduced:
-            self._relink()
+            self._relink_batches()
         self._expire_waiting(limit)
 
-    def _relink(self) -> None:
+    def _relink_batches(self) -> None:
         """Re-encode the batches in flight, so that none names an abandoned batch as its predecessor."""
         after = self.answered
         self.resend_wait_ns = self.bounds.resend_ns

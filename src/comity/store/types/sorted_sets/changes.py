@@ -27,7 +27,7 @@ from comity.store.types.sorted_sets.order import (
 )
 from comity.store.values.value import SORTED_SET
 
-_NONE: frozenset[bytes] = frozenset()
+_NO_OPTIONS: frozenset[bytes] = frozenset()
 _OPTIONS = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
 NOT_A_NUMBER = b"ERR resulting score is not a number (NaN)"
 
@@ -38,7 +38,7 @@ def options_of(args: list[bytes]) -> tuple[frozenset[bytes], list[bytes]]:
     while at < len(args) and args[at].upper() in _OPTIONS:
         at += 1
     if at == 2 and not len(args) % 2:
-        return _NONE, args[2:]
+        return _NO_OPTIONS, args[2:]
     options, pairs = frozenset(word.upper() for word in args[2:at]), args[at:]
     if len(pairs) % 2 or not pairs:
         raise syntax_error()
@@ -154,7 +154,7 @@ def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Score
     return found if lowest else found[::-1]
 
 
-def _popped(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
+def _pop_command(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
     if len(args) > 3:
         raise arity_error(args[0])
     count = 1
@@ -170,12 +170,12 @@ def _popped(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
 
 def zpopmin(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZPOPMIN: remove and return the members with the lowest scores."""
-    return _popped(ctx, args, lowest=True)
+    return _pop_command(ctx, args, lowest=True)
 
 
 def zpopmax(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZPOPMAX: remove and return the members with the highest scores."""
-    return _popped(ctx, args, lowest=False)
+    return _pop_command(ctx, args, lowest=False)
 
 
 def zmpop(ctx: CommandContext, args: list[bytes]) -> bytes:

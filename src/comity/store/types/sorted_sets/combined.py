@@ -177,46 +177,46 @@ def zintercard(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 # fmt: off
 _SLOW = "the sorted sets are large"
-_ALL = "O(N log N) in the members of all inputs"
-_SMALLEST = "O(N*M + R log R), N members of the smallest of M sets, R of the result"
-_FIRST = "O(N*M + R log R), N members of the first of M sets, R of the result"
+_UNION_COMPLEXITY = "O(N log N) in the members of all inputs"
+_INTERSECTION_COMPLEXITY = "O(N*M + R log R), N members of the smallest of M sets, R of the result"
+_DIFFERENCE_COMPLEXITY = "O(N*M + R log R), N members of the first of M sets, R of the result"
 _STORE = ("OW update", "RO access")
 _OPTIONS = "[WEIGHTS weight...] [AGGREGATE SUM|MIN|MAX]"
 COMMANDS = (
     command(
         f"ZUNION numkeys key... {_OPTIONS} [WITHSCORES]", -3, "readonly movablekeys", zunion, "sorted-set",
-        "6.2.0", "Return the union of sorted sets", numkeys_at=1, access=READ, complexity=_ALL,
+        "6.2.0", "Return the union of sorted sets", numkeys_at=1, access=READ, complexity=_UNION_COMPLEXITY,
         slow_on=_SLOW,
     ),
     command(
         f"ZINTER numkeys key... {_OPTIONS} [WITHSCORES]", -3, "readonly movablekeys", zinter, "sorted-set",
         "6.2.0", "Return the intersection of sorted sets", numkeys_at=1, access=READ,
-        complexity=_SMALLEST, slow_on=_SLOW,
+        complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW,
     ),
     command(
         "ZDIFF numkeys key... [WITHSCORES]", -3, "readonly movablekeys", zdiff, "sorted-set", "6.2.0",
         "Return the difference of sorted sets", numkeys_at=1, access=READ,
-        complexity=_FIRST, slow_on=_SLOW,
+        complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW,
     ),
     command(
         f"ZUNIONSTORE destination numkeys key... {_OPTIONS}", -4, "write denyoom movablekeys", zunionstore,
         "sorted-set", "2.0.0", "Store the union of sorted sets", key=(1, -1, 1), numkeys_at=2,
-        access=_STORE, complexity=_ALL, slow_on=_SLOW,
+        access=_STORE, complexity=_UNION_COMPLEXITY, slow_on=_SLOW,
     ),
     command(
         f"ZINTERSTORE destination numkeys key... {_OPTIONS}", -4, "write denyoom movablekeys", zinterstore,
         "sorted-set", "2.0.0", "Store the intersection of sorted sets", key=(1, -1, 1), numkeys_at=2,
-        access=_STORE, complexity=_SMALLEST, slow_on=_SLOW,
+        access=_STORE, complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW,
     ),
     command(
         "ZDIFFSTORE destination numkeys key...", -4, "write denyoom movablekeys", zdiffstore, "sorted-set",
         "6.2.0", "Store the difference of sorted sets", key=(1, -1, 1),
-        numkeys_at=2, access=_STORE, complexity=_FIRST, slow_on=_SLOW,
+        numkeys_at=2, access=_STORE, complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW,
     ),
     command(
         "ZINTERCARD numkeys key... [LIMIT limit]", -3, "readonly movablekeys", zintercard, "sorted-set",
         "7.0.0", "Count the members of the intersection of sorted sets", numkeys_at=1, access=READ,
-        complexity=_SMALLEST, slow_on=_SLOW,
+        complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW,
     ),
 )
 # fmt: on

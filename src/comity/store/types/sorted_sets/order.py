@@ -28,8 +28,8 @@ Scored = tuple[bytes, float]
 _double = Struct(">d")
 _word = Struct(">Q")
 _SIGN = 1 << 63
-_ALL = (1 << 64) - 1
-_ABOVE = [bytes((first | 128,)) for first in range(128)]
+_ALL_BITS = (1 << 64) - 1
+_SORTABLE_FIRST_BYTE = [bytes((first | 128,)) for first in range(128)]
 """Maps the first byte of a non-negative double to the first byte of its sortable form."""
 
 NOT_A_RANGE = b"ERR min or max is not a float"
@@ -42,15 +42,15 @@ def sortable(score: float, after: int = 0) -> bytes:
     """
     packed = _double.pack(score + 0.0)
     if packed[0] < 128 and not after:
-        return _ABOVE[packed[0]] + packed[1:]
+        return _SORTABLE_FIRST_BYTE[packed[0]] + packed[1:]
     word = int.from_bytes(packed, "big")
-    return ((word ^ (_ALL if word & _SIGN else _SIGN)) + after).to_bytes(SCORE_BYTES, "big")
+    return ((word ^ (_ALL_BITS if word & _SIGN else _SIGN)) + after).to_bytes(SCORE_BYTES, "big")
 
 
 def score_of(place: bytes) -> float:
     """Decode the score from a key of the score-ordered tree."""
     (word,) = _word.unpack_from(place)
-    (score,) = _double.unpack(_word.pack(word ^ (_SIGN if word & _SIGN else _ALL)))
+    (score,) = _double.unpack(_word.pack(word ^ (_SIGN if word & _SIGN else _ALL_BITS)))
     return float(score)
 
 
@@ -155,11 +155,11 @@ def by_string(order: Tree, low: bytes, high: bytes) -> tuple[int, int]:
         else:
             after = (text[:1] == b"(") == bool(outside)
             bound = text[1:] + (b"\0" if after else b"")
-            ends.append(_place_of(order, bound) if mixed else order.rank(score + bound))
+            ends.append(_rank_by_member(order, bound) if mixed else order.rank(score + bound))
     return ends[0], max(*ends)
 
 
-def _place_of(order: Tree, member: bytes) -> int:
+def _rank_by_member(order: Tree, member: bytes) -> int:
     """Binary-search for the rank of `member`, as if the set were ordered by member."""
     return bisect_left(range(len(order)), member, key=lambda place: order.at(place)[0][SCORE_BYTES:])
 

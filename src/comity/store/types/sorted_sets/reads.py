@@ -93,7 +93,7 @@ def zlexcount(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 # -- ranges, all of which are converted to a pair of ranks
 
-Ends = Callable[[Tree, bytes, bytes], tuple[int, int]]
+BoundsToRanks = Callable[[Tree, bytes, bytes], tuple[int, int]]
 
 
 def by_rank(order: Tree, first: bytes, last: bytes) -> tuple[int, int]:
@@ -101,11 +101,14 @@ def by_rank(order: Tree, first: bytes, last: bytes) -> tuple[int, int]:
     return window(len(order), integer(first), integer(last))
 
 
-_CHECKS: dict[Ends, Callable[[bytes, bytes], None]] = {by_score: check_scores, by_string: check_strings}
+_CHECKS: dict[BoundsToRanks, Callable[[bytes, bytes], None]] = {
+    by_score: check_scores,
+    by_string: check_strings,
+}
 
 
 def query_range(
-    ctx: CommandContext, args: list[bytes], at: int, ends: Ends, options: frozenset[bytes]
+    ctx: CommandContext, args: list[bytes], at: int, ends: BoundsToRanks, options: frozenset[bytes]
 ) -> tuple[list[Scored], bool]:
     """Run a range query on the key at index `at`, and return (members, whether WITHSCORES was given).
 
@@ -168,12 +171,12 @@ _BY_RANK = frozenset({b"WITHSCORES"})
 _BY_SCORE = frozenset({b"WITHSCORES", b"LIMIT"})
 _BY_STRING = frozenset({b"LIMIT"})
 _REVERSED = frozenset({b"REVERSED"})
-_STORED = frozenset({b"BYSCORE", b"BYLEX", b"REV", b"LIMIT"})
+_ZRANGESTORE_OPTIONS = frozenset({b"BYSCORE", b"BYLEX", b"REV", b"LIMIT"})
 
 
 def zrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGE: return a range of members by rank, score or lexicographical order."""
-    return members_reply(ctx, *query_range(ctx, args, 1, by_rank, _STORED | _BY_RANK))
+    return members_reply(ctx, *query_range(ctx, args, 1, by_rank, _ZRANGESTORE_OPTIONS | _BY_RANK))
 
 
 def zrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -203,7 +206,7 @@ def zrevrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def zrangestore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGESTORE: store a range of members."""
-    found, _ = query_range(ctx, args, 2, by_rank, _STORED)
+    found, _ = query_range(ctx, args, 2, by_rank, _ZRANGESTORE_OPTIONS)
     return store(ctx, args[1], found)
 
 
@@ -244,7 +247,7 @@ def zscan(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 _LOG = "O(log N) in the size of the set"
 _RANGE = "O(log N + M), M the members listed"
-_FROM = ("OW update", "RO access")
+_STORE_ACCESS = ("OW update", "RO access")
 COMMANDS = (
     command(
         "ZCARD key", 2, "readonly fast", zcard, "sorted-set", "1.2.0", "Count the members of a sorted set",
@@ -306,7 +309,7 @@ COMMANDS = (
     command(
         "ZRANGESTORE destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]", -5,
         "write denyoom", zrangestore, "sorted-set", "6.2.0", "Store a range of members", key=TWO_KEYS,
-        access=_FROM, complexity=_RANGE,
+        access=_STORE_ACCESS, complexity=_RANGE,
     ),
     command(
         "ZRANDMEMBER key [count [WITHSCORES]]", -2, "readonly", zrandmember, "sorted-set", "6.2.0",

@@ -24,12 +24,12 @@ from comity.store.types.streams.state import (
 from comity.store.values.value import STREAM, Value, new_value
 
 OLDEST, COUNTED, NEWEST = 15, 19, 21
-FORMS = (OLDEST, COUNTED, NEWEST)
+STREAM_RDB_TYPES = (OLDEST, COUNTED, NEWEST)
 """The RDB type bytes of streams. Later ones have more fields."""
 VERSION = 11
 """The RDB version of the newest stream encoding, which Redis 7.2 and later can read."""
 
-ENTRIES = 100
+ENTRIES_PER_LISTPACK = 100
 """The number of entries written to each listpack."""
 DELETED, SAME_FIELDS = 1, 2
 """The flags of a stream entry in a listpack."""
@@ -65,10 +65,10 @@ def _signed(number: int) -> int:
 def encode_stream(value: Value) -> bytes:
     """Encode a stream as a DUMP payload without the footer."""
     tree, metadata = value.trees[0], metadata_of(value)
-    starts = range(0, len(tree), ENTRIES)
+    starts = range(0, len(tree), ENTRIES_PER_LISTPACK)
     parts = [bytes((NEWEST,)), length(len(starts))]
     for start in starts:
-        spans = tree.spans(start, min(start + ENTRIES, len(tree)))
+        spans = tree.spans(start, min(start + ENTRIES_PER_LISTPACK, len(tree)))
         parts.append(_pack([pair for span in spans for pair in zip(*span, strict=True)]))
     first = tree.at(0)[0] if len(tree) else ZERO_ID
     parts += [

@@ -36,7 +36,7 @@ NODE_ENTRIES = 100
 """The number of entries in one node of a Redis stream. Approximate (`~`) trimming emulates these nodes."""
 
 UNBALANCED = b"ERR Unbalanced '%b' list of streams: for each stream key an ID or %b must be specified."
-SMALLER = b"ERR The ID specified in XADD is equal or smaller than the target stream top item"
+ID_TOO_SMALL = b"ERR The ID specified in XADD is equal or smaller than the target stream top item"
 
 
 class _Trim(NamedTuple):
@@ -83,7 +83,7 @@ def _trim_of(args: list[bytes], at: int) -> tuple[_Trim, int]:
     return trim, at
 
 
-def _trimmed(tree: Tree, trim: _Trim, added: int) -> int:
+def _trim_entries(tree: Tree, trim: _Trim, added: int) -> int:
     """Trim a stream that has had `added` entries in total, and return the number removed."""
     gone = max(0, len(tree) - trim.length if trim.length >= 0 else tree.rank(trim.min_id))
     if trim.limit >= 0:
@@ -108,7 +108,7 @@ def _new_id(ctx: CommandContext, text: bytes, last: bytes) -> bytes:
     if place <= last:
         if last == LAST_ID:
             raise CommandError(b"ERR The stream has exhausted the last possible ID, unable to add more items")
-        raise CommandError(SMALLER)
+        raise CommandError(ID_TOO_SMALL)
     return place
 
 
@@ -137,7 +137,7 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     tree.put(place, pack(fields))
     value.metadata = StreamMetadata(place, deleted, added + 1, groups, numbers)
     if trim is not _NO_TRIM:
-        _trimmed(tree, trim, added + 1)
+        _trim_entries(tree, trim, added + 1)
     ctx.save(args[1], value)
     ctx.signal_ready(args[1])
     return bulk(format_id(place))
@@ -153,7 +153,7 @@ def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     if ctx.value(args[1], STREAM) is None:
         return ZERO
     value = ctx.for_update(args[1], STREAM)
-    gone = _trimmed(value.trees[0], trim, metadata_of(value).added)
+    gone = _trim_entries(value.trees[0], trim, metadata_of(value).added)
     if gone:
         ctx.save(args[1], value)
     return count_of(gone)

@@ -10,11 +10,11 @@ from comity.store.types.elements import check_count
 from comity.store.types.streams.state import LAST_ID, ZERO_ID, Consumer, Group
 from comity.store.values.value import Value
 
-Delivered = tuple[int, int, int]
+DeliveryRecord = tuple[int, int, int]
 """(consumer number, time of the last delivery, delivery count)."""
 
 _pack = msgspec.msgpack.Encoder().encode
-_unpack = msgspec.msgpack.Decoder(Delivered).decode
+_unpack = msgspec.msgpack.Decoder(DeliveryRecord).decode
 
 
 class PendingEntries:
@@ -66,9 +66,9 @@ class PendingEntries:
         """Return up to `count` (-1 for all) of a consumer's pending IDs from `first` to `last`, inclusive."""
         return self._between(self._prefix_of(consumer.number), first, last, count)
 
-    def get(self, place: bytes) -> Delivered:
+    def get(self, place: bytes) -> DeliveryRecord:
         """Return the delivery record of the ID `place`, which must be pending."""
-        found: Delivered = _unpack(self.tree.get(self.prefix + place))
+        found: DeliveryRecord = _unpack(self.tree.get(self.prefix + place))
         return found
 
     def __contains__(self, place: bytes) -> bool:

@@ -51,7 +51,7 @@ def xack(ctx: CommandContext, args: list[bytes]) -> bytes:
     return number(done)
 
 
-def _of_group(ctx: CommandContext, key: bytes, name: bytes) -> tuple[Value, StreamMetadata, Group]:
+def _stream_and_group(ctx: CommandContext, key: bytes, name: bytes) -> tuple[Value, StreamMetadata, Group]:
     """Return a stream, its metadata and one of its groups for reading, or raise NOGROUP."""
     value = ctx.value(key, STREAM)
     group = None if value is None else metadata_of(value).groups.get(name)
@@ -71,7 +71,7 @@ def xpending(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise syntax_error()
     count = max(0, integer(args[at + 2]))
     first, last = parse_id_range(args[at], args[at + 1])
-    value, _, group = _of_group(ctx, args[1], args[2])
+    value, _, group = _stream_and_group(ctx, args[1], args[2])
     pel = PendingEntries(value, group)
     consumer = group.consumers.get(args[at + 3]) if len(args) == at + 4 else None
     if len(args) == at + 4 and consumer is None:
@@ -97,7 +97,7 @@ def xpending(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _pending_summary(ctx: CommandContext, args: list[bytes]) -> bytes:
-    value, _, group = _of_group(ctx, args[1], args[2])
+    value, _, group = _stream_and_group(ctx, args[1], args[2])
     pel = PendingEntries(value, group)
     if not len(pel):
         return array([ZERO, ctx.null, ctx.null, ctx.null_array])
@@ -113,7 +113,7 @@ def _pending_summary(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XCLAIM: transfer idle pending entries to a consumer."""
-    _of_group(ctx, args[1], args[2])
+    _stream_and_group(ctx, args[1], args[2])
     min_idle_ms = positive(args[4], b"ERR Invalid min-idle-time argument for XCLAIM")
     at = 5
     places = []
@@ -144,7 +144,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
                 last = parse_id(text)
     if not 0 <= when_ms <= ctx.now_ms:
         when_ms = ctx.now_ms
-    held_by, _, _ = _of_group(ctx, args[1], args[2])
+    held_by, _, _ = _stream_and_group(ctx, args[1], args[2])
     charge_removed(ctx, [b"" if just_id else held_by.trees[0].get(place) or b"" for place in places])
     value = ctx.for_update(args[1], STREAM)
     metadata = metadata_of(value)
@@ -189,7 +189,7 @@ def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
         else:
             raise syntax_error()
         at += 1
-    read, _, group = _of_group(ctx, args[1], args[2])
+    read, _, group = _stream_and_group(ctx, args[1], args[2])
     places, following = _claimable(ctx, read, group, first, count, min_idle_ms)
     charge_removed(ctx, [b"" if just_id else read.trees[0].get(place) or b"" for place in places])
     value = ctx.for_update(args[1], STREAM)
@@ -228,11 +228,11 @@ def _claimable(
 
 
 # fmt: off
-_EACH = "O(log N) for each ID"
+_PER_ID_COMPLEXITY = "O(log N) for each ID"
 COMMANDS = (
     command(
         "XACK key group id...", -4, "write fast removes", xack, "stream", "5.0.0",
-        "Acknowledge entries for a consumer group", key=ONE_KEY, access=UPDATE, complexity=_EACH,
+        "Acknowledge entries for a consumer group", key=ONE_KEY, access=UPDATE, complexity=_PER_ID_COMPLEXITY,
     ),
     command(
         "XPENDING key group [[IDLE min-idle-time] start end count [consumer]]", -3, "readonly timed",
@@ -242,13 +242,13 @@ COMMANDS = (
     command(
         "XCLAIM key group consumer min-idle-time id... [IDLE ms] [TIME unix-time-milliseconds] "
         "[RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]", -6, "write fast", xclaim, "stream", "5.0.0",
-        "Transfer idle pending entries to a consumer", key=ONE_KEY, access=UPDATE, complexity=_EACH,
+        "Transfer idle pending entries to a consumer", key=ONE_KEY, access=UPDATE, complexity=_PER_ID_COMPLEXITY,
         tips="nondeterministic_output",
     ),
     command(
         "XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]", -6, "write fast",
         xautoclaim, "stream", "6.2.0", "Scan for idle pending entries and transfer them to a consumer",
-        key=ONE_KEY, access=("RW delete",), complexity=_EACH, tips="nondeterministic_output",
+        key=ONE_KEY, access=("RW delete",), complexity=_PER_ID_COMPLEXITY, tips="nondeterministic_output",
     ),
 )
 # fmt: on

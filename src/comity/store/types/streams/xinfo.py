@@ -80,11 +80,13 @@ def _stream(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
     count = max(0, integer(args[5])) if len(args) == 6 else 10
     count = count or -1
     shown = array([entry(*each, ctx) for each in entries_between(tree, ZERO_ID, LAST_ID, count)])
-    groups = array([_full(ctx, value, name, group, count) for name, group in sorted(metadata.groups.items())])
+    groups = array(
+        [_full_group_reply(ctx, value, name, group, count) for name, group in sorted(metadata.groups.items())]
+    )
     return _fields({**common, "entries": shown, "groups": groups}, ctx)
 
 
-def _full(ctx: CommandContext, value: Value, name: bytes, group: Group, count: int) -> bytes:
+def _full_group_reply(ctx: CommandContext, value: Value, name: bytes, group: Group, count: int) -> bytes:
     pel = PendingEntries(value, group)
     names = {consumer.number: consumer_name for consumer_name, consumer in group.consumers.items()}
     pending = []
