@@ -239,7 +239,8 @@ class HistoryBuilder:
         elif event.type is EventType.INVOKE:
             if process in self._pending_by_process:
                 raise HistoryError(
-                    f"process {process} invokes {event.f} while its {self._pending_by_process[process].event.f} is "
+                    f"process {process} invokes {event.f} while its "
+                    f"{self._pending_by_process[process].event.f} is "
                     "still pending"
                 )
             if process in self._indeterminate:

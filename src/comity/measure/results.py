@@ -216,7 +216,7 @@ def _first_answer(runs: Iterable[Run], cut: Callable[[Observation], bool]) -> fl
                 ended = each.since_us + each.took_us if each.outcome == OK else 1 << 62
                 place = each.node, each.kind
                 first[place] = min(first.get(place, 1 << 62), ended)
-        worst = max(worst, *first.values())
+        worst = max([worst, *first.values()])
     return worst / 1000 if worst < 1 << 62 else -1.0
 
 

@@ -187,7 +187,8 @@ class Permissions:
     def _cache_decision(self, command: Command, scope: _CompiledSelector) -> None:
         """Cache what an allowed command implies, to speed up later checks."""
         whole = command.name.decode().lower() in scope.names and not command.subcommands
-        if not whole or command.name == b"CLIENT":
+        # These two commands wrap another command, which must be checked every time.
+        if not whole or command.name in (b"CLIENT", b"COMITY.AT"):
             return
         if scope.all_keys and scope.all_channels:
             self._always_allowed.add(command.name)

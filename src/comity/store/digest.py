@@ -13,7 +13,9 @@ from comity.store.meta import encode_buckets
 
 DIGEST_BYTES = 32
 MAX_SAMPLED_ITEMS, SAMPLED_BYTES = 100, 1 << 20
-"""A sample covers at most `MAX_SAMPLED_ITEMS` keys and `MAX_SAMPLED_ITEMS` elements of each, and about `SAMPLED_BYTES`."""
+"""A sample covers at most `MAX_SAMPLED_ITEMS` keys and `MAX_SAMPLED_ITEMS` elements of each, and
+about `SAMPLED_BYTES`.
+"""
 
 
 def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) -> bytes:

@@ -135,7 +135,8 @@ class Dask:
             self.notify(f"worker {worker} {change}; {len(self.threads_by_worker)} connected")
         if self.threads_by_worker and not self._compatible() and not self.has_succeeded:
             raise BackendMissing(
-                f"no worker has {self.code}; one has {self.incompatible[min(self.threads_by_worker)]}: install the "
+                f"no worker has {self.code}; one has "
+                f"{self.incompatible[min(self.threads_by_worker)]}: install the "
                 "same version on the workers and restart them"
             )
         if not self.threads_by_worker and self.cluster is not None:

@@ -91,7 +91,10 @@ def log_events(known=()):
     return {
         text
         for module, call, text in arguments
-        if callee(call).lstrip("_") in functions
+        if (
+            callee(call).lstrip("_") in functions
+            or (module.endswith(".event_log") and callee(call) == "record")
+        )
         and (text in known or not _OTHER_NOTES.search(_receiver(module, call)))
     }
 

@@ -27,7 +27,7 @@ def read_range(replica: Replica, *args: bytes) -> Any:
 
 
 def list_range(
-    replica: Replica, start: bytes = b"", end: bytes = b"\xff", limit: int = 3, *, backwards: bool = False
+    replica: Replica, start: bytes = b"", end: bytes = b"\xff" * 4, limit: int = 3, *, backwards: bool = False
 ) -> list[bytes]:
     """Return all keys in the range, following the cursor until the end."""
     found: list[bytes] = []

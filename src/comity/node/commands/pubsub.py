@@ -80,7 +80,7 @@ class PubSub(Commands):
 
     def _subscribe_handler(self, kind: str, subscribers: Subscribers) -> Handler:
         def subscribe(connection: Connection, args: list[bytes]) -> bytes | None:
-            if len(connection.subscriptions) + len(args) > MAX_SUBSCRIPTIONS:
+            if len(connection.subscriptions) + len(args) - 1 > MAX_SUBSCRIPTIONS:
                 return resp.error(f"ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels")
             if max(map(len, args[1:])) > MAX_CHANNEL_BYTES:
                 return CHANNEL_NAME_TOO_LONG

@@ -55,7 +55,8 @@ def _sync(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
         ),
         staleness=(
             "linearizable reads are never stale. Weaker reads return what the local replica has applied, "
-            f"which usually lags by one network message plus {_commit_notice_delay(options)}. On a partitioned replica, "
+            f"which usually lags by one network message plus {_commit_lag(options)}. "
+            "On a partitioned replica, "
             "the lag grows until the partition heals"
         ),
         minority=(
@@ -167,5 +168,5 @@ def _missing(options: PrimaryBackupOptions) -> str:
     return "missing on any backup" if options.loss_counts == EVERY else "missing on every reachable backup"
 
 
-def _commit_notice_delay(options: PrimaryBackupOptions) -> str:
+def _commit_lag(options: PrimaryBackupOptions) -> str:
     return "one event-loop iteration" if options.eager_commit else spelled(options.commit_notify_ns)

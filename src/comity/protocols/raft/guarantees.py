@@ -44,7 +44,8 @@ def promise(options: RaftOptions, replicas: int) -> Guarantees:
         ),
         staleness=(
             "linearizable reads are never stale. Weaker reads return what the local replica has applied, "
-            f"which usually lags by one network message plus {_commit_notice_delay(options)}. In a minority partition, "
+            f"which usually lags by one network message plus {_commit_lag(options)}. "
+            "In a minority partition, "
             "the lag grows until the partition heals"
         ),
         minority=(
@@ -60,5 +61,5 @@ def promise(options: RaftOptions, replicas: int) -> Guarantees:
     )
 
 
-def _commit_notice_delay(options: RaftOptions) -> str:
+def _commit_lag(options: RaftOptions) -> str:
     return "one event-loop iteration" if options.eager_commit else spelled(options.commit_notify_ns)

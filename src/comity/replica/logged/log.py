@@ -106,17 +106,17 @@ class Log:
         del self.entries[:drop]
         self.base = index
 
-    def compactable(self, index: int, held: int, keep_bytes: int, max_bytes: int) -> int:
+    def compactable(self, index: int, held: int, keep_bytes: int, most_bytes: int) -> int:
         """Return the highest index, at most `index`, up to which the log may be compacted.
 
         At least `keep_bytes` of entries are kept. Entries after index `held` are dropped only while the log
-        exceeds `max_bytes`.
+        exceeds `most_bytes`.
         """
         floor = self.base
         size_bytes = self.size_bytes
         for entry in self.entries[: index - self.base]:
             left = size_bytes - size_of(entry)
-            if left < keep_bytes or (floor >= held and size_bytes <= max_bytes):
+            if left < keep_bytes or (floor >= held and size_bytes <= most_bytes):
                 break
             size_bytes = left
             floor += 1

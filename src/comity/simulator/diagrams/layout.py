@@ -19,7 +19,8 @@ interactive page.
 """
 INSTANT_NS = 30_000
 LONG_GAP_NS = 10 * MILLISECOND_NS
-"""On a non-linear axis, time gaps far below `INSTANT_NS` get almost no width, and gaps above `LONG_GAP_NS` are
+"""On a non-linear axis, time gaps far below `INSTANT_NS` get almost no width, and gaps above
+`LONG_GAP_NS` are
 drawn as if they lasted `LONG_GAP_NS`.
 """
 

@@ -40,7 +40,8 @@ _TOKEN_SUBCOMMANDS = (
 
 COMMANDS = (
     command(
-        "AUTH [username] password", -2, f"connection {_COMMON_FLAGS} fast no_auth allow_busy secret", node_only,
+        "AUTH [username] password", -2, f"connection {_COMMON_FLAGS} fast no_auth allow_busy secret",
+        node_only,
         "connection", "1.0.0", "Authenticate with a password or an access token",
     ),
     command(

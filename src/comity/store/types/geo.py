@@ -411,7 +411,7 @@ def georadiusbymember(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 _SEARCH_COMPLEXITY = "O(N + log M), N members around the area"
 _REPLY_OPTIONS_SYNTAX = "[WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC]"
-_SEARCH_AREA_SYNTAX = "{FROMMEMBER member|FROMLONLAT longitude latitude} {BYRADIUS radius unit|BYBOX width height unit}"
+_AREA = "{FROMMEMBER member|FROMLONLAT longitude latitude} {BYRADIUS radius unit|BYBOX width height unit}"
 COMMANDS = (
     command(
         "GEOADD key [NX|XX] [CH] {longitude latitude member}...", -5, "write denyoom", geoadd, "geo",
@@ -431,31 +431,37 @@ COMMANDS = (
         "Return the distance between two members", key=ONE_KEY, access=READ,
     ),
     command(
-        f"GEOSEARCH key {_SEARCH_AREA_SYNTAX} [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]", -7,
+        f"GEOSEARCH key {_AREA} [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]", -7,
         "readonly", geosearch, "geo", "6.2.0", "List the members within an area", key=ONE_KEY, access=READ,
         complexity=_SEARCH_COMPLEXITY,
     ),
     command(
-        f"GEOSEARCHSTORE destination source {_SEARCH_AREA_SYNTAX} [ASC|DESC] [COUNT count [ANY]] [STOREDIST]", -8,
+        f"GEOSEARCHSTORE destination source {_AREA} [ASC|DESC] [COUNT count [ANY]] [STOREDIST]", -8,
         "write denyoom", geosearchstore, "geo", "6.2.0", "Store the members within an area", key=TWO_KEYS,
         access=("OW update", "RO access"), complexity=_SEARCH_COMPLEXITY,
     ),
     command(
-        f"GEORADIUS key longitude latitude radius unit {_REPLY_OPTIONS_SYNTAX}", -6, "write denyoom movablekeys stores",
-        georadius, "geo", "3.2.0", "Deprecated form of GEOSEARCH", key=ONE_KEY, access=READ, complexity=_SEARCH_COMPLEXITY,
+        f"GEORADIUS key longitude latitude radius unit {_REPLY_OPTIONS_SYNTAX}", -6,
+        "write denyoom movablekeys stores",
+        georadius, "geo", "3.2.0", "Deprecated form of GEOSEARCH", key=ONE_KEY, access=READ,
+        complexity=_SEARCH_COMPLEXITY,
     ),
     command(
-        f"GEORADIUSBYMEMBER key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5, "write denyoom movablekeys stores",
+        f"GEORADIUSBYMEMBER key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5,
+        "write denyoom movablekeys stores",
         georadiusbymember, "geo", "3.2.0", "Deprecated form of GEOSEARCH with FROMMEMBER", key=ONE_KEY,
         access=READ, complexity=_SEARCH_COMPLEXITY,
     ),
     command(
-        f"GEORADIUS_RO key longitude latitude radius unit {_REPLY_OPTIONS_SYNTAX}", -6, "readonly", georadius, "geo",
+        f"GEORADIUS_RO key longitude latitude radius unit {_REPLY_OPTIONS_SYNTAX}", -6, "readonly",
+        georadius, "geo",
         "3.2.10", "Read-only variant of GEORADIUS", key=ONE_KEY, access=READ, complexity=_SEARCH_COMPLEXITY,
     ),
     command(
-        f"GEORADIUSBYMEMBER_RO key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5, "readonly", georadiusbymember, "geo",
-        "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY, access=READ, complexity=_SEARCH_COMPLEXITY,
+        f"GEORADIUSBYMEMBER_RO key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5, "readonly",
+        georadiusbymember, "geo",
+        "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY, access=READ,
+        complexity=_SEARCH_COMPLEXITY,
     ),
 )
 # fmt: on

@@ -242,7 +242,8 @@ COMMANDS = (
     command(
         "XCLAIM key group consumer min-idle-time id... [IDLE ms] [TIME unix-time-milliseconds] "
         "[RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]", -6, "write fast", xclaim, "stream", "5.0.0",
-        "Transfer idle pending entries to a consumer", key=ONE_KEY, access=UPDATE, complexity=_PER_ID_COMPLEXITY,
+        "Transfer idle pending entries to a consumer", key=ONE_KEY, access=UPDATE,
+        complexity=_PER_ID_COMPLEXITY,
         tips="nondeterministic_output",
     ),
     command(
