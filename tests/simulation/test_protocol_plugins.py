@@ -109,7 +109,7 @@ BROKEN_PLUGINS = {
     "already has a protocol named 'raft'": ABD.replace('name="abd"', 'name="raft"'),
     "'quorum-eventual' is already": ABD.replace('name="abd"', 'name="quorum-eventual"'),
     "does not define wake": ABD.replace("def wake", "def woke"),
-    "TRIALS must be a tuple of Trial": ABD + "TRIALS = Trial()",
+    "TRIALS must be a tuple of SimProfile": ABD + "TRIALS = SimProfile()",
     "two mutants": ABD + "MUTANTS *= 2",
     "writeback, which Abd lacks": ABD.replace('"write_back"', '"writeback"'),
     "declares no MUTANTS": ABD + "del MUTANTS",

@@ -129,7 +129,8 @@ class Node:
         headroom = None
         if (tables := self._rocksdb) is not None:
             headroom = Headroom(path, lambda: tables.headroom_bytes() + host.jobs.pending_bytes)
-        addresses = {each.node: each.peer for each in settings.membership() if each.peer}
+        # Not `settings`, which lists only the initial members: a later member may have moved too.
+        addresses = {each.node: each.peer for each in self.settings.membership() if each.peer}
         driver = self.driver = AsyncioDriver(
             host, files, host.context.log_event, settings.peer, secret, self._tls, audit, headroom, addresses
         )

@@ -75,7 +75,7 @@ def _exports(module_name):
         for name, value in vars(module).items()
         if not name.startswith("_")
         and (
-            value.__module__ == module_name
+            (value.__module__, value.__name__) == (module_name, name)  # Aliases are listed separately.
             if inspect.isclass(value) or inspect.isfunction(value)
             else name.isupper() and re.search(rf"^{name}\b", source, re.MULTILINE)
         )
