@@ -29,7 +29,10 @@ class FallbackClock:
 
     def __init__(self) -> None:
         self._state = (time.time_ns() - time.monotonic_ns(), 0)
-        """The wall clock's lead at the last reading, and the time suspended. Threads replace both at once."""
+        """(wall minus monotonic time at the last reading, total time suspended).
+
+        The two values are one tuple so that a thread replaces both atomically.
+        """
 
     def __call__(self) -> int:
         """Return nanoseconds since an arbitrary point."""

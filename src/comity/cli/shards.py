@@ -38,7 +38,7 @@ def shards(keyspace: KeyspaceName = "", url: Url = "", as_json: AsJson = False) 
     rows = [row for each in known for row in _rows(each)]
     headings, *lines = aligned([HEADINGS, *rows])
     typer.secho(headings, dim=True)
-    for line in [*lines, *_notes(known), *_decisions(known)]:
+    for line in [*lines, *_migration_and_error_lines(known), *_decisions(known)]:
         typer.echo(line)
 
 
@@ -60,7 +60,7 @@ def _rows(known: KeyspaceStatus) -> list[tuple[object, ...]]:
         (
             known.name,
             shard["name"],
-            begins_at(known.info.get("partition", ""), shard["start"]),
+            format_shard_start(known.info.get("partition", ""), shard["start"]),
             ",".join(map(str, shard["nodes"])),
             shard["leader"] or "-",
             "-" if shard["keys"] is None else shard["keys"],
@@ -70,14 +70,14 @@ def _rows(known: KeyspaceStatus) -> list[tuple[object, ...]]:
     ]
 
 
-def begins_at(partition: str, start: object) -> str:
+def format_shard_start(partition: str, start: object) -> str:
     """Format a shard's first slot or first key. The first shard of a key range shows a dash."""
     if partition == "hash":
         return f"slot {start}"
     return str(start) or "-"
 
 
-def _notes(known: Sequence[KeyspaceStatus]) -> list[str]:
+def _migration_and_error_lines(known: Sequence[KeyspaceStatus]) -> list[str]:
     """Return lines about running migrations, queued migrations and errors."""
     notes = []
     for each in known:

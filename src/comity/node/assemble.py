@@ -17,7 +17,7 @@ from comity.node.auth.acl import AccessControl
 from comity.node.auth.acl_log import AclLog
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.command_info import CommandIndex, CommandInfo
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.drain import ClientDrain
 from comity.node.clients.manager import ClientManager
 from comity.node.commands.authentication import Authenticator
@@ -386,7 +386,7 @@ class _Upcalls:
     def dispatch(self, connection: Connection) -> None:
         self._node.client_input.dispatch(connection)
 
-    def run_local(self, request: CommandGroup) -> None:
+    def run_local(self, request: ClientRequest) -> None:
         self._node.local_commands.submit(request)
 
     def local_reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:

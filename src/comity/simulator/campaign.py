@@ -101,7 +101,7 @@ class Summary(msgspec.Struct, kw_only=True):
     faults: dict[str, int] = {}
     covered: CoverageTotals = msgspec.field(default_factory=CoverageTotals)
     protocol: str = ""
-    """The protocol whose mutants serve as the benchmark in `confidence`."""
+    """The protocol under test. `confidence` compares the run with its mutants (deliberate bugs)."""
 
     def add(self, result: Result, cpu_ns: int) -> None:
         """Add one seed's result. The summary does not depend on the order of the calls."""

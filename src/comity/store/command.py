@@ -92,7 +92,7 @@ class Command:
     slow_on: str = ""
     """The condition under which the command is slow, for the reference. Empty if there is none."""
     key_access: tuple[str, ...] = ()
-    """The Redis key specification flags of each key argument, such as "RW update"."""
+    """The flags of each Redis key specification, such as "RW update". A single entry covers all keys."""
     tips: tuple[str, ...] = ()
     """Redis command tips for proxies, as COMMAND INFO reports them."""
     subcommands: tuple[Command, ...] = ()

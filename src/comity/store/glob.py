@@ -13,7 +13,9 @@ from functools import lru_cache
 from comity.store.errors import CommandError
 
 MAX_PATTERN_BYTES = 4096
-"""Longer patterns can take minutes to compile, and a cached one takes about 100 times its own size."""
+"""The maximum length of a glob pattern. Longer patterns can take minutes to compile, and a cached one takes
+about 100 times its own size.
+"""
 MAX_COMPARISONS = 1 << 24
 """The limit on the key length times the number of `[...]` sets in one match. Reaching it takes a few tenths
 of a second.

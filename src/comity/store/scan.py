@@ -16,7 +16,7 @@ from comity.store.limits import ReplicatedLimits
 Walk = Callable[[int], Iterator[tuple[int, bytes, bytes]]]
 """Yields (hash, key, stored value) in hash order from a given hash, like `KeyedStore.walk`."""
 IsVisible = Callable[[bytes], bool]
-"""Returns True if clients see a key for a stored value, which may instead be a tombstone or expired."""
+"""A predicate on a stored value that returns False if the value is a tombstone or has expired."""
 
 LISTING = frozenset({"keys", "scan"})
 """The commands that take a pattern."""

@@ -16,7 +16,7 @@ from comity.checkers.history import History, Operation, Outcome, Process
 from comity.checkers.semantics import Semantics
 
 INITIAL = -1
-"""The writer position of a read that returned the initial value."""
+"""The sentinel in `RegisterHistory.writer` for a read that returned the initial value."""
 
 
 class ThinAirRead(NamedTuple):

@@ -107,9 +107,9 @@ class Closure:
         while node not in seen:
             seen.add(node)
             node = next(earlier for earlier, _, _ in self.before[node] if earlier in left)
-        return self._shortest_through(node, left)
+        return self._shortest_cycle_through(node, left)
 
-    def _shortest_through(self, start: int, left: set[int]) -> list[Step]:
+    def _shortest_cycle_through(self, start: int, left: set[int]) -> list[Step]:
         reached: dict[int, Step] = {}
         queue = [start]
         for node in queue:

@@ -75,7 +75,7 @@ class VisibilitySearch:
                 return None
             if self.first is None:
                 self.first = self._steps(violation)
-            ways.append((len(self.topology.added), _repairs(violation.guesses)))
+            ways.append((len(self.topology.added), _cycle_breaking_edge_sets(violation.guesses)))
             while not self._advance(ways):
                 ways.pop()
                 if not ways:
@@ -177,7 +177,7 @@ class VisibilitySearch:
         return steps
 
 
-def _repairs(guesses: list[Nodes]) -> list[list[Nodes]]:
+def _cycle_breaking_edge_sets(guesses: list[Nodes]) -> list[list[Nodes]]:
     """Return the alternative edge sets that could break a cycle, the one to try first at the end. Each keeps
     a prefix of the guessed edges and reverses the next one.
     """

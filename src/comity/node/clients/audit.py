@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from comity.node.clients.command_info import CommandInfo
-from comity.node.clients.connection import NO_GROUP, CommandGroup, Connection
+from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.runtime import messages
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
@@ -127,7 +127,7 @@ class AuditTrail:
         name = _printable(user)
         self.lines.append(Line(self.context.wall_ms, kind, name, address, what[:TEXT_BYTES], allowed))
 
-    def record_commands(self, request: CommandGroup) -> None:
+    def record_commands(self, request: ClientRequest) -> None:
         """Log the commands of a request that `comity-audit-commands` selects, before they are executed."""
         connection = request.connection
         # A proxied command is audited on the node that its client is connected to.

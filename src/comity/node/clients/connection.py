@@ -37,7 +37,7 @@ the commands behind that one are returned too.
 class Executor(Protocol):
     """A replication group, or a component of this node, that executes commands."""
 
-    def submit(self, request: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Execute a group of commands and reply to its connection, now or later."""
 
 
@@ -136,7 +136,7 @@ class Connection(msgspec.Struct, eq=False):
     """The session token for each group ID, which records how much of the group the client has observed."""
     retired_replica: Session | None = None
     """The replica that still owes this connection replies, although it no longer serves its group."""
-    pending_reads: CommandGroup | None = None
+    pending_reads: ClientRequest | None = None
     """The reads whose ReadIndex round has not started yet, so that more reads can join them."""
     covered_reads: int = 0
     """The number of reads at the head of `queue` that need no ReadIndex round once nothing is outstanding."""
@@ -242,7 +242,7 @@ class Connection(msgspec.Struct, eq=False):
         return self.partial_bytes + self.queued_bytes + (self.queue_bytes if self.queue else 0)
 
 
-class CommandGroup(msgspec.Struct, eq=False):
+class ClientRequest(msgspec.Struct, eq=False):
     """Consecutive commands of one connection that are dispatched and answered together."""
 
     connection: Connection
@@ -275,9 +275,9 @@ class CommandGroup(msgspec.Struct, eq=False):
 
 
 class _NoExecutor:
-    def submit(self, request: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         raise AssertionError("a command group that only awaits its reply was dispatched")
 
 
 NO_EXECUTOR: Executor = _NoExecutor()
-"""The executor of a `CommandGroup` that is never dispatched and only carries a delayed reply."""
+"""The executor of a `ClientRequest` that is never dispatched and only carries a delayed reply."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from heapq import nlargest
 
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import HotKey
@@ -41,7 +41,7 @@ class HotKeys:
         self._previous_window: tuple[dict[bytes, int], int] = ({}, 0)
         """The counts by key and the total number of samples in the previous window."""
 
-    def sample(self, request: CommandGroup) -> None:
+    def sample(self, request: ClientRequest) -> None:
         """Count an access to the first key of a request, and record the key's size if it is large."""
         if not request.info.first_key or not request.commands:
             return

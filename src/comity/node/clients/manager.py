@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.command_info import LOG, CommandIndex, CommandInfo
-from comity.node.clients.connection import IDLE, NO_GROUP, REROUTED, CommandGroup, Connection, Session
+from comity.node.clients.connection import IDLE, NO_GROUP, REROUTED, ClientRequest, Connection, Session
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
 from comity.node.clients.parked import ParkedClients
@@ -178,7 +178,7 @@ class ClientManager:
             connection.rate_limited = False
             self.resumable[number] = connection
 
-    def deliver(self, requests: Sequence[CommandGroup], replies: list[bytes]) -> None:
+    def deliver(self, requests: Sequence[ClientRequest], replies: list[bytes]) -> None:
         """Deliver the replies to several requests. `replies` has one item for each command, in order."""
         position = 0
         now = self.context.now_ns
@@ -239,7 +239,7 @@ class ClientManager:
                     )
                 self._on_answered(connection)
 
-    def deliver_error(self, requests: Sequence[CommandGroup], error: bytes) -> None:
+    def deliver_error(self, requests: Sequence[ClientRequest], error: bytes) -> None:
         """Reply with the same error to every command of these requests."""
         for request in requests:
             if request.done:
@@ -284,7 +284,7 @@ class ClientManager:
         connection.covered_reads = len(commands) if known else 0
         self.defer(connection)
 
-    def requeue(self, requests: Sequence[CommandGroup], first: bool = False) -> None:
+    def requeue(self, requests: Sequence[ClientRequest], first: bool = False) -> None:
         """Requeue unexecuted requests whose keys may have moved, so that they are routed again.
 
         Internal and proxied requests get an error instead. For `first`, see `requeue_commands`.

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.latency import COMMAND, NEVER_NS
 from comity.protocols.engine.options import has_password
@@ -50,7 +50,7 @@ class Monitor:
         """The slow log, newest first."""
         self.threshold_ns = NEVER_NS
         """The lower of the slow log and LATENCY thresholds. Faster commands need not be reported."""
-        self._number = 0
+        self._next_slowlog_id = 0
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
@@ -65,7 +65,7 @@ class Monitor:
         """Stop streaming commands to a connection."""
         self.monitors.pop(connection.number, None)
 
-    def broadcast(self, request: CommandGroup) -> None:
+    def broadcast(self, request: ClientRequest) -> None:
         """Send a request's commands to all monitors, unless they are administrative."""
         if "admin" not in request.info.command.flags:
             for words in request.commands:
@@ -79,7 +79,7 @@ class Monitor:
         for connection in list(self.monitors.values()):
             self.push(connection, message)
 
-    def record_latency(self, request: CommandGroup, took_ns: int) -> None:
+    def record_latency(self, request: ClientRequest, took_ns: int) -> None:
         """Record a request's time from arrival to reply in the latency monitor and the slow log."""
         if request.info.may_block:
             return  # A blocking command is slow by design.
@@ -93,13 +93,13 @@ class Monitor:
                 shown.append(b"... (%d more commands)" % more)
             connection, wall_s = request.connection, self.context.wall_ms // 1000
             slow = SlowLogEntry(
-                self._number, wall_s, took_ns // 1000, shown, connection.address, connection.name
+                self._next_slowlog_id, wall_s, took_ns // 1000, shown, connection.address, connection.name
             )
             self.slow.appendleft(slow)
-            self._number += 1
+            self._next_slowlog_id += 1
 
 
-def _as_sent(request: CommandGroup, words: list[bytes]) -> list[bytes]:
+def _as_sent(request: ClientRequest, words: list[bytes]) -> list[bytes]:
     """Return a command as MONITOR and SLOWLOG show it: without a CLIENT ONCE wrapper that a node added, and
     as just the client's command name if it is in an internal form.
     """

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.hot_keys import HotKeys
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan, SpanContext
@@ -48,7 +48,7 @@ class TraceSampler:
         """End the span of a closed connection, if it has one."""
         self._end(connection, "client disconnected")
 
-    def sample(self, request: CommandGroup) -> None:
+    def sample(self, request: ClientRequest) -> None:
         """Sample a request before execution, and start its span if it is to be traced."""
         connection = request.connection
         if self.countdown <= 0:
@@ -85,7 +85,7 @@ class TraceSampler:
         connection.trace = span
         return span
 
-    def on_slow(self, request: CommandGroup) -> None:
+    def on_slow(self, request: ClientRequest) -> None:
         """Trace a slow request retroactively, just before its reply, subject to a rate limit."""
         connection, info = request.connection, request.info
         untraced = connection.trace is None and connection.number >= 0 and not connection.closed

@@ -17,7 +17,7 @@ from comity.node.auth.acl import DEFAULT, AccessControl
 from comity.node.auth.acl_log import AUTH
 from comity.node.clients.audit import LOGIN
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
@@ -36,7 +36,7 @@ FAILURES_BEFORE_LOCKOUT = 20
 MIN_LOCKOUT_NS, MAX_LOCKOUT_NS = SECOND_NS, 60 * SECOND_NS
 """The bounds of the lockout, which doubles with each further failure."""
 MAX_CACHE_ENTRIES = 10_000
-MAX_EVICTION_CANDIDATES = 100
+MAX_LOCKOUT_EVICTION_SCAN = 100
 MAX_NAME_BYTES = 256
 MAX_PENDING_VERIFICATIONS = 32
 """The maximum number of Argon2 verifications that are running or queued."""
@@ -169,7 +169,10 @@ class Authenticator:
             failures.until_ns = self.context.now_ns + lockout_ns
         if len(self._failures) > MAX_CACHE_ENTRIES:
             # Evict the oldest entry that is not locked out, or logins with made-up names could end a lockout.
-            now_ns, candidates = self.context.now_ns, islice(self._failures.items(), MAX_EVICTION_CANDIDATES)
+            now_ns, candidates = (
+                self.context.now_ns,
+                islice(self._failures.items(), MAX_LOCKOUT_EVICTION_SCAN),
+            )
             evictable = (key for key, each in candidates if each.until_ns <= now_ns)
             del self._failures[next(evictable, next(iter(self._failures)))]
 
@@ -192,7 +195,7 @@ class Authenticator:
             return TOO_MANY_LOGINS
         connection.begin(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[connection.command.upper().encode()]
-        request = CommandGroup(
+        request = ClientRequest(
             connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
         )
 

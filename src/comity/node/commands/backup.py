@@ -11,7 +11,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.local import Commands, Handler
@@ -133,7 +133,7 @@ class BackupCommands(Commands):
     def _defer_reply(self, connection: Connection) -> Callable[[object], None]:
         connection.begin(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[b"COMITY.BACKUP"]
-        request = CommandGroup(
+        request = ClientRequest(
             connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
         )
         return lambda answer: self.clients.deliver([request], [resp.bulk(backup_messages.encode(answer))])

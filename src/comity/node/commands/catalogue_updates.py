@@ -10,7 +10,7 @@ from comity.formats.versions import FIRST
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.creation import Edit
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
@@ -84,7 +84,7 @@ class CatalogueUpdates:
             return rejection
         connection.begin(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[connection.command.upper().encode()]
-        request = CommandGroup(
+        request = ClientRequest(
             connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
         )
         begin(lambda reply: self.clients.deliver([request], [reply]))

@@ -32,7 +32,7 @@ from comity.keyspaces.options import (
     levels_of,
 )
 from comity.node.clients.command_info import READ
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.keyspace_args import decode_text, parse_count, parse_name, parse_options
 from comity.node.commands.keyspace_info import KeyspaceInfo
@@ -76,7 +76,7 @@ class KeyspaceCommands(Commands):
     """The subcommands of KEYSPACE."""
 
     peers: Peers
-    control: MetadataGroup
+    metadata: MetadataGroup
     updates: CatalogueUpdates
     reconciler: CatalogueReconciler
     protocols: Mapping[str, AnyProtocol]
@@ -88,7 +88,7 @@ class KeyspaceCommands(Commands):
         info = KeyspaceInfo(
             self.context,
             self.router,
-            self.control,
+            self.metadata,
             self.reconciler,
             self.protocols,
             self.static_keyspaces,
@@ -137,13 +137,13 @@ class KeyspaceCommands(Commands):
                 return None
             if replies[0][:1] == b"-":
                 return replies
-            self.control.refresh()
+            self.metadata.refresh()
             connection.catalogue_refreshed = True
             self.clients.requeue_commands(connection, [args])
             return None
 
         info, now_ns = self.updates.admission.command_index.by_name[b"WATCH"], self.context.now_ns
-        request = CommandGroup(connection, default, info, READ, LINEARIZABLE, [[b"WATCH", b""]], now_ns)
+        request = ClientRequest(connection, default, info, READ, LINEARIZABLE, [[b"WATCH", b""]], now_ns)
         request.finish = on_caught_up
         default.submit(request)
         return None
@@ -167,9 +167,9 @@ class KeyspaceCommands(Commands):
         default = self.router.default
         nodes = self.reconciler.controller.candidate_nodes
         edit = creation_edit(
-            self.protocols, default.core.members.voters, nodes, self.control.local_migration_worker, spec
+            self.protocols, default.core.members.voters, nodes, self.metadata.local_migration_worker, spec
         )
-        edit(self.control.catalogue)
+        edit(self.metadata.catalogue)
         return self._begin_change(
             connection,
             name,
@@ -220,7 +220,7 @@ class KeyspaceCommands(Commands):
 
     def _desired_state(self, name: str) -> DesiredState:
         """Return the current desired state of a keyspace."""
-        return migrations.current_spec(self.control.catalogue, name, len(self.control.members.voters))
+        return migrations.current_spec(self.metadata.catalogue, name, len(self.metadata.members.voters))
 
     def _parse_allowed_nodes(self, text: str) -> tuple[int, ...]:
         """Parse the NODES option into the node IDs that may host a keyspace. An empty result allows
@@ -229,7 +229,7 @@ class KeyspaceCommands(Commands):
         if text == "any":
             return ()
         allowed_nodes = tuple(sorted({parse_count(part.strip(), "NODES") for part in text.split(",")}))
-        voters = self.control.members.voters
+        voters = self.metadata.members.voters
         if non_voters := [node for node in allowed_nodes if node not in voters]:
             raise KeyspaceError(
                 f"node {non_voters[0]} is not a voting member; the voting members are "
@@ -251,7 +251,7 @@ class KeyspaceCommands(Commands):
         if replication == before.replication:
             options = {key: str(value) for key, value in before.options.items()} | options
         chosen = checked_options(protocol, options)
-        voters = self.control.members.voters
+        voters = self.metadata.members.voters
         replicas = parse_count(words["REPLICAS"], "REPLICAS") if "REPLICAS" in words else before.replicas
         allowed_nodes = (
             self._parse_allowed_nodes(words["NODES"]) if "NODES" in words else before.allowed_nodes
@@ -262,12 +262,12 @@ class KeyspaceCommands(Commands):
         partition = words.get("PARTITION", before.partition if before.partition != WHOLE else "")
         split_points = before.starts if partition == RANGE and shards == before.shards else ()
         if partition == RANGE == before.partition and 1 < shards != before.shards:
-            if name in self.control.catalogue.desired:
+            if name in self.metadata.catalogue.desired:
                 raise KeyspaceError(
                     f"keyspace {name!r} cannot be split by range during a migration; try again when "
                     f"KEYSPACE INFO {name} shows that the migration has finished"
                 )
-            placed = self.control.catalogue.shard_maps().get(name, migrations.METADATA_SHARDS)
+            placed = self.metadata.catalogue.shard_maps().get(name, migrations.METADATA_SHARDS)
             split_points = choose_split_points(self.router, name, placed, min(shards, MAX_SHARDS))
         level = words.get("CONSISTENCY")
         if level is None and replication == before.replication and chosen == before.options:
@@ -299,7 +299,7 @@ class KeyspaceCommands(Commands):
             force=before.force,
         )
         moved = as_it_is != before or not can_move(protocol)
-        if name in self.control.catalogue.desired or (moved and after != before):
+        if name in self.metadata.catalogue.desired or (moved and after != before):
             _check_enough_nodes(name, replicas, allowed_nodes, voters)
 
             def edit(catalogue: Catalogue) -> Catalogue:
@@ -308,7 +308,7 @@ class KeyspaceCommands(Commands):
                     updated,
                     name,
                     self.reconciler.controller.candidate_nodes,
-                    self.control.local_migration_worker,
+                    self.metadata.local_migration_worker,
                 )
 
             url = chosen["url"] if replication == ENGINE else ""
@@ -317,14 +317,14 @@ class KeyspaceCommands(Commands):
 
     def _alter_in_place(self, connection: Connection, name: str, after: DesiredState) -> bytes | None:
         """Change a keyspace's consistency level and replica placement, without migrating to new groups."""
-        members = self.control.members.voters
-        allowed_nodes, layout = after.allowed_nodes or members, definition.layout_of(self.control.catalogue)
+        members = self.metadata.members.voters
+        allowed_nodes, layout = after.allowed_nodes or members, definition.layout_of(self.metadata.catalogue)
 
         def is_unreachable(node: int) -> bool:
             return node != self.context.node and node not in self.peers.up
 
         chosen: dict[str, tuple[int, ...]] = {}
-        for group in self.control.catalogue.groups_of(name):
+        for group in self.metadata.catalogue.groups_of(name):
             # Prefer the current replicas, a primary before its backups.
             current = [*group.view.nodes, *(node for node in group.nodes if node not in group.view.nodes)]
             kept = [
@@ -364,7 +364,7 @@ class KeyspaceCommands(Commands):
         name = parse_name(args)
         if len(args) != 4:
             raise KeyspaceError(f"specify a node ID, for example KEYSPACE LEAD {name} 2")
-        node, catalogue = parse_count(decode_text(args[3]), "LEAD"), self.control.catalogue
+        node, catalogue = parse_count(decode_text(args[3]), "LEAD"), self.metadata.catalogue
         one = catalogue.keyspaces.get(name)
         groups = catalogue.groups_of(name) or ([one] if one is not None else [])
         if not groups and name == definition.DEFAULT:
@@ -424,7 +424,7 @@ class KeyspaceCommands(Commands):
         if (
             is_kept
             and is_log(find_protocol(self.protocols, before.replication))
-            and name not in self.control.catalogue.migrations
+            and name not in self.metadata.catalogue.migrations
         ):
             return self.updates.change(
                 connection,
@@ -434,7 +434,7 @@ class KeyspaceCommands(Commands):
                 since=WITH_SHARDS,
             )
         if is_kept:
-            replicas = len(self.control.members.voters)
+            replicas = len(self.metadata.members.voters)
             after = DesiredState(replication="raft", level=LINEARIZABLE, replicas=replicas, keep_keys=True)
         else:
             after = msgspec.structs.replace(before, drop=True)
@@ -443,7 +443,10 @@ class KeyspaceCommands(Commands):
             definition.find(catalogue, name)
             updated = migrations.with_desired_state(catalogue, name, after)
             return begin_if_ready(
-                updated, name, self.reconciler.controller.candidate_nodes, self.control.local_migration_worker
+                updated,
+                name,
+                self.reconciler.controller.candidate_nodes,
+                self.metadata.local_migration_worker,
             )
 
         return self._begin_change(

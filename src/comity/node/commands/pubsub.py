@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from comity.formats import resp
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.dispatch.local import Commands, Handler, always
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
@@ -38,7 +38,7 @@ class PubSub(Commands):
     """The subscriptions of this node's clients, and the delivery of messages to them."""
 
     peers: Peers
-    run_local: Callable[[CommandGroup], None]
+    run_local: Callable[[ClientRequest], None]
     """Runs a command that the node answers itself."""
     channels: Subscribers = field(default_factory=dict)
     patterns: Subscribers = field(default_factory=dict)
@@ -62,7 +62,7 @@ class PubSub(Commands):
             self.handlers[f"{kind}unsubscribe"] = self._unsubscribe_handler(kind, subscribers)
         self.context.settings.watch(self._configure)
 
-    def submit(self, request: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Handle a command from a subscribed RESP2 client.
 
         Only a few commands are allowed, because RESP2 cannot distinguish messages from replies.

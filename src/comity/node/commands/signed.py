@@ -13,7 +13,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_GROUP, CommandGroup, Connection
+from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.node.groups.log.signed_requests import FORGED
@@ -50,7 +50,7 @@ class SignedCommands(Commands):
         connection.begin(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[COMMAND]
         log.signed_requests.submit(
-            CommandGroup(connection, log, info, LOG, "", [args], self.context.now_ns), request
+            ClientRequest(connection, log, info, LOG, "", [args], self.context.now_ns), request
         )
         return None
 

@@ -11,7 +11,7 @@ from comity.formats import resp
 from comity.node.auth.acl import AccessControl
 from comity.node.clients.audit import AUDIT_UNAVAILABLE
 from comity.node.clients.command_info import LOCAL, LOG, READ, REMOVES, CommandIndex, CommandInfo
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import STALE, GroupHandle
 from comity.node.groups.local import LogReplicaBase
@@ -21,7 +21,7 @@ from comity.node.storage.health import DiskHealth
 from comity.store.command_table import unknown_command, wrong_arity
 
 EXACT_SIZE_THRESHOLD_BYTES = 64 << 10
-"""Above this many queued bytes the size of a `CommandGroup` is counted; below it is estimated."""
+"""Above this many queued bytes the size of a `ClientRequest` is counted; below it is estimated."""
 
 SEQUENCE_DIGITS = 19
 
@@ -128,7 +128,7 @@ def no_such_level(group: GroupHandle, level: str) -> bytes:
     )
 
 
-def account_bytes(request: CommandGroup, total: int) -> None:
+def account_bytes(request: ClientRequest, total: int) -> None:
     """Set `request.size`, and deduct it from the size of its connection's queue. `total` is the number of
     commands that were queued before the request was dequeued.
     """

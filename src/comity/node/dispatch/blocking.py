@@ -20,7 +20,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import READ, CommandInfo
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.removals import only_removes
@@ -51,7 +51,7 @@ _STREAM_ID = re.compile(rb"\d+-\d+")
 class Waiter(msgspec.Struct, eq=False):
     """A client's blocking command."""
 
-    request: CommandGroup
+    request: ClientRequest
     """The most recent attempt."""
     args: list[bytes]
     keys: tuple[WaitKey, ...] = ()
@@ -91,7 +91,7 @@ class BlockedClients:
 
     # -- attempts
 
-    def submit(self, request: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Make the first attempt of a blocking command."""
         connection, args = request.connection, request.commands[0]
         connection.original_command = args  # Nothing may be pipelined behind a blocking command.
@@ -114,7 +114,7 @@ class BlockedClients:
             connection.outstanding -= 1  # Submitting counts the command as outstanding again.
         group = self.router.route_command(info, waiter.args)
         now_ns, size = self.context.now_ns, sum(map(len, args))
-        request = CommandGroup(
+        request = ClientRequest(
             connection, group, info, info.kind, LINEARIZABLE, [args], now_ns, size, finish=finish
         )
         error = self.admission.rejection(group, info.kind != READ, only_removes(waiter.args))

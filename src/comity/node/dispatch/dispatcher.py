@@ -1,7 +1,7 @@
 """The dispatcher: checks each client command once and chooses its executor.
 
 It checks the command's name and arity, the client's permissions, and that the command's group accepts it at
-the requested consistency level. Consecutive commands for one group are combined into one `CommandGroup`.
+the requested consistency level. Consecutive commands for one group are combined into one `ClientRequest`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, REMOVES, CommandInfo
-from comity.node.clients.connection import APPLIED, NO_GROUP, CommandGroup, Connection, Executor
+from comity.node.clients.connection import APPLIED, NO_GROUP, ClientRequest, Connection, Executor
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.admission import Admission, account_bytes, no_such_level
 from comity.node.dispatch.removals import only_removes
@@ -61,7 +61,7 @@ class Dispatcher:
         self.access = admission.access
         self.command_index = admission.command_index
 
-    def next_request(self, connection: Connection) -> CommandGroup | None:
+    def next_request(self, connection: Connection) -> ClientRequest | None:
         """Dequeue the next commands that can be executed together, and choose their executor.
 
         Return None if the queue is empty or its first command has to wait. Invalid and rejected commands are
@@ -140,7 +140,7 @@ class Dispatcher:
                     self.context.timers.invalidate(TimerId.TRANSACTIONS)
                 if error is None:
                     now_ns = self.context.now_ns
-                    request = CommandGroup(connection, group, info, info.kind or LOG, level, [args], now_ns)
+                    request = ClientRequest(connection, group, info, info.kind or LOG, level, [args], now_ns)
                     error = group.check_command(request, info, args) if group.validates_commands else None
                     if error is None:
                         if len(queue) > 1:
@@ -178,17 +178,17 @@ class Dispatcher:
 
     def _dequeue_alone(
         self, connection: Connection, executor: Executor, info: CommandInfo
-    ) -> CommandGroup | None:
+    ) -> ClientRequest | None:
         """Dequeue the first command by itself, or return None until all earlier commands are answered."""
         if connection.outstanding:
             return None
         info.calls += 1
         args = connection.queue.popleft()
-        return CommandGroup(connection, executor, info, LOG, "", [args], self.context.now_ns)
+        return ClientRequest(connection, executor, info, LOG, "", [args], self.context.now_ns)
 
     # -- batching
 
-    def _extend_request(self, request: CommandGroup, group: GroupHandle) -> None:
+    def _extend_request(self, request: ClientRequest, group: GroupHandle) -> None:
         """Dequeue the request's first command, and add the following ones that can be executed with it.
 
         Reads between two writes go through the log with them. Reads after the last write stay queued as
@@ -237,7 +237,7 @@ class Dispatcher:
             return None
         return info if self.router.sole_owner or self.owner(connection, info, args) is group else None
 
-    def _covered_reads(self, connection: Connection) -> CommandGroup | None:
+    def _covered_reads(self, connection: Connection) -> ClientRequest | None:
         """Dequeue the reads that need no ReadIndex round, usually because the write before them has just been
         applied on this node. If the group cannot serve them now, dispatch them normally.
         """
@@ -250,7 +250,7 @@ class Dispatcher:
         total = len(queue)
         commands = [queue.popleft() for _ in range(count)]
         info = self.command_index.by_name[b"GET"]  # Any read will do: each was checked along with the write.
-        request = CommandGroup(
+        request = ClientRequest(
             connection, group, info, READ, APPLIED, commands, self.context.now_ns, count=count
         )
         account_bytes(request, total)

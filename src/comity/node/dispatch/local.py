@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.command_info import CommandInfo
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.router import KeyRouter
@@ -42,7 +42,7 @@ class LocalCommands:
         self.handlers = handlers
         """The handlers by lower-case command name. A subcommand is named like `client|list`."""
 
-    def submit(self, request: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Audit, execute and answer one local command."""
         reply = None
         if self.clients.audit.enabled:

@@ -12,7 +12,7 @@ import msgspec
 from comity.formats import resp
 from comity.node.auth.acl import NO_RIGHTS
 from comity.node.clients.command_info import LOG, READ
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.admission import Admission
@@ -91,7 +91,7 @@ class ProxyServer:
                 commands = [connection.queue.popleft()]
                 size = connection.queue_bytes
                 group.submit(
-                    CommandGroup(
+                    ClientRequest(
                         connection, group, info, mode, LINEARIZABLE, commands, self.context.now_ns, size
                     )
                 )

@@ -21,7 +21,7 @@ from xxhash import xxh3_64_intdigest
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import LEVELS, NO_GROUP, CommandGroup, Connection
+from comity.node.clients.connection import LEVELS, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.node.dispatch.admission import Admission, account_bytes, no_such_level
 from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE as TOO_LARGE
@@ -66,7 +66,7 @@ class SubRequest(msgspec.Struct, eq=False):
 class FanOut(msgspec.Struct, eq=False):
     """A request whose sub-requests are in progress."""
 
-    request: CommandGroup
+    request: ClientRequest
     merge: Callable[[FanOut, KeyRouter], bytes] | None
     """Combines the replies into one. None for a pipeline, in which each command keeps its own reply."""
     parts: list[SubRequest]
@@ -99,7 +99,7 @@ class ScatterGather(GroupHandle):
         self.buffered_bytes = 0
         """The total size of the replies that are buffered until other groups respond."""
 
-    def check_command(self, request: CommandGroup, info: CommandInfo, args: list[bytes]) -> bytes | None:
+    def check_command(self, request: ClientRequest, info: CommandInfo, args: list[bytes]) -> bytes | None:
         """Accept only a request's first command, so that the dispatcher never batches multi-group
         commands.
         """
@@ -108,7 +108,7 @@ class ScatterGather(GroupHandle):
         request.validated.append((info, args, []))
         return None
 
-    def submit(self, request: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Split a request and start its parts. If the request is one command and any group would reject its
         part, no part is started.
         """
@@ -146,7 +146,7 @@ class ScatterGather(GroupHandle):
 
     # -- pipelines
 
-    def parallel_request(self, connection: Connection) -> CommandGroup | None:
+    def parallel_request(self, connection: Connection) -> ClientRequest | None:
         """Dequeue consecutive writes, or consecutive reads, that several groups can execute in parallel.
 
         Return None if the pipeline does not start with such commands.
@@ -174,7 +174,7 @@ class ScatterGather(GroupHandle):
                 break
             commands.append(queue.popleft())
         now_ns = self.context.now_ns
-        request = CommandGroup(connection, self, info, info.kind, "", commands, now_ns, count=len(commands))
+        request = ClientRequest(connection, self, info, info.kind, "", commands, now_ns, count=len(commands))
         account_bytes(request, total)
         return request
 
@@ -192,7 +192,7 @@ class ScatterGather(GroupHandle):
             return None
         return group
 
-    def _split_pipeline(self, request: CommandGroup) -> list[SubRequest]:
+    def _split_pipeline(self, request: ClientRequest) -> list[SubRequest]:
         """Split a pipeline into one sub-request for each group."""
         found: dict[int, tuple[GroupHandle, list[int]]] = {}
         for position, args in enumerate(request.commands):
@@ -207,7 +207,7 @@ class ScatterGather(GroupHandle):
 
     # -- splitting
 
-    def _split_by_key(self, request: CommandGroup) -> list[SubRequest]:
+    def _split_by_key(self, request: ClientRequest) -> list[SubRequest]:
         """Split a multi-key command into one sub-request for each group that owns some of its keys."""
         name, keys = request.commands[0][0], keys_of(request.info.command, request.commands[0])
         found: dict[int, tuple[GroupHandle, list[int]]] = {}
@@ -221,7 +221,7 @@ class ScatterGather(GroupHandle):
             parts.append(self._sub_request(request, group, commands, positions))
         return parts
 
-    def _split_by_range(self, request: CommandGroup) -> list[SubRequest]:
+    def _split_by_range(self, request: ClientRequest) -> list[SubRequest]:
         """Split a range command into one sub-request for each overlapping group, in the order of
         the result.
         """
@@ -232,7 +232,7 @@ class ScatterGather(GroupHandle):
         ]
         return found[::-1] if b"REV" in [word.upper() for word in options] else found
 
-    def _split_by_shard(self, request: CommandGroup) -> list[SubRequest]:
+    def _split_by_shard(self, request: ClientRequest) -> list[SubRequest]:
         """Create one sub-request for each group that a keyless command covers."""
         parts = []
         for group in self.router.groups_covered(request.info, request.commands[0]):
@@ -242,7 +242,7 @@ class ScatterGather(GroupHandle):
         return parts
 
     def _sub_request(
-        self, request: CommandGroup, group: GroupHandle, commands: list[list[bytes]], positions: list[int]
+        self, request: ClientRequest, group: GroupHandle, commands: list[list[bytes]], positions: list[int]
     ) -> SubRequest:
         client = request.connection
         connection = Connection(

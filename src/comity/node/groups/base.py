@@ -20,7 +20,7 @@ import msgspec
 
 from comity.keyspaces.options import LEVELS, AnyProtocol, has_managed_membership, is_log
 from comity.node.clients.command_info import CommandInfo
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER, View
 
@@ -136,14 +136,14 @@ class GroupHandle:
         """Return whether a command of this kind may start before the connection's earlier ones finish."""
         return False
 
-    def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
+    def check_command(self, request: ClientRequest, route: CommandInfo, args: list[bytes]) -> bytes | None:
         """Validate a command and account for it in the batch `run`. Return the error reply, or None."""
         return None
 
     # -- execution
 
     @abc.abstractmethod
-    def submit(self, run: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Execute a batch of commands from one connection, and deliver the replies in order."""
 
     def key_size(self, key: bytes) -> int:
@@ -170,7 +170,7 @@ class MigratingGroup(GroupHandle):
 
     frozen = True
 
-    def submit(self, run: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Fail an assertion: the dispatcher parks every command before it gets here."""
         raise AssertionError("a command was admitted for a group that cannot execute it")
 
@@ -178,7 +178,7 @@ class MigratingGroup(GroupHandle):
 class UnavailableGroup(GroupHandle):
     """The placeholder for commands that no group can execute. They fail with `closed_reason`."""
 
-    def submit(self, run: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Fail an assertion: the dispatcher rejects every command before it gets here."""
         raise AssertionError(f"a command was admitted to a keyspace that is closed: {self.closed_reason}")
 

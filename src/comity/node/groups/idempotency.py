@@ -6,7 +6,7 @@ import msgspec
 
 from comity.formats.resp import OK
 from comity.node.clients.command_info import LOG, READ
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, MOVED
 from comity.node.runtime.spans import ActiveSpan
@@ -49,7 +49,7 @@ class InflightRequest(msgspec.Struct, eq=False):
     is available, so the target may decline if it lags.
     """
 
-    run: CommandGroup
+    run: ClientRequest
     target: int
     commands: list[list[bytes]]
     client_ids: list[tuple[int, int]] = []
@@ -83,21 +83,27 @@ class ProxyRequestIds:
         """The unused client IDs, each with its last sequence number."""
         self._ids_created = 0
 
-    def build_request(self, run: CommandGroup, target: int, logged: bool) -> InflightRequest:
+    def build_request(self, request: ClientRequest, target: int, logged: bool) -> InflightRequest:
         """Build the request for a batch, and decide whether it can be retried. If the group has a log, a
         small batch of ordinary client commands has its writes wrapped in CLIENT ONCE.
         """
         kinds = [
-            route.kind for route, _, _ in run.validated if UNWRAPPABLE_FLAGS.isdisjoint(route.command.flags)
+            route.kind
+            for route, _, _ in request.validated
+            if UNWRAPPABLE_FLAGS.isdisjoint(route.command.flags)
         ]
-        if len(kinds) != len(run.commands) or run.connection.importing:
-            return InflightRequest(run, target, run.commands, retryable=run.commands[0][0] in IDEMPOTENT)
+        if len(kinds) != len(request.commands) or request.connection.importing:
+            return InflightRequest(
+                request, target, request.commands, retryable=request.commands[0][0] in IDEMPOTENT
+            )
         if LOG not in kinds:
-            return InflightRequest(run, target, run.commands, retryable=logged or set(kinds) <= {READ})
+            return InflightRequest(
+                request, target, request.commands, retryable=logged or set(kinds) <= {READ}
+            )
         if not logged or kinds.count(LOG) > MAX_WRAPPED_WRITES:
-            return InflightRequest(run, target, run.commands)
-        inflight = InflightRequest(run, target, [], retryable=True)
-        for kind, args in zip(kinds, run.commands, strict=True):
+            return InflightRequest(request, target, request.commands)
+        inflight = InflightRequest(request, target, [], retryable=True)
+        for kind, args in zip(kinds, request.commands, strict=True):
             inflight.commands.append(self._wrap(inflight, args) if kind == LOG else args)
         return inflight
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import OVERLOADED
@@ -64,14 +64,14 @@ def submit(
     size = sum([len(word) for args in commands for word in args])
     now_ns = group.context.now_ns
     mode, level = (READ, session.level or LINEARIZABLE) if route.kind == READ else (LOG, group.level)
-    run = CommandGroup(session, group, route, mode, level, commands, now_ns, size, len(commands), done)
+    run = ClientRequest(session, group, route, mode, level, commands, now_ns, size, len(commands), done)
     if group.validates_commands:
         run.commands = []
         for args in commands:
             error = group.check_command(run, ROUTES[args[0]], args)
             if error is OVERLOADED and run.commands:
                 group.submit(run)  # This batch is full.
-                run = CommandGroup(session, group, route, LOG, group.level, [], now_ns, size, 0, done)
+                run = ClientRequest(session, group, route, LOG, group.level, [], now_ns, size, 0, done)
                 error = group.check_command(run, ROUTES[args[0]], args)
             if error is not None:
                 return error
@@ -95,7 +95,7 @@ def submit_one_batch(group: GroupHandle, writes: list[list[bytes]], done: OnRepl
     `done` is called once, unless that number is 0.
     """
     route, now_ns = ROUTES[writes[0][0]], group.context.now_ns
-    run = CommandGroup(anonymous_session(), group, route, LOG, group.level, [], now_ns, finish=done)
+    run = ClientRequest(anonymous_session(), group, route, LOG, group.level, [], now_ns, finish=done)
     for args in writes:
         if group.check_command(run, ROUTES[args[0]], args) is not None:
             break

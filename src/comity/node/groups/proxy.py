@@ -12,7 +12,7 @@ from typing import Any
 
 from comity.keyspaces.options import AnyProtocol
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import NO_GROUP, CommandGroup
+from comity.node.clients.connection import NO_GROUP, ClientRequest
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import MAX_BATCH_COMMANDS, REMOTE, STALE, RemoteGroup
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
@@ -72,32 +72,32 @@ class GroupProxy(RemoteGroup):
 
     # -- commands
 
-    def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
+    def check_command(self, request: ClientRequest, route: CommandInfo, args: list[bytes]) -> bytes | None:
         """Account for a command in a batch, or return `OVERLOADED` if the batch would exceed one frame or the
         command limit. The replica does all other validation.
         """
         size = sum(map(len, args))
-        if run.output_bytes and (
-            run.output_bytes + size > self.context.bounds.frame_bytes
-            or len(run.commands) >= MAX_BATCH_COMMANDS
+        if request.output_bytes and (
+            request.output_bytes + size > self.context.bounds.frame_bytes
+            or len(request.commands) >= MAX_BATCH_COMMANDS
         ):
             return OVERLOADED
-        run.output_bytes += size
-        run.validated.append((route, args, []))
+        request.output_bytes += size
+        request.validated.append((route, args, []))
         if route.kind != READ:
-            run.mode = LOG
+            request.mode = LOG
         return None
 
-    def submit(self, run: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Send a batch of commands to a replica."""
-        connection = run.connection
+        connection = request.connection
         connection.settle_retired_replica()
-        connection.begin(LOG, self.number, run.count)
-        run.size = sum([len(word) for args in run.commands for word in args])
-        self.waiting_bytes += run.size
-        inflight = self.request_ids.build_request(run, 0, self.has_log)
+        connection.begin(LOG, self.number, request.count)
+        request.size = sum([len(word) for args in request.commands for word in args])
+        self.waiting_bytes += request.size
+        inflight = self.request_ids.build_request(request, 0, self.has_log)
         inflight.retried = bool(connection.maybe_executed) and any(
-            map(connection.may_have_executed, run.commands)
+            map(connection.may_have_executed, request.commands)
         )
         self._send(inflight)
         self.admission_epoch = STALE  # This request may fill the queue, so make admission check again.
@@ -174,16 +174,16 @@ class GroupProxy(RemoteGroup):
         late = {node for node, since_ns in self._lag_reported_ns.items() if now - since_ns < AVOID_LAGGING_NS}
         return [node for node in linked if node not in late] or linked[:1]
 
-    def _target(self, able: Sequence[int], run: CommandGroup, level: str) -> int:
+    def _target(self, able: Sequence[int], request: ClientRequest, level: str) -> int:
         """Choose the replica for a batch: the preferred leader, if it is a candidate, for a log's writes and
         linearizable reads, and otherwise one of the nearest candidates.
 
         Any replica can serve a session, because it waits until it has caught up with the session's token.
         """
-        if self.has_log and self.preferred_leader in able and (run.mode != READ or level == LINEARIZABLE):
+        if self.has_log and self.preferred_leader in able and (request.mode != READ or level == LINEARIZABLE):
             return self.preferred_leader
         near = self.peers.nearest(able)
-        return near[run.connection.number % len(near)]
+        return near[request.connection.number % len(near)]
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """Handle a replica's replies to proxied commands. Replies to requests from before this node restarted

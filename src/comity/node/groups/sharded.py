@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.context import NodeContext
 from comity.placement import HASH, RANGE, Shards, slot_of
@@ -45,6 +45,6 @@ class ShardedKeyspace(GroupHandle):
     def groups(self) -> Sequence[GroupHandle]:
         return list(self._by_number.values())
 
-    def submit(self, run: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Fail an assertion: the router resolves every command to a shard."""
         raise AssertionError(f"a command was admitted to keyspace {self.name}, not to one of its shards")

@@ -7,7 +7,7 @@ import msgspec
 from comity.formats import resp
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node.clients.command_info import CommandInfo
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.peers import Peers
 from comity.node.groups.proxy import GroupProxy
@@ -35,6 +35,6 @@ class UnsupportedProtocolGroup(GroupProxy):
         """Stay closed with the same error, whatever the reason."""
         super().close(f"CLUSTERDOWN {self.reason}; nothing was done")
 
-    def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes:
+    def check_command(self, request: ClientRequest, route: CommandInfo, args: list[bytes]) -> bytes:
         """Reject the command. This also stops internal requests, such as those of a migration."""
         return resp.error(self.closed_reason)

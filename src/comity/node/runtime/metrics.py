@@ -78,7 +78,7 @@ class Metrics:
     received_bytes: int = counter("Bytes received on client connections that have since closed.")
     sent_bytes: int = counter("Bytes sent on client connections that have since closed.")
     latency: dict[str, Histogram] = field(default_factory=dict)
-    """The time from arrival to reply, by command name. A `CommandGroup` counts under its first command."""
+    """The time from arrival to reply, by command name. A `ClientRequest` counts under its first command."""
     groups: dict[int, Histogram] = field(default_factory=dict)
     """The time from arrival to reply, by group ID."""
     errors: dict[str, int] = field(default_factory=dict)

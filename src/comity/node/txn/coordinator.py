@@ -18,7 +18,7 @@ import msgspec
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_TRANSACTIONS
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, CommandGroup, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import only_remove
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
@@ -184,7 +184,7 @@ class TxnCoordinator(Commands):
             return OVERLOADED
         if once:
             self._add_request_id(parts.values(), commands, once)
-        request = CommandGroup(
+        request = ClientRequest(
             connection, NO_EXECUTOR, info, LOG, LINEARIZABLE, [], self.context.now_ns, size
         )
         request.finish = partial(self._on_finished, request)
@@ -222,7 +222,7 @@ class TxnCoordinator(Commands):
             identity = [] if digest is None else [encode_part(digest, part.reply_positions)]
             part.commands.insert(0, [two_phase.ONCE, once, *identity])
 
-    def _on_finished(self, request: CommandGroup, replies: list[bytes]) -> list[bytes]:
+    def _on_finished(self, request: ClientRequest, replies: list[bytes]) -> list[bytes]:
         """Subtract a finished transaction's size from the pending bytes, and return `replies` unchanged."""
         self._pending_bytes -= request.size
         return replies

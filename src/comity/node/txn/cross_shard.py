@@ -18,7 +18,7 @@ import msgspec
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import NO_GROUP, CommandGroup, Connection
+from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
@@ -50,7 +50,7 @@ MIGRATION_ERRORS = frozenset({HELD, MOVED, migration.MOVED})
 class CrossShardRequest(msgspec.Struct, eq=False):
     """The state of one client request that accesses keys of several groups."""
 
-    request: CommandGroup
+    request: ClientRequest
     keys: list[bytes]
     execute: Callable[[Overlay], bytes]
     """Executes the request on an overlay and returns the reply."""
@@ -92,7 +92,7 @@ class CrossShardExecutor(Commands):
         """Whether the cluster format version supports cross-shard transactions."""
         return self.coordinator.is_enabled
 
-    def submit(self, request: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Execute a single command whose keys are in several groups."""
         connection, info, args = request.connection, request.info, request.commands[0]
         requeue = partial(self.clients.requeue_commands, connection, [args], hold=True)
@@ -126,7 +126,7 @@ class CrossShardExecutor(Commands):
             return rejection
         connection.begin(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[b"WATCH"]
-        request = CommandGroup(connection, self, info, LOG, LINEARIZABLE, [], self.context.now_ns)
+        request = ClientRequest(connection, self, info, LOG, LINEARIZABLE, [], self.context.now_ns)
         pending = set(parts)
 
         def on_versions(number: int, group_keys: list[bytes], replies: list[bytes]) -> None:
@@ -167,7 +167,7 @@ class CrossShardExecutor(Commands):
         `requeue` puts the command back in the client's queue if a key is migrating.
         """
         connection.begin(LOG, NO_GROUP)
-        request = CommandGroup(connection, self, info, LOG, LINEARIZABLE, [], self.context.now_ns)
+        request = ClientRequest(connection, self, info, LOG, LINEARIZABLE, [], self.context.now_ns)
         self._start(CrossShardRequest(request, list(dict.fromkeys(keys)), execute, requeue, tuple(watches)))
 
     def _restart(self, state: CrossShardRequest, reserved_keys: Collection[bytes]) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 
 import msgspec
 
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.errors import REPLY_NOT_STORED
 from comity.node.runtime.spans import ActiveSpan
 from comity.store.batches import PLAIN_SET
@@ -45,7 +45,7 @@ class TxnParticipant(msgspec.Struct, eq=False):
 class Txn(msgspec.Struct, eq=False):
     """One client's cross-shard transaction."""
 
-    request: CommandGroup
+    request: ClientRequest
     parts: dict[int, TxnParticipant]
     """The participants' parts, by group number."""
     replies: list[bytes]

@@ -13,7 +13,7 @@ from functools import partial
 
 from comity.formats import resp
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.dispatch.admission import check_once, is_once
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.removals import only_remove
@@ -83,7 +83,7 @@ class MultiExec(Commands):
             "unwatch": _unwatch,
         }
 
-    def submit(self, request: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Handle a command that arrives after MULTI: queue it, reject it, or end the transaction."""
         connection, info, args = request.connection, request.info, request.commands[0]
         if info.name == "exec":
@@ -308,7 +308,7 @@ class MultiExec(Commands):
         finish: Callable[[list[bytes]], list[bytes] | None] | None = None,
     ) -> None:
         size = sum(map(len, command))
-        request = CommandGroup(
+        request = ClientRequest(
             connection, group, info, mode, LINEARIZABLE, [command], self.context.now_ns, size
         )
         request.finish = finish

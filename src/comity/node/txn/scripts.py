@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.dispatch.local import Commands, Handler, always
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
@@ -114,7 +114,7 @@ class ScriptExecutor(Commands):
 
     # -- client requests
 
-    def submit(self, request: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Handle EVAL, EVALSHA, FCALL and their read-only variants."""
         connection, info, args = request.connection, request.info, request.commands[0]
         group = self.router.route_command(info, args)
@@ -138,7 +138,7 @@ class ScriptExecutor(Commands):
             self.clients.answer(connection, rejection)
         elif not isinstance(group, LocalReplica):  # No local replica: proxy the script to one.
             whole = args if program.is_function else [b"EVAL", program.text, *args[2:]]
-            proxied = CommandGroup(connection, group, info, LOG, LINEARIZABLE, [whole], self.context.now_ns)
+            proxied = ClientRequest(connection, group, info, LOG, LINEARIZABLE, [whole], self.context.now_ns)
             group.check_command(proxied, info, whole)
             group.submit(proxied)
         else:
@@ -250,8 +250,8 @@ class ScriptExecutor(Commands):
 
     def _new_request(
         self, connection: Connection, group: GroupHandle, info: CommandInfo, size: int
-    ) -> CommandGroup:
-        return CommandGroup(connection, group, info, LOG, LINEARIZABLE, [], self.context.now_ns, size)
+    ) -> ClientRequest:
+        return ClientRequest(connection, group, info, LOG, LINEARIZABLE, [], self.context.now_ns, size)
 
     def _submit(self, number: int, item: SpeculativeRequest, args: list[bytes]) -> None:
         """Queue a request for speculative execution, or reject it if too many bytes are pending."""

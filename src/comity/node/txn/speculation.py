@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import Overlay
 
@@ -24,7 +24,7 @@ MAX_BATCH_REQUESTS = 256
 class SpeculativeRequest(msgspec.Struct, eq=False):
     """A script or transaction that is executed on an overlay first, and whose effects are then replicated."""
 
-    request: CommandGroup
+    request: ClientRequest
     execute: OverlayFunction
     footprint: frozenset[object]
     """The declared keys and the connection number, for conflict detection. Empty if any key may be

@@ -168,7 +168,7 @@ class StateTransferClient:
         self.staging = self.installing = False
         self._offers: dict[NodeId, bytes] = {}
         self._sources: list[NodeId] = []
-        self._number = self._timeouts = self._attempts = self._attempt_id = 0
+        self._next_chunk_index = self._timeouts = self._attempts = self._attempt_id = 0
         self._retry_deadline_ns = 0
 
     def retry(self, now_ns: int, height: int, peers: Iterable[NodeId]) -> None:
@@ -210,7 +210,7 @@ class StateTransferClient:
         offer_digest = self._offers[offer.node] = offer.digest(charter.identity)
         self._sources = [node for node, digest in self._offers.items() if digest == offer_digest]
         if self.includes_honest(charter, len(self._sources)):
-            self.trusted_offer, self._number, self._timeouts = offer, 0, 0
+            self.trusted_offer, self._next_chunk_index, self._timeouts = offer, 0, 0
             self._fetch(now_ns)
 
     def includes_honest(self, charter: Charter, witnesses: int) -> bool:
@@ -221,14 +221,14 @@ class StateTransferClient:
         assert self.trusted_offer is not None
         self._retry_deadline_ns = now_ns + (1 + self._timeouts) * self.options.retry_ns
         self.effects().send.append(
-            Send(self._sources[0], SnapshotFetch(self.trusted_offer.height, self._number))
+            Send(self._sources[0], SnapshotFetch(self.trusted_offer.height, self._next_chunk_index))
         )
 
     def is_next(self, piece: SnapshotPiece) -> bool:
         """Return True if `piece` matches the next signed chunk digest."""
         return (
             self.trusted_offer is not None
-            and digest_of(piece) in self.trusted_offer.chunks[self._number :][:1]
+            and digest_of(piece) in self.trusted_offer.chunks[self._next_chunk_index :][:1]
         )
 
     def on_piece(self, piece: SnapshotPiece) -> None:
@@ -243,7 +243,7 @@ class StateTransferClient:
     def staged(self, now_ns: int) -> None:
         """Fetch the next chunk, now that the host has staged the previous one."""
         self.staging = False
-        self._number += 1
+        self._next_chunk_index += 1
         self._fetch(now_ns)
 
     def end(self) -> None:

@@ -76,7 +76,9 @@ class Reads:
     # -- through a quorum
 
     def add(self, now_ns: int, key: bytes, pending: PendingOperation) -> None:
-        """Queue a read for the end of this turn, or add it to the key's next round if the key has one."""
+        """Queue a read. It joins the next round of the key's active proposer, if there is one. Otherwise it
+        becomes a quorum read at the end of this turn.
+        """
         if key in self.proposers.slots:
             self.proposers.enqueue(now_ns, key, pending)
         else:

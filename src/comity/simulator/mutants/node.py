@@ -8,7 +8,7 @@ from typing import Any
 
 from comity.formats.snapshots import decode_chunk, encode_chunk
 from comity.node import Host, WriteAheadLog
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.log.writes import InflightBatch, WritePipeline
 from comity.node.runtime import messages
@@ -94,7 +94,7 @@ def forward_only_new(self: WritePipeline, leader: int, now_ns: int) -> None:
         self.context.send(leader, self.log.number, messages.KIND_FORWARD, body)
 
 
-def errors_still_cover(self: ClientManager, runs: Sequence[CommandGroup], error: bytes) -> None:
+def errors_still_cover(self: ClientManager, runs: Sequence[ClientRequest], error: bytes) -> None:
     """Deliver a write's error as an ordinary reply, so that pipelined reads after it skip the read
     barrier.
     """

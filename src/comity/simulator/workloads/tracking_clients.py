@@ -1,4 +1,6 @@
-"""Background clients that check client-side caching (no missed invalidation) and Pub/Sub (no duplicates)."""
+"""Background clients that check client-side caching for missed invalidations, and Pub/Sub for duplicated or
+reordered messages.
+"""
 
 from __future__ import annotations
 

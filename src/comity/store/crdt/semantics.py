@@ -12,7 +12,9 @@ from comity.store.crdt.commands import CrdtContext, rejection
 from comity.store.reclaim import Marker, Reclaim
 
 MAX_CACHED_STATES = 32
-"""The size of the cache of decoded states. It is small because only one operation reuses a state."""
+"""The maximum number of cached decoded states. It is small, because reuse happens only within one
+operation.
+"""
 MAX_CACHED_STATE_BYTES = 4096
 """Larger states are rare and are not cached."""
 MAX_TOMBSTONES = 8

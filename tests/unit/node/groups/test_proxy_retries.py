@@ -6,7 +6,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.groups.idempotency import NODE_CLIENT_PREFIX, InflightRequest
 from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.errors import INDETERMINATE, MOVED, STOPPING
@@ -85,7 +85,7 @@ def test_rejection_of_a_retried_write_becomes_indeterminate() -> None:
     once = [b"CLIENT", b"ONCE", b"somebody", b"1", b"INCR", b"a"]
     commands, routes = [[b"INCR", b"a"], [b"GET", b"a"], once], host.admission.command_index.by_name
     lookups = [(routes[args[0]], args, [b"a"]) for args in commands]
-    run = CommandGroup(
+    run = ClientRequest(
         connection, host.default, lookups[0][0], LOG, "", commands, 0, count=3, validated=lookups
     )
     request = InflightRequest(run, 2, commands, retryable=True)

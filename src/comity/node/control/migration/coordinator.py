@@ -248,7 +248,7 @@ class MigrationCoordinator:
     def _skippable_replicas(self, catalogue: Catalogue, migration: Migration) -> list[int]:
         """Return the unreachable replicas of leaderless sources that the freeze need not wait for.
 
-        A replica can be skipped if a majority has every acknowledged write, or if the migration is forced.
+        A replica can be skipped if its protocol sets `majority_settles`, or if the migration is forced.
         """
         absent = []
         for group in catalogue.keyspaces.values():

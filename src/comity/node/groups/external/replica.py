@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_GROUP, CommandGroup
+from comity.node.clients.connection import NO_GROUP, ClientRequest
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
@@ -63,10 +63,10 @@ class ExternalGroup(KeyedReplica):
     ) -> None:
         """Ask the I/O driver to call the backend, and schedule this group when the result arrives."""
         self.context.call_engine(
-            self.core.options.url, call, self._then_schedule(done), self._then_schedule(failed)
+            self.core.options.url, call, self._with_turn_scheduled(done), self._with_turn_scheduled(failed)
         )
 
-    def _then_schedule(self, callback: Callable[[Result], None]) -> Callable[[Result], None]:
+    def _with_turn_scheduled(self, callback: Callable[[Result], None]) -> Callable[[Result], None]:
         def on_result(result: Result) -> None:
             callback(result)
             self.context.dirty[self.key] = None
@@ -79,15 +79,15 @@ class ExternalGroup(KeyedReplica):
 
     # -- commands
 
-    def submit(self, run: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Execute commands. Key listings scan the backend instead of the local store."""
-        if run.info.name not in LISTING_OR_COUNTING:
-            super().submit(run)
+        if request.info.name not in LISTING_OR_COUNTING:
+            super().submit(request)
         elif len(self.listings) >= MAX_LISTINGS:
-            self.clients.answer(run.connection, OVERLOADED)
+            self.clients.answer(request.connection, OVERLOADED)
         else:
-            run.connection.begin(LOG, self.number, run.count)
-            listing = ExternalScan(self.context, self.core, run, self._on_listing_finished)
+            request.connection.begin(LOG, self.number, request.count)
+            listing = ExternalScan(self.context, self.core, request, self._on_listing_finished)
             self.listings[listing] = None
             listing.begin()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from comity.formats import resp
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Fenced, Row, end_of
@@ -30,11 +30,11 @@ class ExternalScan:
         self,
         context: NodeContext,
         core: EngineCore,
-        run: CommandGroup,
+        request: ClientRequest,
         done: Callable[[ExternalScan, bytes], None],
     ) -> None:
-        self.context, self.core, self.run, self.done = context, core, run, done
-        self.name = run.info.name
+        self.context, self.core, self.run, self.done = context, core, request, done
+        self.name = request.info.name
         self.rows_left = {"dbsize": MAX_EXACT_COUNT, "randomkey": 10}.get(self.name, HASH_SPACE_SIZE)
         """The number of rows that may still be examined."""
         self.type_name = b""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import GroupGuarantees
 from comity.node.groups.disk_jobs import StorageJobs
@@ -31,7 +31,7 @@ class KeyedReplica(Protocol):
 
     def execute_internal(self, operation: KeyOperation, then: Callable[[Outcome], None]) -> int: ...
 
-    def catch_up(self, run: CommandGroup, then: Callable[[Outcome], None]) -> int: ...
+    def catch_up(self, request: ClientRequest, then: Callable[[Outcome], None]) -> int: ...
 
     def abandon(self, request: int) -> None: ...
 

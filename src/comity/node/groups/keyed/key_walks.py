@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.formats import resp
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.groups.keyed.pages import END, PAGE_CELLS
 from comity.node.runtime.messages import ListedKey, PageReply
 from comity.store.commands.keys import scan_options
@@ -20,9 +20,9 @@ class KeyWalk:
     The constructor raises `CommandError` for invalid arguments.
     """
 
-    def __init__(self, run: CommandGroup, number: int) -> None:
-        self.run = run
-        self.name = run.info.name
+    def __init__(self, request: ClientRequest, number: int) -> None:
+        self.run = request
+        self.name = request.info.name
         self.position = 0
         self.count = PAGE_CELLS
         """The number of stored records that each replica examines for one page."""
@@ -31,9 +31,9 @@ class KeyWalk:
         """The request ID of the page being collected, or 0 between pages."""
         self.epoch = 0
         self.pages: dict[int, PageReply] = {}
-        self.since_ns = run.arrived_ns
+        self.since_ns = request.arrived_ns
         """The time at which the command arrived or last completed a page."""
-        self.deadline_ns = run.arrived_ns
+        self.deadline_ns = request.arrived_ns
         self.request = 0
         """In a gossip keyspace, the ID of the read that waits for this replica to catch up with the client's
         session, or 0.
@@ -42,7 +42,7 @@ class KeyWalk:
         self._key_count = self._bytes = 0
         self._may_wrap_around = False
         self._scan_count = 0
-        self._parse(run.commands[0], number)
+        self._parse(request.commands[0], number)
 
     def _parse(self, args: list[bytes], number: int) -> None:
         if self.name == "keys":

@@ -11,7 +11,7 @@ from functools import partial
 
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.groups.keyed.interface import KeyedReplica
 from comity.node.groups.keyed.key_walks import KeyWalk
 from comity.node.groups.keyed.pages import merge_pages, read_page
@@ -51,23 +51,23 @@ class Listings:
         """The earliest deadline of any listing in progress."""
         return min([walk.deadline_ns for walk in self.walks], default=NEVER)
 
-    def begin(self, run: CommandGroup) -> None:
+    def begin(self, request: ClientRequest) -> None:
         """Start a KEYS, SCAN, DBSIZE or RANDOMKEY command, or reject it if too many are in progress."""
-        group, connection = self.group, run.connection
+        group, connection = self.group, request.connection
         if len(self.walks) >= MAX_WALKS:
             group.clients.answer(connection, OVERLOADED)
             return
         try:
-            walk = KeyWalk(run, self.context.next_request_id())
+            walk = KeyWalk(request, self.context.next_request_id())
         except CommandError as error:
             group.clients.answer(connection, replies.error(error.text))
             return
-        connection.begin(LOG, group.number, run.count)
+        connection.begin(LOG, group.number, request.count)
         self.walks[walk] = None
         self.context.dirty[group.key] = None
         if group.semantics.kind == "lattice":
             walk.deadline_ns = walk.since_ns + self.context.bounds.request_deadline_ns
-            walk.request = group.catch_up(run, partial(self._on_caught_up, walk))
+            walk.request = group.catch_up(request, partial(self._on_caught_up, walk))
 
     def _on_caught_up(self, walk: KeyWalk, outcome: Outcome) -> None:
         walk.request = 0

@@ -15,7 +15,7 @@ from typing import Any
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE
 from comity.node.groups.disk_jobs import StorageJobs
@@ -143,32 +143,33 @@ class KeyedReplica(KeyedReplicaBase):
 
     # -- commands
 
-    def check_command(self, run: CommandGroup, route: CommandInfo, args: list[bytes]) -> bytes | None:
+    def check_command(self, request: ClientRequest, route: CommandInfo, args: list[bytes]) -> bytes | None:
         """Validate a command and account for its size. Return `OVERLOADED` if it needs a new batch."""
         keys = keys_of(route.command, args)
-        if run.validated and (
-            len(run.validated) >= MAX_BATCH_COMMANDS or scan.LISTING_OR_COUNTING & {route.name, run.info.name}
+        if request.validated and (
+            len(request.validated) >= MAX_BATCH_COMMANDS
+            or scan.LISTING_OR_COUNTING & {route.name, request.info.name}
         ):
             return OVERLOADED
         if route.name not in scan.LISTING_OR_COUNTING:
-            error = self._unsupported_error(route, args, keys, run)
+            error = self._unsupported_error(route, args, keys, request)
             if error is not None:
                 return error
             makes = self._estimate_bytes(route, args, keys)
-            if run.validated and run.output_bytes + makes > self.max_batch_output_bytes:
+            if request.validated and request.output_bytes + makes > self.max_batch_output_bytes:
                 return OVERLOADED
-            run.output_bytes += makes
-        run.validated.append((route, args, keys))
+            request.output_bytes += makes
+        request.validated.append((route, args, keys))
         return None
 
     def _unsupported_error(
-        self, route: CommandInfo, args: list[bytes], keys: Sequence[bytes], run: CommandGroup
+        self, route: CommandInfo, args: list[bytes], keys: Sequence[bytes], request: ClientRequest
     ) -> bytes | None:
         """Return the error reply if this keyspace does not support the command, else None."""
         if route.name == "mset" and len(args) % 2 == 0:
             return wrong_arity(route.command)
         error = self.semantics.too_large(args, keys, self._has_key)
-        if error and not (run.connection.importing and self._may_import(error, args)):
+        if error and not (request.connection.importing and self._may_import(error, args)):
             return error
         if "basic" in route.command.flags and len(args) <= 3:
             return None
@@ -176,7 +177,7 @@ class KeyedReplica(KeyedReplicaBase):
         if reason is None and len(keys) != 1:
             if "per_key" not in route.command.flags:
                 reason = "it accesses several keys, and this mode replicates each key separately"
-            elif run.level == LINEARIZABLE:
+            elif request.level == LINEARIZABLE:
                 reason = "it would not be atomic on several keys; send one command per key"
             elif route.name == "mget":
                 max_bytes = self.bounds.waiting_bytes
@@ -227,35 +228,39 @@ class KeyedReplica(KeyedReplicaBase):
         """Return the size of the key's stored record on this replica, or 0 if there is none."""
         return len(self.machine.get(CLIENT + key) or b"")
 
-    def submit(self, run: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Start a batch of commands, or hold it until the node has capacity."""
-        self.commands += run.count
-        connection = run.connection
-        if run.info.name in scan.LISTING_OR_COUNTING:
-            self.key_listings.begin(run)
+        self.commands += request.count
+        connection = request.connection
+        if request.info.name in scan.LISTING_OR_COUNTING:
+            self.key_listings.begin(request)
             return
-        connection.begin(LOG, self.number, run.count)
-        if self.access_tracker is not None and run.finish is None:
-            self.access_tracker.record_reads(run.commands, self.machine.applied)
-        run.size = sum([sum(map(len, args)) for args in run.commands])
-        self.waiting_bytes += run.size
+        connection.begin(LOG, self.number, request.count)
+        if self.access_tracker is not None and request.finish is None:
+            self.access_tracker.record_reads(request.commands, self.machine.applied)
+        request.size = sum([sum(map(len, args)) for args in request.commands])
+        self.waiting_bytes += request.size
         quorums = (connection.read_quorum, connection.write_quorum)
-        owner = KeyedRequest(self.context.next_request_id(), run, quorums, [b""] * run.count, run.count)
+        owner = KeyedRequest(
+            self.context.next_request_id(), request, quorums, [b""] * request.count, request.count
+        )
         self.runs[owner.number] = owner
-        if self._may_begin(run):
+        if self._may_begin(request):
             self._start(owner)
         else:
             self.held[owner.number] = owner
         self.admission_epoch = STALE  # Any request may fill the queue, so make admission check again.
         self.context.dirty[self.key] = None
 
-    def _may_begin(self, run: CommandGroup) -> bool:
+    def _may_begin(self, request: ClientRequest) -> bool:
         """Return whether the memory budget, the WAL backlog and the clock check allow a batch to start."""
         full = self.context.keyed_output_bytes >= self.bounds.register_bytes
-        if (full and run.output_bytes + run.size > self.small_batch_bytes) or self.context.clock_unchecked:
+        if (
+            full and request.output_bytes + request.size > self.small_batch_bytes
+        ) or self.context.clock_unchecked:
             return False
         return not self.jobs.behind or not any(
-            "write" in route.command.flags for route, _, _ in run.validated
+            "write" in route.command.flags for route, _, _ in request.validated
         )
 
     def _start(self, owner: KeyedRequest) -> None:
@@ -380,16 +385,16 @@ class KeyedReplica(KeyedReplicaBase):
         self.context.dirty[self.key] = None
         return request
 
-    def catch_up(self, run: CommandGroup, then: Callable[[Outcome], None]) -> int:
+    def catch_up(self, request: ClientRequest, then: Callable[[Outcome], None]) -> int:
         """Call `then` once this replica has caught up with the session of the client that sent `run`, or has
         failed to. Return the request ID.
         """
-        tokens = run.connection.tokens
+        tokens = request.connection.tokens
         operation = KeyOperation(
             key=b"",
             payload=self.semantics.payload(2, [[b"EXISTS", b""]], b""),
             writes=False,
-            level=run.level,
+            level=request.level,
             token=tokens.get(self.number) or self._min_read_token(),
         )
         return self.execute_internal(operation, then)

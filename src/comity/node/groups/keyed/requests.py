@@ -7,7 +7,7 @@ from collections import deque
 import msgspec
 
 from comity.formats import resp
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.errors import PARTLY_EXECUTED
 from comity.node.runtime.spans import ActiveSpan
 
@@ -16,7 +16,7 @@ class KeyedRequest(msgspec.Struct, eq=False):
     """An unanswered batch of commands from one connection."""
 
     number: int
-    run: CommandGroup
+    run: ClientRequest
     quorums: tuple[int, int]
     answers: list[bytes]
     missing: int

@@ -10,7 +10,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import READ
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.disk_jobs import StorageJobs
@@ -84,25 +84,29 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         """Return None: the metadata group sets `maxmemory`, and it has no authority over this keyspace."""
         return None
 
-    def submit(self, run: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Execute the commands of local clients. Reject proxied commands, and writes that do not fit in a
         block.
         """
         max_bytes = self.core.options.block_bytes - BATCH_BYTES
         if (
-            run.connection.proxied_group >= 0 and not run.connection.is_subrequest
-        ) or run.connection.importing:
+            request.connection.proxied_group >= 0 and not request.connection.is_subrequest
+        ) or request.connection.importing:
             error = f"ERR keyspace '{self.name}' is Byzantine and does not accept proxied commands"
-        elif run.mode != READ and run.size > BATCH_BYTES and max(map(_size, run.commands)) > max_bytes:
+        elif (
+            request.mode != READ
+            and request.size > BATCH_BYTES
+            and max(map(_size, request.commands)) > max_bytes
+        ):
             error = (
                 f"ERR a command for '{self.name}' can have at most {max_bytes} bytes (block_bytes): "
                 "nothing was done"
             )
         else:
-            super().submit(run)
+            super().submit(request)
             return
-        run.connection.begin(run.mode, self.number, run.count)
-        self.clients.deliver_error([run], resp.error(error))
+        request.connection.begin(request.mode, self.number, request.count)
+        self.clients.deliver_error([request], resp.error(error))
 
     @property
     def groups(self) -> Sequence[GroupHandle]:

@@ -10,7 +10,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import READ
-from comity.node.clients.connection import APPLIED, CommandGroup
+from comity.node.clients.connection import APPLIED, ClientRequest
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.node.groups.base import STALE
 from comity.node.groups.local import LogReplicaBase
@@ -31,7 +31,7 @@ class ReadIndexRound(msgspec.Struct):
     started_ns: int
     started_ms: int
     """The Unix time of the request. The reads must not see keys that had expired by then."""
-    runs: list[CommandGroup]
+    runs: list[ClientRequest]
 
 
 class ReadPipeline:
@@ -42,11 +42,11 @@ class ReadPipeline:
         self.context = log.context
         self.clients = clients
         self.disk = disk
-        self.waiting: list[CommandGroup] = []
+        self.waiting: list[ClientRequest] = []
         """The linearizable reads that wait for the next round."""
         self.round: ReadIndexRound | None = None
         """The round in flight. There is at most one."""
-        self.awaiting_apply: list[tuple[int, int, list[CommandGroup]]] = []
+        self.awaiting_apply: list[tuple[int, int, list[ClientRequest]]] = []
         """The reads that wait for the log to be applied, as (index, expiry cutoff in Unix ms, reads)."""
         self.linger = BatchLinger()
         self.next_round_ns = 0
@@ -57,36 +57,36 @@ class ReadPipeline:
         """Whether any read is unanswered."""
         return bool(self.waiting or self.round or self.awaiting_apply)
 
-    def submit(self, run: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Execute one connection's reads now, or queue them until the state is recent enough."""
-        connection, log = run.connection, self.log
+        connection, log = request.connection, self.log
         if connection.outstanding and connection.pending_reads is not None:
             # These follow linearizable reads of the same connection, so they join them whatever their level.
             joined = connection.pending_reads
-            joined.commands += run.commands
-            joined.count += run.count
-            connection.outstanding += run.count
-        elif run.level == LINEARIZABLE:
-            connection.begin(READ, log.number, run.count)
-            connection.pending_reads = run if run.info.kind == READ else None
-            self.waiting.append(run)
+            joined.commands += request.commands
+            joined.count += request.count
+            connection.outstanding += request.count
+        elif request.level == LINEARIZABLE:
+            connection.begin(READ, log.number, request.count)
+            connection.pending_reads = request if request.info.kind == READ else None
+            self.waiting.append(request)
             if len(self.waiting) >= self.context.bounds.commands_waiting:
                 log.admission_epoch = STALE  # Make admission notice that the queue is full.
         elif log.min_read_tokens and (floor := self._min_read_index()):
-            connection.begin(READ, log.number, run.count)
-            self.awaiting_apply.append((floor, 0, [run]))
+            connection.begin(READ, log.number, request.count)
+            self.awaiting_apply.append((floor, 0, [request]))
         elif (
-            run.level != APPLIED
-            and (run.level != EVENTUAL or connection.watches)
+            request.level != APPLIED
+            and (request.level != EVENTUAL or connection.watches)
             and (seen := int.from_bytes(connection.tokens.get(log.number, b""), "big")) > log.machine.applied
         ):
-            connection.begin(READ, log.number, run.count)
-            self.awaiting_apply.append((seen, 0, [run]))
+            connection.begin(READ, log.number, request.count)
+            self.awaiting_apply.append((seen, 0, [request]))
         else:
             connection.group_id = log.number
-            replies = log.machine.read(run.commands, connection.protocol, max_bytes=READ_BYTES_PER_TURN)
+            replies = log.machine.read(request.commands, connection.protocol, max_bytes=READ_BYTES_PER_TURN)
             self.clients.read_bytes += log.machine.visited_bytes
-            self.clients.answer_reads(connection, run.commands, replies)
+            self.clients.answer_reads(connection, request.commands, replies)
 
     def _min_read_index(self) -> int:
         """Return the log index that covers the keys migrated into this group, which reads must wait for, or 0
@@ -165,7 +165,7 @@ class ReadPipeline:
         self.context.dirty[self.log.key] = None
         return False
 
-    def _execute(self, runs: list[CommandGroup]) -> None:
+    def _execute(self, runs: list[ClientRequest]) -> None:
         machine = self.log.machine
         if self.log.has_locks:
             blocked = [run for run in runs if any(self.log.is_blocked(args) for args in run.commands)]
@@ -190,7 +190,7 @@ class ReadPipeline:
                 versions = machine.versions(run.commands[0][1:])
                 self.clients.deliver([run], [resp.bulk(msgspec.msgpack.encode(versions))])
 
-    def _deliver_partly(self, runs: list[CommandGroup], replies: list[bytes]) -> None:
+    def _deliver_partly(self, runs: list[ClientRequest], replies: list[bytes]) -> None:
         """Deliver the replies that fit in the budget, and requeue the remaining reads."""
         position = 0
         for run in runs:
@@ -256,7 +256,7 @@ class ReadPipeline:
         if self.round is not None and self.round.started_ns <= now_ns - ROUND_TIMEOUT_NS:
             self.waiting = self._abandon_round() + self.waiting
 
-    def _abandon_round(self) -> list[CommandGroup]:
+    def _abandon_round(self) -> list[ClientRequest]:
         found, self.round = self.round, None
         assert found is not None
         del self.log.core_callbacks[found.request]
@@ -265,7 +265,7 @@ class ReadPipeline:
     def expire(self, limit_ns: int, refusal: bytes) -> None:
         """Reject the reads that arrived at or before `limit_ns`."""
 
-        def fresh(runs: list[CommandGroup]) -> list[CommandGroup]:
+        def fresh(runs: list[ClientRequest]) -> list[ClientRequest]:
             self.clients.deliver_error([run for run in runs if run.arrived_ns <= limit_ns], refusal)
             return [run for run in runs if not run.done]
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from comity.node.clients.command_info import LOG, READ
-from comity.node.clients.connection import CommandGroup, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import LogReplicaBase
@@ -102,11 +102,11 @@ class LogReplica(LogReplicaBase):
     def is_blocked(self, args: list[bytes]) -> bool:
         return is_blocked(self.machine.context.txns, args)
 
-    def submit(self, run: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Pass the commands to the read path or the write path."""
-        self.commands += run.count
-        pipeline = self.reads if run.mode == READ else self.writes
-        pipeline.submit(run)
+        self.commands += request.count
+        pipeline = self.reads if request.mode == READ else self.writes
+        pipeline.submit(request)
         if not pipeline.held:  # Otherwise the event that they wait for schedules a turn.
             self.context.dirty[self.key] = None
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from comity.formats import resp
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, OVERLOADED
@@ -44,9 +44,9 @@ class SignedRequests:
 
     def __init__(self, context: NodeContext, clients: ClientManager, core: ByzantineCore, key: int) -> None:
         self.context, self.clients, self.core, self.key = context, clients, core, key
-        self.unchecked: list[tuple[CommandGroup, Request]] = []
+        self.unchecked: list[tuple[ClientRequest, Request]] = []
         self.checking = False
-        self.waiting: dict[bytes, list[CommandGroup]] = {}
+        self.waiting: dict[bytes, list[ClientRequest]] = {}
         """The commands that wait for each request, by request digest, oldest first."""
         self.kept: OrderedDict[bytes, SignedReply] = OrderedDict()
         self.reply_cache_bytes = 0
@@ -55,7 +55,7 @@ class SignedRequests:
         cannot force repeated signing.
         """
 
-    def submit(self, run: CommandGroup, request: Request) -> None:
+    def submit(self, run: ClientRequest, request: Request) -> None:
         """Queue a client's signed request for verification, or reject it if the queue is full."""
         size = sum([len(each.payload) for _, each in self.unchecked])
         if len(self.unchecked) >= MAX_UNVERIFIED or size > REPLY_CACHE_BYTES:
@@ -88,7 +88,7 @@ class SignedRequests:
 
         self.context.offload(work, then)
 
-    def _begin(self, run: CommandGroup, request: Request, digest: bytes) -> bytes | None:
+    def _begin(self, run: ClientRequest, request: Request, digest: bytes) -> bytes | None:
         """Submit a verified request to the core and return None. Return a reply instead for a handshake, a
         request that was already executed, or one that is rejected.
         """

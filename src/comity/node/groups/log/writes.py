@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import CommandGroup
+from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import STALE
 from comity.node.groups.local import LogReplicaBase
@@ -36,13 +36,13 @@ class BatchBuilder(msgspec.Struct, eq=False):
     number.
     """
     commands: list[list[bytes]] = []
-    runs: list[CommandGroup] = []
+    runs: list[ClientRequest] = []
     size: int = 0
 
-    def remove_late(self, limit_ns: int) -> list[CommandGroup]:
+    def remove_late(self, limit_ns: int) -> list[ClientRequest]:
         """Remove and return the command groups that arrived at or before `limit_ns`."""
-        late: list[CommandGroup] = []
-        runs: list[CommandGroup] = []
+        late: list[ClientRequest] = []
+        runs: list[ClientRequest] = []
         commands: list[list[bytes]] = []
         position = 0
         for run in self.runs:
@@ -129,35 +129,35 @@ class WritePipeline:
 
     # -- incoming commands
 
-    def submit(self, run: CommandGroup) -> None:
+    def submit(self, request: ClientRequest) -> None:
         """Add a group of commands to the open batch."""
-        connection = run.connection
-        connection.begin(LOG, self.log.number, run.count)
-        self.waiting += run.count
+        connection = request.connection
+        connection.begin(LOG, self.log.number, request.count)
+        self.waiting += request.count
         bounds = self.bounds
         builder = self.builders[connection.protocol]
-        if builder.size + run.size > bounds.batch_bytes:
-            builder = self._split(run, builder)
+        if builder.size + request.size > bounds.batch_bytes:
+            builder = self._split(request, builder)
         else:
-            builder.commands += run.commands
-            builder.runs.append(run)
-            builder.size += run.size
+            builder.commands += request.commands
+            builder.runs.append(request)
+            builder.size += request.size
         if len(builder.commands) >= bounds.batch_commands or builder.size >= bounds.batch_bytes:
             self.close_batch(builder)
         if self.waiting >= bounds.commands_waiting:
             self.log.admission_epoch = STALE  # Make admission notice that the queue is full.
 
-    def _split(self, run: CommandGroup, builder: BatchBuilder) -> BatchBuilder:
+    def _split(self, request: ClientRequest, builder: BatchBuilder) -> BatchBuilder:
         """Split a large command group over as many batches as it needs, and return the last, open one."""
-        connection = run.connection
-        part: CommandGroup | None = None
-        for command in run.commands:
+        connection = request.connection
+        part: ClientRequest | None = None
+        for command in request.commands:
             size = sum(map(len, command))
             if builder.commands and builder.size + size > self.bounds.batch_bytes:
                 self.close_batch(builder)
                 builder, part = self.builders[connection.protocol], None
             if part is None:
-                part = msgspec.structs.replace(run, commands=[], count=0)
+                part = msgspec.structs.replace(request, commands=[], count=0)
                 builder.runs.append(part)
             part.count += 1
             part.commands.append(command)
