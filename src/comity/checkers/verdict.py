@@ -36,7 +36,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     states: int = 5_000_000
     """Maximum number of cached configurations in each search."""
     memory_bytes: int = 1 << 30
-    """Maximum estimated memory for cached configurations."""
+    """The maximum estimated memory for the states that the search has visited."""
     clock_ns: Callable[[], int] = time.monotonic_ns
     """A monotonic clock in nanoseconds. A constant clock makes the check deterministic, bounded only by
     states and memory.

@@ -114,7 +114,7 @@ class Receipts:
         return max(floors.get(scope, 0), floors.get(ANY_SCOPE, 0))
 
     def check_new(self, sequence: int, scope: int) -> None:
-        """Raise `CommandError` unless a request that has no receipt may be executed."""
+        """Raise `CommandError` if this sequence number was already used, or is too old to tell."""
         if (sequence, scope) in self.own:
             raise CommandError(SEQUENCE_REUSED)
         if sequence <= self.floor(scope):

@@ -64,7 +64,7 @@ class Semantics:
         self._too_large = TOO_LARGE if register else TOO_LARGE_FOR_LATTICES
 
     def payload(self, protocol: int, commands: list[list[bytes]], key: bytes) -> Payload | LatticePayload:
-        """Return the payload for commands on one key."""
+        """Package commands on one key for replication. `protocol` is the client's RESP version."""
         if self.kind == "lattice":
             return lattice_payload_of(protocol, commands)
         return payload_of(protocol, commands, key)

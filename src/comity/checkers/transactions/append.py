@@ -123,7 +123,10 @@ class _AppendInference:
         )
 
     def _record_version_order(self, key: Hashable, elements: tuple[Any, ...], committed: set[int]) -> None:
-        """Record the key's version order, omitting aborted and garbage elements, and report dirty updates."""
+        """Record the key's version order, omitting elements that no committed transaction appended.
+
+        Report committed appends that follow aborted ones (dirty updates).
+        """
         facts, reader = self.facts, self.longest_readers[key]
         order: list[Any] = []
         aborted: Transaction | None = None

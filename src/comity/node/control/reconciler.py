@@ -166,8 +166,8 @@ class CatalogueReconciler:
         self._advance_pending()
 
     def _advance_pending(self) -> None:
-        """Advance pending catalogue changes, and the setup of the cluster key, format version, directory
-        names and configured keyspaces.
+        """Advance unfinished work: catalogue changes, delivery of the cluster key, format upgrades, recording
+        members' data directory identities, and creating configured keyspaces.
         """
         if self.metadata.pending:
             self.metadata.resolve_pending(self.controller.unconfirmed)

@@ -48,8 +48,8 @@ class KeyRouter:
         self.unsupported: dict[int, str] = {}
         """An error message for each group whose protocol is not installed on this node."""
         self.remotes: dict[int, RemoteGroup] = {}
-        """The proxies, by group number. The node may also have a replica of such a group that does not serve
-        clients.
+        """Proxies that forward commands to other nodes' replicas, by group number. A proxied group may also
+        have a local replica that does not serve clients.
         """
         self.retired_proxies: dict[int, RemoteGroup] = {}
         """Former proxies that still have requests in flight, although a local replica serves the

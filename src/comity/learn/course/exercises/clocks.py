@@ -36,7 +36,7 @@ class Lamport(Clock):
 
 
 class Vector(Clock):
-    """Checks that each timestamp counts the event's causal predecessors per node."""
+    """Checks that each timestamp counts, per node, the event and its causal predecessors."""
 
     entry = "Vector"
 
