@@ -70,7 +70,7 @@ def assert_unharmed(nodes: Nodes, max_mb: int, stall_s: float = 1.5) -> Iterator
     for monitor in monitors:
         monitor.over.set()
         monitor.join()
-        assert monitor.node.peak_memory_mb() < max_mb
+        assert (peak_mb := monitor.node.peak_memory_mb()) < max_mb, f"peak memory was {peak_mb} MB"
         assert monitor.stalled_s < stall_s, (
             f"node {monitor.node.number} was silent for {monitor.stalled_s:.2f} s"
         )

@@ -15,7 +15,8 @@ from tests.support.real_nodes import Nodes, running_cluster
 from tests.support.waiting import until
 
 MEGABYTE = b"x" * (1 << 20)
-MAX_MEMORY_MB = 700
+MAX_MEMORY_MB = 850
+"""The peak is 320 to 730 MB, depending on how the requests interleave. All replies together are 960 MB."""
 
 
 @pytest.fixture
