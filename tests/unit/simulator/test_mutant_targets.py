@@ -92,6 +92,15 @@ def defects(owner, name, value):
             yield "is abstract, so every subclass overrides it"
     if inspect.isfunction(original) and inspect.isfunction(value) and not accepts_calls_of(value, original):
         yield "takes other arguments than its replacement"
+    if inspect.isfunction(original) and inspect.isfunction(value):
+        # Callers pass optional parameters by keyword, and a TypeError would count as catching the mutant.
+        pairs = zip(
+            *(inspect.signature(each).parameters.values() for each in (original, value)), strict=False
+        )
+        for ours, theirs in pairs:
+            optional = ours.default is not ours.empty and theirs.default is not theirs.empty
+            if optional and ours.name != theirs.name:
+                yield f"has the parameter {ours.name}, which its replacement calls {theirs.name}"
     if inspect.isclass(original) and inspect.isclass(value):
         methods = {key: each for key, each in vars(value).items() if inspect.isfunction(each)}
         helpers = set().union(*(names_in(each.__code__) - {key} for key, each in methods.items()))

@@ -21,17 +21,17 @@ mutant = partial(Mutant, unaudited=RaftCore, nodes=3, duration_ms=8_000, per_sec
 _end, _serves_at_once = Quiescence.end, RaftCore.can_read_under_lease
 
 
-def wake_leaders_alone(self: Quiescence, now_ns: int, vouched: bool = True) -> None:
+def wake_leaders_alone(self: Quiescence, now_ns: int, leader_alive: bool = True) -> None:
     """End quiescence on the leader only, never on a follower."""
     if self.elections.role is LEADER:
-        _end(self, now_ns, vouched)
+        _end(self, now_ns, leader_alive)
 
 
-def forget_the_round(self: Quiescence, now_ns: int, vouched: bool = True) -> None:
+def forget_the_round(self: Quiescence, now_ns: int, leader_alive: bool = True) -> None:
     """Make a follower forget its last leader contact when the leader's node becomes unreachable."""
-    if self.quiesced and not vouched:
+    if self.quiesced and not leader_alive:
         self.elections.leader_contact_ns = LONG_AGO_NS
-    _end(self, now_ns, vouched)
+    _end(self, now_ns, leader_alive)
 
 
 def permanent_failure(stream: SeededRng, nodes: int, duration_ms: int) -> World:
