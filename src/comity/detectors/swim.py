@@ -235,7 +235,7 @@ class Swim(Detector):
     def _priority_updates(self, peer: NodeId) -> tuple[Update, ...]:
         """Return the update that tells a peer it is suspect or dead, so that it can refute quickly.
 
-        For suspects, this is Lifeguard's buddy system. A dead member is always told, since gossip would not
+        For suspects, this is Lifeguard's buddy system. A dead member is always notified, as gossip would not
         reach it.
         """
         row = self.table.rows.get(peer)

@@ -1,6 +1,6 @@
 """Classifies and counts the linearizability anomalies in a history.
 
-Only ledger keys are examined. They are written once, so a lost write can be told from a stale read without a
+Only ledger keys are examined. They are written once, so a lost write differs from a stale read without a
 search. Other keys are ignored, so every count is a lower bound.
 """
 
