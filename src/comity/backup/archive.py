@@ -1,7 +1,8 @@
-"""A cluster's backup at a target: one label object that names the cluster, and the packs.
+"""Reads and writes a cluster's backup in an object store or directory (the target).
 
-An object consists of a header line, a body, and a 128-bit XXH3 checksum of its name, header and body. The
-body is zstd-compressed msgpack. With a key, it is encrypted with AES-GCM and bound to the object's name.
+A backup consists of its segments ("packs") and one label object, which holds the cluster's ID. An object
+consists of a header line, a body, and a 128-bit XXH3 checksum of its name, header and body. The body is
+zstd-compressed msgpack. With a key, it is encrypted with AES-GCM and bound to the object's name.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ LABEL = "label"
 PLAIN, ENCRYPTED = b"comity back-up 1 plain", b"comity back-up 1 sealed"
 CHECKSUM_BYTES = 16
 MAX_BODY_BYTES = 1 << 30
-"""The limit on a decompressed body. A pack may end with the largest entry or value that a node accepts."""
+"""The size limit of a decompressed object. It is far above the usual size of a backup segment, because a
+segment may end with the largest log entry or value that a node accepts.
+"""
 PREFETCH_PACKS = 8
 GAP_MS = 5000
 """Recovery points that are at least this far apart are reported as having a gap between them."""
@@ -78,6 +81,9 @@ class Archive:
         return data + _checksum(name, data)
 
     def _read(self, name: str, kind: type[T]) -> T | None:
+        """Fetch, verify, decrypt and decode the object `name` as type `kind`. Return None if it does not
+        exist.
+        """
         data, place = self.target.get(name), f"{self.url}/{name}"
         if data is None:
             return None
@@ -110,7 +116,9 @@ class Archive:
         self.target.put(LABEL, self.encode(LABEL, cluster))
 
     def listing(self) -> dict[PackName, int]:
-        """Return the names of all packs, in order, with their sizes."""
+        """Return the size in bytes of each backup segment (pack) by name, ordered by backup run and segment
+        number. Raise `BackupError` if the target holds no backup.
+        """
         label = self._read(LABEL, str)
         found = {name: size for text, size in self.target.sizes().items() if (name := parse_pack_name(text))}
         if label is None and not found:
@@ -118,7 +126,7 @@ class Archive:
         return dict(sorted(found.items()))
 
     def pack(self, name: PackName) -> Pack:
-        """Fetch and decode one pack."""
+        """Fetch and decode one backup segment (pack). Fail if it is missing or has an unsupported format."""
         pack = self._read(str(name), Pack)
         if pack is None:
             raise DamageError(f"{self.url}/{name} is missing")
@@ -127,7 +135,7 @@ class Archive:
         return pack
 
     def packs(self, names: Sequence[PackName]) -> Iterator[Pack]:
-        """Yield the packs in order, prefetching in parallel."""
+        """Yield the named backup segments (packs) in order, prefetching several in parallel."""
         with ThreadPoolExecutor(PREFETCH_PACKS) as pool:
             coming: deque[Future[Pack]] = deque()
             for name in names:
@@ -137,7 +145,10 @@ class Archive:
             yield from (each.result() for each in coming)
 
     def check(self, names: Sequence[PackName], advance: Callable[[int, int], None]) -> None:
-        """Read every listed pack, and fail if one is corrupt or a pack number is missing."""
+        """Read every listed backup segment (pack), and fail if one is corrupt or their numbering has a gap.
+
+        `advance` is called with the number of segments read and the total.
+        """
         for before, name in pairwise(names):
             if before.run == name.run and before.number + 1 != name.number:
                 raise DamageError(f"{self.url}/{name.run}-{before.number + 1:010d}-* is missing")
@@ -145,7 +156,9 @@ class Archive:
             advance(done, len(names))
 
     def packs_needed(self, names: Iterable[PackName], moment: PackName, first: int) -> list[PackName]:
-        """Return the packs from number `first` through `moment`. Raises `DamageError` if one is missing."""
+        """Return the names of the backup segments from number `first` through `moment`, the segment that
+        holds a recovery point. Raise `DamageError` if one of them is not in `names`.
+        """
         known = {name.number: name for name in names if name.run == moment.run}
         for number in range(first, moment.number):
             if number not in known:
@@ -159,13 +172,17 @@ class Archive:
 
 
 def newest(names: Iterable[PackName], at_ms: int, *kinds: str) -> PackName | None:
-    """Return the latest recovery point of these kinds at or before `at_ms`."""
+    """Return the name of the backup segment with the latest recovery point at or before `at_ms`, or None.
+    `kinds` selects complete (`WHOLE`) or incomplete (`PARTIAL`) recovery points.
+    """
     fitting = (name for name in names if name.kind in kinds and name.at_ms <= at_ms)
     return max(fitting, key=lambda name: name.at_ms, default=None)
 
 
 def restorable_spans(names: Iterable[PackName]) -> list[tuple[int, int]]:
-    """Return the time ranges that complete recovery points cover, judging by the sorted pack names."""
+    """Return the time ranges, in Unix milliseconds, that complete recovery points cover. `names` are the
+    sorted names of the backup's segments, whose contents are not read.
+    """
     found: list[tuple[int, int]] = []
     last, unbroken = ("", 0), 0
     for name in names:
@@ -179,7 +196,9 @@ def restorable_spans(names: Iterable[PackName]) -> list[tuple[int, int]]:
 
 
 def expired(names: Sequence[PackName], horizon_ms: int, run: str) -> list[PackName]:
-    """Return the packs that no recovery point since `horizon_ms` needs. `run` is the current backup run."""
+    """Return the backup segments that can be deleted, because a restore to any time from `horizon_ms` on does
+    not need them. `run` is the ID of the current run of the backup process.
+    """
     oldest = newest(names, horizon_ms, WHOLE)
     firsts: dict[str, int] = {}
     for name in names:

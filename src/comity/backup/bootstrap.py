@@ -1,7 +1,8 @@
-"""Creates the data directory of a new single-node cluster from a restored image.
+"""Creates the data directory of a new single-node cluster from restored data (an `Image`).
 
 The new cluster has the old one's keyspaces, users, settings and functions, but a new identity. Its cluster
-key differs, so old nodes are rejected, and its IDs are above any that the old cluster can have allocated.
+key differs, so old nodes are rejected, and its group IDs and log indexes are above any that the old cluster
+can have allocated.
 """
 
 from __future__ import annotations
@@ -168,7 +169,9 @@ def _write_initial_state(node: Node, image: Image, record: list[Line]) -> None:
 
 
 def _batches(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[bytes]]]]:
-    """Yield a keyspace's restore commands as (number of keys, commands), each batch for a single group."""
+    """Yield batches of the commands that recreate a keyspace's keys, as (number of keys, commands). All
+    commands of a batch go to the same replication group.
+    """
     commands: list[list[bytes]] = []
     keys, size, last = 0, 0, None
     for machine, key, cell in image.cells(keyspace):
@@ -184,6 +187,9 @@ def _batches(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[bytes
 
 
 async def _load_batch(driver: AsyncioDriver, group: GroupHandle, commands: list[list[bytes]]) -> None:
+    """Execute a batch of restore commands in a replication group. Raise `BackupError` if any of
+    them fails.
+    """
     if is_lattice(group.protocol):
         commands = [each for args in commands for each in as_element_commands(args)]
     replies: list[bytes] = []

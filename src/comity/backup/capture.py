@@ -36,14 +36,17 @@ PAUSE_S, MAX_PAUSES = 0.01, 50
 """The pause between polls for entries that are not committed yet, and the maximum number of pauses."""
 KEYED_COPY_TIMEOUT_S = 2.0
 PARTIAL_AFTER_S = 3.0
-"""After this long without a complete recovery point, points with lagging groups are stored too."""
+"""After this long without a complete recovery point, partial recovery points are stored too. In those, the
+copy of some replication group is missing or out of date.
+"""
 MAX_SAMPLES = 4
 
 
 class BackupCapture:
-    """Captures the recovery points and snapshots of one backup run.
+    """Captures the recovery points and snapshots of one run of the backup process.
 
-    `seeds` are the addresses of some nodes, and `progress` supplies the status that is reported to them.
+    `seeds` are the Redis addresses of the nodes to contact first. `progress` returns the backup's status,
+    which is reported to the nodes.
     """
 
     def __init__(
@@ -58,7 +61,9 @@ class BackupCapture:
         """Why the last recovery point may miss acknowledged writes of a leaderless keyspace."""
         self._last_complete_s = nodes.now_s()
         self._next_version = 0
-        """The lowest catalogue version for which nodes should send their list of groups."""
+        """A node includes its list of replication groups in a reply only if its catalogue has at least this
+        version.
+        """
         self._addresses: dict[int, str] = {}
         self._node_by_address: dict[str, int] = {}
         self._groups: dict[int, Group] = {}
@@ -91,6 +96,9 @@ class BackupCapture:
         return ours
 
     def _update_groups(self, greetings: Collection[Greeting]) -> None:
+        """Take the node addresses and replication groups from the reply with the newest catalogue, and keep
+        one copy in the backup for each of those groups.
+        """
         newest = max(greetings, key=lambda each: (each.version, each.groups is not None))
         self._addresses = newest.addresses
         if newest.groups is None:
@@ -157,6 +165,10 @@ class BackupCapture:
         return self._store_recovery_point(RestorePoint(since_ms, cut_ms, at_ms, shares))
 
     def _barrier(self, present: Collection[str]) -> dict[str, dict[int, LogPosition]]:
+        """Briefly pause writes on the nodes, and return the end of each log by node address and group ID.
+
+        Nodes that do not confirm the pause in time are left out. A cluster with a single log is not paused.
+        """
         held = dict.fromkeys(present, True)
         if len(self._logs) > 1:
             held = self.nodes.request(same_request(present, PauseWrites()), bool, BARRIER_TIMEOUT_S)
@@ -189,6 +201,9 @@ class BackupCapture:
             log.on_fetch_timeout()
 
     def _store_recovery_point(self, moment: RestorePoint) -> bool:
+        """Add a recovery point to the backup and return True. Return False instead if it is partial, and
+        either a complete one was stored recently or the metadata group cannot be restored.
+        """
         now_s = self.nodes.now_s()
         behind = sorted(
             {share.group.name.partition(":")[0] for share in moment.groups.values() if not share.exact}

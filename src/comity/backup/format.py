@@ -1,4 +1,4 @@
-"""The backup format: a sequence of segments ("packs"), each with records of any number of groups.
+"""The backup format: a sequence of segments ("packs"), each with records of any number of replication groups.
 
 Packs are numbered within their run, which is one execution of the backup process. A pack may end with a
 recovery point. Restoring that point needs the packs from number `PackName.first` up to this one.
@@ -23,10 +23,13 @@ _NAME = re.compile(r"(\w{1,40})-(\d{10})-(\d{1,10})-(\d{1,14})\.(whole|partial|d
 
 
 class PackName(NamedTuple):
-    """The parsed file name of a pack. Names alone determine what can be restored and what has expired.
+    """The parsed file name of a backup segment (pack). Names alone determine what can be restored and what
+    has expired.
 
-    `at_ms` is the time of the pack's recovery point, or 0 if it has none. `first` is the number of the oldest
-    pack that this point needs.
+    `run` identifies the execution of the backup process, and `number` the pack within it. `at_ms` is the time
+    of the pack's recovery point, or 0 if it has none. `first` is the number of the oldest pack that this
+    point needs. `kind` is `WHOLE` for a complete recovery point, `PARTIAL` for one in which some group is
+    missing or out of date, and `DATA` for a pack without one.
     """
 
     run: str
@@ -40,25 +43,29 @@ class PackName(NamedTuple):
 
 
 def parse_pack_name(text: str) -> PackName | None:
-    """Parse an object name, or return None if it is not the name of a pack."""
+    """Parse an object name, or return None if it is not the name of a backup segment (pack)."""
     found = _NAME.fullmatch(text)
     return PackName(found[1], int(found[2]), int(found[3]), int(found[4]), found[5]) if found else None
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
-    """The base class of the records in a pack. Each belongs to one group."""
+    """The base class of the records in a backup segment. `group` is the ID of the record's
+    replication group.
+    """
 
     group: int
 
 
 class Entries(Piece, frozen=True, tag="Entries"):
-    """The next consecutive entries of a log."""
+    """A backup record with the next consecutive entries of a group's replicated log."""
 
     entries: list[Committed]
 
 
 class Chunk(Piece, frozen=True, tag="Chunk"):
-    """A chunk of a snapshot. `serial` identifies the snapshot attempt."""
+    """A backup record with one chunk of a group's snapshot. `serial` numbers the attempts to fetch a snapshot
+    of that group, and `cursor` is where in the snapshot the chunk starts.
+    """
 
     serial: int
     cursor: bytes
@@ -66,7 +73,9 @@ class Chunk(Piece, frozen=True, tag="Chunk"):
 
 
 class DigestSample(Piece, frozen=True, tag="Sampled"):
-    """A live replica's state digest at a log position, which a replay must reproduce."""
+    """A live replica's state digest at a log position. A restore checks that it reaches the same digest
+    there.
+    """
 
     position: Position
     digest: bytes
@@ -82,9 +91,10 @@ AnyPiece = Entries | Chunk | DigestSample | KeyedValues
 
 
 class Base(msgspec.Struct, frozen=True, array_like=True):
-    """The starting point for restoring a group: the records from pack `first` on.
+    """The starting point for restoring a replication group: its records from backup segment number `first`
+    on.
 
-    `serial` identifies the snapshot among them, or is 0 if the group starts empty.
+    `serial` identifies the snapshot to install from those records, or is 0 if the group starts empty.
     """
 
     first: int
@@ -92,10 +102,11 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GroupManifest(msgspec.Struct, frozen=True, array_like=True):
-    """The state of one group in a recovery point.
+    """The state of one replication group in a recovery point.
 
-    `base` is None if the group cannot be restored. `exact` is False if its copy lags behind the recovery
-    point.
+    `base` says where its restore starts, and is None if the group cannot be restored. `position` is the
+    (term, index) of the last log entry copied. `exact` is False if the copy is not known to be up to date at
+    the recovery point.
     """
 
     group: Group
@@ -120,7 +131,11 @@ class RestorePoint(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Pack(msgspec.Struct, frozen=True, array_like=True):
-    """One backup segment. `format` is the newest cluster format version that its writer supports."""
+    """One backup segment: its records (`pieces`), and the recovery point that it ends with, if any
+    (`moment`).
+
+    `format` is the newest cluster format version that its writer supports.
+    """
 
     format: int
     pieces: list[AnyPiece]
@@ -128,7 +143,7 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Packer:
-    """Collects records into packs, and passes each finished pack to `write`."""
+    """Collects records into backup segments (packs), and passes each finished pack to `write`."""
 
     def __init__(self, run: str, write: Callable[[PackName, Pack], None]) -> None:
         self.run = run

@@ -19,7 +19,8 @@ def reads_may_be_stale(group: Group) -> bool:
 
 
 def cut_off_replicas(group: Group, answered: Collection[Greeting]) -> tuple[int, ...]:
-    """Return the IDs of the unreachable replicas that may hold the only copies of an acknowledged write.
+    """Return the IDs of the replicas that may hold the only copies of an acknowledged write, and that the
+    backup or other replicas cannot reach.
 
     `answered` has the replies of the replicas that the backup reached.
     """

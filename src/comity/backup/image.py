@@ -1,4 +1,6 @@
-"""A cluster's data at one point in time, as one in-process state machine per group."""
+"""A cluster's restored data at one point in time (an image), as one in-process state machine per replication
+group.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ from comity.store.layout import HASH_BYTES, Cell
 from comity.store.state_machine import StateMachine
 
 NO_ORIGIN = (0, 0)
-"""An origin that matches no node, so that a replay produces no replies."""
+"""The (node ID, incarnation) given to the state machines of a restore. It matches no node that proposed a log
+entry, so applying entries produces no client replies.
+"""
 FLUSH_BYTES = 32 << 20
 
 
@@ -49,10 +53,10 @@ def flush(machine: StateMachine) -> None:
 
 @dataclass(eq=False)
 class Image:
-    """The restored state of all groups of a cluster. A group without a state machine is empty.
+    """The restored state of all replication groups of a cluster. A group without a state machine is empty.
 
-    `undecided` counts the in-doubt transactions that were resolved. `samples` counts the state digests from
-    live replicas that the restored state has matched.
+    It also counts the in-doubt transactions that the restore resolved, and the state digests from live
+    replicas that the restored state has matched.
     """
 
     groups: dict[int, Group]
@@ -108,7 +112,9 @@ class Image:
                 apply_commands(self.machines[number], [encode_decide(name, participants, committed, 0)])
 
     def cells(self, keyspace: str) -> Iterator[tuple[StateMachine, bytes, Cell]]:
-        """Yield each key of a keyspace once, even if an unfinished migration left it in two groups."""
+        """Yield (state machine, key, stored record) for each key of a keyspace. A key appears once, even if
+        an unfinished migration left it in two groups.
+        """
         for number in self.shard_maps[keyspace].groups:
             if (machine := self.machines.get(number)) is None:
                 continue

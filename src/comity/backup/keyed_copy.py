@@ -18,23 +18,31 @@ from comity.replica import LINEARIZABLE
 MAX_PENDING_KEYS = 1_000_000
 MAX_RECENT_KEYS = MAX_PENDING_KEYS // 4
 RECENT_S = 10.0
-"""A write that one replica has reported may reach its quorum this much later: twice the request deadline."""
+"""How long a changed key is remembered for reading again. A write that one replica has reported may reach its
+quorum this much later: twice the request deadline.
+"""
 KEY_COST_BYTES = 1024
 """The cost of reading one key for rate limiting, expressed in snapshot bytes."""
 
 
 @dataclass(slots=True)
 class FullScan:
-    """A scan of all keys in progress. `position` is the next key hash, or None at the end."""
+    """A scan of all keys in progress, which serves as the snapshot of a leaderless group.
+
+    It records the number of the backup segment in which it began. `position` is the next key hash to scan, or
+    None at the end.
+    """
 
     first: int
     position: bytes | None = bytes(8)
 
 
 class RegisterCopy:
-    """The backup state of one leaderless group.
+    """Copies one leaderless replication group, in which each key is a separately replicated register.
 
-    `exact` is True if the backup has every write that was acknowledged before the last poll for changed keys.
+    `number` is the group's ID. `base` says where a restore starts, and is None while the copy is not
+    restorable. `exact` is True if the backup has every write that was acknowledged before the last poll for
+    changed keys.
     """
 
     position = (0, 0)
@@ -96,11 +104,12 @@ class RegisterCopy:
         self.exact = self.base is not None and bool(self._replicas) and not self._pending_keys
 
     def _queue_keys(self, reported: set[bytes], known: set[str], replica_count: int) -> None:
-        """Queue the reported keys, and the recent ones whose last change may never be reported.
+        """Queue for copying the keys that replicas reported as changed, and recently changed keys whose last
+        change may never be reported.
 
-        Holder A accepts a write and reports the key. The backup reads the old value from B and C. Then B
-        accepts, the write is acknowledged, and B fails before it reports. A and C are a majority and have
-        nothing to report, so the key has to be read again unprompted.
+        For example, replica A accepts a write and reports the key. The backup reads the old value from B and
+        C. Then B accepts, the write is acknowledged, and B fails before it reports. A and C are a majority
+        and have nothing to report, so the key has to be read again unprompted.
         """
         now_s, recent = self.nodes.now_s(), self._recent_changed_keys
         if self._replicas_with_full_changes - known:
@@ -118,6 +127,9 @@ class RegisterCopy:
             recent.popleft()
 
     def _read(self) -> int:
+        """Read a batch of queued keys through one replica and add their values to the backup. Return the cost
+        in bytes for rate limiting, or 0 after a failure, which switches to another replica.
+        """
         request = Read(self.number, list(islice(self._pending_keys, MAX_KEYS)))
         values: Values = self.nodes.request({self._reader: request}, Values).get(self._reader, {})
         if not values:

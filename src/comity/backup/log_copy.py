@@ -33,10 +33,12 @@ def barrier_position(group: Group, positions: Mapping[int, LogPosition], *, alon
 
 @dataclass(slots=True)
 class SnapshotInProgress:
-    """A snapshot that is being fetched from a replica, taken at the log position (`term`, `index`).
+    """A snapshot that is being fetched from the replica at `source`, taken at the log position (`term`,
+    `index`).
 
-    `index` must be at least `min_index`, because the backup segments from number `first` on hold only later
-    entries. `ends` maps each term to the index of its last entry in the backup.
+    `index` must be at least `min_index`, because the backup segments written since the fetch began hold only
+    later entries. The index of each term's last entry in the backup is recorded too, to detect a snapshot
+    that includes entries which were later lost.
     """
 
     first: int
@@ -51,9 +53,10 @@ class SnapshotInProgress:
 
 
 class LogCopy:
-    """The backup state of one replicated log.
+    """Copies the log entries and snapshots of one replication group into the backup.
 
-    `position` is the (term, index) of the last entry copied, and `goal` is that of the last entry to fetch.
+    `number` is the group's ID, and `position` the (term, index) of the last entry copied. `base` says where a
+    restore starts, and is None while the copy is not restorable.
     """
 
     def __init__(self, number: int, nodes: Nodes, packer: Packer) -> None:
@@ -117,8 +120,10 @@ class LogCopy:
             self._restart_from_snapshot()
 
     def sample(self) -> bool:
-        """Add a replica's state digest to the backup, if entries are due and none was added recently.
+        """Fetch a replica's state digest and add it to the backup, so that a restore can be verified against
+        it.
 
+        Do nothing unless there are new log entries and `SAMPLE_INTERVAL_S` has passed since the last request.
         Return True if a digest was requested.
         """
         if not self.behind or self.nodes.now_s() < self._sampled_s + SAMPLE_INTERVAL_S:
@@ -131,7 +136,9 @@ class LogCopy:
         return True
 
     def _restart_from_snapshot(self) -> None:
-        """Start over with a snapshot, because no replica has the next entries."""
+        """Start the copy over with a snapshot, because no replica can continue the log that was copied so
+        far.
+        """
         self.base, self.snapshot, self.position = None, None, self._highest_applied
         self.sources = list(self._replicas)
         self.request_snapshot()
@@ -146,6 +153,9 @@ class LogCopy:
             )
 
     def _finish_snapshot(self) -> None:
+        """Make a fully fetched snapshot the starting point of restores, once the copied log has reached its
+        index.
+        """
         renewal = self.snapshot
         if renewal is not None and renewal.done and renewal.index <= self.position[1]:
             if renewal.index <= renewal.ends.get(renewal.term, 0):
@@ -155,7 +165,7 @@ class LogCopy:
 
     @property
     def snapshot_pending(self) -> bool:
-        """Whether `step` can continue a snapshot."""
+        """Whether a snapshot is unfinished and there is a replica to fetch its next chunk from."""
         return self.snapshot is not None and not self.snapshot.done and bool(self._replicas)
 
     def step(self) -> int:

@@ -29,9 +29,9 @@ ProgressCallback = Callable[[int, int], None]
 
 
 class Replay:
-    """Replays the records of one recovery point.
+    """Rebuilds the data of one recovery point by applying backup records to a state machine per group.
 
-    The file `aside` buffers the records that must wait until all snapshots are installed.
+    The temporary file `aside` buffers the records that must wait until all snapshots are installed.
     """
 
     def __init__(self, moment: RestorePoint, engine: Engine, aside: IO[bytes]) -> None:
@@ -51,7 +51,7 @@ class Replay:
             )
 
     def feed(self, pack: int, piece: AnyPiece) -> None:
-        """Process the next record, which comes from pack number `pack`."""
+        """Process the next backup record, which comes from the segment with number `pack`."""
         base = self.bases.get(piece.group)
         if base is None or pack < base.first:
             return
@@ -112,7 +112,7 @@ class Replay:
 
 
 def read_restore_point(archive: Archive, name: PackName) -> RestorePoint:
-    """Return the recovery point that a pack ends with. Raises `DamageError` if it has none."""
+    """Return the recovery point that a backup segment ends with. Raises `DamageError` if it has none."""
     moment = archive.pack(name).moment
     if moment is None or 0 not in moment.groups or moment.groups[0].base is None:
         raise DamageError(f"{archive.url}/{name} contains no recovery point")
@@ -127,7 +127,7 @@ def replay(
     advance: ProgressCallback = lambda *_: None,
     scratch: str | None = None,
 ) -> Image:
-    """Restore the recovery point of pack `name` into an empty storage engine.
+    """Restore the recovery point in the backup segment `name` into an empty storage engine.
 
     `scratch` is the directory for temporary files. Raises `BackupError`.
     """

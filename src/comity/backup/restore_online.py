@@ -1,4 +1,4 @@
-"""Restores a keyspace from an image into a live cluster under a new name, using ordinary client commands."""
+"""Restores one keyspace of a backup into a live cluster under a new name, using ordinary client commands."""
 
 from __future__ import annotations
 

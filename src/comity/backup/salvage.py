@@ -1,4 +1,5 @@
-"""Builds an image from the data directories of stopped nodes, using the most advanced replica of each log.
+"""Reassembles a cluster's data (an `Image`) from the data directories of stopped nodes, using the most
+advanced replica of each log.
 
 Entries that the replica did not know to be committed are applied too, since they may have been acknowledged.
 """
@@ -29,7 +30,9 @@ from comity.store.state_machine import StateMachine
 
 
 class SalvagedGroup(NamedTuple):
-    """A report on one salvaged group: the nodes it came from, its last log entry, and what may be lost."""
+    """A report on one salvaged replication group: the nodes it came from, the index and time (`stamp_ms`) of
+    its last log entry, and a description of what may be lost.
+    """
 
     name: str
     replication: str
@@ -76,18 +79,20 @@ def _applied_position(replica: LogReplicaBase) -> tuple[int, int]:
 
 
 def most_recent_host(hosts: Sequence[Host]) -> Host:
-    """Return the host with the most advanced metadata log."""
+    """Return the node that has applied the most of the metadata group's log."""
     return max(hosts, key=lambda host: _applied_position(host.default))
 
 
 def has_uncatalogued_groups(host: Host) -> bool:
-    """Return True if the WAL has data of unopened groups that only `--keyspaces` or a charter can define."""
+    """Return True if the node's WAL has data of replication groups that were not opened because they are not
+    in the catalogue: static keyspaces from `--keyspaces`, or Byzantine keyspaces.
+    """
     catalogued = range(FIRST_GROUP_ID, FIRST_GROUP_ID + host.control.catalogue.numbers)
     return any(number not in catalogued for number in host.wal.unclaimed())
 
 
 def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[SalvagedGroup]]:
-    """Build an image from these nodes, and return it with a report on each group.
+    """Combine the data of these nodes into an `Image`, and return it with a report on each replication group.
 
     The replicas of leaderless keyspaces are merged into `engine`, which must be empty.
     """

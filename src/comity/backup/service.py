@@ -24,7 +24,7 @@ selects it.
 RETRY_S = 0.15
 DISMISSED_S = 2.0
 FINAL_UPLOAD_TIMEOUT_S = 15.0
-"""How long shutdown waits for the remaining packs to be uploaded."""
+"""How long shutdown waits for the remaining backup segments to be uploaded."""
 HOUR_S = 3600
 MAX_TEXT_LENGTH = 1000
 
@@ -80,7 +80,9 @@ class Service:
         )
 
     def run(self, each_time: Callable[[Progress], None]) -> None:
-        """Run until `stopping` is set or the cluster cancels this run. Raises `BackupError`."""
+        """Capture recovery points until `stopping` is set or the cluster cancels this backup run, and pass
+        the status to `each_time` after every attempt. Raises `BackupError`.
+        """
         spool, taker = self.spool, self.capture
         for work in (spool.keep_delivering, self._expire_packs, self._verify):
             threading.Thread(target=work, daemon=True).start()

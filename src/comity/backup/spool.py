@@ -16,7 +16,7 @@ RETRY_S = 1.0
 
 
 class Spool:
-    """An on-disk upload queue, filled by one thread and drained by another.
+    """An on-disk upload queue of backup segments (packs), filled by one thread and drained by another.
 
     Packs that an earlier process left in the directory are uploaded first.
     """
@@ -36,7 +36,7 @@ class Spool:
         left = {name: file.stat().st_size for file in path.iterdir() if (name := parse_pack_name(file.name))}
         self._waiting = deque(sorted(left.items()))
         self._unwritten: dict[PackName, bytes] = {}
-        """Packs held in memory because writing them to the local disk failed."""
+        """Backup segments held in memory because writing them to the local disk failed."""
         self._added_bytes, self._uploaded_bytes = sum(left.values()), 0
         self._wakeup = threading.Event()
         self._closed = threading.Event()
@@ -44,7 +44,9 @@ class Spool:
         """The time of the newest complete recovery point that was uploaded."""
         self.last_error = ""
         self.broken_runs: set[str] = set()
-        """The backup runs with a pack that was lost or corrupted here. Their later packs are not uploaded."""
+        """The IDs of the backup runs with a segment that was lost or corrupted in the spool. Their later
+        segments are not uploaded.
+        """
 
     @property
     def size(self) -> int:
@@ -57,7 +59,7 @@ class Spool:
         return self.size >= self.max_bytes or bool(self._unwritten)
 
     def add(self, name: PackName, pack: Pack) -> None:
-        """Queue a pack for upload."""
+        """Queue a backup segment for upload."""
         data = self.archive.encode(str(name), pack)
         try:
             (self.path / str(name)).write_bytes(data)
@@ -68,7 +70,7 @@ class Spool:
         self._wakeup.set()
 
     def deliver(self) -> bool:
-        """Upload all queued packs. Return False if the target fails."""
+        """Upload the queued backup segments in order. Return False if the backup target fails."""
         while self._waiting and not self._closed.is_set():
             name, size = self._waiting[0]
             file, data = self.path / str(name), b""
@@ -91,12 +93,12 @@ class Spool:
         return True
 
     def keep_delivering(self) -> None:
-        """Upload packs, retrying after failures, until the spool is closed."""
+        """Upload backup segments, retrying after failures, until the spool is closed."""
         while not self._closed.is_set():
             self._wakeup.clear()
             (self._wakeup if self.deliver() else self._closed).wait(RETRY_S)
 
     def close(self) -> None:
-        """Stop uploading. Queued packs stay on disk for the next process."""
+        """Stop uploading. Queued backup segments stay on disk for the next process."""
         self._closed.set()
         self._lock.close()

@@ -1,4 +1,4 @@
-"""Checks that a restored cluster contains the same data as the image it was created from."""
+"""Checks that a restored cluster contains the same data as the replayed backup that it was created from."""
 
 from __future__ import annotations
 

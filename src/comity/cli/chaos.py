@@ -206,7 +206,7 @@ def _fail(reason: str, code: int) -> NoReturn:
 
 @dataclass
 class _Run(Run):
-    """A chaos run against a comity cluster."""
+    """A chaos run against a comity cluster, rather than against another system (--target)."""
 
     cluster: Cluster
     all_keyspaces: bool = False

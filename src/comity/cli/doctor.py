@@ -28,7 +28,7 @@ COLOURS = {FINE: "green", WARNING: "yellow", PROBLEM: "red"}
 
 
 class LocalNode(NamedTuple):
-    """A node on this machine. `place` is its configured ID, which a rebuild does not change."""
+    """A node on this machine, with the ID from its configuration, which a rebuild does not change."""
 
     place: int
     directory: Path

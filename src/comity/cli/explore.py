@@ -47,20 +47,20 @@ GUARD_SECONDS = 0.25
 
 
 class LimitExceeded(BaseException):
-    """The search exceeded the named limit. Not an `Exception`, which would be reported as a bug in
-    the model.
+    """The search exceeded its time or memory limit, which the argument names. This is not an `Exception`,
+    because that would be reported as a bug in the model.
     """
 
 
 class Subject(NamedTuple):
-    """The model, with an optional mutant, that one search checks."""
+    """The model that one search checks. `mutant` names the deliberate bug in it, if any."""
 
     name: str
     model: Model[Any]
     mutant: str = ""
     bug: Mutant | None = None
-    """The mutant to patch into a protocol core. None for an abstract model, whose mutants are separate
-    models.
+    """The deliberate bug to patch into a real protocol implementation. None for an abstract model, whose
+    buggy variants are separate models.
     """
 
 
@@ -89,10 +89,11 @@ class SearchMonitor:
 
     @contextmanager
     def enforce_limits(self) -> Iterator[None]:
-        """Enforce the limits with a CPU timer, so that they also interrupt a model step that never returns.
+        """Enforce the time and memory limits with a CPU timer, so that they also interrupt a model step that
+        never returns.
 
-        After a limit is exceeded, the search has `GUARD_SECONDS` to stop by itself before `LimitExceeded` is
-        raised.
+        After a limit is exceeded, the search has one more timer interval to stop by itself before
+        `LimitExceeded` is raised.
         """
         limit = ""
 
@@ -239,6 +240,9 @@ def explore(
 
 
 def _models(name: str) -> list[Subject]:
+    """Return a built-in model (all of them for an empty name) or the model in a file, with its buggy
+    variants.
+    """
     if not name:
         return [subject for each in MODELS for subject in _models(each)]
     if name not in MODELS and not plugins.is_path(name):
@@ -259,6 +263,9 @@ def _models(name: str) -> list[Subject]:
 
 
 def _cores(source: str, name: str, words: Mapping[str, str], sizes: Mapping[str, int]) -> list[Subject]:
+    """Return a model that runs a real protocol implementation, and one more for each of its
+    deliberate bugs.
+    """
     protocol: AnyProtocol
     if source:
         found = plugins.read(source)

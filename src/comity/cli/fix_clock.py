@@ -63,8 +63,8 @@ def fix_clock(url: Url = "", short_ttl: ShortTtl = 3600) -> None:
 
 
 def _reset(addresses: list[str], short_ttl_s: int) -> dict[str, int]:
-    """Ask each node to reset the time of the logs that it leads. Return how many milliseconds each log was
-    ahead of the clocks before that.
+    """Ask each node to set back the time, used for key expiration, of the replicated logs that it leads.
+    Return how many milliseconds each log's time was ahead of the clocks before that.
     """
     import redis
 

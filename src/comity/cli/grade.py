@@ -100,8 +100,8 @@ def _read(sheet: str, path: Path) -> bytes:
 
 
 def _result(sheet: str, graded: grading.Grade, out: Path) -> dict[str, Any]:
-    """Return one task's report entry, and replace its diagram file. A write error does not affect
-    the grade.
+    """Return one task's report entry. Delete the task's old diagram, and write a new one if the task failed.
+    A write error does not affect the grade.
     """
     path, picture = out / f"{sheet}-{graded.task.name}.svg", None
     try:

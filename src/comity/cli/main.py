@@ -1,4 +1,4 @@
-"""The `comity` command. It imports only the subcommand that is invoked."""
+"""The `comity` command. It imports only the subcommands that are named on the command line."""
 
 from __future__ import annotations
 

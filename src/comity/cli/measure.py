@@ -169,6 +169,7 @@ class _Command:
     # -- replication modes and topologies
 
     def topology(self, name: str, replicas: int) -> Topology:
+        """Load a network topology by name or path, and resize it to `replicas` nodes unless that is 0."""
         from comity.simulator.runtime.topologies import TopologyError
 
         try:
@@ -182,6 +183,7 @@ class _Command:
         return found
 
     def existing_mode(self, keyspace: str, url: str) -> KeyspaceMode:
+        """Return the replication mode, options and consistency level of a keyspace in a running cluster."""
         from comity.cli.errors import execute_or_exit
         from comity.measure.keyspaces import KeyspaceMode
 
@@ -217,6 +219,7 @@ class _Command:
     # -- latency, availability, staleness
 
     def measure(self, kinds: Sequence[KeyspaceMode], topology: Topology, seeds: Sequence[int]) -> NoReturn:
+        """Measure each replication mode, print the results next to its declared guarantees, and exit."""
         from comity.measure.campaign import MeasurementFailed, count_simulations, measure_all
         from comity.measure.charts import pacelc
         from comity.measure.keyspaces import Plan
@@ -388,6 +391,7 @@ class _Command:
     # -- output
 
     def write(self, chart: str, figures: Sequence[Any], disagreements: Sequence[str]) -> None:
+        """Print the results as JSON for --json, and write the files requested by --output and --svg."""
         import msgspec
 
         words = {"figures": msgspec.to_builtins(figures), "disagreements": list(disagreements)}

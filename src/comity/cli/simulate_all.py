@@ -17,7 +17,9 @@ from comity.cli.simulate_report import MAX_SHRUNK_FAILURES, Simulations, exit_of
 def simulate_every_kind(
     simulations: Simulations, nodes: int, duration_ms: int, rate: int, seeds: int
 ) -> NoReturn:
-    """Simulate every mode in `TRIALS`, print one summary table, and exit."""
+    """Simulate every built-in replication mode that has a simulation profile in `TRIALS`, print one summary
+    table, and exit.
+    """
     from comity.simulator.sim_profiles import TRIALS
 
     table = Table()

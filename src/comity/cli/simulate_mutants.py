@@ -24,8 +24,8 @@ TABLE_WIDTH = 220
 
 
 def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
-    """Simulate each mutant of a protocol ("" for all) for up to `SEEDS` seeds until it is caught, check that
-    its scenario passes without the bug, print the results and exit.
+    """Simulate each mutant (deliberate bug) of a protocol until it is caught or the seed limit is reached,
+    check that its scenario passes without the bug, print the results and exit. An empty `protocol` means all.
     """
     import msgspec
 

@@ -65,7 +65,9 @@ class Simulations:
 
         self.protocol = protocol
         self.source = ""
-        """The source of a custom protocol, from --protocol (see `Case.source`)."""
+        """The file, directory or entry point of a custom protocol, from --protocol. Empty for a built-in
+        protocol.
+        """
         self.start_seed = start_seed
         self.jobs = jobs or campaign.cores()
         self.backend = backend
@@ -73,7 +75,7 @@ class Simulations:
         self.shrinks = shrinks
         self.as_json = as_json
         self.mixed = False
-        """Whether --mixed was passed (see `Plan.mixed`)."""
+        """Whether --mixed was passed, which runs a rolling upgrade with mixed node versions in every seed."""
         self.scenario = ScenarioOptions()
         self.interrupted = False
         self.schedule_unmatched = False
@@ -108,6 +110,7 @@ class Simulations:
             self.usage_error(f"{error}{advice}")
 
     def validate(self, mutant: str) -> None:
+        """Exit with a usage error if the selected protocol or the named mutant does not exist."""
         from comity.protocols import load
         from comity.simulator import two_phase
         from comity.simulator.mutants import mutant_named
@@ -138,6 +141,7 @@ class Simulations:
             )
 
     def plan(self, nodes: int, duration_ms: int, rate: int, mutant: str) -> Plan:
+        """Return the simulation parameters that all seeds share, with the scenario options applied."""
         from comity.simulator.campaign import Plan
 
         plan = Plan(
@@ -187,6 +191,7 @@ class Simulations:
         return msgspec.structs.replace(plan, liars=liars, lies=lies)
 
     def read(self, path: Path) -> Case:
+        """Load a saved simulation case for --replay, and select its protocol."""
         import msgspec
 
         from comity.simulator.settings import decode_case
@@ -214,7 +219,7 @@ class Simulations:
         history: Path | None = None,
         replayed: Path | None = None,
     ) -> NoReturn:
-        """Run one case, print the full report, write the requested files, and exit."""
+        """Run a single simulation, print the full report, write the requested files, and exit."""
         from comity.simulator.campaign import Summary
         from comity.simulator.diagrams.recording import record
 
@@ -250,7 +255,7 @@ class Simulations:
         raise typer.Exit(code)
 
     def check_schedule_matched(self, protocol: str, summary: Summary) -> None:
-        """Mark the run as untested if a scheduled delay or loss matched no message."""
+        """Mark the run as untested if a message delay or loss in the --schedule file matched no message."""
         missed = [name for name, count in summary.faults.items() if not count]
         if self.scenario.schedule and missed and not summary.failures:
             self.schedule_unmatched = True
@@ -367,7 +372,9 @@ class Simulations:
     # -- many simulations
 
     def campaign(self, plan: Plan, seeds: int) -> NoReturn:
-        """Run all seeds of a plan, print the summary, and exit."""
+        """Simulate `seeds` consecutive seeds with the parameters in `plan`, save the first failing cases,
+        print the summary, and exit.
+        """
         self.require_startup(plan.case(self.start_seed))
         [summary] = self.run([plan], seeds)
         saved = {
@@ -415,8 +422,8 @@ class Simulations:
         return summaries
 
     def gather(self, running: Iterator[Found], total: int, take: Callable[[Found], str]) -> dict[Any, str]:
-        """Pass each result to `take`, which returns the progress text. Return the reason for each result that
-        the workers lost.
+        """Pass each worker result to `take`, which returns the progress text. For the tasks that produced no
+        result, for example because a worker died, return the reasons by task.
 
         Ctrl-C ends the collection early and disables shrinking.
         """

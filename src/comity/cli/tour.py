@@ -104,7 +104,7 @@ def _exit_on_signal(number: int, frame: object) -> None:
 
 
 class TourSession:
-    """One interactive session of the tour."""
+    """One run of the tour. If `attended`, it waits for Enter before each command."""
 
     def __init__(self, playground: Playground, console: Console, *, attended: bool) -> None:
         self.playground, self.console, self.attended = playground, console, attended

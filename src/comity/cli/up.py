@@ -150,8 +150,8 @@ def _detach(context: typer.Context, data: Path) -> int:
 
 
 def _charter(directory: Path, name: str, numbers: list[int], host: str, base_port: int) -> None:
-    """Create the charter of a Byzantine keyspace. All keys share one directory, so this is only for
-    experiments.
+    """Create the charter (signed membership) of a Byzantine keyspace. All signing keys share one directory,
+    so this is only for experiments.
     """
     from comity.ops.charter import create_charter
 
@@ -229,7 +229,7 @@ def _numbers(data: Path, engine: str, wanted: int | None) -> list[int]:
     """Return the configured IDs of the nodes to start.
 
     For an existing cluster with persistent storage, --nodes is ignored and every node with a data directory
-    starts. Removed members are detected later.
+    starts. A node that was removed from the cluster is stopped later, once the membership is known.
     """
     found = node_directories(data)
     begun = any((data / f"node-{node}" / "identity.json").exists() for node in found)

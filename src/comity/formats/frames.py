@@ -30,7 +30,9 @@ from comity.formats.parts import Parts
 HEADER_BYTES = 8
 MAX_FRAME_BYTES = 64 << 20
 MAX_MESSAGES = 0xFFFF
-"""The limit per frame. More messages, however small, would take too much time and memory to decode."""
+"""The maximum number of messages in a frame. More, however small, would take too much time and memory to
+decode.
+"""
 
 PART_KIND = 251
 PART_BYTES = 1 << 20
@@ -45,7 +47,7 @@ _HEADER = struct.Struct(">II")
 _encode = msgspec.msgpack.Encoder().encode
 
 Message = tuple[int, int, bytes | memoryview]
-"""(group, kind, message bytes)."""
+"""A peer message, as (replication group ID, message type code, encoded message)."""
 
 _Decode = Callable[[bytes | memoryview], list[Message]]
 _decode = cast("_Decode", msgspec.msgpack.Decoder(list[tuple[int, int, bytes]]).decode)

@@ -53,7 +53,9 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     nonce: bytes = b""
     """A random value that is never reused."""
     asks: bytes = b""
-    """The nonce of a hello that this node received, to ask whether the listener sent it; usually empty."""
+    """The nonce of an earlier hello that this node received in the listener's name, to ask whether the
+    listener really sent it. Usually empty.
+    """
     formats: Formats = UNANNOUNCED
     """The cluster formats that the connecting node can read."""
     invitation: str = ""

@@ -8,7 +8,7 @@ from comity.formats.errors import FormatError
 class Parts:
     """Reassembles one split message at a time from its parts, which must arrive in order.
 
-    `max_bytes` limits the size of a message. `missing` is the bytes still expected, or 0 between messages.
+    `max_bytes` limits the size of a message. The count of missing bytes is 0 between messages.
     """
 
     __slots__ = ("_parts", "_received", "max_bytes", "missing")

@@ -168,7 +168,9 @@ class RequestParser:
         return False
 
     def _counts_are_plausible(self, data: bytes) -> bool:
-        """Return True if each large array count is within the limit, and together they can fit in `data`."""
+        """Return True if the large element counts declared in `data` are each at most `max_arguments`, and
+        that many elements can fit in `data`. This bounds the memory that hiredis preallocates.
+        """
         counts = [int(count) for count in self._large_counts(data)]
         return max(counts) <= self.max_arguments and sum(counts) * _MIN_ARGUMENT_BYTES <= len(data)
 
@@ -276,8 +278,8 @@ class RequestParser:
         return position
 
     def _no_header(self, buffer: bytes | bytearray, start: int, position: int) -> int:
-        """Return -1 if the header at `position` is incomplete, and otherwise raise the matching protocol
-        error.
+        """Handle an array or bulk string header at `position` that did not parse. Return -1 if it is merely
+        incomplete, and otherwise raise the protocol error that Redis would.
         """
         first = position == start
         if position - start != self._position:

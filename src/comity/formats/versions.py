@@ -31,8 +31,8 @@ UNNUMBERED = 0
 """A marker, not a format. A node announces it as its oldest format if its cluster has data from the first
 release, which wrote format 1 without a number, and the upgrade is not finalized.
 
-This tells such a cluster from a new one. Both are at format 1, but only a new cluster may advance without
-`comity upgrade finalize`.
+This distinguishes such a cluster from a new one. Both are at format 1, but only a new cluster may advance
+without `comity upgrade finalize`.
 """
 FIRST = 1
 WITH_ELEMENTS = 3

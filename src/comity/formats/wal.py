@@ -56,7 +56,7 @@ _ENCRYPTED = 0xC1
 """The first byte of an encrypted body. msgpack never produces it."""
 
 LogRecord = tuple[int, int, bytes]
-"""(group, log index or 0, data)."""
+"""A WAL record, as (replication group ID, log index or 0, data)."""
 
 
 CipherFunction = Callable[[bytes, bytes], bytes]
@@ -87,7 +87,9 @@ def segment_name(sequence: int) -> str:
 
 
 def first_sequence(name: str) -> int:
-    """Return the first sequence from a segment's file name. Raise `CorruptLog` if the name is invalid."""
+    """Return the sequence number of a segment's first frame, from its file name. Raise `CorruptLog` if the
+    name is invalid.
+    """
     digits = name.removesuffix(SUFFIX)
     if len(digits) != 20 or not (digits.isascii() and digits.isdigit()) or not name.endswith(SUFFIX):
         raise CorruptLog(name, 0, "the file name is not a valid log segment name")

@@ -23,7 +23,9 @@ STATUS_TIMEOUT_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class KeyspaceStatus:
-    """A keyspace's status according to one node."""
+    """A keyspace's status according to one node. `level` is its consistency level, and `state` is empty if
+    the keyspace does not exist.
+    """
 
     name: str
     replication: str

@@ -20,7 +20,9 @@ redis-py also raises `WatchError` when the connection is lost while keys are wat
 
 
 def outcome_of(error: BaseException) -> Outcome:
-    """Return FAIL if the command was definitely not executed, and INFO if that is unknown."""
+    """Return the Jepsen outcome FAIL if the command was definitely not executed, and INFO if that
+    is unknown.
+    """
     if isinstance(error, exceptions.WatchError):
         return Outcome.FAIL if str(error) == CONFLICT else Outcome.INFO
     return Outcome.FAIL if reply_code(error) in DEFINITE_FAILURES else Outcome.INFO

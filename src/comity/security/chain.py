@@ -13,7 +13,9 @@ INITIAL_DIGEST = ""
 
 
 class Line(msgspec.Struct, frozen=True):
-    """One audit event. `at_ms` is in Unix milliseconds, and `what` never contains values or passwords."""
+    """One audit event. `at_ms` is in Unix milliseconds, and `address` is where the action came from. `what`
+    describes the action, and never contains values or passwords.
+    """
 
     at_ms: int = msgspec.field(name="at_ms")
     kind: str = msgspec.field(name="kind")

@@ -18,7 +18,7 @@ COMMAND, KEY, CHANNEL = "command", "key", "channel"
 _SUBSCRIBE_COMMANDS = {b"SUBSCRIBE": False, b"SSUBSCRIBE": False, b"PSUBSCRIBE": True}
 """Commands that name channels, and whether they name patterns."""
 _EVERY_KEY = {b"FLUSHALL": WRITES, b"FLUSHDB": WRITES, b"RANDOMKEY": 0, b"COMITY.BACKUP": READS}
-"""Commands that implicitly access all keys, with the permission that they need."""
+"""Commands that implicitly access all keys, with the key permission that they need (0 if any suffices)."""
 _LISTS_KEYS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."
 _GLOB_CHARACTERS = b"*?[\\"
@@ -28,7 +28,9 @@ _BITFIELD_WRITES = frozenset({b"SET", b"INCRBY"})
 
 
 class Denial(NamedTuple):
-    """The reason why an ACL check failed. `missing` is `COMMAND`, `KEY` or `CHANNEL`."""
+    """The reason why an ACL check failed. `missing` is the kind of permission that the user lacks: `COMMAND`,
+    `KEY` or `CHANNEL`.
+    """
 
     missing: str
     name: bytes
@@ -73,7 +75,9 @@ class _CompiledSelector:
         return None
 
     def allows_key(self, key: bytes, does: int) -> bool:
-        """Return True if this selector grants the access `does` to a key."""
+        """Return True if one of this selector's key patterns matches `key` and grants the access bits in
+        `does`.
+        """
         return any((may & does) == does and matches(key) for may, matches in self._key_matchers)
 
     def _implicit_key_denial(self, command: Command, args: list[bytes]) -> Denial | None:
@@ -101,7 +105,9 @@ class _CompiledSelector:
         return any((may & does) == does and pattern == b"*" for may, pattern in self.keys)
 
     def _covers_pattern(self, wanted: bytes, does: int = 0) -> bool:
-        """Return True if the access `does` is certainly granted for every key that matches `wanted`."""
+        """Return True if the access bits in `does` are certainly granted for every key that matches the glob
+        pattern `wanted`.
+        """
         literal = _literal_prefix(wanted)
         for pattern in [pattern for may, pattern in self.keys if (may & does) == does]:
             if pattern in (b"*", wanted):
@@ -185,7 +191,9 @@ class Permissions:
         return worst
 
     def _cache_decision(self, command: Command, scope: _CompiledSelector) -> None:
-        """Cache what an allowed command implies, to speed up later checks."""
+        """After a selector has allowed a command, cache whether it does so for any arguments or for certain
+        key prefixes, so that later checks can be skipped.
+        """
         whole = command.name.decode().lower() in scope.names and not command.subcommands
         # These two commands wrap another command, which must be checked every time.
         if not whole or command.name in (b"CLIENT", b"COMITY.AT"):

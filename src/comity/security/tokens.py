@@ -37,7 +37,9 @@ def deleted_user_key(user: bytes) -> str:
 
 
 def user_deleted_at_ms(revoked: Mapping[str, int], user: bytes) -> int:
-    """Return when a user of this name was last deleted, or 0. Tokens issued until then are invalid."""
+    """Return when a user of this name was last deleted, according to the revocation list, or 0. Tokens issued
+    until then are invalid.
+    """
     return revoked.get(deleted_user_key(user), MAX_LIFETIME_MS) - MAX_LIFETIME_MS
 
 

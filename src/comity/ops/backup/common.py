@@ -54,7 +54,9 @@ def parse_time_ms(at: str) -> int:
 
 
 def chosen(listing: Mapping[PackName, int], at: str) -> PackName:
-    """Return the latest recovery point at or before `at`, or the latest complete one if `at` is empty."""
+    """Return the name of the backup segment with the latest recovery point at or before the time `at`, or
+    with the latest complete one if `at` is empty. Raise `BackupError` if there is none.
+    """
     found = newest(listing, parse_time_ms(at), WHOLE, PARTIAL) if at else newest(listing, NEVER, WHOLE)
     if found is not None:
         return found

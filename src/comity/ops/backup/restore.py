@@ -43,8 +43,10 @@ from comity.server.replacement import sync_directory
 class RestoreRequest:
     """The options of `comity restore`.
 
-    With `data`, the result is a new single-node cluster in that directory. Without it, `keyspace` is restored
-    as `new_name` into the running cluster at `url`.
+    With `data`, the result is a new single-node cluster in that directory, encrypted at rest with `data_key`.
+    Without it, `keyspace` is restored as `new_name` into the running cluster at `url`. `at` is the time to
+    restore to. `partial` accepts an incomplete recovery point, and `engines` takes over the keyspaces that
+    are stored in external backends.
     """
 
     backup_url: str

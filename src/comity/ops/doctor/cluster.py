@@ -80,7 +80,9 @@ def versions(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 
 def clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
-    """Check each node's clock and each keyspace's time, and report active alerts and ineffective settings."""
+    """Check the clock of each node and the time by which each keyspace expires keys, and report active alerts
+    and settings that have no effect.
+    """
     ahead_ms: dict[int, tuple[float, float]] = {}
     alerts: dict[str, Finding] = {}
     logs_ahead_ms: dict[str, int] = {}

@@ -24,8 +24,8 @@ STOP_TIMEOUT_S = 15.0
 PROBE_STOP_TIMEOUT_S = 2.0
 KEYSPACES_TIMEOUT_S = 15.0
 SLOW_START_S = 3.0
-"""If startup takes longer than this, check for members whose data directory is missing without waiting for it
-to end.
+"""If the nodes are not ready after this long, warn already then about members whose data directory is
+missing.
 """
 MEMBERSHIP_CHECK_S = 5.0
 """The interval between checks for nodes that were removed from the cluster."""
@@ -36,7 +36,8 @@ USAGE = 2
 
 
 class LocalCluster:
-    """The child processes of `comity up`. `shared` holds the `comity serve` options that every node gets.
+    """Runs and supervises the node processes of `comity up`. The argument `shared` has the `comity serve`
+    options that every node gets.
 
     Nodes are indexed by their configured ID, the N of DATA/node-N, which also determines their ports. A
     rebuilt node keeps that index but has a new node ID in the cluster.

@@ -20,15 +20,19 @@ KEYS = 4
 WRITES_PER_BURST = 2
 """The number of sequential writes through one node in each call of `KeyspaceProbe.burst`."""
 MAX_READS_PER_NODE = 12
-"""The maximum number of reads through each reading node while a burst's writes are running."""
+"""The maximum number of reads through each reading node while the writes of `KeyspaceProbe.burst` are
+running.
+"""
 FIRST_READ_PAUSE_S = 0.001
-"""The first pause between a node's reads in a burst. It doubles each time, so that the reads also span a slow
-write.
+"""The first pause between the reads that run concurrently with a write. It doubles each time, so that the
+reads also span a slow write.
 """
 ROAMING_COST = 3
-"""The extra cost, in operations, of moving a session to a node: a connection and two token commands."""
+"""The extra cost for rate limiting, in operations, of moving a client session to another node: a new
+connection, and two commands that set and fetch the session token.
+"""
 NODES_PER_BURST = 3
-"""The maximum number of nodes that write or read concurrently in a burst."""
+"""The maximum number of nodes that write or read concurrently in one call of `KeyspaceProbe.burst`."""
 MAX_HISTORY_OPERATIONS = 400
 """The length at which a history ends and a new one starts with fresh keys."""
 KEY_TTL_S = 600
@@ -59,7 +63,7 @@ class KeyspaceProbe:
         self._past_outages_s = 0.0
         """The total duration of past write outages."""
         self._outage_since_s = 0.0
-        """The start of the current write outage, or 0 if the last burst could write."""
+        """The start of the current write outage, or 0 if a write succeeded in the latest attempt."""
         self.stale_ms = 0.0
         self.last_error = ""
         """The error message of the last failed operation."""

@@ -110,9 +110,10 @@ class ClusterState:
             yield each.name, each.replication, each.info.get("view", {}).get("outgoing", ())
 
     def raft_keyspaces(self) -> list[str]:
-        """Return the Raft keyspaces that need explicit membership changes, with `default` last.
+        """Return the Raft keyspaces in which the rebuild must change the membership itself, with `default`
+        last.
 
-        The controller repairs the other keyspaces automatically.
+        The cluster controller repairs the other keyspaces automatically.
         """
         raft = [
             each
