@@ -17,12 +17,13 @@ SUSPEND_NS = 100_000_000
 
 
 def clock_name(platform: str) -> str:
-    """Return the name of the POSIX clock that counts suspend on this platform."""
+    """Return the name of the POSIX clock that keeps counting while the machine is suspended."""
     return "CLOCK_MONOTONIC" if platform == "darwin" else "CLOCK_BOOTTIME"
 
 
 class FallbackClock:
-    """Approximates a clock that counts suspend: the monotonic clock plus the wall clock's forward jumps.
+    """Approximates a clock that keeps counting during suspend: the monotonic clock plus the wall clock's
+    forward jumps.
 
     A wall clock that is set forward looks like a suspend, so it ends leases early.
     """
@@ -48,7 +49,7 @@ class FallbackClock:
 
 
 def best_clock() -> Callable[[], int]:
-    """Return the system's clock that counts suspend, or the fallback if it has none."""
+    """Return the system's clock that keeps counting during suspend, or a `FallbackClock` if it has none."""
     try:
         clock = partial(time.clock_gettime_ns, getattr(time, clock_name(sys.platform)))
         clock()

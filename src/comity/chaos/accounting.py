@@ -1,6 +1,8 @@
-"""Accounts for every acknowledged write by simple counting, in addition to the linearizability check.
+"""Checks each key's final value against the writes that clients sent, in addition to the linearizability
+check.
 
-This needs no search and names the lost write in one sentence, so it is reported first. The rules are:
+This needs no search and names a lost write in one sentence, so it is reported first. Each type of key (see
+`workload_keys`) has its own rule:
 
     ledger     an acknowledged value is present at the end; a rejected one is not
     log        an acknowledged element is present exactly once; one of unknown outcome at most once
@@ -31,7 +33,9 @@ class Account:
 
     acknowledged: int
     refused: int
+    """The number of writes that definitely failed."""
     unknown: int
+    """The number of writes whose outcome is unknown."""
     problems: tuple[str, ...]
     """One sentence for each lost or unexplained write; empty when every write is accounted for."""
 

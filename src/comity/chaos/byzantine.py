@@ -15,7 +15,9 @@ from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS, ProtocolAttack
 
 BYZANTINE_ENTRY_POINT = "comity.cli.byzantine_node"
 VAULT = "vault"
+"""The name of the Byzantine keyspace."""
 SESSIONS = 3
+"""The number of verifying proxies, each of which is one BFT client session."""
 ATTACK_PERIOD_NS = 2_000_000_000
 """How long the attacker keeps one random set of attacks before it picks another."""
 
@@ -40,10 +42,11 @@ class ByzantineRun:
         self.verifiers = list(map(Verifier, quorums, listeners))
 
     def finish(self) -> tuple[str, list[str]]:
-        """Return a summary of the evidence against the attacker, and a message for each honest node that
-        voted twice.
+        """Return a sentence on whether the malicious node was caught voting twice, and a message for each
+        honest node that was.
 
-        Also kill the attacker, so that the honest replicas can converge, and close the verifying proxies.
+        Also kill the malicious node, so that the honest replicas can converge, and close the verifying
+        proxies.
         """
         proofs = double_votes(self.charter, replica_statuses(self.charter))
         proof = proofs.pop(self.attacker.number, None)

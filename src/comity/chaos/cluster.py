@@ -185,7 +185,7 @@ class Cluster(Servers):
 
     @property
     def members(self) -> str:
-        """The value of the --members option."""
+        """The cluster's member list, formatted for the --members option of `comity serve`."""
         return _members(self._advertised_endpoints)
 
     def start(self, timeout_s: float = 30.0) -> None:
@@ -236,7 +236,8 @@ class Cluster(Servers):
     def digests(
         self, timeout_s: float = 60.0, keyspace: str = "default", nodes: Sequence[Node] = ()
     ) -> dict[int, tuple[int, str]]:
-        """Wait until all nodes have applied the same index, and return {node ID: (index, hex state digest)}.
+        """Wait until the given nodes (default: all) have applied the same log index of a keyspace, and return
+        {node ID: (index, hex state digest)}.
 
         Clients must have stopped writing. Raise `NotConverged` on timeout.
         """

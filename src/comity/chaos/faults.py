@@ -47,8 +47,9 @@ class Fault:
     hold_s: tuple[float, float]
     """The minimum and maximum duration, in seconds."""
     weight: int = 2
-    """The relative probability of this fault within its family."""
+    """The relative probability of this fault within its family, a group of related faults such as "kill"."""
     flaps: bool = False
+    """Whether the network is repeatedly healed and cut again while the fault lasts."""
 
 
 def _names(nodes: Sequence[Server]) -> str:
@@ -194,7 +195,7 @@ FAMILIES: Families = {
     ),
     "move": (Fault("move", _reshard, (0.0, 2.0)),),
 }
-"""The fault families that `--faults` can select, by name."""
+"""The groups of related faults that `--faults` can select, by name."""
 
 
 def draw_fault(families: Sequence[str], rng: random.Random, known: Families = FAMILIES) -> Fault:

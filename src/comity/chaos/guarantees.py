@@ -40,7 +40,9 @@ Addresses = Sequence[tuple[str, int]]
 
 
 class Worker(threading.Thread):
-    """A client thread that runs consecutive sessions on random nodes until `finish` is called."""
+    """A client thread that repeatedly connects to a random node and runs operations until the connection has
+    to be replaced. Each connection is one session. `finish` stops the thread.
+    """
 
     def __init__(self, name: str, addresses: Addresses, seed: int, timeout_s: float, level: str = "") -> None:
         super().__init__(name=name, daemon=True)
@@ -54,7 +56,7 @@ class Worker(threading.Thread):
 
     @abstractmethod
     def run_operation(self, client: redis.Redis) -> bool:
-        """Run one operation. Return False if the session must end."""
+        """Run one operation. Return False if the client must reconnect and start a new session."""
 
     def run(self) -> None:
         try:
@@ -176,7 +178,9 @@ class RecordedWorkload:
         return {name: recorder.history() for name, recorder in self.recorders.items()}
 
     def save(self, history_file: Path) -> dict[str, Path]:
-        """Write each history next to the main history file, and return the paths by name."""
+        """Write each recorded history to its own file next to `history_file`, and return the paths by level
+        or keyspace name.
+        """
         paths = {}
         for name, history in self.histories().items():
             paths[name] = history_file.with_name(f"{history_file.stem}-{name}.jsonl")

@@ -29,14 +29,18 @@ class Run(abc.ABC):
 
     cluster: Servers
     families: list[str]
+    """The names of the groups of faults that the nemesis may inject, such as "kill" and "pause"."""
     seed: int
     clients: int
     rate: float
+    """The target number of operations per second, across all clients."""
     history_file: Path
     console: Console
     events: list[FaultEvent] = field(default_factory=list, init=False)
     level_files: dict[str, Path] = field(default_factory=dict, init=False)
+    """The file of each additional history, by consistency level or keyspace name."""
     counts: Counter[Outcome] = field(default_factory=Counter, init=False)
+    """The number of client operations with each outcome."""
 
     valid_suffix: ClassVar[str] = "all guarantees held"
     violation_suffix: ClassVar[str] = ""

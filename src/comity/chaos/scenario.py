@@ -118,7 +118,7 @@ class Workload:
         return self._recorder.history()
 
     def unexpected(self) -> Counter[str]:
-        """Count the error replies that a correct server never sends for these commands."""
+        """Count the error replies that clients received although a correct server never sends them."""
         total: Counter[str] = Counter()
         for client in self._clients:
             total += client.unexpected

@@ -67,11 +67,11 @@ def _build(source: str, *command: str | Path) -> None:
 
 
 class UpgradeNemesis(Nemesis):
-    """A nemesis that switches one node's version before each fault, in alternating upgrade and rollback
-    passes.
+    """A nemesis that restarts one node on the other release before each fault. It upgrades all nodes one by
+    one, then rolls them all back, and so on; each such sweep is a *pass*.
 
-    Even a short run completes an upgrade, a rollback and a second upgrade, and then finalizes. The cluster
-    must be running the earlier version when this object is created (see `Node.package`).
+    Even a short run completes an upgrade, a rollback and a second upgrade, and then finalizes the upgrade.
+    The cluster must be running the earlier release when this object is created (see `Node.package`).
     """
 
     _cluster: Cluster
@@ -84,7 +84,7 @@ class UpgradeNemesis(Nemesis):
         self._format = max(self._formats())
         self._passes = 0
         self._remaining_nodes: list[Node] = []
-        """The nodes that the current pass has not switched yet."""
+        """The nodes that the current upgrade or rollback has not yet restarted on the other release."""
 
     def _one_round(self) -> None:
         self._switch_next_node()

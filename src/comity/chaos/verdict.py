@@ -26,7 +26,9 @@ class RunVerdict:
     """The results of all checks on one chaos run."""
 
     report: Report
+    """The result of the linearizability check."""
     account: Account
+    """The result of comparing each key's final value with the writes to it."""
     digests: Mapping[int, tuple[int, str]]
     """The (applied index, hex state digest) of each node, by node ID; empty if the replicas were not
     compared.
@@ -38,9 +40,9 @@ class RunVerdict:
     problems: tuple[str, ...]
     """The violations, most informative first."""
     levels: Mapping[str, Analysis] = field(default_factory=dict)
-    """The consistency check of each weaker level."""
+    """The result of checking the history of each consistency level below linearizable."""
     keyspaces: Mapping[str, Analysis] = field(default_factory=dict)
-    """The consistency check of each keyspace."""
+    """The result of checking the history of each additional keyspace."""
     losses: Mapping[str, str] = field(default_factory=dict)
     """Additional report lines by label, such as the writes lost by a keyspace that permits loss."""
 
@@ -93,7 +95,9 @@ class Evidence:
 
     history: History
     final: Mapping[str, str | None]
+    """The value of each key after all faults were healed; None if the key is absent."""
     digests: Mapping[int, tuple[int, str]] = field(default_factory=dict)
+    """The (applied log index, hex state digest) of each node, by node ID."""
     unexpected: Counter[str] = field(default_factory=Counter)
     """Error replies that a correct server never sends."""
     crashes: Sequence[str] = ()
@@ -107,6 +111,7 @@ class Evidence:
     keyspaces: Mapping[str, History] = field(default_factory=dict)
     """The history of each additional keyspace."""
     losses: Mapping[str, str] = field(default_factory=dict)
+    """Additional report lines by label, such as the writes lost by a keyspace that permits loss."""
 
 
 def check_run(evidence: Evidence, limits: Limits | None = None) -> RunVerdict:

@@ -22,6 +22,7 @@ class Kind(enum.StrEnum):
     COUNTER = "counter"
     LOG = "log"
     LEDGER = "ledger"
+    """A key that is written only once, so that a lost write is visible in the final read."""
 
 
 def kind_of(key: str) -> Kind:
@@ -32,8 +33,8 @@ def kind_of(key: str) -> Kind:
 class Keys:
     """A thread-safe source of workload keys.
 
-    `active` keys of each type except ledger are in use at a time, and each is replaced after
-    `operations_per_key` operations.
+    `active` keys of each type are in use at a time, and each is replaced after `operations_per_key`
+    operations. Ledger keys are the exception: each is used only once.
     """
 
     def __init__(self, active: int = 4, operations_per_key: int = 100, prefix: str = "") -> None:
@@ -52,8 +53,8 @@ class Keys:
         return key
 
     def pick(self, kind: Kind, rng: random.Random) -> str:
-        """Return a random active key of the given type and count its use. For the ledger type, always return
-        a new key.
+        """Return a random active key of the given type and count its use. For the write-once ledger type,
+        always return a new key.
         """
         with self._lock:
             if kind is Kind.LEDGER:

@@ -28,7 +28,7 @@ from redis.backoff import EqualJitterBackoff, NoBackoff
 from comity.client.blocking import finish
 
 OLDEST, FIRST_UNSUPPORTED = (5, 2), (9, 0)
-"""The range of redis-py versions. pyproject.toml declares the same one."""
+"""The oldest supported redis-py version and the first unsupported one. pyproject.toml has the same range."""
 
 
 class IncompatibleRedisError(RuntimeError):
@@ -121,7 +121,9 @@ def connect_without_client_info(connection: Any) -> None:
 
 
 def share_connections(pool: Any, free: list[Any], in_use: set[Any]) -> None:
-    """Show these connections to the methods that a pool inherits from redis-py, such as `set_retry`."""
+    """Make a redis-py pool use these collections of idle and in-use connections, so that inherited methods
+    such as `set_retry` reach comity's connections.
+    """
     pool._available_connections, pool._in_use_connections = free, in_use  # noqa: SLF001
     if isinstance(pool, redis.ConnectionPool):  # After a fork, a thread that is gone may hold the old lock.
         pool._lock = threading.RLock()  # noqa: SLF001
@@ -167,7 +169,9 @@ _ERROR_CLASSES: dict[str, type[redis.ResponseError]] = {
 
 
 def classified(error: redis.RedisError) -> redis.RedisError:
-    """Give an error reply the exception class of redis-py 8. Older versions do so only in `RedisCluster`."""
+    """Return an error reply as the specific exception class that redis-py 8 uses for its code. Older versions
+    use those classes only in `RedisCluster`.
+    """
     code, _, message = str(error).partition(" ")
     if type(error) is redis.ResponseError and not hasattr(error, "status_code") and code in _ERROR_CLASSES:
         return _ERROR_CLASSES[code](message)
@@ -202,7 +206,7 @@ class Replay:
 
 
 class AsyncReplay(Replay):
-    """`Replay` for redis-py's asyncio client."""
+    """A stand-in connection that returns an already-read reply to redis-py's asyncio client."""
 
     _kind = redis.asyncio.Connection
 

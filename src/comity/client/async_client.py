@@ -38,7 +38,7 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
             options.require_defaults()
         self._has_executor = isinstance(self.connection_pool, AsyncConnectionPool)
         self._exclusive = asyncio.Lock()
-        """Held during a command on the client's own connection."""
+        """Serializes commands on the dedicated connection of a client with `single_connection_client`."""
 
     @classmethod
     def from_url(cls, url: str, **given: Any) -> Self:  # type: ignore[override]

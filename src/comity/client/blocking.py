@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 def finish(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that never suspends."""
+    """Run a coroutine to completion without an event loop, and return its result. It must never suspend."""
     try:
         coroutine.send(None)
     except StopIteration as end:

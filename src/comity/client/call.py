@@ -18,9 +18,11 @@ from comity.client.request_ids import RequestIds
 from comity.client.topology import ClusterTopology
 
 MAX_DEDUPLICATED_WRITES = 64
-"""The number of recent replies per client that a group keeps for deduplication."""
+"""The number of recent replies per client that a replication group keeps to deduplicate retries."""
 TRANSACTION_SCOPE = -1
-"""Stands in for a group ID in the request IDs of transactions, which may span groups."""
+"""Used in place of a replication group's ID to pick the request ID of a transaction, which may span
+groups.
+"""
 UNKNOWN_CLIENT_ID = "this client id is not known"
 REQUEST_ID_REJECTIONS = (
     "CLIENT ",
@@ -119,7 +121,10 @@ class Call:
     def on_replies(
         self, replies: list[Any], numbers: RequestIds, members: ClusterTopology
     ) -> Exception | None:
-        """Store the final replies. Return the error that makes the rest need a retry, or None when done."""
+        """Record the replies to an attempt. Return None if the call is complete, or else the error reply
+        because of which the remaining commands must be retried. Raise if the outcome is unknown and a retry
+        would be unsafe.
+        """
         for at in range(len(replies) - 1 if self.transaction else 0, len(replies)):
             if isinstance(replies[at], Exception) and self._is_inconclusive(replies[at]):
                 break

@@ -57,7 +57,7 @@ class Client(ExecutorMixin, redis.Redis):
             options.require_defaults()
         self._has_executor = isinstance(self.connection_pool, ConnectionPool)
         self._exclusive = threading.RLock()
-        """Held during a command on the client's own connection."""
+        """Serializes commands on the dedicated connection of a client with `single_connection_client`."""
         if single_connection_client:
             self.connection = adapter.get_connection(self.connection_pool)
 

@@ -40,15 +40,15 @@ UNKNOWN = CommandInfo()
 
 
 class Request(NamedTuple):
-    """One command, with its keys and the group that stores them."""
+    """One command, with its keys and the replication group that stores them."""
 
     args: CommandArgs
     info: CommandInfo
     keys: list[bytes]
     keyspace: Keyspace
-    """The keyspace of the first key."""
+    """The keyspace of the first key, or the default keyspace if there is no key."""
     group: int | None
-    """The group that stores all keys; None if they span groups or are unknown."""
+    """The ID of the replication group that stores all keys; None if they span groups or are unknown."""
     raw: bool
     """Whether the reply is returned without decoding."""
 
@@ -68,7 +68,7 @@ class CommandRouter:
         )
 
     def learn(self, entries: Iterable[Sequence[Any]]) -> None:
-        """Load the table from the reply to COMMAND."""
+        """Load each command's flags and key positions from the server's reply to COMMAND."""
         for name, _, flags, first, last, step, *_ in entries:
             flag_names, title = set(map(str_if_bytes, flags)), str_if_bytes(name).upper()
             self._info_by_name[title] = CommandInfo(

@@ -43,7 +43,7 @@ class TopologyRefresher:
     ) -> None:
         self.members, self.commands = members, commands
         self._refreshed = False
-        """Whether a node has returned the routes, or all nodes have been tried."""
+        """Whether a node has returned its routing table, or all nodes have been tried."""
         self._connection_class: Any = redis.SSLConnection if secure else redis.Connection
         self._options = {
             name: like[name] for name in like if name in LOGIN_OPTIONS or name.startswith("ssl_")
@@ -74,7 +74,7 @@ class TopologyRefresher:
         return self._refreshed and not self._closed.is_set()
 
     def refresh(self, connections: dict[Member, Any]) -> float:
-        """Refresh the routes and probe suspected nodes. Return the seconds until the next refresh.
+        """Fetch the routing table and probe suspected nodes. Return the seconds until the next refresh.
 
         A partitioned node reports all others as down, so a node that sees a majority is preferred.
         """

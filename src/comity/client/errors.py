@@ -48,7 +48,9 @@ _CODES_WITHOUT_STATUS: dict[type[Exception], str] = {
     exceptions.NoPermissionError: "NOPERM",
     exceptions.NoScriptError: "NOSCRIPT",
 }
-"""More such replies, for the versions of redis-py whose exceptions have no `status_code`."""
+"""More exception classes and their error codes, for redis-py versions whose exceptions have no
+`status_code`.
+"""
 _IN_PIPELINE = " of pipeline caused error: "
 """redis-py puts the command and these words before the error reply of a command in a pipeline."""
 

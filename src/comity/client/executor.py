@@ -24,15 +24,19 @@ from comity.client.sessions import SESSION, TOKENLESS_LEVELS, Session, Tokens
 from comity.client.topology import ClusterTopology, Member, parse_address
 
 POLL_INTERVAL_S = 0.002
-"""How often a call polls for the first topology refresh, or for a permit to connect."""
+"""How often a call checks whether the first topology refresh has finished, or whether a node's limit on
+concurrent connection attempts lets it connect.
+"""
 FAILOVER_ERRORS = frozenset({"CLUSTERDOWN", "LOADING"})
 """Error codes after which the retry goes to another node."""
 CANNOT_MERGE_TOKENS = "give the token to a new connection"
-"""Part of the error from a node that cannot merge two session tokens because it lacks a replica."""
+"""Part of the error from a node that cannot merge two session tokens because it has no replica of the data
+that they refer to.
+"""
 NO_REPLY_ERRORS = (redis.ConnectionError, redis.TimeoutError)
 
 Parse = Callable[[Any], Awaitable[Any]]
-"""Turns a reply into what redis-py returns or raises."""
+"""A function that converts a raw reply to the result that redis-py returns, or raises its error."""
 
 
 class CommandExecutor:
@@ -71,7 +75,9 @@ class CommandExecutor:
         self._near_pool.close(in_use)
 
     async def begin(self) -> RetryState:
-        """Start a call's deadline, and wait for the first topology refresh if necessary."""
+        """Return the retry state of a new call, whose deadline starts now. Wait for the first topology
+        refresh if it has not finished.
+        """
         retry_state = RetryState(self.options, self._budget)
         while not self.refresher.ready:
             self.refresher.start()
@@ -190,7 +196,8 @@ class CommandExecutor:
     ) -> list[Any]:
         """Retry a call until it completes, and return its replies. Raises when time or retries run out.
 
-        With `bound`, session tokens are exchanged even if the call does not need them.
+        With `bound`, the client's session tokens are sent and a new one is fetched, even if the call's
+        consistency level does not need them.
         """
         connection.current_call = call, retry_state
         try:

@@ -42,11 +42,11 @@ class FailoverMixin:
         super().__init__(**options)
         self.members, self.level = members, level
         self.near = near
-        """The near cache that reads through this connection, if any."""
+        """The near cache (the client-side cache of replies) that reads through this connection, if any."""
         self.member = members.seeds[0]
         self.request_ids = RequestIds()
         self.seen: Tokens = frozenset()
-        """The session tokens that the node already has for this connection."""
+        """The client's session tokens that the node has already received or issued on this connection."""
         self.opened_s = 0.0
         self.handshake_done = False
         """Whether the consistency level and client tracking have been set up on the current socket."""
@@ -88,7 +88,7 @@ class FailoverMixin:
     # -- shared
 
     def switch_to(self, member: Member) -> None:
-        """Close the socket and direct this in-use connection at another node."""
+        """Close the socket, and make `member` the node to which this in-use connection connects next."""
         self.drop()
         self.members.adjust_in_flight(self.member, -1)
         self.members.adjust_in_flight(member, 1)

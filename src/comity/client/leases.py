@@ -57,12 +57,14 @@ if tonumber(redis.call('HGET', KEYS[1], 'number') or 0) > tonumber(ARGV[1]) then
 redis.call('HSET', KEYS[1], 'number', ARGV[1], 'value', ARGV[2])
 return 1
 """
+"""The Lua script that stores a value, unless a higher fencing token has been used on its key."""
 READ = """
 if tonumber(redis.call('HGET', KEYS[1], 'number') or 0) < tonumber(ARGV[1]) then
   redis.call('HSET', KEYS[1], 'number', ARGV[1])
 end
 return redis.call('HGET', KEYS[1], 'value')
 """
+"""The Lua script that returns a stored value, and makes later writes with a lower fencing token fail."""
 RENEWALS = 3
 """How many times a lease is renewed within one lease period."""
 DRIFT = 0.01

@@ -1,9 +1,10 @@
-"""Client-side cache of read replies, invalidated by the server through CLIENT TRACKING.
+"""The near cache: a client-side cache of read replies, invalidated by the server through CLIENT TRACKING.
 
 All entries are read over one connection, on which the node sends invalidations before any reply from a newer
 state. The cache therefore reflects one state of that node. After a write, or a read on another connection,
-the client may know a newer state. The next read of each group then goes to the node with the session tokens:
-the node catches up and sends its invalidations, and the group's remaining entries become usable again.
+the client may know a newer state. The next read from each replication group then goes to the node with the
+session tokens: the node catches up and sends its invalidations, and the group's remaining entries become
+usable again.
 
 Only the call that holds the connection modifies the cache. Any thread may read it.
 """
@@ -52,7 +53,7 @@ class NearCache:
         self._options, self._members, self._session, self._encoder = options, members, session, encoder
         self._entries: OrderedDict[CommandArgs, _Entry] = OrderedDict()
         self._requests: dict[bytes, set[CommandArgs]] = {}
-        """The cached requests for each key."""
+        """For each Redis key, the cached commands that read it."""
         self._session_version_by_group: dict[int | None, int] = {}
         """For each replication group, the `Session.version` that the node is known to have caught up with."""
         self._layout = members.layout_version
@@ -78,7 +79,9 @@ class NearCache:
         return recognised and PLAIN.issuperset(map(type, request.args))
 
     def lookup(self, args: CommandArgs) -> Any:
-        """Return the cached reply, or `MISSING` if there is none or it needs revalidation."""
+        """Return the cached reply to a command, or `MISSING` if there is none or it may be stale and the node
+        must be consulted first.
+        """
         version = self._session.version
         kept = self._entries.get(args)
         if (
@@ -129,7 +132,9 @@ class NearCache:
             self._remove(next(iter(self._entries)))
 
     def invalidate(self, keys: Iterable[str | bytes] | None) -> None:
-        """Remove the entries for these keys. None means that anything may have changed, even a keyspace."""
+        """Remove the cached replies for these keys. None clears the cache and requests a topology refresh,
+        because a keyspace's definition may have changed too.
+        """
         if keys is None:
             self.clear()
             self._members.mark_outdated()

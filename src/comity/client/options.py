@@ -9,12 +9,12 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Options:
-    """Each field is a keyword of `Client` and `AsyncClient`."""
+    """The cluster options of a client. Each field is a keyword argument of `Client` and `AsyncClient`."""
 
     nodes: Iterable[str] = ()
     """Seed addresses, as `host:port`. The client discovers the other nodes."""
     balancer: str = "two-choices"
-    """How reads are spread, see `comity.placement.balancers`."""
+    """The name of the policy that spreads reads over replicas; see `comity.placement.balancers`."""
     zone: str = ""
     """Nodes with this zone label are preferred."""
     call_s: float = 5.0

@@ -19,7 +19,7 @@ used as it is, since any node can forward a command.
 
 
 class NoConnectionError(NotDoneError):
-    """All connections were in use for too long."""
+    """No pooled connection became free in time, so the command was not sent."""
 
 
 class PoolWaiter(Protocol):

@@ -34,11 +34,14 @@ class QueuedCommand(NamedTuple):
     protocol: Literal[2, 3]
     size: int
     until_s: float
+    """The monotonic time at which the command times out."""
     reply: asyncio.Future[bytes]
 
 
 class Quorum:
-    """One BFT client session. Commands that arrive during a request are batched into the next one."""
+    """A client session that sends signed requests to all replicas of a Byzantine keyspace, one request at a
+    time. Commands that arrive during a request are batched into the next one.
+    """
 
     def __init__(self, charter: Charter, secret: bytes, call_s: float, tls: ssl.SSLContext | None) -> None:
         self.charter, self.call_s, self.tls = charter, call_s, tls

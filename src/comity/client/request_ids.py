@@ -1,7 +1,8 @@
 """Request IDs, with which the server deduplicates retried writes. See CLIENT ONCE.
 
-A connection uses one client ID per group and counts from 1 in each. Servers before format 8 require that, and
-later ones accept it.
+A request ID is a random client ID and a sequence number. A connection uses one client ID per replication
+group, and counts from 1 in each. Servers before cluster format version 8 require that, and later ones accept
+it.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import secrets
 import time
 
 MAX_IDLE_S = 60.0
-"""A client ID that has been idle this long is replaced, because groups expire idle clients."""
+"""A client ID that has been idle this long is replaced, because servers expire idle client IDs."""
 ONCE = ("CLIENT", "ONCE")
 
 RequestId = tuple[str, str, str, int]
@@ -33,7 +34,7 @@ class RequestIds:
         self._client_id_by_group: dict[int, _ClientId] = {}
 
     def next(self, group: int) -> RequestId:
-        """Return a new request ID for a write to this group."""
+        """Return a new request ID for a write to this replication group."""
         now_s = time.monotonic()
         name = self._client_id_by_group.get(group)
         if name is None or now_s - name.used_s > MAX_IDLE_S:
@@ -43,5 +44,5 @@ class RequestIds:
         return (*ONCE, name.text, name.last)
 
     def reset(self) -> None:
-        """Use new client IDs from now on, for example after a group has expired one."""
+        """Use new client IDs from now on, for example after a server has expired one."""
         self._client_id_by_group.clear()

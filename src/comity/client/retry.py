@@ -11,13 +11,15 @@ from comity.client.options import Options
 INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.002, 0.1
 """The range of the backoff between attempts, which doubles each time."""
 FREE_RETRIES = 3
-"""Retries per call that are not charged to the budget. During a failover, all calls need some at once."""
+"""The number of retries per call that do not consume the client's `RetryBudget`. During a failover, all calls
+need a few retries at once.
+"""
 BUDGET_PER_CALL = 0.2
-"""The fraction of a retry that each call adds to the budget."""
+"""The fraction of a retry that each new call adds to the client's retry budget."""
 MAX_BUDGET = 100.0
 """The capacity of the retry budget."""
 EXHAUSTED_BACKOFF_S = 0.5
-"""The backoff while the budget is empty, so that clients do not overload a struggling cluster."""
+"""The backoff while the retry budget is empty, so that clients do not overload a struggling cluster."""
 
 
 class RetryBudget:

@@ -23,7 +23,7 @@ class Session:
     def __init__(self, tokens: Tokens = frozenset()) -> None:
         self.tokens = tokens
         self.unverified = tokens
-        """Imported tokens that no node has accepted yet."""
+        """Tokens that were imported from another client and that no node has accepted yet."""
         self.version = 0
         """Incremented whenever the client may have seen a state that is newer than the near cache."""
         self._lock = threading.Lock()
@@ -35,7 +35,9 @@ class Session:
             self.unverified -= given
 
     def advance(self) -> None:
-        """Record a write, or a read that bypassed the near cache."""
+        """Increment `version` after a write, or a read that bypassed the near cache, so that cached replies
+        are revalidated before their next use.
+        """
         with self._lock:
             self.version += 1
 

@@ -1,4 +1,6 @@
-"""The client's view of the cluster: its nodes, their load, and the leader and replicas of each group."""
+"""The client's view of the cluster: its nodes, their load, and the leader and replicas of each replication
+group.
+"""
 
 from __future__ import annotations
 
@@ -82,9 +84,9 @@ class Keyspace(NamedTuple):
     """Whether the keyspace is log-replicated, and so can deduplicate writes."""
     shards: Shards = UNKNOWN_SHARDS
     leaders: Mapping[int, Member] = {}
-    """The leader of each group."""
+    """The leader of each replication group, by group ID."""
     replicas: Mapping[int, Sequence[Member]] = {}
-    """The replicas of each group."""
+    """The replicas of each replication group, by group ID."""
 
 
 UNKNOWN = Keyspace()
@@ -110,9 +112,13 @@ class ClusterTopology:
         self.layout_version = 0
         """Incremented when a keyspace is created or dropped, or changes its level or shards."""
         self.hints = 0
-        """The number of indications so far that a keyspace may have changed."""
+        """The number of times that the client has had reason to think that a keyspace's definition
+        changed.
+        """
         self.change_hints_handled = 0
-        """The number of those indications that had arrived when the last successful refresh began."""
+        """The number of suspected keyspace changes that had been counted when the last successful refresh
+        began.
+        """
         self.refresh_requested = threading.Event()
         """Set to request an early topology refresh."""
         self._balancer_lock = threading.RLock()
@@ -176,7 +182,7 @@ class ClusterTopology:
 
     @property
     def outdated(self) -> bool:
-        """Whether a keyspace may have changed since the routes were learned."""
+        """Whether a keyspace's definition may have changed since the routing table was fetched."""
         return self.hints != self.change_hints_handled
 
     # -- node selection

@@ -1,7 +1,7 @@
 """A Redis proxy for a Byzantine keyspace, which returns only replies that enough replicas have signed.
 
-A gateway runs it on its loopback interface. `Client(trust="quorum")` runs a private one on a thread, at a
-Unix socket in a directory that no other user can access.
+`comity serve --gateway --charter` runs it on the loopback interface. `Client(trust="quorum")` runs a private
+one on a thread, at a Unix socket in a directory that no other user can access.
 """
 
 from __future__ import annotations

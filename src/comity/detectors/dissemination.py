@@ -16,7 +16,7 @@ MIN_UPDATE_BYTES = 5
 
 _encode = msgspec.msgpack.Encoder().encode
 _Key = tuple[NodeId, NodeId]
-"""The member that an update is about, and the update's source."""
+"""Identifies a buffered update: the member that it is about, and the node that observed it (its source)."""
 
 
 @functools.lru_cache(maxsize=4096)
@@ -39,7 +39,7 @@ class Item:
 
 
 class UpdateBuffer:
-    """The updates waiting to be gossiped, at most one per member and source.
+    """The membership updates waiting to be gossiped, at most one per member and observing node (source).
 
     A newer update about a member replaces older ones. The least-sent updates go first.
     """

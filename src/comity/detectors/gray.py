@@ -66,7 +66,9 @@ _Key = tuple[NodeId, Reason, NodeId]
 
 
 class _Symptom:
-    """A symptom, first seen at `since_ns` and last at `seen_ns`. It is `confirmed` once it has persisted."""
+    """A sign of a gray failure, such as a slow disk, observed from `since_ns` until `seen_ns`. It is
+    `confirmed` once it has persisted long enough.
+    """
 
     __slots__ = ("confirmed", "detail", "seen_ns", "since_ns", "weight")
 
@@ -112,8 +114,8 @@ class GrayFailures:
                 del self._symptoms[key]
 
     def findings(self, now_ns: int) -> tuple[Finding, ...]:
-        """Return the confirmed gray failures, sorted by node. At most a minority of nodes, the worst, is
-        blamed.
+        """Return the confirmed gray failures, sorted by node. Failures of a whole node are reported only for
+        the worst-affected nodes, and for no more than a minority of the reporting nodes.
         """
         self._update_symptoms(now_ns)
         counting = [(key, symptom) for key, symptom in self._symptoms.items() if symptom.confirmed]

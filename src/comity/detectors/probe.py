@@ -8,7 +8,8 @@ from comity.replica import NodeId
 class Probe:
     """The local node's probe of `target` in the current protocol period.
 
-    `helpers` were asked to probe it indirectly, and `silent_helpers` are those that have sent no nack yet.
+    `helpers` are the members that were asked to ping the target indirectly, and `silent_helpers` are those of
+    them that have sent no nack yet.
     """
 
     __slots__ = ("acknowledged", "helpers", "indirect_at_ns", "number", "silent_helpers", "target")
@@ -23,8 +24,8 @@ class Probe:
 
 
 class Relay:
-    """An indirect probe of `target` on behalf of `origin`, whose probe has `number`. A nack is due at
-    `nack_ns`.
+    """A ping that this node sends to `target` on behalf of `origin`, in response to a `PingRequest`. `number`
+    is the sequence number of the origin's probe. Without an ack by `nack_ns`, the origin is sent a nack.
     """
 
     __slots__ = ("expires_ns", "nack_ns", "number", "origin", "target")

@@ -42,8 +42,8 @@ def timeout(min_ns: int, max_ns: int, confirmations: int, wanted: int) -> int:
 
 
 class Suspicion:
-    """The suspicion timer of one member. `sources` are the suspecting nodes; all but the first are
-    confirmations.
+    """The timer that runs while a member is suspected. `sources` are the nodes that suspect it; each one
+    after the first counts as an independent confirmation and shortens the timeout.
     """
 
     __slots__ = ("incarnation", "max_ns", "min_ns", "since_ns", "sources", "wanted")
@@ -77,7 +77,9 @@ class Suspicion:
         return self.since_ns + timeout(self.min_ns, self.max_ns, len(self.sources) - 1, self.wanted)
 
     def is_new_confirmation(self, source: NodeId) -> bool:
-        """Return True if a suspicion by `source` would count. Only the first `wanted` confirmations do."""
+        """Return True if a suspicion by `source` would shorten the timeout: the source is new, and the
+        timeout has not reached its minimum.
+        """
         return len(self.sources) <= self.wanted and source not in self.sources
 
     def confirm(self, source: NodeId) -> bool:

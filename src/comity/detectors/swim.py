@@ -134,7 +134,9 @@ class Swim(Detector):
         self._suspect(now_ns, probe)
 
     def _nacks_missed(self, probe: Probe) -> bool:
-        """Return True if a helper sent neither an ack nor a nack, which suggests a problem at this node."""
+        """Return True if a member that was asked to probe indirectly sent neither an ack nor a nack, which
+        suggests a problem at this node.
+        """
         return bool(probe.silent_helpers)
 
     def _suspect(self, now_ns: int, probe: Probe) -> None:
@@ -309,7 +311,9 @@ class Swim(Detector):
         return update.status != Status.DEAD and self._try_add_member(now_ns, update.node)
 
     def _try_add_member(self, now_ns: int, node: NodeId) -> bool:
-        """Add an unknown node if the group is open and not full. Return True if it was added."""
+        """Add an unknown node as a member if `open_group` allows that and the member table is not full.
+        Return True if it was added.
+        """
         if not self.options.open_group or node == self.node or len(self.table) >= self.options.max_members:
             return False
         self.add_member(now_ns, node)

@@ -35,12 +35,14 @@ class Client(msgspec.Struct):
 
     name: str
     node: str
+    """The node to which the client sends its requests."""
     script: Script
     final: bool = False
+    """Whether the client sends only the final reads, after the load and the faults have ended."""
     result: Any = None
     """The result of the last request, to be sent into the script."""
     retry: Request | None = None
-    """A failed final request that is waiting to be retried."""
+    """A failed request of the final phase that is waiting to be retried."""
     failures: int = 0
     number: int = 0
     """The msg_id of the last request."""
@@ -54,7 +56,9 @@ class Client(msgspec.Struct):
 
 
 class Clients:
-    """All clients of a run: the load generators, plus one per node for the final requests."""
+    """All clients of a run: the load generators, plus one per node for the final reads that check
+    convergence.
+    """
 
     def __init__(self, settings: Settings, workload: Workload) -> None:
         self.settings = settings
@@ -86,7 +90,7 @@ class Clients:
         return min(timeout_ns, self._next_ns if self.idle else NEVER)
 
     def begin(self, now_ns: int, *, final: bool) -> None:
-        """Start the load clients or, if `final`, the final-request clients."""
+        """Start the load-generating clients or, if `final`, those that send the final reads."""
         self.idle = [client for client in self.all.values() if client.final == final]
         self._next_ns = now_ns
 

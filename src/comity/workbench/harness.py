@@ -35,7 +35,8 @@ class Handshake(msgspec.Struct):
 
 
 class Harness:
-    """Runs the phases of one test: startup, load with faults, settling, and final requests.
+    """Runs the phases of one test: startup, load with faults and, if the workload checks convergence, a
+    fault-free wait and the final reads.
 
     Time starts at 0. Methods raise `NodeError` if a program breaks the protocol.
     """

@@ -29,7 +29,9 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     settings: Settings
     history: History
     judgement: Judgement
+    """The result of the workload's checker."""
     figures: dict[str, float]
+    """Statistics by name, such as message counts and latencies."""
     errors: dict[str, int]
     """The number of unsuccessful requests, by reason."""
     messages: list[Message]

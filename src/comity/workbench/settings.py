@@ -96,16 +96,23 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     topology: str = "grid"
     latency_ms: float = 0
     distribution: str = "constant"
+    """The name of the distribution of message latencies, whose mean is `latency_ms`."""
     loss: float = 0
+    """The probability that a message between two nodes is lost."""
     faults: tuple[str, ...] = ()
     fault_seconds: float = 2
+    """The approximate duration of each generated fault."""
     schedule: tuple[Fault, ...] = ()
     """An explicit sequence of non-overlapping faults, used instead of randomly generated ones."""
     timeout_seconds: float = 2
     settle_seconds: float = 10
+    """The fault-free time that nodes get to converge before the final reads."""
     start_seconds: float = 10
+    """How long a node may take to answer a startup request or a tick of the virtual clock."""
     model: str = ""
+    """The consistency model to check; empty for the workload's default."""
     availability: float = 0
+    """The fraction of requests that must succeed for the run to pass."""
     bounds: Bounds = Bounds()
 
     def __post_init__(self) -> None:

@@ -1,6 +1,6 @@
-"""Clusters of other systems for `comity chaos --target`, run from locally installed programs.
+"""Clusters of other systems, such as etcd, for `comity chaos --target`, run from locally installed programs.
 
-Each target is a module with a subclass of `target.Target`, and the module's name is the target's name. It
+Each such system is a *target*: a module, named after it, with a subclass of `target.Target`. The module
 imports its client library lazily. `scenario` has the clients shared by all targets, and `anomalies`
 classifies what they observed.
 """

@@ -1,7 +1,7 @@
 """Classifies and counts the linearizability anomalies in a history.
 
-Only ledger keys are examined. They are written once, so a lost write differs from a stale read without a
-search. Other keys are ignored, so every count is a lower bound.
+Only the workload's write-once keys (`ledger:N`) are examined, because on them a lost write can be told from a
+stale read without a search. Other keys are ignored, so every count is a lower bound.
 """
 
 from __future__ import annotations

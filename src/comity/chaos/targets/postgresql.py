@@ -353,7 +353,8 @@ def _fault(kind: str, cut: int | None, deaths: int = 0) -> Fault:
 class Client:
     """A psycopg client in autocommit mode that disconnects when a statement times out.
 
-    With `cancels`, it first asks the server to cancel the statement, and trusts the server's reply.
+    With `cancels`, it first asks the server to cancel the statement, and treats a success reply that then
+    arrives as an acknowledgement.
     """
 
     def __init__(self, node: Member, cancels: bool) -> None:

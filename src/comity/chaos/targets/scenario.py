@@ -44,7 +44,9 @@ class Clients:
         self._keys = Keys()
         self._values = itertools.count(1)
         self._recent_ledger_keys: deque[str] = deque(maxlen=count)
-        """The most recently written ledger keys, whether or not the writes were acknowledged."""
+        """The write-once keys that were written most recently, whether or not the writes were
+        acknowledged.
+        """
         self._stop_requested = threading.Event()
 
     @contextmanager
@@ -109,8 +111,8 @@ class Clients:
         return answer
 
     def read_everything(self) -> dict[str, str | None]:
-        """Read and return every key's final value, in the strongest read mode. Raise `NotConverged` after
-        `READ_TIMEOUT_S` without a reply.
+        """Read and return every key's final value, with the system's most consistent kind of read. Raise
+        `NotConverged` after `READ_TIMEOUT_S` without a reply.
         """
         left = list(dict.fromkeys(operation.key for operation in self._recorder.history().operations))
         final, answered = {}, time.monotonic()

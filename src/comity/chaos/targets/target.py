@@ -22,7 +22,7 @@ ANSWER_TIMEOUT_S = 2
 
 
 class Unusable(ValueError):
-    """The target cannot run on this machine or with these settings. The message gives the fix."""
+    """The system under test cannot run on this machine or with these settings. The message gives the fix."""
 
 
 class Connection(Protocol):
@@ -44,7 +44,7 @@ class Connection(Protocol):
 
 
 class Member(Server):
-    """One server of a target. Clients reach it at `host` and `port`."""
+    """One server process of the system under test. Clients reach it at `host` and `port`."""
 
     def __init__(self, endpoint: Endpoint, directory: Path) -> None:
         self.host, self.port = endpoint.host, endpoint.redis_port
@@ -54,7 +54,7 @@ class Member(Server):
         self._retired = False
 
     def start(self) -> None:
-        """Start the server, unless it is running or retired."""
+        """Start the server, unless it is running or `retire` has been called."""
         with self._start_lock:
             if not self._retired:
                 super().start()
@@ -119,12 +119,13 @@ class Target(Servers):
     def connect(self, rng: random.Random, reader: bool) -> Connection:
         """Connect to a suitable node, or raise `ConnectionError`.
 
-        A reader uses the configured read mode. Other clients can write, and use the strongest read mode.
+        A read-only client (`reader`) reads as the target's `reads` setting says, for example from a standby.
+        Other clients can write, and use the system's most consistent kind of read.
         """
 
     @classmethod
     def faults(cls) -> Families:
-        """Return the fault families that `--faults` can select. `restore` undoes them."""
+        """Return the groups of faults that `--faults` can select for this system. `restore` undoes them."""
         return {name: FAMILIES[name] for name in ("kill", "pause", "cut")}
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S, nodes: Sequence[Member] = ()) -> None:

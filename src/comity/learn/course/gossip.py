@@ -11,7 +11,8 @@ from comity.replica import SeededRng
 class Gossip(Run):
     """A run in which the adversary delivers state snapshots in any order, repeatedly or never.
 
-    An event is identified by the index of its step.
+    Each call to the solution that updates, sends or merges state is an event, identified by its index in
+    `steps`.
     """
 
     gives, takes = "state", "merge"
@@ -44,6 +45,9 @@ class Gossip(Run):
                 self.do("take", node, rng.pick(list(self.sent_states)[-rng.pick((1, 3, 99)) :]))
 
     def act(self, node: int, method: str, *arguments: Any, step: Step | None = None) -> Any:
+        """Call a method of the solution as a new event on a node, check the outcome, and return the
+        result.
+        """
         event = len(self.steps)
         self.past[event] = frozenset(self.known[node])
         self.events[event] = method, arguments[0] if arguments else None
@@ -53,9 +57,13 @@ class Gossip(Run):
         return result
 
     def give(self, node: int) -> None:
+        """Take a snapshot of a node's state, which the adversary may deliver later."""
         self.sent_states[self.number] = self.act(node, self.gives), len(self.steps) - 1
 
     def take(self, node: int, parcel: int) -> bool:
+        """Deliver to a node the snapshot that move number `parcel` took. Return False if there is no such
+        snapshot.
+        """
         if parcel not in self.sent_states:
             return False
         value, event = self.sent_states[parcel]

@@ -18,8 +18,11 @@ class Grade(NamedTuple):
     task: Task
     verdict: Literal["passed", "failed", "undecided"]
     runs: int
+    """The number of runs that were executed."""
     rule: str = ""
+    """The name of the rule that the solution violated, "timeout" if grading timed out, or "" if it passed."""
     why: str = ""
+    """An explanation of the failure."""
     steps: Sequence[Step] = ()
 
 
@@ -30,14 +33,15 @@ class Failure(NamedTuple):
     steps: list[Step]
     moves: list[Move]
     at_end: bool
-    """Whether only `finish` found the violation. `moves` then omits the fault-free phase, which must not be
-    shrunk.
+    """Whether the violation was found only by the checks at the end of the run. `moves` then omits the
+    fault-free phase, which must not be shrunk.
     """
 
 
 def grade(task: Task, seats: Sandboxes, seed: int = 0, effort: int = 1) -> Grade:
-    """Grade a task. Unless grading times out, the result depends only on the solution, the seed and the
-    effort.
+    """Test the solution in the sandboxes `seats` on one task. `effort` multiplies the number of runs.
+
+    Unless grading times out, the result depends only on the solution, the seed and the effort.
     """
     runs, failure = 0, None
     try:

@@ -34,8 +34,8 @@ FILE = "solution"
 
 
 class World:
-    """The API that a solution's node uses. Values are copied immediately, as a network or disk would copy
-    them.
+    """The object through which a solution's node sends messages, outputs results and saves durable state.
+    Values are copied immediately, as a network or disk would copy them.
     """
 
     def __init__(self, saved: Any) -> None:
@@ -54,7 +54,7 @@ class World:
 
 
 class Printed(io.TextIOBase):
-    """Captures the first `PRINTED` characters that the solution prints during one call."""
+    """Captures the beginning of what the solution prints during one call."""
 
     words = ""
 

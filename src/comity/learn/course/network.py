@@ -57,8 +57,8 @@ class Network(Run):
         super().start()
 
     def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
-        """Make a move that gives the node a client request. In a fixed schedule (`traps`), `sign` is `!` for
-        a write or `?` for a read.
+        """Make an adversary move that gives the node a client request. In a scripted schedule, `sign` is `!`
+        for a write or `?` for a read.
         """
         raise NotImplementedError
 
@@ -184,6 +184,9 @@ class Network(Run):
             self.drain()
 
     def deliver(self, name: Name) -> bool:
+        """Deliver a sent message, possibly for a second time. Return False if it was never sent or its target
+        has crashed.
+        """
         again = "" if name in self.flying else " again"
         self.flying.pop(name, None)
         letter = self.sent_messages.get(name)
@@ -200,13 +203,16 @@ class Network(Run):
         self.call(node, "tick")
 
     def lose(self) -> None:
+        """Drop all messages that are in flight."""
         self.steps.append(Step(None, f"all in-flight messages are dropped ({len(self.flying)})", "fault"))
         self.flying.clear()
 
     def stop(self, node: int) -> None:
+        """Crash a node permanently."""
         self.alive.remove(node)
         self.steps.append(Step(node, "crashes permanently", "fault"))
 
     def restart(self, node: int) -> None:
+        """Crash a node and restart it with the state that it last saved."""
         self.sandboxes.kill(node)
         self.boot(node, step=Step(node, f"restarts with saved state {self.saved[node][:160]}", "fault"))

@@ -46,7 +46,9 @@ class Task(NamedTuple):
 
     name: str
     kind: type[Run]
+    """The class that implements the task's adversary and checks."""
     runs: int
+    """The number of random runs that the solution must pass."""
     nodes: int = 3
     hazards: tuple[str, ...] = ()
     """The faults that the adversary may use. The run class `kind` defines their names."""
@@ -68,6 +70,7 @@ class Step:
 
     node: int | None
     words: str
+    """The text of the line."""
     kind: str = "call"
     """One of `call`, `receive`, `fault` and `end`. An `end` step completes an operation that began at its
     cause.
@@ -75,20 +78,24 @@ class Step:
     causes: list[int] = field(default_factory=list)
     """The indexes of the earlier steps that caused this one."""
     effects: list[str] = field(default_factory=list)
+    """Descriptions of what the node did in this step, such as the messages that it sent."""
     guilty: bool = False
     """Whether this step's output violates a rule, alone or together with another step's."""
 
 
 class Run:
-    """The adversary and checker of one run of a solution.
+    """The adversary and checker of one run of a student's solution.
 
-    Its phases are `start`, `attack`, `calm` and `finish`. Each raises `Flaw` if the solution violates a rule.
+    A run has four phases: the nodes start, the adversary makes its moves, a fault-free phase follows, and the
+    final conditions are checked. Each phase raises `Flaw` if the solution violates a rule.
     """
 
     entry = "Node"
     """The name of the solution's node class; empty if the solution consists of functions."""
     lane = "node"
+    """The word that reports use for one participant, such as "node" or "client"."""
     networked = False
+    """Whether the solution's node class takes an object for sending messages and saving state."""
 
     def __init__(self, task: Task, seats: Sandboxes) -> None:
         self.hazards, self.nodes, self.sandboxes = task.hazards, tuple(range(task.nodes)), seats
@@ -104,7 +111,7 @@ class Run:
             self.boot(node)
 
     def attack(self, rng: SeededRng) -> None:
-        """Make the adversary's moves by calling `do`."""
+        """Make the adversary's moves, recording each one so that it can be replayed."""
         raise NotImplementedError
 
     def calm(self) -> None:
@@ -117,7 +124,7 @@ class Run:
         """Record and check the effects of a node's last step."""
 
     def do(self, kind: str, *arguments: Any) -> None:
-        """Record and execute a new move."""
+        """Record and execute a new adversary move: a call of this run's method named `kind`."""
         self.play(Move(self.number + 1, kind, arguments))
 
     def play(self, move: Move) -> None:

@@ -24,7 +24,9 @@ class Reply(msgspec.Struct):
     sent: list[tuple[Any, str]] = []
     """The sent messages, as pairs of target and JSON text."""
     outputs: list[Any] = []
+    """The values that the node reported as results during the call."""
     saved: str = ""
+    """The JSON text of the state that the node saved during the call; empty if it saved none."""
     printed: str = ""
     error: str = ""
     """A description of the exception that the call raised; empty if none."""

@@ -50,11 +50,12 @@ def look(system: System, known: Witnesses) -> Witnesses:
 
 
 def detour(system: System, event: Event, witnesses: Witnesses) -> tuple[list[Event], Witnesses]:
-    """Apply FLP's lemma 3: return steps that end with `event` and keep the system bivalent, and the new
-    witnesses. If there are no such steps, return only `event` and no witnesses.
+    """Apply FLP's lemma 3: return steps that end with `event` and keep the system bivalent, and the witness
+    schedules from there. If there are no such steps, return only `event` and no witnesses.
 
-    Without the event's target, the other nodes decide some value, whether or not the event happens. The
-    search follows the witness of the opposite value, and stops at the last step at which that still holds.
+    While the event's target takes no step, the other nodes decide some value, whether or not the event
+    happens. The search follows the schedule that decides the opposite value, and stops at the last step after
+    which the other nodes would still decide the first one.
     """
     twin = system.fork()
     for value, silent in without(twin, event.target).items():

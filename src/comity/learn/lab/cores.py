@@ -1,8 +1,8 @@
 """Binary consensus among three nodes, one of which may crash: Ben-Or, Chandra-Toueg and Raft.
 
-Each core implements the part of `replica.Core` that needs no disk or client: `start`, `receive`, `wake`,
-`take` and `deadline_ns`. The first command that a core applies is its decision. Each core also has a `copy`
-method.
+Each protocol is a *core*: the state machine of one node, without I/O. It implements the part of
+`replica.Core` that needs no disk or client: `start`, `receive`, `wake`, `take` and `deadline_ns`. The first
+command that a core applies is its decision. Each core also has a `copy` method.
 """
 
 from __future__ import annotations

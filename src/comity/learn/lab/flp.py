@@ -35,9 +35,11 @@ class Experiment(msgspec.Struct, frozen=True):
 
     summary: str
     core: type[Rounds | Raft]
+    """The class that implements one node of the protocol."""
     way_out: bool = False
     """Whether the protocol is expected to reach a decision."""
     secret_coins: bool = False
+    """Whether the protocol's future coin tosses are hidden from the adversary."""
     calm: tuple[int, int] | None = None
     """The range from which a run draws its stabilization step. From that step on, the failure detector is
     accurate or Raft's delays are bounded. None if that never happens.
@@ -85,7 +87,7 @@ def _adversary_view(system: System, experiment: Experiment, seed: int) -> System
 
 
 class Run:
-    """One experiment with one seed."""
+    """One run of a consensus experiment with one seed, in which an adversary chooses each next event."""
 
     def __init__(self, experiment: Experiment, seed: int, adversary: Adversary) -> None:
         self.experiment, self.seed, self.adversary = experiment, seed, adversary
@@ -95,12 +97,15 @@ class Run:
         self.waiting = [(0, event) for event in self.system.pending]
         """The pending events, oldest first, each with the step that created it."""
         self.undecided = 0
-        """The number of steps after which no node had decided."""
+        """The number of steps so far at whose end no node had decided."""
         self.proved = 0 if experiment.provable and isinstance(adversary, Bivalent) else None
-        """The number of steps after which both 0 and 1 were verified to be reachable; None unless the FLP
-        theorem applies and the adversary is `Bivalent`.
+        """The number of steps so far at whose end both 0 and 1 were verified to be reachable; None unless the
+        FLP theorem applies and the adversary is `Bivalent`.
         """
         self.overruled = 0
+        """The number of times that the run replaced the adversary's choice to enforce fairness or bounded
+        delays.
+        """
         self.longest_delay = 0
         """The longest message delay in steps, including messages still in flight."""
 

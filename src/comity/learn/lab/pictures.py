@@ -13,7 +13,9 @@ LEFT, LANE_HEIGHT, PANEL_HEIGHT = 140, 62, 215
 
 
 class Arrow(NamedTuple):
-    """A message between two lanes of a diagram. Lanes are numbered from 1."""
+    """A message between two lanes of a diagram, with the times at which it was `sent` and `arrived`. Lanes
+    are numbered from 1.
+    """
 
     sent: int
     sender: int

@@ -45,7 +45,11 @@ class Event(NamedTuple):
 
 
 class System:
-    """Three protocol cores and their pending events. Messages are never lost, duplicated or altered."""
+    """The state machines (`cores`) of three nodes, and their pending events. Messages are never lost,
+    duplicated or altered.
+
+    `inputs` are the nodes' initial values. With `even`, all links have the same delay.
+    """
 
     def __init__(self, core: type[Rounds | Raft], inputs: Sequence[int], seed: int, even: bool) -> None:
         self.inputs = inputs
@@ -57,9 +61,13 @@ class System:
         self.decisions: dict[int, int] = {}
         self.clocks_ns = dict.fromkeys(NODES, 0)
         self.made = dict.fromkeys(NODES, 0)
+        """The number of events that each node has created, which gives the next one's sequence number."""
         self.timeouts = True
+        """Whether nodes can still time out."""
         self.shared: set[int] = set()
-        """Nodes whose cores are shared with a fork, and are copied before their next step."""
+        """The nodes whose state is shared with a fork of this system, and is copied before their
+        next step.
+        """
         for node in NODES:
             self.cores[node].start(0)
             self._carry_out(node)

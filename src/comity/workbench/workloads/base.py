@@ -15,7 +15,7 @@ from comity.workbench.messages import Body
 from comity.workbench.settings import Settings, Unusable, require_among
 
 FINAL = "final"
-"""The name of the nemesis event that marks the start of the final requests."""
+"""The name of the history event that marks the start of the final phase, in which convergence is checked."""
 MAX_FINDINGS = 10
 
 
@@ -64,6 +64,7 @@ class Judgement(msgspec.Struct, frozen=True):
     verdicts: tuple[Verdict, ...] = ()
     """The violations, followed by any undecided checks."""
     figures: dict[str, float] = {}
+    """Statistics that the checker computed, by name."""
     analysis: Analysis | None = None
     """The full analysis, if a consistency model was checked."""
 
@@ -145,12 +146,14 @@ class Workload(ABC):
 
 
 def succeeded(history: History, f: str) -> list[Operation]:
-    """Return the ok operations named `f`."""
+    """Return the successful operations whose request type is `f`."""
     return [each for each in history.operations if each.f == f and each.outcome is Outcome.OK]
 
 
 def finals(history: History, f: str) -> list[Operation]:
-    """Return the ok operations named `f` that were invoked in the final phase."""
+    """Return the successful operations of request type `f` that were invoked in the final phase of
+    the run.
+    """
     began = next((place for place, event in history.faults if event.f == FINAL), history.event_count)
     return [each for each in succeeded(history, f) if each.invoked > began]
 

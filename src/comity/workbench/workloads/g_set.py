@@ -26,7 +26,9 @@ class GrowingSet(Workload):
     promise = "Every element reaches every node, and no node returns an element that was never added."
     settles = True
     add, element, elements = "add", "element", "value"
-    """The type of an add request, the name of its field, and the name of the field in a read reply."""
+    """Protocol names that subclasses override: the type of an add request, the request's field for the
+    element, and the read reply's field for the set.
+    """
 
     def requests(self, node: str, stream: SeededRng) -> Script:
         while True:

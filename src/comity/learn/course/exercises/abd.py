@@ -43,6 +43,7 @@ class Register(Network):
             self.do("ask", node, "read")
 
     def ask(self, node: int, method: str, *value: str) -> bool:
+        """Start a read or write on a node. Return False if the node already has an operation in progress."""
         if node in self.open:
             return False
         self.events.append(Event(node, EventType.INVOKE, method, None, value[0] if value else None))

@@ -27,6 +27,7 @@ class Broadcast(Network):
             self.do("broadcast", node, self.fresh(rng))
 
     def broadcast(self, node: int, value: str) -> None:
+        """Make a node broadcast a value, and check that it outputs the value itself at once."""
         self.causes[value] = set(self.seen[node])
         self.call(node, "broadcast", value)
         if value not in self.seen[node]:

@@ -49,9 +49,13 @@ class Generals(Run):
                 self.do("lie", round_, traitor, faces)
 
     def cast(self, bits: dict[int, int]) -> None:
+        """Choose the correct nodes and their input bits. All other nodes are Byzantine."""
         self.bits = bits
 
     def lie(self, round_: int, traitor: int, faces: dict[int, int | None]) -> None:
+        """Script what a Byzantine node sends in one round: `faces` maps each recipient to a bit, or to None
+        for no message.
+        """
         self.lies[round_, traitor] = {node: bit for node, bit in faces.items() if bit is not None}
 
     def _round(self, round_: int) -> None:

@@ -38,8 +38,8 @@ def _format_operation(operation: dict[str, Any]) -> str:
 
 
 class Histories(Run):
-    """A run that generates a history for the solution to check. Each move adds one operation, so that a
-    misjudged history can be shrunk.
+    """A run that generates a register history for the student's checker to check. Each adversary move adds
+    one operation, so that a history on which the checker is wrong can be shrunk.
     """
 
     entry, lane = "", "client"
@@ -79,6 +79,7 @@ class Histories(Run):
             self.do("record", client, operation)
 
     def record(self, client: int, operation: dict[str, Any]) -> None:
+        """Add one client operation to the history."""
         self.operations.append((client, operation))
 
     def _history(self) -> History:

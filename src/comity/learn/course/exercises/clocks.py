@@ -10,7 +10,7 @@ from comity.replica import SeededRng
 
 
 class Clock(Gossip):
-    """A run in which every call is an event and returns that event's timestamp."""
+    """A run of a logical clock, in which every call to the solution is an event and returns its timestamp."""
 
     gives, takes = "send", "receive"
     length = 24
@@ -48,8 +48,8 @@ class Vector(Clock):
             raise Flaw("stamp", f"step {event + 1} has timestamp {show(result)}, but {why}")
 
     def ask(self, method: str, arguments: list[Any], due: object, why: str) -> None:
-        """Call a method of the solution and compare its result with the expected value `due`. The report
-        shows the call only if they differ.
+        """Call a method of the solution, and fail the run unless it returns `due`, the expected value. The
+        report shows the call only if it fails.
         """
         answer = self.call(0, method, *arguments, step=Step(None, f"{method}({show(*arguments)})"))
         if not same(answer, due):

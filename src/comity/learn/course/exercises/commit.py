@@ -37,6 +37,7 @@ class Commit(Network):
         self.call(node, "vote", yes)
 
     def timeout(self, node: int) -> None:
+        """Make a node time out, and check that it decides at once unless it has voted yes."""
         self.abort_allowed = True
         self.call(node, "timeout")
         if not self.votes.get(node) and node not in self.decided:
