@@ -34,6 +34,7 @@ class Call(NamedTuple):
 
     operation: Operation
     stage: str
+    """"asked" for the invocation; for a completion, "answered", "refused" (definite failure) or "unknown"."""
     value: Hashable = None
 
     def __str__(self) -> str:
@@ -75,7 +76,9 @@ class SafetyMonitor(NamedTuple):
     """
 
     def after(self, fact: Call | Decision) -> SafetyMonitor:
-        """Return the monitor's state after observing `fact`. Raises `Violation`."""
+        """Return the monitor's state after observing an invocation, completion or decision. Raises
+        `Violation`.
+        """
         if isinstance(fact, Decision):
             question_types = _tuple_types(fact.question)
             for (question, value), kinds in self.decisions:

@@ -57,7 +57,7 @@ class Frame:
 
 @dataclass(frozen=True)
 class HostState:
-    """The state of a host: its fingerprint, and the calls that recreate it."""
+    """The state of one node: the fingerprint of its `Host` and core, and the calls that recreate them."""
 
     fingerprint: bytes
     requests: int
@@ -65,10 +65,11 @@ class HostState:
     calls: tuple[tuple[Any, ...], ...] = field(compare=False)
     timers: tuple[str, ...] = field(compare=False)
     writing: bool = field(compare=False)
+    """Whether a disk write is in flight."""
 
 
 class NumberSemantics:
-    """The `RegisterSemantics` for the model checker's reads and writes."""
+    """The `RegisterSemantics` of the model checker: the register holds the number of the last write."""
 
     def change(self, payload: Any, value: bytes | None, now_ms: int) -> tuple[bytes | None, bytes]:
         """Return (new value, reply). The payload is the value to write, or empty for a read."""
@@ -80,7 +81,7 @@ class NumberSemantics:
 
 
 class MemoryCells:
-    """An in-memory implementation of `Cells`, the key-value storage of a register core."""
+    """An in-memory implementation of `Cells`, the key-value storage of a leaderless protocol's core."""
 
     full = False
 
@@ -108,7 +109,7 @@ class MemoryCells:
 
 
 class Host(abc.ABC):
-    """A minimal host for one core, with a simulated clock, disk and clients.
+    """Runs one replication core in place of a real node, with a simulated clock, disk and clients.
 
     The clock advances only on a timeout, when it jumps to the core's deadline.
     """
@@ -282,7 +283,7 @@ class RegisterHost(Host):
         self.core.execute(self.now_ns, self.assign_request_id(operation), key_operation)
 
     def timers(self) -> tuple[str, ...]:
-        """Return the core's timer plus one client timeout per pending operation."""
+        """Return the core's timer, if it is set, and one client timeout per pending operation."""
         return (*super().timers(), *map(str, self.waiting.values()))
 
     def timeout(self, timer: str) -> None:

@@ -39,7 +39,9 @@ class Line:
 
     node: int
     kind: str
+    """The name of the `Model` method that handled the step's event."""
     words: str
+    """The description of the step."""
     facts: list[str]
     """The client responses and decisions that the step produces."""
     sender: int = 0

@@ -87,7 +87,7 @@ class Turn:
         self.tell(Decision(question, value))
 
     def tell(self, fact: Hashable) -> None:
-        """Emit a fact for `Model.observe`."""
+        """Emit a fact (an observable event, such as a decision) for the safety monitor in `Model.observe`."""
         self.facts.append(fact)
 
 

@@ -43,6 +43,7 @@ class InputEvent:
     """The name of the `Model` method that handles the event."""
     arguments: tuple[Any, ...]
     images: tuple[InputEvent, ...] = ()
+    """This event under each permutation of node IDs, computed on demand."""
 
 
 class NodeState(NamedTuple):
@@ -51,6 +52,7 @@ class NodeState(NamedTuple):
     node: Node
     state: Any
     waiting: frozenset[Operation] = frozenset()
+    """The client operations that are pending on this node."""
     latest: int = 0
     """The number of the last operation invoked on this node. Without it, a node could return to an earlier
     state after an operation, and would then appear to react to that operation's late replies.
@@ -67,7 +69,9 @@ class LocalState:
     reactions: dict[InputEvent, Reaction | None] = field(default_factory=dict)
     successors: dict[LocalState, None] = field(default_factory=dict)
     dropped: dict[InputEvent, None] = field(default_factory=dict)
-    """Messages dropped as ignored in this state or in one of its predecessors."""
+    """In-flight messages that the search discarded because the node ignores them in this state or ignored
+    them in an earlier one.
+    """
     bits: dict[tuple[InputEvent, int], int] = field(default_factory=dict)
     """The bit position assigned to each (message, copy number) that has been in flight to a node in this
     state.
@@ -75,7 +79,9 @@ class LocalState:
 
 
 class Reaction(NamedTuple):
-    """The result of one node handling one event: its next state, messages, facts and any violation."""
+    """The result of one node handling one event: its next state, the messages it sends, the facts it emits
+    for the safety monitor, and any violation.
+    """
 
     after: LocalState
     sent: tuple[InputEvent, ...] = ()
@@ -170,14 +176,14 @@ class Reactions:
         return self.events.setdefault(key, InputEvent(len(self.events), node, method, arguments))
 
     def local_images(self, local: LocalState) -> tuple[LocalState, ...]:
-        """Return the image of a local state under each node permutation."""
+        """Return `local` with its node IDs permuted, once for each permutation used in symmetry reduction."""
         if not local.images:
             others = (self._local(renamed(local.node_state, names)) for names in self.renamings[1:])
             local.images = (local, *others)
         return local.images
 
     def images(self, event: InputEvent) -> tuple[InputEvent, ...]:
-        """Return the image of an event under each node permutation."""
+        """Return `event` with its node IDs permuted, once for each permutation used in symmetry reduction."""
         if not event.images:
             parts = (event.node, event.method, *event.arguments)
             event.images = tuple(self.event(*renamed(parts, names)) for names in self.renamings)

@@ -22,6 +22,7 @@ MAX_SUBSUMPTION_CHECKS = 256
 differ from it in in-flight messages alone are candidates.
 """
 WATCHED_EVERY = 64
+"""Number of states expanded between two calls of the progress callback."""
 
 Trail = tuple["Trail", Step] | None
 
@@ -31,6 +32,9 @@ class Result:
     """The final or intermediate result of a search."""
 
     verdict: str = UNDECIDED
+    """"held" (no violation within the bounds), "broken", "undecided" (stopped early) or "nothing tested" (no
+    trace exercised a property).
+    """
     cut_by: str = ""
     """Why an undecided search stopped: "depth", "states", or the reason that `watch` returned."""
     depth: int = 0
@@ -54,8 +58,10 @@ class VisitedStates:
         self.others: set[tuple[int, int]] = set()
 
     def add(self, components: Sequence[Component], shared: SharedState) -> bool:
-        """Add a state. Return False if a visited state equals it up to symmetry, or subsumes it by having
-        more messages.
+        """Add a global state, and return True if it is new.
+
+        Return False if a visited state equals it up to symmetry, or differs only by having more messages in
+        flight.
         """
         if len(shared.keys) == 1:
             key, mask = shared.keys[0], 0

@@ -49,7 +49,9 @@ class Step:
     cost: str
     """The name of the bound that the step consumes one unit of, or ""."""
     entry: int
-    """The ID of the step's effect on the shared state; 0 for no effect."""
+    """The ID of the step's effect on the `SharedState` (the bound consumed and the facts emitted); 0 for
+    none.
+    """
 
 
 @dataclass(eq=False, slots=True)
@@ -69,14 +71,19 @@ class Component:
 
 @dataclass(eq=False, slots=True)
 class SharedState:
-    """The part of a global state that belongs to no node: the monitor state and the remaining bounds."""
+    """The part of a global state that belongs to no node: the safety monitor's state, and how many more
+    operations, crashes, timeouts and duplicates the trace may contain.
+    """
 
     observed: Any
     left: Bounds
     keys: tuple[int, ...]
+    """For each node permutation, the ID of this state under that permutation."""
     offers: list[Offer]
+    """The classes of step that the remaining bounds still allow."""
     violation: str
     after: dict[int, SharedState] = field(default_factory=dict)
+    """Cached successors, by the ID of a step's effect on the shared state."""
 
 
 class StateSpace:
@@ -94,7 +101,9 @@ class StateSpace:
         self.numbers: dict[Hashable, int] = {typed(("", ())): 0}
         self.checks = type(self.model).check is not Model.check
         self.has_checked = self.checks
-        """True once any property has been checked non-vacuously."""
+        """True once the search has tested something: the model has an invariant, or a step has emitted a
+        successful response or another fact that is not a `Call`.
+        """
 
     def first(self) -> tuple[list[Component], SharedState]:
         """Return the initial global state, after all nodes have started."""

@@ -46,8 +46,9 @@ class BalanceResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one rebalancing measurement."""
 
     workers: list[NodeLoad]
+    """The load of each node."""
     decisions: list[str]
-    """The balancer's reason for each move."""
+    """The balancer's stated reason for each of its decisions."""
     took_ms: int
     """Time from enabling the balancer to its last decision."""
 

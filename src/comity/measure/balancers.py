@@ -48,7 +48,9 @@ class BalancerResult(msgspec.Struct, frozen=True, kw_only=True):
 
     balancer: str
     scene: str
+    """The name of the scenario."""
     per_second: float
+    """Requests completed per second."""
     median_ms: float
     p99_ms: float
     shares: tuple[float, ...]

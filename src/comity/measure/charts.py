@@ -48,8 +48,8 @@ class Axis(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def pacelc(measured: Sequence[Measurement], promises: Mapping[str, Guarantees], source: str = "") -> str:
-    """Draw each replication mode's fault-free latency, and its availability and staleness under a
-    partition.
+    """Draw the PACELC trade-off of each replication mode: its latency without faults, and its availability
+    and read staleness during a partition.
     """
     bottom = TOP + ROW * len(measured)
     latency = _logarithmic(LEFT, 300, 0.1, 3_000, "median latency per region (ms, log scale)")

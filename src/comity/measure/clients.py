@@ -33,6 +33,7 @@ class Sample(msgspec.Struct, kw_only=True):
     """One probe request and its outcome."""
 
     kind: str
+    """"read" or "write"."""
     node: int
     key: str
     sent_ns: int
@@ -42,6 +43,7 @@ class Sample(msgspec.Struct, kw_only=True):
     """The time of the reply, or -1 until it arrives."""
     outcome: str = SILENT
     answer: str = ""
+    """The error message, if the request did not succeed."""
 
     @property
     def took_ns(self) -> int:

@@ -32,7 +32,9 @@ class FailoverTrial(msgspec.Struct, frozen=True, kw_only=True):
     """The result of killing one node in one simulation."""
 
     kind: str
+    """The name of the replication mode."""
     way: str
+    """The failure mode: "process" or "machine"."""
     seed: int
     victim: int
     gap_ms: float
@@ -47,13 +49,17 @@ class FailoverSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Failover times over all trials of one replication mode and failure mode."""
 
     kind: str
+    """The name of the replication mode."""
     way: str
+    """The failure mode: "process" or "machine"."""
     worst_ms: float
     median_ms: float
     usual_ms: float
+    """The median, over the trials, of the interval between acknowledgements before the failure."""
     victims: dict[int, float]
     """The longest gap for each killed node."""
     hits: int
+    """The number of trials."""
 
 
 class _Writer:

@@ -75,16 +75,17 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The parameters of a measurement. Durations are in milliseconds of virtual time."""
 
     kind: KeyspaceMode
+    """The replication mode to measure."""
     topology: Topology
     period_ms: int = 100
     """Interval between reads, and between writes, on each node."""
     warm_ms: int = 2_000
+    """Warm-up time, whose requests are not counted."""
     steady_ms: int = 6_000
+    """Duration of the fault-free phase before the partition."""
     partition_ms: int = 12_000
     settle_ms: int = 5_000
-    """Time that each side gets to detect the partition. Later requests count towards its settled
-    statistics.
-    """
+    """Time that each side gets to detect the partition. Only later requests count towards `Side.settled`."""
     deadline_ms: int = 2_500
     """The nodes' request deadline."""
     after_ms: int = 40_000

@@ -79,6 +79,7 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
     """All statistics of one replication mode over one topology."""
 
     kind: str
+    """The name of the replication mode."""
     replication: str
     level: str
     topology: str
@@ -87,7 +88,9 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
     deadline_ms: int
     longest_round_trip_ms: float
     ruler: RoundTripCounts
+    """The round trips per read and write, counted in a separate run with uniform link delays."""
     steady: ReadWriteStats
+    """Statistics of the fault-free phase."""
     regions: dict[str, dict[str, ReadWriteStats]]
     """Statistics by region and situation: "steady" and, where measured, "minority" and "majority"."""
     minority: Side

@@ -27,7 +27,7 @@ COLLECT_EVERY = 50_000
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """The parameters of a test run, which map each seed to a case."""
+    """The parameters of a test run over many seeds, from which each seed's `Case` is generated."""
 
     protocol: str = "raft"
     source: str = ""
@@ -35,6 +35,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int = 5
     duration_ms: int = 8_000
     per_second: int = 50
+    """Client operations per second, over all clients."""
     mutant: str = ""
     """The name of a deliberate bug to insert. The mutant then sets the protocol, faults, size, duration and
     rate.
@@ -47,6 +48,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     mixed: bool = False
     """Whether every case includes a rolling upgrade; see `faults.mixed_versions`."""
     choice: Choice = Choice()
+    """The user's restrictions on the faults, topology and schedule."""
 
     @property
     def trial(self) -> Trial:
@@ -95,6 +97,7 @@ class Summary(msgspec.Struct, kw_only=True):
     messages: int = 0
     restarts: int = 0
     refused_logs: int = 0
+    """Number of nodes that failed permanently because recovery rejected their corrupted WAL."""
     unknown_keys: int = 0
     """Number of keys for which the linearizability checker hit its search limit."""
     operations: dict[str, int] = {}
@@ -118,7 +121,11 @@ class Summary(msgspec.Struct, kw_only=True):
         self.covered.add(result)
 
     def settle(self, asked: range, done: set[int]) -> None:
-        """Fill in `account` for the requested seeds `asked`, of which those in `done` produced a result."""
+        """Sort the requested seeds `asked` into passed, failed, lost and not run, and store the ranges in
+        `account`.
+
+        `done` has the seeds that produced a result.
+        """
         self.account = {"passed": [], "failed": [], "lost": [], "not_run": []}
         for seed in asked:
             if seed in done:
@@ -142,8 +149,10 @@ class Summary(msgspec.Struct, kw_only=True):
 
     @property
     def confidence(self) -> Confidence:
-        """The run's statistical confidence. It has no failure rate bound if any seed failed or had no
-        verdict.
+        """How much the run shows: a bound on the failure rate, coverage growth, and a comparison with known
+        mutants.
+
+        There is no bound if any seed failed, was lost or had no verdict, or if no operation succeeded.
         """
         inconclusive = self.failures or self.lost or self.unknown_keys or not self.operations.get("ok")
         return self.covered.confidence(self.protocol, bool(inconclusive))

@@ -109,6 +109,7 @@ class Novelty(msgspec.Struct, frozen=True):
     """Statistics on how recently a test run still discovered new states, or new behaviours."""
 
     seen: int
+    """The number of distinct states or behaviours found."""
     last_new_seed: int | None
     seeds_since: int
     unique_seeds: int
@@ -128,6 +129,7 @@ class MutantBenchmark(msgspec.Struct, frozen=True):
     median_seeds: int
     most_seeds: int
     hardest: str
+    """The name of the mutant that took the most seeds to catch."""
 
 
 class Confidence(msgspec.Struct, frozen=True):
@@ -139,6 +141,7 @@ class Confidence(msgspec.Struct, frozen=True):
     behaviours: Novelty
     newest_behaviour: str
     yardstick: MutantBenchmark
+    """The run's number of seeds, compared with the numbers that it took to catch known mutants."""
 
 
 class CoverageTotals(msgspec.Struct):

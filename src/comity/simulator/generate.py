@@ -25,6 +25,7 @@ from comity.simulator.simulation import Result, Simulation
 from comity.simulator.workloads.plan import clients_of, operations_of
 
 QUICK_TURNS_US = (20, 400)
+"""Minimum and maximum delay of an event loop turn in the fault plans of mutants."""
 MEMBERSHIP = frozenset({"transfer", "remove", "replace"})
 """Faults that reconfigure the metadata group. They are used only if the `default` keyspace is under test."""
 

@@ -64,7 +64,7 @@ def include(source: str) -> Included:
 
 
 def _default_trial(protocol: Protocol | KeyedProtocol) -> SimProfile:
-    """Return the simulation profile of a protocol that declares none.
+    """Return the profile named after the protocol, which applies unless the protocol declares its own.
 
     Linearizable registers need only a majority of current replicas, so their replicas need not converge.
     """

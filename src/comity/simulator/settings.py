@@ -26,7 +26,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     fsync_us: tuple[int, int] = (150, 1_500)
     """Minimum and maximum duration of a WAL fsync."""
     job_us: tuple[int, int] = (500, 20_000)
-    """Minimum and maximum duration of a storage engine job."""
+    """Minimum and maximum duration of a background job of the storage engine, such as a flush."""
     job_late: float = 0.5
     """Probability that a storage job takes effect at the end of its duration instead of the start."""
     drift_ppm: int = 50
@@ -142,6 +142,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int = 5
     duration_ms: int = 20_000
     recovery_ms: int = 45_000
+    """Virtual time that the cluster gets to converge after the faults end."""
     settings: Settings = Settings()
     faults: tuple[Fault, ...] = ()
     clients: tuple[Client, ...] = ()
@@ -150,13 +151,14 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     mutant: str = ""
     """The name of a deliberate bug to insert, if any."""
     liars: tuple[int, ...] = ()
+    """The IDs of the Byzantine nodes."""
     lies: tuple[str, ...] = ()
     """The misbehaviors of the Byzantine nodes listed in `liars`; see the `byzantine` package."""
     format: int = FORMAT
 
     @property
     def checks_clocks(self) -> bool:
-        """Whether nodes correct their clocks by their peers'.
+        """Whether nodes correct their wall clocks by comparing them with their peers' clocks.
 
         They do not if the case has a "jump" fault but no "wrong-clock", so that protocols are tested under
         that skew.

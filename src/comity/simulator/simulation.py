@@ -29,6 +29,7 @@ from comity.simulator.workloads.tracking_clients import TrackingClient
 MILLISECOND_NS = 1_000_000
 STEP_NS = 200 * MILLISECOND_NS
 CHECK_STATES = 400_000
+"""The most states that a history checker searches before it gives up without a verdict."""
 RESTORE_EVERY_STEPS = 15
 FINAL_READER = 10_000
 """ID of the client that reads every key after the cluster has recovered."""
@@ -44,13 +45,18 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     simulated_ms: int
     events: int
     operations: dict[str, int]
+    """The number of client operations by outcome: "ok", "fail" or "info" (indeterminate)."""
     faults: dict[str, int]
+    """The number of injected faults and applied delays, by kind."""
     elections: int
     entries: int
+    """The number of log entries applied, summed over all replicas."""
     messages: int
     restarts: int
     refused_logs: int
+    """Number of nodes that failed permanently because recovery rejected their corrupted WAL."""
     unknown_keys: int = 0
+    """Number of keys for which the linearizability checker hit its search limit."""
     began_ms: int = 0
     """Virtual time at which the workload started. The times in a case are relative to it."""
     states: tuple[int, ...] = ()
@@ -212,8 +218,10 @@ class Simulation:
             check_expiry(self.cluster)
 
     def _restore_members(self) -> bool:
-        """Periodically request that a removed member become a voter again. Return True until all
-        are voters.
+        """Periodically request that a removed member become a voter again.
+
+        Return True while there is no leader, a membership change is in progress, or a node that has not
+        failed permanently is not a voter.
         """
         leader = self.cluster.leader()
         if leader is None or leader.host is None:

@@ -58,10 +58,10 @@ def spread(
     notify: Notify = silent,
     worker_timeout_s: float = WORKER_TIMEOUT_S,
 ) -> Iterator[Found]:
-    """Start workers, run `spread_over` on them, and shut them down.
+    """Start workers, yield `function`'s result for every task in completion order, and shut the workers down.
 
     `jobs` is the number of local processes. Closing the iterator cancels all calls. Raises `BackendMissing`
-    if the backend is unavailable.
+    if the backend is unavailable, and `Unfinished` at the end if some tasks have no result.
     """
     workers = workers_of(backend, jobs, notify)
     try:

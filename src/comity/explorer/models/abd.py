@@ -20,8 +20,11 @@ class Replica(NamedTuple):
     held: Copy = Copy()
     operation: Operation | None = None
     awaited: str = ""
+    """The type of reply that the current phase waits for, or "" if no operation is pending."""
     heard: frozenset[Node] = frozenset()
+    """The nodes that have replied in the current phase."""
     best: Copy = Copy()
+    """The newest copy seen in the query phase, or the copy being stored in the second phase."""
 
 
 class Abd(Model[Replica]):

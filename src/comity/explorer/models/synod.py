@@ -17,7 +17,7 @@ class Vote(NamedTuple):
 
 
 class Priest(NamedTuple):
-    """The state of a combined proposer and acceptor.
+    """The state of a combined proposer and acceptor (a "priest" in Lamport's paper).
 
     `promised` and `vote` are durable. The other fields track the ballot that it leads, until it sees a higher
     one.
@@ -26,8 +26,11 @@ class Priest(NamedTuple):
     promised: int = 0
     vote: Vote = Vote()
     awaited: str = ""
+    """The type of reply that the current phase waits for, or "" if the node leads no ballot."""
     heard: frozenset[Node] = frozenset()
+    """The nodes that have replied in the current phase."""
     best: Vote = Vote()
+    """The highest-ballot vote reported in the promises so far."""
 
 
 class Synod(Model[Priest]):

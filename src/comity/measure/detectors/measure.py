@@ -80,10 +80,10 @@ class Row(msgspec.Struct, frozen=True):
 
 
 class Effort(msgspec.Struct, frozen=True):
-    """The simulation budget at one cluster size.
+    """How much to simulate at one cluster size.
 
-    `crash_runs` runs measure detection time. Each crash-free scenario gets `runs` runs, whose length is
-    `run_ns[scenario name]`.
+    Detection time is measured in `crash_runs` runs. Each crash-free scenario gets `runs` runs, whose length
+    is `run_ns[scenario name]`.
     """
 
     crash_runs: int
@@ -101,7 +101,9 @@ s at 1,000 nodes.
 
 
 def effort(contender: Contender, nodes: int) -> Effort:
-    """Return a budget of a few node-hours: many runs of a small cluster, or one run of a large one."""
+    """Return the number and length of the runs, a few node-hours in all: many runs of a small cluster, or one
+    run of a large one.
+    """
     run_s = (
         300 if nodes <= 30 else 120 if nodes <= 100 or contender.all_to_all else 50 if nodes <= 300 else 30
     )
@@ -201,8 +203,9 @@ def traffic(
 def false_positives(
     contender: Contender, scenario: Scenario, nodes: int, runs: int, duration_ns: int, seed: int
 ) -> FalsePositives:
-    """Measure how often healthy nodes are wrongly declared suspect or dead, ignoring verdicts by or on a slow
-    node.
+    """Measure how often healthy nodes are wrongly declared suspect or dead.
+
+    If the scenario has a slow node, status changes that it observes or is the subject of are ignored.
     """
     suspicions = deaths = 0.0
     observed_ns = messages = size = 0

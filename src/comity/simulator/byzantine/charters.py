@@ -36,7 +36,10 @@ def secret_of(owner: int | str) -> bytes:
 
 
 def faulty_node_for(case: Case, host: Host, control: bool) -> FaultyNode:
-    """Create the Byzantine wrapper that tampers with the messages of `host`."""
+    """Create the Byzantine wrapper that tampers with the messages of `host`.
+
+    With `control` it targets the metadata group, unless the node has a Byzantine keyspace.
+    """
     stream = SeededRng(case.seed, f"liar {host.config.node} {host.incarnation}")
     if not host.chartered:
         return FaultyNode(host, stream, case.lies, control)

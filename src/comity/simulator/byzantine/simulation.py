@@ -72,8 +72,8 @@ class ByzantineSimulation(Simulation):
     """Whether an attack on the metadata group has yet to take effect."""
 
     def client(self, plan: Client) -> SimulatedClient:
-        """Create a BFT or ordinary client as planned. Clients outside the case, such as the final reader, use
-        BFT.
+        """Create a BFT client or an ordinary one, as `plan` says. Clients that the case does not list, such
+        as the one that reads all keys at the end, are BFT clients.
         """
         stock = plan in self.case.clients and not plan.doubts
         return super().client(plan) if stock else SimulatedBftClient(self.cluster, plan)

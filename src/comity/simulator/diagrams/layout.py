@@ -18,11 +18,9 @@ MAX_LABELLED_OPERATIONS = 24
 interactive page.
 """
 INSTANT_NS = 30_000
+"""On a non-linear axis, gaps far shorter than this get almost no width."""
 LONG_GAP_NS = 10 * MILLISECOND_NS
-"""On a non-linear axis, time gaps far below `INSTANT_NS` get almost no width, and gaps above
-`LONG_GAP_NS` are
-drawn as if they lasted `LONG_GAP_NS`.
-"""
+"""On a non-linear axis, gaps of this length or more are all drawn equally wide."""
 
 
 class Window(msgspec.Struct, frozen=True):
@@ -87,7 +85,8 @@ def thin_frames(frames: Sequence[Frame], limit: int, kinds: Sequence[str]) -> li
 
 
 def without_repeats(frames: Iterable[Frame], moments: Sequence[int]) -> list[Frame]:
-    """Drop frames that repeat an earlier one on the same link between the same two consecutive `moments`.
+    """Drop each frame that repeats an earlier one on the same link, unless one of the sorted times `moments`
+    lies between the two.
 
     A repeated frame is kept if it promptly answers a frame that is not itself a repeat.
     """
@@ -106,9 +105,9 @@ def without_repeats(frames: Iterable[Frame], moments: Sequence[int]) -> list[Fra
 
 
 class Axis:
-    """Maps times to x coordinates, leaving space between consecutive `moments`.
+    """Maps times to x coordinates, leaving space between consecutive event times (`moments`).
 
-    A gap's width grows logarithmically with its duration. With only two moments, the scale is linear.
+    A gap's width grows logarithmically with its duration. With only two event times, the scale is linear.
     """
 
     def __init__(self, moments: Iterable[int], left: float, right: float) -> None:

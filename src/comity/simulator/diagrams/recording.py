@@ -59,6 +59,7 @@ class Frame(msgspec.Struct, frozen=True):
     kind: str
     """A key of `Recording.colours`."""
     words: str
+    """The label: the type names of the messages in the frame."""
     messages: tuple[tuple[str, Any], ...] = ()
     """The name and fields of each message in the frame."""
 
@@ -71,6 +72,7 @@ class LeaderSpan(msgspec.Struct):
     start_ns: int
     end_ns: int
     words: str = ""
+    """The label, such as "leads term 3"."""
 
 
 class Isolation(msgspec.Struct):
@@ -87,11 +89,13 @@ class RecordedOperation(msgspec.Struct):
     client: int
     node: int
     words: str
+    """The label: the operation as a short command."""
     start_ns: int
     end_ns: int = -1
     outcome: str = ""
     """"ok", "fail" or "info" (indeterminate), or "" if the operation never completed."""
     answer: str = ""
+    """The reply of a successful operation, shortened for display."""
     key: str = ""
     violates: bool = False
     """Whether the checker found this operation's result impossible."""

@@ -61,7 +61,7 @@ KINDS = (
     "isolate-leader",
     "freeze-links",
 )
-"""The fault kinds that `plan` draws from. `Nemesis` implements more, for specific scenarios."""
+"""The fault kinds that random cases draw from. `Nemesis` implements more, for specific scenarios."""
 
 
 def settings_of(stream: SeededRng, kinds: set[str]) -> Settings:
@@ -202,6 +202,9 @@ class Nemesis:
         return process.boot
 
     def _crash_in_turn(self, fault: Fault) -> Callable[[], None]:
+        """Make a node crash after performing only some of the effects of its next event loop turn that has
+        any.
+        """
         process = self.cluster.processes[fault.nodes[0]]
         process.crash_in_turn = True
 
@@ -228,6 +231,7 @@ class Nemesis:
         return boot
 
     def _empty_disk(self, fault: Fault) -> Callable[[], None] | None:
+        """Crash all nodes, and restart one on an empty data directory; see `lost_disk`."""
         return empty_disk(self.cluster, fault)
 
     def _crash_voters(self, fault: Fault) -> Callable[[], None]:
@@ -242,18 +246,23 @@ class Nemesis:
         return _add_references(self.cluster.crash_triggers, (trigger,))
 
     def _restart(self, fault: Fault) -> None:
+        """Shut a node down gracefully and start it again."""
         self.cluster.processes[fault.nodes[0]].stop()
 
     def _upgrade(self, fault: Fault) -> None:
+        """Restart a node on the current release."""
         self.cluster.processes[fault.nodes[0]].install(SUPPORTED)
 
     def _downgrade(self, fault: Fault) -> None:
+        """Restart a node on the previous release."""
         self.cluster.processes[fault.nodes[0]].install(PREVIOUS_FORMATS)
 
     def _finalize(self, fault: Fault) -> None:
+        """Ask a node to finalize the rolling upgrade."""
         self.cluster.processes[fault.nodes[0]].send_command("COMITY.FINALIZE")
 
     def _configure(self, fault: Fault) -> None:
+        """Change a harmless setting with CONFIG SETON, so that configuration changes overlap an upgrade."""
         change = ("CONFIG", "SETON", str(fault.amount), "slowlog-max-len", str(fault.at_ms))
         self.cluster.processes[fault.nodes[0]].send_command(*change)
 
@@ -269,12 +278,15 @@ class Nemesis:
         return self._isolate(self._at_leader(fault))
 
     def _split(self, fault: Fault) -> Callable[[], None]:
+        """Partition the fault's nodes from all others."""
         return self.cluster.network.partition(fault.nodes)
 
     def _one_way(self, fault: Fault) -> Callable[[], None]:
+        """Cut the link from the fault's first node to its second, in that direction only."""
         return self.cluster.network.cut_all([(fault.nodes[0], fault.nodes[1])])
 
     def _flap(self, fault: Fault) -> None:
+        """Isolate a node four times for 90 ms, at intervals of 200 ms."""
         for round_number in range(4):
             self.world.after(round_number * 200 * MILLISECOND_NS, self._flap_once, fault)
 
@@ -303,11 +315,12 @@ class Nemesis:
         return lambda: process.fill_disk(False)
 
     def _jump(self, fault: Fault) -> None:
+        """Move a node's wall clock by `amount` milliseconds, permanently."""
         process = self.cluster.processes[fault.nodes[0]]
         process.clock.jump(self.world.now_ns, fault.amount)
 
     def _wrong_clock(self, fault: Fault) -> Callable[[], None]:
-        """Set one wall clock far off for a while."""
+        """Move a node's wall clock by `amount` milliseconds, and move it back when the fault ends."""
         clock = self.cluster.processes[fault.nodes[0]].clock
         clock.jump(self.world.now_ns, fault.amount)
         self._clock_is_wrong = True
@@ -335,10 +348,14 @@ class Nemesis:
         return resume
 
     def _drift(self, fault: Fault) -> None:
+        """Set the drift of a node's monotonic clock to `amount` parts per million."""
         process = self.cluster.processes[fault.nodes[0]]
         process.clock.set_drift(self.world.now_ns, fault.amount)
 
     def _rot(self, fault: Fault) -> Callable[[], None] | None:
+        """Crash a node and corrupt its WAL by a bit flip or truncation, if the keyspace can tolerate losing
+        the node.
+        """
         process = self.cluster.processes[fault.nodes[0]]
         if not self.cluster.may_lose(process.number):
             return None
@@ -351,6 +368,7 @@ class Nemesis:
         return process.boot
 
     def _transfer(self, fault: Fault) -> None:
+        """Request a leadership transfer in the `default` group."""
         self._administer(TransferLeadership(fault.nodes[0]))
 
     def _remove(self, fault: Fault) -> None:
@@ -419,7 +437,7 @@ class Nemesis:
         )
 
     def _request_keyspace(self, spec: KeyspaceSpec, part: int = 0) -> None:
-        """Ask the controller to migrate a keyspace to `spec`.
+        """Ask the cluster controller to create the keyspace `spec`, or to migrate an existing one to it.
 
         If `part` is nonzero and the keyspace is hash-sharded, split one shard or merge two instead; `part`
         selects which.

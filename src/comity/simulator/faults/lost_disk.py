@@ -38,7 +38,7 @@ def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
 
 
 def with_lost_disk(seed: int, faults: tuple[Fault, ...], nodes: int, duration_ms: int) -> tuple[Fault, ...]:
-    """Return a seed's faults, with one lost-disk `episode` added for some seeds."""
+    """Return `faults`, with the faults of one lost-disk episode added for some seeds."""
     room_ms = duration_ms - MISSED_WRITES_MS - DISK_LOST_MS
     if seed % EVERY_SEEDS != FIRST_SEED or nodes < 3 or room_ms < 1000:
         return faults

@@ -31,8 +31,9 @@ def planned(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...
 
 
 def can_be_outvoted(case: Case) -> bool:
-    """Return True if the case always has enough honest, clock-comparing members to outvote one
-    wrong clock.
+    """Return True if a majority of correct clocks can outvote one wrong clock throughout the case.
+
+    That takes at least three nodes, and no member removals, Byzantine nodes or nodes on the previous release.
     """
     shrinks = any(fault.kind in ("remove", "replace") for fault in case.faults)
     return case.nodes >= 3 and not (shrinks or case.settings.earlier or case.liars)

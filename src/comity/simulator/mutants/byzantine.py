@@ -27,29 +27,35 @@ ABSENCES = world(Settings(), often("crash", 1500, 1500))
 
 
 def count_repeated(self: Height, votes: list[Vote]) -> bool:
+    """Count votes towards a quorum without removing duplicates from the same replica."""
     return len(votes) >= self.quorum and all(has_valid_signature(self.charter, vote) for vote in votes)
 
 
 def enter_unlocked(self: Height, round_: int) -> None:
+    """Enter a round, and drop the lock held from earlier rounds."""
     _enter(self, round_)
     self.locked = None
 
 
 def deliver_from_base(self: ByzantineCore, now_ns: int) -> None:
+    """Start as if no block after the last snapshot had been delivered."""
     self.delivered = self.block_store.base.height
     _start(self, now_ns)
 
 
 def valid_at_any_time(self: ByzantineCore, data: bytes) -> bool:
+    """Validate a block without checking its timestamp."""
     block = messages.read_block(data)
     return block is not None and _is_valid(self, messages.encode(replace(block, stamp_ms=0)))
 
 
 def amend_without_signature(charter: Charter, data: bytes) -> Charter:
+    """Accept an amended charter without verifying the operator's signature."""
     return msgspec.json.decode(data, type=Charter)
 
 
 def signed_without(**left_out: int) -> Replacement:
+    """Return a patch that leaves the given fields of a vote out of its signed digest."""
     return Vote, "digest", lambda vote, identity: _digest(replace(vote, **left_out), identity)
 
 

@@ -55,7 +55,9 @@ class StaleTargetError(AttributeError):
 
 
 def replacements_of(mutant: Mutant) -> tuple[Replacement, ...]:
-    """Return all patches of a mutant, including the one that disables the invariant checks of `unaudited`."""
+    """Return all patches of a mutant, including the one that disables its core's invariant checks, if it asks
+    for that.
+    """
     if mutant.unaudited is None:
         return mutant.replacements
     return (*mutant.replacements, (mutant.unaudited, "check", always(None)))

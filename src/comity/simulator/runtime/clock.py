@@ -52,7 +52,7 @@ class NodeClock:
         self._rate = PPM_SCALE + drift_ppm
 
     def resume(self, suspended_ns: int) -> None:
-        """Account for a machine suspend: the monotonic clock loses that time, unless nodes use
+        """Account for a machine suspend: the monotonic clock does not count that time, unless it is
         CLOCK_BOOTTIME.
         """
         if elapsed.clock_name("linux") != "CLOCK_BOOTTIME":

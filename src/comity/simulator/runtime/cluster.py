@@ -111,7 +111,11 @@ class Cluster(Environment):
     # -- clients
 
     def new_process(self) -> int:
-        """Allocate a process ID for a history. Clients pipeline, so most operations get their own."""
+        """Allocate a new process ID in the sense of a Jepsen history, where a process has one operation at a
+        time.
+
+        Clients pipeline, so most operations get their own.
+        """
         self._next_process += 1
         return self._next_process
 

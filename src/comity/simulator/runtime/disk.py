@@ -23,7 +23,7 @@ class Disk:
         self.pending: WalWrite | None = None
         self.full = False
         self.reserve_bytes = RESERVE_BYTES
-        """Space left in the reserve file, which writes can still use when the disk is full."""
+        """Space left in the reserve (ballast) file, which writes can still use when the disk is full."""
         self.slow = 1
         self.damaged: set[str] = set()
         self.written = 0

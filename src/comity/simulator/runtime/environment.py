@@ -54,6 +54,7 @@ class Environment(ABC):
         self.case = case
         self.protocols = protocols or load()
         self.trial = trial_of(case.protocol, self.protocols)
+        """The simulation profile of the keyspace under test."""
         if self.trial.source:
             self.protocols = {self.trial.replication: read(self.trial.source).protocol, **self.protocols}
         remembered = case.settings.remembered or ReplicatedLimits().clients

@@ -85,8 +85,11 @@ class Link:
         self.stream = stream
         self.up = False
         self.wanted = False
+        """Whether the source node has the target among its peers, and so keeps reconnecting."""
         self.dialled = False
+        """Whether a connection attempt is scheduled."""
         self.cuts = 0
+        """The number of active faults that cut this link."""
         self.slow = 1
         self.generation = 0
         self.last_arrival_ns = 0

@@ -67,7 +67,8 @@ SMALL_OPTIONS: dict[str, Any] = {
 class Process:
     """A node's machine (disk and clock), and the process running on it, if any.
 
-    `generation` counts starts and crashes, so that events scheduled for an earlier process are dropped.
+    `host` is the node's sans-I/O state machine, or None while the process is down. `generation` counts starts
+    and crashes, so that events scheduled for an earlier process are dropped.
     """
 
     def __init__(self, environment: Environment, number: int) -> None:

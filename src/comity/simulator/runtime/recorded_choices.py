@@ -23,7 +23,7 @@ RECORD_INTO_RECOVERY_MS = 3_000
 """How far into the recovery phase delays are recorded."""
 
 Channel = tuple[str, int, int]
-"""A sequence of actions that delays apply to: (kind, node, peer)."""
+"""Identifies a stream of actions that can be delayed, such as the frames on one link: (kind, node, peer)."""
 
 
 def _channel(kind: DelayKind, node: int, peer: int) -> Channel:
@@ -63,8 +63,9 @@ class Timing:
         return self.began_ns + round(delay.until_ms * MILLISECOND_NS)
 
     def find(self, kind: DelayKind, node: int, peer: int, envelopes: Sequence[Envelope] = ()) -> Delay | None:
-        """Return the delay for an action that starts now, if any. Simultaneous actions get
-        successive delays.
+        """Return the case's `Delay` that applies to an action that starts now, if any.
+
+        If several apply, simultaneous actions get successive ones.
         """
         line, now_ms = _channel(kind, node, peer), self._ms(self.world.now_ns)
         coming = self._upcoming_delays.get(line)
@@ -92,7 +93,11 @@ class Timing:
         return delay
 
     def duration_ns(self, kind: DelayKind, node: int, peer: int, least_ns: int, drawn_ns: int) -> int:
-        """Return and record the duration of an action, other than a frame, that starts now."""
+        """Return how long an action that starts now takes, such as an fsync or a turn, and record that.
+
+        It lasts until the end of the `Delay` that applies. Without one it takes the random `drawn_ns`, or
+        `least_ns` if random timing is off.
+        """
         now_ns, delay = self.world.now_ns, self.find(kind, node, peer)
         takes_ns = least_ns if self.steady else drawn_ns
         if delay is not None and self.until_ns(delay) > now_ns:

@@ -1,4 +1,4 @@
-"""The identity of a simulated node's data directory, and which peers the node has had time to record."""
+"""The identity of a simulated node's data directory, and which peers' directory IDs it should have stored."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Volume:
         return peer in self._recording_write_by_peer and disk.written >= self._recording_write_by_peer[peer]
 
     def on_crash(self, disk: Disk) -> None:
-        """Forget the peers whose record may not have reached the disk."""
+        """Forget the peers whose directory ID may not have reached the disk before the crash."""
         if self.unmounted is None:
             self._recording_write_by_peer = {
                 peer: at for peer, at in self._recording_write_by_peer.items() if disk.written >= at

@@ -312,7 +312,9 @@ def lateral_changes(case: Case, result: Result) -> Iterator[Case]:
 
 
 def no_listeners(case: Case, result: Result) -> Iterator[Case]:
-    """Remove the background clients. Done early, or their writes could stand in for removed operations."""
+    """Remove the background clients that check caching and Pub/Sub. This is tried early, or their writes
+    could stand in for removed operations.
+    """
     yield replace(case, settings=replace(case.settings, listeners=False))
 
 
@@ -402,7 +404,7 @@ def gentler_faults(case: Case, result: Result) -> Iterator[Case]:
 
 
 def simpler_clients(case: Case, result: Result) -> Iterator[Case]:
-    """Remove idle clients, RESP3, pipelining and long values, and replace commands by GET and SET."""
+    """Remove idle clients, RESP3, pipelining and long values, and replace other commands by GET and SET."""
     asking = {operation.client for operation in case.operations}
     clients: list[Client] = [each for each in case.clients if each.number in asking]
     yield replace(case, clients=tuple(clients))

@@ -35,7 +35,7 @@ class NotFailing(Exception):
 
 
 class _BudgetExhausted(Exception):
-    pass
+    """The shrinker has used up its simulation runs or its time."""
 
 
 def shrink(
@@ -78,7 +78,7 @@ def shrink(
 
 
 class _Shrinker:
-    """The state of a shrink: the smallest failing case so far, and the remaining budget."""
+    """The state of shrinking one case: the smallest failing case so far, and the runs and time left."""
 
     def __init__(
         self,

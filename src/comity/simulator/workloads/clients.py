@@ -75,12 +75,12 @@ class SimulatedClient(RespConnection):
         self.waiting: deque[Operation] = deque()
         self.sent: deque[Request] = deque()
         self.retries: dict[int, Request] = {}
-        """Requests to be resent, by the `id` of their operation in `waiting`."""
+        """Requests to be resent, by the `id` of their queued operation."""
         self.attempts = 0
         self.once = OnceNumbering(cluster, plan.number)
         self.session: dict[str, int] = {}
         self.numbers: dict[str, int] = {}
-        """The last value seen of each counter. Unlike `session`, it survives reconnects."""
+        """The last value seen of each counter, in any of this client's sessions."""
         self.outcomes: dict[str, int] = {}
         self.last: Any = None
         """The most recent reply."""
@@ -392,7 +392,10 @@ class SimulatedClient(RespConnection):
         self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
 
     def end(self, request: Request, outcome: str) -> None:
-        """Record a request's outcome ("ok", "fail" or "info") in the right history, or check its reply."""
+        """Complete a request with the outcome "ok", "fail" or "info" (indeterminate).
+
+        Record it in the history that covers it or, if there is none, check its reply.
+        """
         self._count(outcome)
         operation = request.operation
         if request.session >= 0:
@@ -452,7 +455,7 @@ class SimulatedClient(RespConnection):
 
 
 VALUE = "$"
-"""Placeholder for the operation's value in `PLAIN`."""
+"""Placeholder for the operation's value in the command templates below."""
 PLAIN = {
     "set": ("SET", VALUE),
     "get": ("GET",),
@@ -465,8 +468,11 @@ PLAIN = {
 }
 """Operation kind -> its command and the arguments that follow the key."""
 REPLY_UNCHECKED_KINDS = {"delete": "delete"}
-"""Kinds of which only the effect is checked, not the reply: two concurrent deletes may both return 1."""
+"""Kinds of which only the effect is checked, not the reply, because two concurrent deletes may both return 1.
+Each maps to its name in the history.
+"""
 RECORDED_KINDS = frozenset({*PLAIN, "once", "cas", "behind"})
+"""The operation kinds that are recorded in the linearizability history."""
 
 
 def _get(operation: Operation) -> tuple[str | int, ...]:

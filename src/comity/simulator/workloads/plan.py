@@ -8,7 +8,11 @@ from comity.simulator.sim_profiles import Trial
 from comity.simulator.workloads import collections, transactions
 
 REGISTER_KINDS = (("set", 34), ("get", 40), ("cas", 14), ("setnx", 3), ("getset", 5), ("del", 4))
+"""Weighted operation kinds on the keys whose history is checked for linearizability."""
 OTHER_KINDS = (("pair", 4), ("both", 5), ("ttl", 5), ("gone", 4))
+"""Weighted operation kinds that no history records: an MSET of two keys, an MGET of both, a SET with a TTL,
+and a GET.
+"""
 
 LONG_VALUE_BYTES = 5000
 LONG_VALUE_EVERY = 7

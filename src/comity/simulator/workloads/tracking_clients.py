@@ -53,8 +53,8 @@ class TrackingClient(RespConnection):
         self.write(encode(*words))
 
     def _tick(self) -> None:
-        """Reconnect or time out if needed. When idle, abandon a BLPOP, publish, and read the next key if
-        uncached.
+        """Reconnect or time out if needed. If no reply is outstanding, start a BLPOP that will be abandoned,
+        publish a message, and read the next key unless it is cached.
         """
         if self.cluster.healed and self.cluster.case.settings.zones:
             return  # With latencies above a tick, constant traffic would keep the replicas from converging.
