@@ -104,7 +104,9 @@ def with_outside(sources: Iterable[str]) -> tuple[dict[str, Protocol | KeyedProt
 
 @contextmanager
 def blamed(source: str) -> Iterator[None]:
-    """Convert exceptions in the block to an `UnusableProtocol` that names `source` and the failing line."""
+    """Convert exceptions in the `with` block to an `UnusableProtocol` that names the plugin `source` and, if
+    known, its failing line.
+    """
     try:
         yield
     except UnusableProtocol as error:
@@ -128,7 +130,7 @@ def describe_error(error: BaseException) -> str:
 
 
 def _is_protocol_code(file: Path) -> bool:
-    """Return whether a file belongs to a protocol, and not to the host or the standard library."""
+    """Return whether a file belongs to a protocol, and not to the rest of comity or the standard library."""
     protocols = Path(__file__).parent
     if file.is_relative_to(protocols.parent):
         return file.is_relative_to(protocols)

@@ -70,7 +70,7 @@ class BlockStore:
         quorum's precommits already preserve it.
         """
         self.flush_needed = False
-        """Whether `unwritten` must be written in this turn."""
+        """Whether the queued records must be written to the WAL in this turn."""
         self.count = 0
         """The number of records created since the replica started."""
         self._undecided_records: list[Record] = []
@@ -125,7 +125,9 @@ class BlockStore:
     # -- writing
 
     def record_vote(self, vote_or_lock: Vote | Certificate) -> None:
-        """Queue a vote or a lock to be written in this turn."""
+        """Queue the WAL record of our own vote, or of the prevote certificate that we locked on, to be
+        written in this turn.
+        """
         self._undecided_records.append(self._write(vote_or_lock.height, vote_or_lock))
         self.flush_needed = True
 
@@ -149,7 +151,9 @@ class BlockStore:
         self.flush_needed = True
 
     def skip(self, base: Base) -> None:
-        """Discard all decisions and restart at `base`, after a state transfer."""
+        """Discard all decided blocks and continue from the compaction point `base`, after a state
+        transfer.
+        """
         self.base, self.last, self.charter = base, base.height, base.charter
         self.decisions, self.size, self._undecided_records = deque(), 0, []
         self._write(0, base)
@@ -181,7 +185,7 @@ class BlockStore:
     # -- reading and compaction
 
     def at(self, height: int) -> Decision:
-        """Return the decision at `height`, which must be above the base."""
+        """Return the decision at `height`, which must be above the compaction point."""
         return self.decisions[height - self.base.height - 1]
 
     def compact(self, height: int, keep_bytes: int) -> None:
@@ -196,7 +200,9 @@ class BlockStore:
         self.flush_needed = True
 
     def checkpoint(self) -> list[Record]:
-        """Return the records that start a new WAL segment: the base and the equivocation proofs."""
+        """Return the records that start a new WAL segment: the compaction point and the
+        equivocation proofs.
+        """
         return [Record(0, encode(each)) for each in (self.base, *self.double_votes.values())]
 
     def entries(self) -> list[Record]:

@@ -59,9 +59,10 @@ class CatchUp:
             self.effects().send.append(Send(peer, self.status()))
 
     def send_decisions(self, now_ns: int, peer: NodeId, height: int, *, gone: bool) -> None:
-        """Send `peer` a batch of decisions from `height` on, unless just sent, followed by our status.
+        """Send `peer` the commit certificates of a batch of blocks from `height` on, followed by our status.
 
-        If the peer was removed from the group (`gone`), it gets no decisions after its removal.
+        Nothing is sent if that height was sent within the last half retry interval. If the peer was removed
+        from the group (`gone`), it gets no blocks decided after its removal.
         """
         block_store, send = self.block_store, self.effects().send
         last, then_ns = self._sent.get(peer, (-1, 0))

@@ -25,7 +25,9 @@ class SignedRequest(Message, frozen=True):
     sequence: Natural
     """The sequence number within the session. 0 is a handshake, which a replica answers locally."""
     seen: Natural
-    """A height decided before this request was made, used to reject replays after the session is evicted."""
+    """The highest block height that the client knew to be decided when it made this request. Replicas use it
+    to reject replays after they have evicted the session.
+    """
     protocol: Literal[2, 3]
     commands: Annotated[list[list[bytes]], msgspec.Meta(max_length=MAX_COMMANDS)]
 

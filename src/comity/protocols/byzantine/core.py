@@ -77,15 +77,17 @@ class ByzantineCore(Core):
         self.block_store = BlockStore(self.versions[0])
         self.height = self.block_store.recover(recovered.records)
         self.delivered = recovered.applied
-        """The highest applied height. It may be ahead of the block store, whose missing heights are then
-        decided again but not reapplied.
+        """The highest block height passed to the state machine. After a restart it may be ahead of the block
+        store, whose missing heights are then decided again but not reapplied.
         """
         self.pool = Mempool(options.block_bytes)
         self.catch_up = CatchUp(self.block_store, lambda: self.effects)
         self.transfer_server = StateTransferServer(self.node, context.secret, options, lambda: self.effects)
         self.transfer_client = StateTransferClient(options, self.stream, lambda: self.effects)
         self.unsynced_votes: deque[tuple[int, Vote]] = deque()
-        """Our own votes, each with the record count that must be durable before it is counted."""
+        """Our own votes that await fsync, each with the number of WAL records that must be durable before it
+        is counted.
+        """
         self.barriers: dict[bytes, RequestId] = {}
         self.suspected: set[NodeId] = set()
         """The peers that missed a proposal or exited, and have not voted since. We skip waiting for them."""
@@ -128,12 +130,14 @@ class ByzantineCore(Core):
         self.retry(now_ns)
 
     def wake(self, now_ns: int) -> None:
-        """Mark this replica as busy, so that the next `take` handles the expired timers."""
+        """Mark this replica as having pending work, so that the expired timers are handled at the end of the
+        turn.
+        """
         self._dirty = True
 
     @property
     def busy(self) -> bool:
-        """Whether an input may have enabled a rule, or there are effects to return."""
+        """Whether an input may have enabled a consensus rule, or there are effects to return."""
         return self._dirty or bool(self.effects)
 
     def take(self, now_ns: int) -> Effects:
@@ -249,8 +253,10 @@ class ByzantineCore(Core):
         return message.height == self.height.number
 
     def record_validation(self, valid: bool) -> bool:
-        """Count the message as dropped if it is not `valid`, or else mark this replica as busy. Return
-        `valid`.
+        """Record the result of validating a peer's message, and return `valid`.
+
+        An invalid message is counted as dropped. A valid one makes the consensus rules run at the end of the
+        turn.
         """
         self.dropped += not valid
         self._dirty |= valid
@@ -325,7 +331,9 @@ class ByzantineCore(Core):
             self.catch_up.request_decisions(sender)
 
     def on_snapshot_wanted(self, now_ns: int, sender: NodeId, wanted: messages.SnapshotWanted) -> None:
-        """Serve a snapshot request, but only if the peer's next height has been compacted here."""
+        """Register a peer's snapshot request, but only if the block that it needs next has been compacted
+        here.
+        """
         if self.key and 0 < wanted.height <= self.block_store.base.height:
             self.transfer_server.on_request(now_ns, sender, wanted)
             self.block_store.flush_needed = self._dirty = True
@@ -438,7 +446,10 @@ class ByzantineCore(Core):
         )
 
     def vote(self, step: Literal[1, 2], digest: bytes, block: bytes = b"") -> None:
-        """Sign a vote and broadcast it once it is durable, as a proposal if `block` is given."""
+        """Sign a vote for the block `digest`, and broadcast it once it is durable.
+
+        If the encoded `block` is given, it is sent with the vote as this round's proposal.
+        """
         height = self.height
         vote = Vote(height.number, height.round, step, digest, self.node)
         signature = signatures.sign(self.context.secret, vote.digest(self.identity))
@@ -477,7 +488,9 @@ class ByzantineCore(Core):
         self._dirty = True
 
     def deliver(self, now_ns: int) -> None:
-        """Emit the decided blocks that have not been applied yet."""
+        """Pass the decided blocks that have not been applied yet to the state machine, unless a state
+        transfer has paused that.
+        """
         while self.delivered < self.block_store.last and not self._is_paused():
             self.delivered += 1
             certificate, charter = self.block_store.at(self.delivered)
@@ -509,7 +522,9 @@ class ByzantineCore(Core):
         return self.block_store.base.height
 
     def checkpoint(self) -> Sequence[Record]:
-        """Return the records that start a new WAL segment: the base and the equivocation proofs."""
+        """Return the records that start a new WAL segment: the compaction point and the
+        equivocation proofs.
+        """
         return self.block_store.checkpoint()
 
     def entries(self, most_bytes: int) -> Sequence[Record]:
@@ -524,11 +539,11 @@ class ByzantineCore(Core):
         )
 
     def snapshot_chunk(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
-        """Pass a chunk that the host has read to the state transfer server."""
+        """Pass a snapshot chunk that the node has read from storage to the state transfer server."""
         self.transfer_server.on_chunk_read(now_ns, request, chunk)
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """Fetch the next chunk, now that the host has staged one."""
+        """Fetch the next snapshot chunk, now that the node has stored the previous one."""
         self.transfer_client.staged(now_ns)
 
     def snapshot_refused(self, now_ns: int) -> None:

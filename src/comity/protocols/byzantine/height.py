@@ -70,6 +70,7 @@ class Height:
 
     def count(self, vote: Vote) -> None:
         """Count a vote, unless its replica has already voted in that round and step."""
+        # Track every voter's progress, but keep the votes of nearby rounds only.
         self.reached[vote.node] = max(self.reached.get(vote.node, (0, 0)), (vote.round, vote.step))
         if self.is_round_in_window(vote.round):
             self.votes.setdefault((vote.round, vote.step), {}).setdefault(vote.node, vote)
@@ -134,7 +135,9 @@ class Height:
         return len(self.voters(self.round, self.step, NIL)) >= self.quorum
 
     def has_any_quorum(self) -> bool:
-        """Return True if a quorum has cast any vote in the current step or a later one."""
+        """Return True if a quorum of replicas has voted, for any block or nil, in the current step or a later
+        one.
+        """
         here = self.round, self.step
         return sum([reached >= here for reached in self.reached.values()]) >= self.quorum
 

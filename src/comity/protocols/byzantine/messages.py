@@ -122,14 +122,21 @@ class DoubleVote(Message, frozen=True, tag=5):
 
 
 class Status(Message, frozen=True, tag=6):
-    """A replica's position: it decides `height` next, and retains the decisions above `base`."""
+    """A replica's progress: it decides `height` next, and stores the decided blocks above the compaction
+    point `base`.
+    """
 
     height: Natural
     base: Natural
 
 
 class SnapshotWanted(Message, frozen=True, tag=7):
-    """A request to take a checkpoint at the next height that is a multiple of `stride`, and to offer it."""
+    """A request to take a state checkpoint at the next height that is a multiple of `stride`, and to offer
+    it.
+
+    `height` is the next block that the sender needs. `attempt` is a random ID that distinguishes a new
+    request from a retransmission.
+    """
 
     height: Natural
     attempt: Natural

@@ -27,7 +27,7 @@ from comity.replica import Effects, NodeId, SeededRng, Send, SnapshotChunk, Snap
 TERM = 1
 """The term of every entry. It cannot be the round, since replicas may decide a block in different rounds."""
 SELF = 0
-"""The peer ID of a chunk read that only computes the chunk's digest."""
+"""The placeholder peer ID under which this replica reads a snapshot chunk only to compute its digest."""
 MIN_CHECKPOINT_INTERVAL, CHECKPOINT_LIFETIME, OFFER_TIMEOUT = 5, 100, 10
 """In units of `retry_ns`: the minimum interval between one peer's checkpoints, the lifetime of an unused
 checkpoint, and the first timeout for matching offers.
@@ -37,7 +37,7 @@ CHECKPOINT_COOLDOWN_FACTOR = 5
 
 
 class Checkpoint(msgspec.Struct, eq=False):
-    """A snapshot that the host keeps at one height, with its chunks' cursors and digests."""
+    """A snapshot of the state machine at one height, with the cursor and digest of each chunk."""
 
     height: int
     charter: Charter
@@ -69,7 +69,9 @@ class StateTransferServer:
         self.transfers: dict[NodeId, PeerTransfer] = {}
         self.checkpoints: dict[int, Checkpoint] = {}
         self.opening = 0
-        """The height of a checkpoint that the host has yet to open, or 0. Applying pauses until it has."""
+        """The height of a checkpoint whose storage snapshot is not open yet, or 0. No blocks are applied
+        until it is.
+        """
 
     def on_request(self, now_ns: int, peer: NodeId, message: SnapshotWanted) -> None:
         """Register a peer's snapshot request, or send it the offer if its checkpoint is ready."""
@@ -113,7 +115,12 @@ class StateTransferServer:
             self.effects().snapshot.append(SnapshotRead(peer, taken.height, taken.cursors[message.number]))
 
     def on_chunk_read(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
-        """Send a chunk that the host has read, or hash it for the checkpoint's offer."""
+        """Handle a snapshot chunk read from storage: send it to the peer that requested it, or hash it for
+        the checkpoint's offer.
+
+        A `chunk` of None means that the snapshot is unavailable, so the checkpoint and its transfers are
+        discarded.
+        """
         if (request.peer, request.snapshot) == (SELF, self.opening):
             self.opening = 0
         if transfer := self.transfers.get(request.peer):
@@ -232,7 +239,7 @@ class StateTransferClient:
         )
 
     def on_piece(self, piece: SnapshotPiece) -> None:
-        """Have the host stage `piece` if it is the expected chunk."""
+        """Have the node store the snapshot chunk `piece` for installation, if it is the next expected one."""
         if self.trusted_offer is not None and not self.staging and self.is_next(piece):
             self.staging, self.installing, self._timeouts = True, not piece.next_cursor, 0
             chunk = SnapshotChunk(
@@ -241,7 +248,7 @@ class StateTransferClient:
             self.effects().snapshot.append(SnapshotWrite(chunk))
 
     def staged(self, now_ns: int) -> None:
-        """Fetch the next chunk, now that the host has staged the previous one."""
+        """Fetch the next snapshot chunk, now that the node has stored the previous one."""
         self.staging = False
         self._next_chunk_index += 1
         self._fetch(now_ns)

@@ -86,9 +86,13 @@ class ChainCore(LoggedCore):
         self.min_commit = 0
         """Tail only: the highest index that this replica may have reported as committed before a restart."""
         self.reported: tuple[NodeId, ...] = ()
-        """The joining nodes reported as caught up. They are durably recorded as required for commits."""
+        """The joining nodes that the tail reports to the metadata group as caught up. They are durably
+        recorded as required for commits.
+        """
         self.unreported_caught_up: dict[NodeId, int] = {}
-        """The joining nodes that will be reported as caught up, each once `disk.synced` reaches its value."""
+        """The joining nodes not yet reported as caught up, each with the number of WAL records that must be
+        durable first.
+        """
         self.handlers: dict[type, Handler] = {
             Append: self.on_append,
             AppendReply: self.on_append_reply,
@@ -179,7 +183,7 @@ class ChainCore(LoggedCore):
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has work to do or effects to return."""
+        """Whether there are effects to return, or work to do at the end of the turn."""
         return self.followers.pending or bool(self.effects)
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
@@ -344,7 +348,10 @@ class ChainCore(LoggedCore):
     # -- commitment
 
     def committable(self) -> int:
-        """Return the highest index that is durable on the whole chain and on all counted joining nodes."""
+        """Return the highest index that is durable here and on all joining nodes required for commits.
+
+        On the tail, such an index is durable on the whole chain.
+        """
         progress = self.followers.progress
         matches = [progress[node].match if node in progress else 0 for node in self.chain.counted]
         return min([self.own_match(), *matches])
@@ -376,11 +383,16 @@ class ChainCore(LoggedCore):
     # -- joining at the tail
 
     def may_count(self, now_ns: int, peer: Progress) -> bool:
-        """Return True if a joining node holds every committed entry, so that it can count for commits."""
+        """Return True if a joining node holds every committed entry, so that commits can start to wait for
+        it.
+
+        Always False while a removed node may hold a lease, or while this tail's commit index may be out of
+        date.
+        """
         return not self.leases.fenced(now_ns) and self.knows_commit() and peer.match >= self.log.commit
 
     def count(self, now_ns: int, node: NodeId) -> None:
-        """Require `node` for all further commits in this epoch, and persist that decision."""
+        """Make all further commits in this epoch wait for the joining `node`, and persist that decision."""
         self.chain.count((node,))
         self.chain.write_counted()
         self.unreported_caught_up[node] = self.disk.written
@@ -434,7 +446,8 @@ class ChainCore(LoggedCore):
     def knows_commit(self) -> bool:
         """Return True if this is the tail and its commit index covers everything ever committed.
 
-        That requires a committed entry of this epoch, and all that it may have reported before a restart.
+        The index must be in this epoch, and no lower than any that the tail may have reported before a
+        restart.
         """
         commit = self.log.commit
         return (
@@ -533,7 +546,9 @@ class ChainCore(LoggedCore):
             self.incoming.stage(now_ns, sender, message)
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """Record that the host has staged a snapshot chunk, and resume the transfer if it was paused."""
+        """Record that the node has stored a received snapshot chunk, and resume the transfer if it was
+        paused.
+        """
         self.incoming.staged(self.chain.epoch, self.chain.position.predecessor)
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
@@ -552,7 +567,9 @@ class ChainCore(LoggedCore):
             self.followers.on_snapshot_reply(now_ns, peer, message)
 
     def checkpoint(self) -> Sequence[Record]:
-        """Return the records that start a new WAL segment: view, counted nodes and compaction point."""
+        """Return the records that start a new WAL segment: the view, the joining nodes required for commits,
+        and the compaction point.
+        """
         records = [view_record(self.chain.view)]
         if self.chain.counted and self.chain.position.is_tail:
             records.append(counted_record(self.chain.epoch, self.chain.counted))

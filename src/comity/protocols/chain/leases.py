@@ -54,7 +54,9 @@ class Leases:
         self.until_ns = LONG_AGO_NS
         """The expiry time of this replica's lease."""
         self.fence_ns = self.fence_seen_ns = LONG_AGO_NS
-        """The time until which nothing is forwarded or committed, and the last such time already handled."""
+        """The time until which nothing is forwarded or committed because a removed node may hold a lease, and
+        the last such time whose timer has fired.
+        """
 
     # -- heartbeats
 
@@ -134,7 +136,7 @@ class Leases:
         return max(left_out, default=LONG_AGO_NS) + wait_ns
 
     def knows_all_grants(self, view: View) -> bool:
-        """Return True if this replica's own grants cover every lease that may still be valid.
+        """Return True if every lease that may still be valid depends on a grant from this replica.
 
         Otherwise other nodes may have granted leases that it does not know of, as late as now.
         """

@@ -48,7 +48,7 @@ class Heartbeat(messages.Message, frozen=True, tag=3):
     """The heartbeat's sequence number."""
     commit: Natural
     received: Natural
-    """The sender's log is known to equal its predecessor's up to here, durable or not."""
+    """The index up to which the sender's log is known to equal its predecessor's, whether durable or not."""
     counted: Nodes
     """The joining nodes that are required for commits, as far as the sender knows."""
     echoes: Annotated[list[Echo], msgspec.Meta(max_length=MAX_NODES)]

@@ -92,7 +92,9 @@ def invalid_view_reason(view: View) -> str:
 
 
 class Chain:
-    """The view that a replica has adopted, and the joining nodes that count for commits in it."""
+    """The view that a chain replica has adopted, and the joining nodes whose acknowledgements commits must
+    wait for.
+    """
 
     def __init__(self, node: NodeId, known: tuple[Member, ...], disk: DurabilityTracker) -> None:
         self.node = node
@@ -120,11 +122,13 @@ class Chain:
         self.disk.write_hard_state(view_record(self.view))
 
     def count(self, nodes: tuple[NodeId, ...]) -> None:
-        """Add `nodes` to the joining nodes that count for commits."""
+        """Add `nodes` to the joining nodes whose acknowledgements commits must wait for."""
         self.counted = tuple(node for node in self.view.joining if node in {*self.counted, *nodes})
 
     def write_counted(self) -> None:
-        """Write the counted nodes to the WAL. They are reported as caught up only once this is durable."""
+        """Write the joining nodes required for commits to the WAL. They are reported as caught up only once
+        this is durable.
+        """
         self.disk.write(counted_record(self.epoch, self.counted))
 
     def grantors(self) -> tuple[NodeId, ...]:

@@ -46,7 +46,9 @@ class VersionQueries:
         """The commit index that the tail reported, or -1 until it replies."""
         self.retry_ns = NEVER
         self.clean = self.dirty = 0
-        """The numbers of completed reads that did (clean) and did not (dirty) find the commit index known."""
+        """The numbers of queried reads that completed, by whether this replica knew the commit index when
+        they arrived (clean) or not (dirty).
+        """
 
     def wait(self, now_ns: int, request: RequestId, clean: bool) -> None:
         """Queue a read for the next query."""
@@ -54,10 +56,11 @@ class VersionQueries:
         self.set_deadline(now_ns)
 
     def start_query(self, now_ns: int, everyone: bool) -> None:
-        """Start a query for all waiting reads.
+        """Start a version query for all waiting reads.
 
-        With a lease, only the tail is asked for its commit index. Without one (`everyone`), all grantors must
-        also confirm that they have not moved to a later view.
+        With a lease, only the tail is asked for its commit index. Without one (`everyone`), all other chain
+        nodes and the joining nodes required for commits must also confirm that they have not moved to a later
+        view.
         """
         place = self.chain.position
         self.inflight, self.waiting = self.waiting, []

@@ -34,7 +34,7 @@ def view_record(view: View) -> Record:
 
 
 def counted_record(epoch: int, nodes: tuple[NodeId, ...]) -> Record:
-    """Return the WAL record of the joining nodes that count for commits."""
+    """Return the WAL record of the joining nodes that the tail requires for commits in `epoch`."""
     return Record(0, _encode(Counted(epoch, nodes)))
 
 

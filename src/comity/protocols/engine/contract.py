@@ -55,13 +55,16 @@ class Fenced(EngineError):
 
 
 class Space(NamedTuple):
-    """The name of a group's rows in the backend, and the caller's epoch."""
+    """A namespace in the backend that holds one replication group's rows, and the caller's fencing epoch."""
 
     name: str
     epoch: int
 
     def check(self, fence: int | None) -> None:
-        """Raise `Fenced` if `fence` is above this epoch, or `Rejected` if the space is missing (None)."""
+        """Raise `Fenced` if the backend's stored epoch `fence` is above the caller's, or `Rejected` if it is
+        None because the space does not exist.
+        """
+        # The backend has no fencing epoch for this space.
         if fence is None:
             raise Rejected(
                 "the keyspace's data is missing; check whether the backend was emptied or the URL "
@@ -74,8 +77,8 @@ class Space(NamedTuple):
 class Row(NamedTuple):
     """A row read from the backend, or to be written to it.
 
-    `version` is the current version in a read, and the expected one in a write. A `value` of None means no
-    row. `expires_ms` is the time from which the row may be deleted, or 0 for never.
+    `place` is the row key. `version` is the current version in a read, and the expected one in a write. A
+    `value` of None means no row. `expires_ms` is the time from which the row may be deleted, or 0 for never.
     """
 
     place: bytes
@@ -90,7 +93,7 @@ class Abilities(NamedTuple):
     linearizable_reads: bool
     compare_and_set: bool
     keys_at_once: int
-    """The maximum number of rows in one atomic call, not counting the fence."""
+    """The maximum number of rows in one atomic call, not counting the row that holds the fencing epoch."""
     watch: bool
     """Whether the backend implements `changes`, which client-side caching requires."""
     expiry: bool
@@ -135,7 +138,9 @@ class Engine(Protocol):
         """Report the backend's version and its durability settings."""
 
     def fence(self, space: Space) -> None:
-        """Create the space if needed, and raise its fence to `space.epoch`. Never lower the fence."""
+        """Create the space if needed, and raise its stored fencing epoch to `space.epoch`. Never lower that
+        epoch.
+        """
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
         """Return one row per key in `places`.
@@ -168,4 +173,6 @@ class Engine(Protocol):
 
 
 Ask = Callable[[Callable[[Engine], Any], Callable[[Any], None], Callable[[EngineError], None]], None]
-"""A function that has the I/O driver run a backend call: (call, on_result, on_error)."""
+"""A function that runs a blocking backend call asynchronously. Its arguments are (call, on_result,
+on_error).
+"""

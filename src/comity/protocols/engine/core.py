@@ -72,8 +72,8 @@ class EngineCore(KeyedCore):
     ask: Ask
     space = Space("", 0)
     marking = False
-    """Whether a migration is under way, so that each write must also mark its key as changed. The host sets
-    `ask`, `space` and `marking`.
+    """Whether the keyspace is being migrated, so that each write must also store a marker row that flags its
+    key as changed. The node sets this attribute.
     """
 
     def __init__(
@@ -86,17 +86,19 @@ class EngineCore(KeyedCore):
         """The error of the last backend call, or "" if it succeeded."""
         self.sizes: OrderedDict[bytes, int] = OrderedDict()
         self.expiring: list[bytes] = []
-        """The keys just read that have a TTL. The host drains this list."""
+        """The keys just read from the backend that have a TTL. The node drains this list."""
         self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
         self._view = context.view
         self._keys: dict[RequestId, bytes] = {}
         self._waiting: dict[bytes, OrderedDict[RequestId, KeyOperation]] = {}
         """All unanswered operations, by key."""
         self._ready: OrderedDict[bytes, None] = OrderedDict()
-        """The keys that wait for a backend call."""
+        """The keys that have queued client operations and are not part of a backend call in flight, oldest
+        first.
+        """
         self._keys_in_flight: dict[bytes, int] = {}
-        """The keys in a backend call, each with the last request it covers. Later requests need a
-        fresh read.
+        """The keys in a backend call in flight, each with the last client request that the call covers. Later
+        requests need a fresh read.
         """
         self._sent: set[RequestId] = set()
         self._calls_in_flight = 0
@@ -147,7 +149,9 @@ class EngineCore(KeyedCore):
     # -- calls
 
     def take(self, now_ns: int) -> Effects:
-        """Start backend calls for the ready keys, up to the `in_flight` limit, and return the effects."""
+        """Start backend calls for the keys with queued operations, up to the `in_flight` option, and return
+        the turn's effects.
+        """
         if self._needs_backoff:
             self._needs_backoff, self.deadline_ns = False, now_ns + RETRY_NS
         max_keys = self.abilities.keys_at_once // 2 if self.abilities else 1  # The other half is for marks.
@@ -232,7 +236,11 @@ class EngineCore(KeyedCore):
             self._write(rows, pending)
 
     def _evaluate(self, key: bytes, value: bytes | None, work: int) -> tuple[bytes | None, Outcomes, int]:
-        """Apply a key's operations to `value`. Return (new value, outcomes, remaining byte budget `work`)."""
+        """Apply a key's queued operations to `value`, and return (new value, outcomes, remaining budget).
+
+        `work` is a budget in bytes, which each reply and resulting value uses up. Operations beyond it stay
+        queued.
+        """
         assert self.abilities is not None
         now_ms, last, abilities = self.context.wall_ms(), self._keys_in_flight[key], self.abilities
         first_ms, last_ms = self.semantics.expiry(value)
@@ -326,7 +334,7 @@ class EngineCore(KeyedCore):
         """Do nothing: this core writes nothing to the WAL."""
 
     def client_value(self, cell: bytes) -> bytes | None:
-        """Return `cell` unchanged, because a row holds only the client's value."""
+        """Return the stored record `cell` unchanged, because a backend row holds only the client's value."""
         return cell
 
     @property
@@ -340,7 +348,9 @@ class EngineCore(KeyedCore):
         return self._view.epoch
 
     def check(self) -> None:
-        """Raise `InvariantBroken` unless every key with waiting operations is in a call or ready for one."""
+        """Raise `InvariantBroken` unless every key with unanswered operations is either in a backend call or
+        queued for the next one.
+        """
         if self._waiting.keys() - self._keys_in_flight.keys() != self._ready.keys() or (
             self._keys_in_flight and not self._calls_in_flight
         ):

@@ -12,7 +12,9 @@ class CausalBuffer:
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
         self.by_origin: dict[int, dict[int, Batch]] = {}
-        """Origin -> `Batch.previous` -> batch. No inner dict is empty."""
+        """The buffered batches, by origin (the replica that wrote them) and then by the write counter that
+        they follow. No inner dict is empty.
+        """
         self.size_bytes = 0
         self.count = 0
 
@@ -41,7 +43,7 @@ class CausalBuffer:
         self.count -= 1
 
     def purge(self, vector: Counts) -> None:
-        """Drop the batches that start before the delivered position in `vector`."""
+        """Drop the batches that start with a write that the version vector `vector` already covers."""
         for origin in sorted(self.by_origin):
             have = vector.get(origin, 0)
             for batch in [batch for batch in self.by_origin[origin].values() if batch.previous < have]:

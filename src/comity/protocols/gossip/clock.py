@@ -9,7 +9,9 @@ from comity.replica.registers import Report
 
 MILLISECOND_NS = 1_000_000
 MAX_WRITES_PER_MS = 1000
-"""A write rate that no replica reaches, which bounds plausible counters."""
+"""A write rate that no replica reaches. A version vector that implies a higher rate is rejected as
+corrupt.
+"""
 
 
 class Clock:

@@ -95,7 +95,9 @@ class GossipCore(RegisterCore):
         self.waiting: dict[RequestId, tuple[KeyOperation, Counts]] = {}
         """Operations waiting for this replica to catch up with their session tokens, in order of arrival."""
         self.recheck_waiting = False
-        """Whether the replica has made progress that may unblock operations in `waiting`."""
+        """Whether the replica has made progress that may unblock the operations waiting on their session
+        tokens.
+        """
         self.bootstrap_deadline_ns = self.retry_deadline_ns = NEVER
 
     # -- lifecycle
@@ -179,7 +181,9 @@ class GossipCore(RegisterCore):
         )
 
     def persisted(self, now_ns: int, writes: int) -> None:
-        """Record that the first `writes` turns are durable, and send the replies that waited for them."""
+        """Record that the first `writes` write batches (one per turn) are durable, and send the replies that
+        waited for them.
+        """
         self.now_ns = now_ns
         for request, reply, seen in self.pending_acks.persisted(writes):
             self.reply(request, self.pending_acks.build_reply(reply, seen))
@@ -386,8 +390,9 @@ class GossipCore(RegisterCore):
         )
 
     def is_next_from_origin(self, batch: Batch) -> bool:
-        """Return True if `batch` directly follows its origin's last delivered one (causal delta-merging
-        condition).
+        """Return True if `batch` directly follows the last batch delivered from the same origin replica.
+
+        This is the causal delta-merging condition of delta-state CRDTs.
         """
         return self.vector.get(batch.origin, 0) == batch.previous
 
@@ -488,8 +493,9 @@ class GossipCore(RegisterCore):
         return None
 
     def can_execute(self, operation: KeyOperation, seen: Counts) -> bool:
-        """Return True if the replica is ready and has all writes in `seen`. Eventual reads can always
-        execute.
+        """Return True if the replica is serving and has all writes in the session's version vector `seen`.
+
+        Eventual reads can always execute.
         """
         if operation.level == EVENTUAL and not operation.writes:
             return True
@@ -540,7 +546,7 @@ class GossipCore(RegisterCore):
     def reply_when_durable(
         self, turn: UnsyncedTurn | None, request: RequestId, reply: bytes, seen: Counts, *, writes: bool
     ) -> None:
-        """Reply when `turn` is durable, or immediately if `turn` is None."""
+        """Send a client's reply once the writes of `turn` are durable, or immediately if `turn` is None."""
         if turn is None:
             self.reply(request, self.pending_acks.build_reply(reply, seen))
         else:
@@ -597,8 +603,8 @@ class GossipCore(RegisterCore):
         return batch
 
     def dependencies(self) -> list[tuple[int, int]]:
-        """Return the next batch's dependencies: other origins' counters that grew since our
-        previous batch.
+        """Return the causal dependencies of the next local batch: the entries of our version vector, for
+        other origins, that grew since our previous batch.
         """
         before, own = self.vector_at_last_publish, self.metadata.origin
         return [
@@ -679,7 +685,10 @@ class GossipCore(RegisterCore):
                 self.incoming.expect(now_ns, peer.node)
 
     def on_last_chunk(self, now_ns: int, start: Counts) -> None:
-        """Advance the version vector to `start`, which every chunk covers, and resume delivering deltas."""
+        """Finish receiving the full state, and resume delivering deltas.
+
+        The version vector advances to `start`, the writes that every chunk reflects.
+        """
         self.vector.update(merged(self.vector, start))
         self.logs.skip_to_vector()
         self.buffer.purge(self.vector)
@@ -711,7 +720,7 @@ class GossipCore(RegisterCore):
     # -- introspection
 
     def client_value(self, cell: bytes) -> bytes | None:
-        """Return a key's CRDT state without tombstones, or None if the key is deleted."""
+        """Return the stored CRDT state `cell` without its tombstones, or None if its key is deleted."""
         return self.semantics.collect(cell)
 
     def is_stable(self, token: bytes) -> bool:

@@ -1,4 +1,6 @@
-"""Per-origin logs of recent delta batches, kept for replicas that have not received them."""
+"""Logs of recent delta batches, one per origin (the writing replica), kept for replicas that have not
+received them.
+"""
 
 from __future__ import annotations
 
@@ -34,15 +36,17 @@ class DeltaLog:
 
     def __init__(self, floor: int) -> None:
         self.floor = floor
-        """The last counter before the oldest batch. A replica that is behind it needs a full state
-        transfer.
+        """The origin's write counter just before the oldest logged batch. A replica that is behind it needs a
+        full state transfer.
         """
         self.entries: deque[LogEntry] = deque()
         self.size_bytes = 0
 
     @property
     def last(self) -> int:
-        """The last counter in the log, or `floor` if the log is empty."""
+        """The origin's write counter at the end of the newest batch, or at the start of the log if it is
+        empty.
+        """
         return self.entries[-1].batch.last if self.entries else self.floor
 
     def append(self, entry: LogEntry) -> None:
@@ -57,7 +61,7 @@ class DeltaLog:
         return held.batch
 
     def after(self, counter: int) -> list[LogEntry]:
-        """Return the entries that end after `counter`, oldest first."""
+        """Return the logged batches that contain writes after the origin's write `counter`, oldest first."""
         found: list[LogEntry] = []
         for held in reversed(self.entries):
             if held.batch.last <= counter:
@@ -166,8 +170,10 @@ class DeltaLogs:
     # -- introspection
 
     def lag(self, reported: Counts) -> tuple[int, int]:
-        """Return how many writes `reported` lacks, and when the oldest logged one was delivered (or
-        `NEVER`).
+        """Return the replication lag of a peer whose version vector is `reported`.
+
+        That is the number of writes that it lacks, and the time at which the oldest one still logged was
+        delivered here (or `NEVER`).
         """
         vector = self.metadata.vector
         writes = sum(max(vector.get(origin, 0) - reported.get(origin, 0), 0) for origin in self.by_origin)
@@ -182,7 +188,9 @@ class DeltaLogs:
         }
 
     def is_held_up_by(self, counted: Counts) -> bool:
-        """Return True if a peer with the vector `counted` lacks the oldest batch of some log."""
+        """Return True if a peer with the version vector `counted` lacks the oldest batch of some log, which
+        therefore cannot be trimmed.
+        """
         return any(
             log.entries and counted.get(origin, 0) < log.entries[0].batch.last
             for origin, log in self.by_origin.items()

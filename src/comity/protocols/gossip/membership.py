@@ -30,7 +30,9 @@ class Peer:
         self.last_contact_ns = -1
         """Arrival time of the peer's last message, or -1 if there was none."""
         self.counted: Counts | None = None
-        """The peer's newest vector in the current view whose writes have all been delivered here too."""
+        """The newest version vector that the peer reported in the current view and whose writes have all been
+        delivered here too.
+        """
         self.pending: Counts | None = None
         """The peer's oldest reported vector with writes not yet delivered here. Newer reports do not replace
         it, so that stability advances even if this replica always lags.
@@ -115,7 +117,7 @@ class Membership:
         return 0 < peer.joined < self.metadata.admitted.get(peer.node, 0)
 
     def all_peers_in_view(self) -> bool:
-        """Return True if every peer has sent a message with the current epoch."""
+        """Return True if every peer's last message carried the epoch of the current view."""
         epoch = self.metadata.view.epoch
         return all(peer.last_contact_ns >= 0 and peer.epoch == epoch for peer in self.peers.values())
 

@@ -17,12 +17,13 @@ Vector = Annotated[list[tuple[Natural, Natural]], msgspec.Meta(max_length=4096)]
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The writes of one turn of `origin`: a delta-interval (Almeida 2018), delivered atomically.
+    """The writes that the replica `origin` made in one turn: a delta-interval (Almeida 2018), delivered
+    atomically.
 
-    It covers the counters in (`previous`, `last`], and is applied only when the origin's counter is exactly
-    `previous`. `after` lists the entries of the origin's vector that grew since its previous batch: the
-    nearest dependencies of COPS (Lloyd 2011, section 4). `stamp` is at least the highest hybrid timestamp in
-    the batch, and `deltas` has one joined delta per key.
+    It covers the write counters in (`previous`, `last`], and is applied only when the receiver's version
+    vector has exactly `previous` for that origin. `after` lists the entries of the origin's vector that grew
+    since its previous batch: the nearest dependencies of COPS (Lloyd 2011, section 4). `stamp` is at least
+    the highest hybrid timestamp in the batch, and `deltas` has one joined delta per key.
     """
 
     origin: Natural
@@ -42,10 +43,11 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Cells(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A chunk of a full state transfer: every key whose hash is in [start, end). An `end` of 0 marks the
-    last.
+    """A chunk of a full state transfer: the (key, CRDT state) pairs of all keys whose hash is in [start,
+    end).
 
-    The chunk reflects every write in the version vector `vector`, and none beyond `horizon`.
+    An `end` of 0 marks the last chunk. The chunk reflects every write in the version vector `vector`, and
+    none beyond the version vector `horizon`.
     """
 
     start: Stamp

@@ -32,7 +32,9 @@ class PendingAcks:
         self.open = UnsyncedTurn(1)
         self.unsynced: deque[UnsyncedTurn] = deque()
         self.dirty: dict[bytes, int] = {}
-        """For each key written by a finished turn that is not yet durable, the last turn that wrote it."""
+        """For each key written by a finished turn that is not yet durable, the number of the last turn that
+        wrote it.
+        """
         self.transfer_turn = 0
         """The turn in which the last state transfer ended. Reads wait for it: the transferred keys may be
         durable earlier, but the version vector for the readers' tokens is not.
@@ -51,7 +53,9 @@ class PendingAcks:
         self.unanswered[request] = writes
 
     def read_barrier(self, key: bytes) -> UnsyncedTurn | None:
-        """Return the turn that must be durable before a read of `key` is answered, or None."""
+        """Return the turn whose writes must be durable before a read of `key` is answered, or None if it need
+        not wait.
+        """
         if key in self.open.keys or self.transfer_turn == self.open.number:
             return self.open
         number = max(self.dirty.get(key, 0), self.transfer_turn)
@@ -68,7 +72,9 @@ class PendingAcks:
         self.open = UnsyncedTurn(turn.number + 1)
 
     def persisted(self, writes: int) -> list[PendingReply]:
-        """Record that the first `writes` turns are durable, and return the replies that waited for them."""
+        """Record that the first `writes` write batches (one per turn) are durable, and return the client
+        replies that waited for them.
+        """
         self.disk.persisted(writes)
         answers: list[PendingReply] = []
         while self.unsynced and self.unsynced[0].number <= writes:
@@ -82,7 +88,9 @@ class PendingAcks:
         return answers
 
     def build_reply(self, reply: bytes, seen: Counts) -> Answered:
-        """Build a reply whose session token covers both `seen` and everything that is durable here."""
+        """Build a client reply whose session token covers both the session's version vector `seen` and all
+        writes that are durable here.
+        """
         if dominates(self.vector, seen):
             return Answered(reply, self.token)
         return Answered(reply, encode_token(merged(self.vector, seen)))

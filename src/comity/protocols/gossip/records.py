@@ -30,7 +30,9 @@ class Bookkeeping(msgspec.Struct, array_like=True):
     """A gossip replica's persistent metadata."""
 
     vector: dict[int, int] = {}
-    """The version vector of delivered writes. The local origin's entry counts the published ones."""
+    """The version vector of the writes delivered here. This replica's own entry counts only the writes that
+    it has already put into a batch for its peers.
+    """
     origin: int = 0
     """The ID under which this replica writes: its node ID, or a never-used ID after a reset."""
     counter: int = 0
@@ -38,7 +40,9 @@ class Bookkeeping(msgspec.Struct, array_like=True):
     stamp: int = 0
     """The packed hybrid clock."""
     position: int = 0
-    """Number of batches delivered so far."""
+    """The number of delta batches delivered so far, which gives each logged batch its place in the delivery
+    order.
+    """
     view: View = View(0, ())
     joined: int = 0
     """The epoch since which this replica has been a member without a break; 0 until it has a state."""

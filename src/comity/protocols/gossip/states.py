@@ -14,8 +14,8 @@ SCAN_LIMIT = 20_000
 
 
 class States:
-    """The local CRDT state of each key. A key's tombstones are collectable once no logged batch
-    contains it.
+    """The local CRDT state of each key. A key's tombstones can be collected once no batch in the delta logs
+    writes that key.
     """
 
     def __init__(self, disk: DurabilityTracker, turns: PendingAcks, semantics: LatticeSemantics) -> None:
@@ -62,7 +62,9 @@ class States:
             self.log_refs[key] = self.log_refs.get(key, 0) + 1
 
     def release(self, batch: Batch) -> None:
-        """Drop an evicted batch's references, and queue the keys that have become collectable."""
+        """Release the keys of a batch that was removed from its delta log, and queue those whose tombstones
+        can now be collected.
+        """
         for key, _ in batch.deltas:
             self.log_refs[key] -= 1
             if not self.log_refs[key]:

@@ -86,7 +86,9 @@ class IncomingState:
         return ""
 
     def complete(self) -> bool:
-        """Return True if all chunks have arrived and the version vector covers their horizon."""
+        """Return True if all chunks have arrived and every write that any of them reflects has been delivered
+        here.
+        """
         transfer = self.metadata.transfer
         return (
             transfer is not None and transfer.cursor < 0 and dominates(self.metadata.vector, transfer.horizon)

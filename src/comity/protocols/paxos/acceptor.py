@@ -54,5 +54,7 @@ class Acceptor:
         return Acceptance(self.promise_after(ballot, following), ballot, value)
 
     def promise_after(self, ballot: Ballot, following: Ballot) -> Ballot:
-        """Return the promise that results from accepting `ballot` with a piggybacked `following` prepare."""
+        """Return the ballot that is promised after accepting `ballot` with a piggybacked prepare of the
+        ballot `following`.
+        """
         return max(ballot, following)

@@ -1,4 +1,4 @@
-"""The acceptor state of every key, stored in `Cells`.
+"""The acceptor state of every key, kept in the replica's local key-value storage.
 
 Each request handler returns a response, which is sent once this turn's write is durable, or None.
 """
@@ -74,7 +74,9 @@ class AcceptorTable:
         self.disk.put(CLIENT + key, encode_acceptance(acceptance))
 
     def is_tombstone(self, cell: bytes | None) -> bool:
-        """Return True if `cell` exists but holds no client value: a tombstone, or only a promise."""
+        """Return True if the encoded acceptor state `cell` exists but holds no client value: a tombstone, or
+        only a promise.
+        """
         return cell is not None and decode_register(self.read(cell).value).value is None
 
     def mark_chosen(self, key: bytes, ballot: Ballot) -> None:
@@ -120,7 +122,8 @@ class AcceptorTable:
     def conflict(self, key: bytes, ballot: Ballot, held: Acceptance) -> Conflict:
         """Return the Conflict response for a ballot below the current promise.
 
-        Accepted ballots only increase, so a lower one proves that `ballot` was never accepted here (`clean`).
+        The response also says whether `ballot` was never accepted here. Accepted ballots only increase, so
+        that is certain if the last one is lower.
         """
         return Conflict(key, ballot[0], held.promise, held.accepted < ballot)
 
@@ -147,7 +150,9 @@ class AcceptorTable:
     # -- tombstone removal
 
     def erase(self, sender: NodeId, item: Erase) -> Erased | None:
-        """Erase a tombstone, and raise the floor so that delayed messages cannot bring the key back."""
+        """Erase a tombstone, and raise the minimum ballot for absent keys so that delayed messages cannot
+        bring the key back.
+        """
         if not self.common.observe_counter(sender, item, item.ballot[0]):
             return None
         cell = self.disk.cells.get(CLIENT + item.key)

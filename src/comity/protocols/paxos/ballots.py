@@ -21,8 +21,8 @@ ABOVE_ALL_NODES: NodeId = 1 << 62
 class Counter:
     """A proposer's ballot counter, reserved on disk in blocks so that a restart never reuses a value.
 
-    `value` is the current counter, `reserved` the last bound written, and `durable` the last bound synced. A
-    ballot above `durable` must not be sent.
+    `value` is the current counter. `reserved` is the upper bound of the last block written to disk, and
+    `durable` that of the last block synced. A ballot above `durable` must not be sent.
     """
 
     __slots__ = ("block", "durable", "reserved", "unsynced", "value")
@@ -35,17 +35,18 @@ class Counter:
         self.unsynced: deque[tuple[int, int]] = deque()
 
     def draw(self) -> int:
-        """Return a counter that this node has never used."""
+        """Increment the ballot counter and return it. This node has never used the result before."""
         self.value += 1
         return self.value
 
     def jump(self, counter: int) -> None:
-        """Make the next counter greater than `counter`."""
+        """Make all ballot counters issued from now on greater than `counter`."""
         self.value = max(self.value, counter)
 
     def bound_to_write(self) -> int:
-        """Reserve a new block of counters if half of the current one is used. Return its upper bound, or else
-        0.
+        """Reserve a new block of ballot counters if half of the current block is used.
+
+        Return the new upper bound, which the caller must write to disk, or 0 if no block was reserved.
         """
         if self.value + self.block // 2 < self.reserved:
             return 0
@@ -53,11 +54,15 @@ class Counter:
         return self.reserved
 
     def written(self, number: int) -> None:
-        """Record that the latest reserved bound is stored by disk write `number`."""
+        """Record that the upper bound of the latest reserved block is in the disk write with sequence number
+        `number`.
+        """
         self.unsynced.append((number, self.reserved))
 
     def persisted(self, number: int) -> None:
-        """Advance `durable`, now that the writes up to `number` are synced."""
+        """Record that the disk writes up to sequence number `number` are synced, so the ballots that they
+        reserved may be sent.
+        """
         while self.unsynced and self.unsynced[0][0] <= number:
             self.durable = self.unsynced.popleft()[1]
 

@@ -18,7 +18,7 @@ BALLOTS_PER_MS = 1000
 """An upper bound on the rate at which a replica uses ballots."""
 
 RESERVED = b"b"
-"""The metadata key of the reserved ballot bound. Client keys start with b"k"."""
+"""The storage key of the upper bound of the reserved ballot counters. Client keys start with b"k"."""
 FLOOR = b"f"
 VIEW = b"v"
 SETTLED = b"s"
@@ -55,7 +55,9 @@ class SharedState:
         return self.disk.recovered(name, _number, 0)
 
     def first_counter(self, recovered: int) -> int:
-        """Return the counter to start from: the recovered bound, since any lower value may have been used."""
+        """Return the ballot counter to start from after a restart: the `recovered` upper bound of the
+        reservation, since any lower value may have been used.
+        """
         return recovered
 
     def reserve_ballots(self) -> None:

@@ -162,7 +162,9 @@ class PaxosCore(RegisterCore):
         return super().take(now_ns)
 
     def begin(self, now_ns: int) -> None:
-        """Start the key migrations, reads and rounds that are ready."""
+        """Start the pending migrations of keys into a new view, the queued quorum reads, and the Paxos rounds
+        that are ready.
+        """
         if self.reconfigurer.move is not None:
             for key in self.reconfigurer.next_keys(self.reconfigurer.move):
                 self.reads.add(now_ns, key, PendingOperation(0, None))
@@ -173,7 +175,7 @@ class PaxosCore(RegisterCore):
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has work to do or effects to return."""
+        """Whether there are effects to return, or work to do at the end of the turn."""
         outbox, move = self.outbox, self.reconfigurer.move
         return bool(
             self.disk.dirty
@@ -191,7 +193,9 @@ class PaxosCore(RegisterCore):
         )
 
     def persisted(self, now_ns: int, writes: int) -> None:
-        """Advance the durable write count, and deliver the local acceptor's responses that waited for it."""
+        """Record that the first `writes` disk writes are durable, and deliver the local acceptor's responses
+        that waited for them.
+        """
         self.disk.persisted(writes)
         self.common.counter.persisted(writes)
         for answer in self.outbox.durable_local_responses():
@@ -350,7 +354,9 @@ class PaxosCore(RegisterCore):
             self.proposers.reply(pending, outcome)
 
     def wipe(self, now_ns: int, timer: WipeTimer) -> None:
-        """Delete a batch of registers left from an earlier membership, and activate once none remain."""
+        """Delete a batch of the registers left from an earlier membership. Once none remain, this replica
+        starts to serve.
+        """
         if self.quorums.wiping and self.reconfigurer.wipe(now_ns):
             self.collector.tombstones.clear()
             self.acceptors.known_chosen.clear()
@@ -380,7 +386,9 @@ class PaxosCore(RegisterCore):
     # -- introspection
 
     def client_value(self, cell: bytes) -> bytes | None:
-        """Return the client value that this acceptor last accepted in `cell`, whether chosen or not."""
+        """Return the client value in the encoded acceptor state `cell`: the one last accepted, whether chosen
+        or not.
+        """
         return decode_register(self.acceptors.read(cell).value).value
 
     @property
@@ -391,7 +399,7 @@ class PaxosCore(RegisterCore):
         return self.quorums.active
 
     def version(self, cell: bytes) -> tuple[int, int]:
-        """Return the ballot that this acceptor last accepted in `cell`."""
+        """Return the last accepted ballot in the encoded acceptor state `cell`."""
         return self.acceptors.read(cell).accepted
 
     def is_read_quorum(self, nodes: Nodes[NodeId]) -> bool:

@@ -33,7 +33,11 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """A phase 2a request. A nonzero `following` also prepares the sender's ballot with that counter."""
+    """A phase 2a request to accept `value` in the sender's ballot `counter`.
+
+    A nonzero `following` is the counter of the sender's next ballot, whose prepare is piggybacked on this
+    request.
+    """
 
     key: bytes
     counter: Counter
@@ -97,7 +101,10 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
 
 
 class Conflict(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """A rejection due to the higher `promise`. `clean` means that the ballot was never accepted here."""
+    """An acceptor's rejection of the ballot `counter`, because it has promised the higher ballot `promise`.
+
+    `clean` means that it is certain never to have accepted the rejected ballot.
+    """
 
     key: bytes
     counter: Counter

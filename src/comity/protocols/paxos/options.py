@@ -35,7 +35,9 @@ class PaxosOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     max_round_bytes: int = 8 * MIB
     """The limit on reply bytes per round. Further operations wait for the next round."""
     max_tries: int = 64
-    """The number of undecided proposals for a key at which its operations are reported as indeterminate."""
+    """The number of a key's proposals with unknown outcome at which its retried operations are reported as
+    indeterminate.
+    """
     max_cached: int = 65_536
     """The number of keys in the caches of promises and of chosen ballots."""
     max_message_bytes: int = 1 * MIB

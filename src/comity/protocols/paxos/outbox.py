@@ -43,8 +43,8 @@ class Outbox:
         self.local_responses: list[Answer] = []
         """The responses to this replica's own requests in this turn."""
         self.gated: deque[tuple[int, list[Answer]]] = deque()
-        """The local responses from earlier turns, each with the disk write that must be durable before they
-        count.
+        """The local acceptor's responses from earlier turns, each list with the number of the disk write that
+        must be durable before they count toward a quorum.
         """
         self.unsent_learns: dict[bytes, int] = {}
         """For each key with an unsent `Learn` notice, the counter of our last chosen ballot."""
@@ -104,7 +104,7 @@ class Outbox:
                 self.common.timers.arm(self.learn_timer, now_ns + self.options.learn_ns)
 
     def flush_chosen(self, now_ns: int, timer: LearnTimer) -> None:
-        """Turn all queued notices into `Learn` requests."""
+        """Turn all queued notices of chosen ballots into `Learn` requests to all peers."""
         learns, self.unsent_learns = self.unsent_learns, {}
         timer.deadline_ns = -1
         keys: list[bytes] = []

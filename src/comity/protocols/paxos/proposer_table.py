@@ -35,10 +35,10 @@ CHECK_SAMPLE_KEYS = 16
 
 
 class CachedPromise(NamedTuple):
-    """A quorum's promise for our next ballot, `following`, given when it accepted our ballot `counter`.
+    """A quorum's promise for our next ballot, given when that quorum accepted our last write of a key.
 
-    The next write can skip phase 1, which would only find the value of ballot `counter`. The local acceptor
-    has that value.
+    `counter` is the ballot counter of that write, and `following` that of the promised ballot. The next write
+    can skip phase 1, which would only find the value of the last write. The local acceptor has that value.
     """
 
     following: int
@@ -148,7 +148,7 @@ class ProposerTable:
         self.outbox.broadcast(item)
 
     def forget(self, slot: Slot) -> None:
-        """Discard the slot of a key that has no waiting operations."""
+        """Discard the proposer state of a key that has no waiting operations, and cancel its timer."""
         if self.slots.get(slot.key) is slot:
             del self.slots[slot.key]
         slot.become_idle()
@@ -206,11 +206,13 @@ class ProposerTable:
         self.send_phase(now_ns, slot, Accept(slot.key, proposer.ballot[0], following, value))
 
     def evaluate(self, slot: Slot, counter: int, register: Register) -> Register:
-        """Apply the waiting operations to `register` in order, and store their replies in `slot.running`.
+        """Apply the key's waiting operations to `register` in order, keep their replies in `slot`, and return
+        the result.
 
-        An operation may already be part of an earlier, undecided ballot. If the register's marks lead back to
-        that ballot, the operation has taken effect and keeps its earlier reply. Otherwise it is applied now.
-        It thus takes effect at most once, whichever ballot is chosen.
+        An operation may already be part of an earlier ballot whose outcome is unknown. The register records
+        the last ballot in which each proposer changed it. If that leads back to the earlier ballot, the
+        operation has taken effect and keeps its earlier reply. Otherwise it is applied now. It thus takes
+        effect at most once, whichever ballot is chosen.
         """
         if slot.tries and not any(pending.tries for pending in slot.waiting if not pending.abandoned):
             slot.tries = {}  # No remaining operation depends on them.
@@ -259,8 +261,8 @@ class ProposerTable:
     def undecidable(self, pending: PendingOperation, slot: Slot) -> bool:
         """Return True if it is impossible to tell whether an earlier attempt of the operation took effect.
 
-        A membership change may have dropped this node's mark from the register, or there may be too many
-        undecided attempts.
+        A membership change may have dropped the register's record of this node's last change, or there may be
+        too many undecided attempts.
         """
         if not pending.tries:
             return False
@@ -310,12 +312,14 @@ class ProposerTable:
         self.reply(pending, Answered(reply, token_after(pending.operation.token, key, ballot)))
 
     def reply(self, pending: PendingOperation, outcome: Outcome) -> None:
-        """Reply to an operation, unless it was abandoned."""
+        """Send an operation's outcome to its client, unless the request has already timed out or been
+        answered.
+        """
         if self.pending_operations.pop(pending.request, None) is not None:
             self.outbox.effects.reply.append(Reply(pending.request, outcome))
 
     def after_round(self, slot: Slot) -> None:
-        """Schedule the key's next round, or discard its slot if nothing is waiting."""
+        """Schedule the key's next round, or discard its proposer state if nothing is waiting."""
         slot.become_idle()
         if slot.waiting or slot.collect:
             self.ready[slot.key] = slot
@@ -323,7 +327,9 @@ class ProposerTable:
             self.forget(slot)
 
     def end_collecting(self, now_ns: int, slot: Slot, ballot: Ballot | None) -> None:
-        """End a tombstone round. `ballot` is the ballot that all acceptors hold, or None on failure."""
+        """End the round that replicates a tombstone before its collection. `ballot` is the ballot that all
+        acceptors hold, or None on failure.
+        """
         slot.collect = slot.collecting = False
         self.after_round(slot)
         self.collector.replicated(now_ns, slot.key, ballot)
@@ -331,7 +337,9 @@ class ProposerTable:
     # -- conflicts
 
     def on_conflict(self, now_ns: int, sender: NodeId, item: Conflict) -> None:
-        """Advance the counter past a higher promise, and abandon the round if it cannot succeed."""
+        """Advance our ballot counter past the promise that an acceptor reports, and abandon the round if it
+        can no longer succeed.
+        """
         if not self.common.observe_counter(sender, item, item.promise[0]):
             return
         slot = self.slots.get(item.key)
@@ -452,9 +460,11 @@ class ProposerTable:
         return slot is not None and any(other is pending for other, _ in slot.running)
 
     def on_release(self, sender: NodeId, item: Release) -> Released | None:
-        """Prepare for a tombstone's removal: advance past its ballot and drop the cached promise.
+        """Prepare for a tombstone's removal: advance our ballot counter past its ballot, and drop the key's
+        cached promise.
 
-        An undecided write blocks the removal, which would erase the marks needed to resolve that write.
+        An undecided write blocks the removal, which would erase the only record of whether that write took
+        effect.
         """
         if not self.common.observe_counter(sender, item, item.ballot[0]):
             return None
@@ -463,7 +473,7 @@ class ProposerTable:
         return Released(item.key, item.ballot, self.decided(slot))
 
     def decided(self, slot: Slot | None) -> bool:
-        """Return True if this node has no undecided write of the slot's key."""
+        """Return True if this node has proposed no write of the slot's key whose outcome is still unknown."""
         return slot is None or not slot.tries
 
     def find_violation(self) -> str:

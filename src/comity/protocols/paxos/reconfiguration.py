@@ -37,7 +37,7 @@ class KeyMigration(Timed):
         self.position: tuple[int, bytes] = (0, b"")
         """The (hash, key) scan position of the last key started."""
         self.inflight: dict[bytes, int] = {}
-        """The keys being migrated, with the sizes of their cells."""
+        """The keys being migrated, each with the size of its stored acceptor state in bytes."""
         self.walked = False
         """Whether the scan has reached the last key."""
 
@@ -135,7 +135,8 @@ class Reconfigurer:
     def is_migration_complete(self, move: KeyMigration) -> bool:
         """Return True if all keys are migrated and a quorum has confirmed the view.
 
-        The previous view can then choose nothing more, and our floor covers the tombstones that it erased.
+        The previous view can then choose nothing more, and our minimum ballot for absent keys covers the
+        tombstones that it erased.
         """
         return move.walked and not move.inflight and self.quorums.has_quorum(move.confirmed)
 

@@ -1,4 +1,6 @@
-"""The contents of a register: the client's value, and marks of the proposals that produced it."""
+"""The contents of a register: the client's value, and the last ballot in which each proposer changed it (its
+mark).
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,9 @@ def mark_of(marks: Marks, node: NodeId) -> int:
 
 
 def with_mark(marks: Marks, node: NodeId, counter: int, keep: tuple[NodeId, ...]) -> Marks:
-    """Return the marks after a change by `node`, dropping those of proposers not in `keep`."""
+    """Return `marks` updated for a change by `node` in ballot `counter`, without the marks of proposers not
+    in `keep`.
+    """
     if len(marks) == 1 and marks[0][0] == node:
         return ((node, counter),)
     others = [mark for mark in marks if mark[0] != node and mark[0] in keep]
@@ -53,7 +57,9 @@ def with_mark(marks: Marks, node: NodeId, counter: int, keep: tuple[NodeId, ...]
 
 
 def is_valid_register(value: bytes | None, counter: int) -> bool:
-    """Return True if `value` is None, or a well-formed register with no mark above `counter`."""
+    """Return True if `value` is None, or a well-formed register that records no change in a ballot above
+    `counter`.
+    """
     if value is None:
         return True
     try:

@@ -21,10 +21,11 @@ class Phase(enum.IntEnum):
 
 
 class PendingOperation:
-    """A pending client operation or, if `operation` is None, the identity change that migrates a key.
+    """A pending client operation or, if `operation` is None, a rewrite of a key's value that migrates it into
+    a new view.
 
-    `tries` maps the counter of each undecided attempt to the operation's reply if that attempt took effect.
-    `epoch` is that of the last attempt.
+    The operation keeps, for the ballot counter of each undecided attempt, its reply if that attempt took
+    effect. `epoch` is that of the last attempt.
     """
 
     __slots__ = ("abandoned", "epoch", "operation", "request", "tries")
@@ -40,8 +41,8 @@ class PendingOperation:
 class Attempt:
     """A write that this node proposed and does not know to be chosen.
 
-    `parent` is the counter of this node's last change in the value that it built on, or 0. `clean` holds the
-    acceptors that never accepted it and never will.
+    `parent` is the ballot counter of this node's last change in the value that it built on, or 0. The attempt
+    also tracks the acceptors that never accepted it and never will.
     """
 
     __slots__ = ("clean", "parent")
@@ -54,9 +55,9 @@ class Attempt:
 class Slot(Timed):
     """The proposer's state for one key, which exists only while the key has work to do.
 
-    `waiting` holds the operations for the next round, and `running` those of the current round with their
-    replies. `tries` holds the undecided attempts by ballot counter. `collecting` marks a round that
-    replicates a tombstone to all acceptors. `losses` counts consecutive conflicts.
+    It holds the operations that wait for the next round, those of the current round with their replies, and
+    the undecided attempts by ballot counter. It also counts consecutive conflicts, and marks a round that
+    replicates a tombstone to all acceptors.
     """
 
     __slots__ = (
@@ -94,8 +95,10 @@ class Slot(Timed):
         self.resends = 0
 
     def lineage(self, mark: int) -> list[int]:
-        """Return the undecided attempts, newest first, included in a value that we last changed in ballot
-        `mark`.
+        """Return the ballot counters of our undecided attempts that a register's value includes, newest
+        first.
+
+        `mark` is the counter of the ballot in which this node last changed that value.
         """
         found = []
         while mark in self.tries:

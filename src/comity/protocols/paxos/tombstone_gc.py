@@ -85,7 +85,9 @@ class TombstoneCollector:
             self.common.timers.arm(self.collect_timer, now_ns + delay_ns)
 
     def due(self, now_ns: int) -> Iterator[bytes]:
-        """Dequeue and yield the keys whose delay has expired, as many as the collection window allows."""
+        """Dequeue and yield the keys whose tombstones are due for collection, within the limit on concurrent
+        collections.
+        """
         room = self.options.collect_window - len(self.collections)
         due = [key for key, due_ns in self.tombstones.items() if due_ns <= now_ns][: max(room, 0)]
         for key in due:
@@ -148,7 +150,9 @@ class TombstoneCollector:
         self.begin_step(now_ns, collection, Release(key, ballot))
 
     def begin_step(self, now_ns: int, collection: Collection, item: Release | Erase) -> None:
-        """Start the next step by sending `item` to all replicas, which must all agree."""
+        """Start the next step of a tombstone's collection by sending `item` to all replicas, which must all
+        agree.
+        """
         collection.item = item
         collection.answered = {}
         collection.resends = 0

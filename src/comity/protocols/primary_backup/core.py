@@ -160,7 +160,7 @@ class PrimaryBackupCore(LoggedCore):
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has work to do or effects to return."""
+        """Whether there are effects to return, or work to do at the end of the turn."""
         if self.role is PRIMARY:
             if self.followers.pending:
                 return True
@@ -209,9 +209,7 @@ class PrimaryBackupCore(LoggedCore):
         return True
 
     def on_fenced(self, now_ns: int, sender: NodeId, message: Fenced) -> None:
-        """Drop a `Fenced` message of the current epoch. `admits` has already handled those of other
-        epochs.
-        """
+        """Drop a `Fenced` message of the current epoch. Those of other epochs never reach this handler."""
         self.drop(sender, message, "fenced in the epoch in force")
 
     def supersede(self, now_ns: int, sender: NodeId, epoch: int) -> None:
@@ -508,7 +506,9 @@ class PrimaryBackupCore(LoggedCore):
         self.rounds.confirm(self.confirmed_round())
 
     def confirmed_round(self) -> int:
-        """Return the latest round that every required backup has acknowledged."""
+        """Return the number of the latest heartbeat round that every backup required for commits has
+        acknowledged.
+        """
         return min((peer.round for peer in self.joining.required), default=self.rounds.round)
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
@@ -608,7 +608,9 @@ class PrimaryBackupCore(LoggedCore):
                 self.acknowledgement_due = True
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """Record that the host has staged a snapshot chunk, and resume the transfer if it was paused."""
+        """Record that the node has stored a received snapshot chunk, and resume the transfer if it was
+        paused.
+        """
         following = self.role not in {OUTSIDE, PRIMARY}
         self.incoming.staged(self.view_state.term, self.view_state.primary if following else 0)
 

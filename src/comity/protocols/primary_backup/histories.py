@@ -1,8 +1,8 @@
 """A backup's handling of entries and snapshots, including divergence from the primary.
 
 In async mode, a replica may have applied entries that the new primary lacks. It then needs a snapshot,
-possibly at a lower index than it has applied. The last chunk goes to the host only after a `Replacing` record
-is durable. Otherwise a crash would leave a state machine behind the start of the log, which looks like a lost
+possibly at a lower index than it has applied. The last chunk is installed only after a `Replacing` record is
+durable. Otherwise a crash would leave a state machine behind the start of the log, which looks like a lost
 disk.
 """
 
@@ -119,7 +119,10 @@ class IncomingHistory(IncomingSnapshot):
         return message.index > (log.commit if self.sync else log.matched)
 
     def install(self, arriving: PartialSnapshot, last: SnapshotChunk) -> None:
-        """Queue the last chunk until the view, and any `Replacing` record, are durable."""
+        """Hold back the snapshot's last chunk until the view is durable.
+
+        If the snapshot may roll back applied entries, a `Replacing` WAL record must be durable first too.
+        """
         log, disk = self.log, self.disk
         # In async mode, applied entries that were never matched may have diverged. Compacted ones can no
         # longer be compared, so assume that they have.
@@ -133,7 +136,9 @@ class IncomingHistory(IncomingSnapshot):
         self.release()
 
     def release(self) -> None:
-        """Hand the last chunk to the host if the records that it waits for are durable."""
+        """Pass the snapshot's last chunk to the node for installation, if the WAL records that it waits for
+        are durable.
+        """
         if self.last is not None and self.disk.synced >= self.records_before_last_chunk:
             self.disk.effects.snapshot.append(self.last)
             self.last = None

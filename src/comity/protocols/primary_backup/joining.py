@@ -10,7 +10,9 @@ from comity.replica.logged import REPLICATE, Progress, Replicator
 
 
 class Joining:
-    """The backups that a primary requires, and the joining nodes that it has declared caught up."""
+    """A primary's record of the backups that commits wait for, and of the joining nodes that it has declared
+    caught up.
+    """
 
     def __init__(
         self, options: PrimaryBackupOptions, adopted: ViewState, followers: Replicator, losses: LossTracker
@@ -18,8 +20,8 @@ class Joining:
         self.options, self.view_state, self.followers, self.losses = options, adopted, followers, losses
         self.log = followers.log
         self.required: tuple[Progress, ...] = ()
-        """The backups that sync commits wait for: the other members, and the joining nodes that were close
-        enough.
+        """The backups that sync commits wait for: the other members, and the joining nodes that have come
+        within `join_lag_entries` of the primary.
         """
         self.declared: tuple[NodeId, ...] = ()
         """The joining nodes reported as caught up in this view."""

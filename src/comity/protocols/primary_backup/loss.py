@@ -22,17 +22,23 @@ class LossTracker:
     def begin(self) -> None:
         """Reset for a new term, treating the whole log as unreplicated until backups acknowledge it."""
         self.secured = 0
-        """The index that is durable on the best backup or on all backups, depending on `loss_counts`."""
+        """The highest log index that is durable on the most up-to-date backup or on all backups, depending on
+        the `loss_counts` option.
+        """
         self.unreplicated_bytes = payload_bytes(self.log.entries)
-        """The payload size of the entries after `secured`."""
+        """The total payload size of the entries that do not count as replicated yet."""
 
     def replicated_match(self, backups: tuple[Progress, ...]) -> int:
-        """Return the match index of the best backup or the worst, depending on `loss_counts`."""
+        """Return the highest or the lowest match index of `backups`, depending on the `loss_counts` option; 0
+        without backups.
+        """
         matches = [peer.match for peer in backups] or [0]
         return max(matches) if self.options.loss_counts == BEST else min(matches)
 
     def update(self, backups: tuple[Progress, ...]) -> None:
-        """Update the counts after a change in the backups or their match indexes."""
+        """Update the replicated index and the unreplicated bytes after a change in the backups or their match
+        indexes.
+        """
         best, log = self.replicated_match(backups), self.log
         if log.base <= self.secured < best:
             first = self.secured - log.base

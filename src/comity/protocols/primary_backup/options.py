@@ -41,7 +41,9 @@ class PrimaryBackupOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown
     """
     commit_notify_ns: int = 2 * MILLISECOND_NS
     join_lag_entries: int = 100
-    """The lag at which a joining replica starts to count for commits, so that it catches up under load."""
+    """The lag, in log entries, at which commits start to wait for a joining replica, so that it catches up
+    under load.
+    """
 
     def __post_init__(self) -> None:
         name = "primary-backup"

@@ -24,14 +24,18 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Replacing(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """The WAL record written before a snapshot at (index, reign) replaces diverged state."""
+    """The WAL record written before a snapshot replaces diverged state. The snapshot ends at `index`, in the
+    term `reign`.
+    """
 
     index: Natural
     reign: Natural
 
 
 class Replaced(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """The WAL record written after diverged state was replaced: the log restarts, empty, after `index`."""
+    """The WAL record written after diverged state was replaced: the log restarts, empty, after the entry at
+    `index` of the term `reign`.
+    """
 
     index: Natural
     reign: Natural

@@ -44,7 +44,7 @@ class ViewState:
         self.term = durable.reign
         """The primary's latest known term in this view."""
         self.counted = durable.counted
-        """Primary only: the joining nodes that count for commits until the epoch ends."""
+        """Primary only: the joining nodes that are required for commits until the epoch ends."""
         self.first_index = 0
         """Primary only: the index of the no-op that began this term."""
         self.set_view(durable.view)

@@ -84,8 +84,8 @@ class AntiEntropy:
         exposes a delayed `Agreed` from an earlier round or from before a restart.
         """
         self.settled = 0
-        """Highest view epoch for which this replica has finished rebalancing. Never above the
-        current epoch.
+        """The highest view epoch for which this replica has finished copying its keys to their new replicas.
+        Never above the current epoch.
         """
 
     # -- rebalancing after a view change
@@ -248,7 +248,9 @@ class AntiEntropy:
         self.push(now_ns, current)
 
     def push(self, now_ns: int, current: Round) -> None:
-        """Send the next batch of copies that the peer asked for, or advance if none is left."""
+        """Send the next batch of versioned values that the peer asked for, or continue the round if none is
+        left.
+        """
         if not current.wanted:
             self.advance(now_ns, current)
             return
@@ -294,8 +296,10 @@ class AntiEntropy:
             self.outbox.send_durable(sender, answer)
 
     def on_listing(self, now_ns: int, sender: NodeId, listing: Listing) -> None:
-        """Reply with our copies that are missing or different in the listing, and with the keys
-        that we need.
+        """Compare a peer's list of key digests with our data.
+
+        Reply with our versioned values that the peer lacks or holds differently, and with the keys that we
+        need from it.
         """
         if len(listing.keys) != len(listing.digests) or listing.last < listing.low:
             self.report.drop(sender, listing, "digests without keys")
@@ -339,7 +343,9 @@ class AntiEntropy:
             self.complete(sender, began_ns)
 
     def nonce_matches(self, proof: int, agreed: Agreed) -> bool:
-        """Return True if `agreed` echoes our nonce, so its round compared this incarnation's data."""
+        """Return True if `agreed` echoes our nonce `proof`, so its round ran against this process and not one
+        from before a restart.
+        """
         return proof == agreed.proof
 
     # -- both roles

@@ -115,8 +115,9 @@ class QuorumCore(RegisterCore):
         self.phases = Phases(options, self.report)
         self.repairs = Repairs(self.copies)
         self.local_replies: deque[tuple[int, int, bytes | None, bool]] = deque()
-        """This node's responses to its own phases: (turn, phase number, copy, is a query response). Like a
-        peer's response, each counts toward a quorum only after its turn is durable.
+        """This node's responses to its own queries and stores, as (turn number, phase number, encoded copy,
+        whether it answers a query). Like a peer's response, each counts toward a quorum only once that turn's
+        writes are durable.
         """
         self.last_turn_ns = 0
         self.handlers: dict[type, Handler] = {
@@ -224,8 +225,8 @@ class QuorumCore(RegisterCore):
         )
 
     def persisted(self, now_ns: int, writes: int) -> None:
-        """Record that the first `writes` turns are durable, and count the local responses that waited for
-        them.
+        """Record that the first `writes` write batches (one per turn) are durable, and count this node's own
+        responses that waited for them.
         """
         self.disk.persisted(writes)
         self.deliver_local_replies(now_ns)
@@ -365,7 +366,9 @@ class QuorumCore(RegisterCore):
         return turn <= self.disk.synced
 
     def deliver_local_replies(self, now_ns: int) -> None:
-        """Count this node's own responses toward their quorums, as far as their turns are durable."""
+        """Count this node's own responses toward their quorums, once the writes of the turn that produced
+        them are durable.
+        """
         while self.local_replies and self.is_turn_durable(self.local_replies[0][0]):
             _, number, cell, answer = self.local_replies.popleft()
             if answer:
@@ -485,7 +488,9 @@ class QuorumCore(RegisterCore):
         self.begin(now_ns, pending, Phase(self.stamps.next_number(), parts, None, values))
 
     def begin_write(self, now_ns: int, pending: PendingOperation, seen: Copy) -> None:
-        """Tag the new value and start storing it. From here on, a timeout leaves the outcome unknown."""
+        """Give the new value a version tag above that of `seen`, and start the store phase. From here on, a
+        timeout leaves the outcome unknown.
+        """
         stamp = self.stamp_after(pending, seen)
         pending.writing = True
         pending.token = max(pending.token, stamp)
@@ -738,7 +743,9 @@ class QuorumCore(RegisterCore):
         return [values[0] for _, _, values in decode_copy(cell).entries if values and values[0]]
 
     def trim(self, now_ns: int, key: bytes, remainder: Callable[[bytes], bytes | None]) -> None:
-        """Drop expired data from this replica's copy."""
+        """Drop the expired parts of the local values of `key`. `remainder` maps a value to its unexpired
+        part, or to None.
+        """
         self.copies.trim(now_ns, key, remainder)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:

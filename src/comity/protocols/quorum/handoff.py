@@ -20,14 +20,14 @@ from comity.replica import NEVER, NodeId
 
 
 class InflightCopy(msgspec.Struct, frozen=True, gc=False):
-    """A hint or stray copy that was sent and is not acknowledged yet."""
+    """A versioned value that was handed off to a peer and is not acknowledged yet."""
 
     sent_ns: int
     target: NodeId
     key: bytes
     cell: bytes
     hint: bool
-    """True for a hint, False for a stray."""
+    """True for a hint, False for a key that a view change assigned to other nodes (a stray)."""
 
 
 class Handoff:
@@ -44,7 +44,7 @@ class Handoff:
         """Suspected peers, each with the time when the suspicion began."""
         self.inflight_copies: dict[int, InflightCopy] = {}
         self.in_flight: dict[tuple[NodeId, bytes], int] = {}
-        """The request number of each entry in `inflight_copies`, by (target, key)."""
+        """The request number of each unacknowledged handoff, by (target node, key)."""
         self.heartbeat_deadline_ns = NEVER
 
     # -- failure detection
@@ -62,7 +62,9 @@ class Handoff:
             self.send_hints(now_ns, peer)
 
     def arm_heartbeat(self, now_ns: int) -> None:
-        """Start the heartbeat timer if there are suspected peers, hints or strays."""
+        """Start the heartbeat timer if there are suspected peers, hints, or local keys that now belong to
+        other nodes.
+        """
         if self.heartbeat_deadline_ns == NEVER and (
             self.suspected or self.hints.by_target or self.copies.strays
         ):
@@ -145,7 +147,7 @@ class Handoff:
                     room_bytes -= len(cell)
 
     def available_bytes(self) -> int:
-        """Return how many more bytes of copies may be in flight."""
+        """Return how many more bytes may be handed off before the limit on unacknowledged data is reached."""
         return self.options.sync_bytes - sum(
             [len(handover.cell) for handover in self.inflight_copies.values()]
         )

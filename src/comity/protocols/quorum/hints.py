@@ -126,7 +126,7 @@ class Hints:
         for target in list(self.by_target):
             for key, (expires_ms, _) in list(islice(self.by_target[target].items(), MAX_EXPIRED_PER_PASS)):
                 if expires_ms > now_ms:
-                    break  # The rest arrived later, or are in `_restored`.
+                    break  # The rest arrived later, or were recovered at startup.
                 self.drop(target, key)
                 self.report.count("hints_expired")
         for _ in range(MAX_EXPIRED_PER_PASS):

@@ -1,4 +1,4 @@
-"""A replica's stored copies, the Merkle trees over them, and validation of copies from peers."""
+"""A replica's versioned values (copies), the Merkle trees over them, and validation of copies from peers."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ class LocalStore:
         self.resolver = resolver_of(options.conflicts, options.max_siblings)
         self.forest = Forest(options.merkle_depth)
         self.build_cursor = 0
-        """Keys that hash below this value are in the Merkle trees. Above `LAST_POSITION` once the build is
-        done.
+        """Keys that hash below this value are in the Merkle trees. Once the trees are built, it is above
+        every hash.
         """
         self.build_deadline_ns = NEVER
         self.strays: dict[bytes, dict[NodeId, None]] = {}
@@ -182,7 +182,9 @@ class LocalStore:
         return self.build_cursor > LAST_POSITION
 
     def begin_building(self, now_ns: int) -> None:
-        """Start rebuilding the Merkle trees and the stray index, after a restart or a view change."""
+        """Start rebuilding the Merkle trees and the index of keys that belong to other nodes, after a restart
+        or a view change.
+        """
         self.forest = Forest(self.options.merkle_depth)
         self.build_cursor = 0
         self.strays = {}

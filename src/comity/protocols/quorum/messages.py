@@ -19,8 +19,9 @@ MAX_ITEMS = 1 << 17
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A query for the receiver's copy of `key`, in phase `number`. Unless `values` is set, the tags
-    suffice.
+    """A query for the receiver's versioned value of `key`, as part of the coordinator's phase `number`.
+
+    Unless `values` is set, the response needs only the version tags.
     """
 
     number: Natural
@@ -29,9 +30,10 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Store(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request to merge a copy. Acknowledged with `number` after fsync, unless `number` is 0.
+    """A request to merge the encoded versioned value `cell` into the receiver's copy of `key`.
 
-    A nonzero `hint` makes the receiver a fallback node, which keeps the copy for the replica with that ID.
+    It is acknowledged with `number` after fsync, unless `number` is 0. A nonzero `hint` makes the receiver a
+    fallback node, which keeps the copy for the replica with that ID.
     """
 
     number: Natural
@@ -41,7 +43,9 @@ class Store(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to an `Ask`: the encoded copy, or None if the key is absent."""
+    """The response to the `Ask` with this `number`. `cell` is the encoded versioned value, or None if the key
+    is absent.
+    """
 
     number: Natural
     cell: bytes | None
@@ -129,7 +133,9 @@ class Missing(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class Push(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Anti-entropy request: the copies that `Missing.wanted` asked for."""
+    """Anti-entropy request: the encoded versioned values (`cells`) of the keys that the peer asked for in
+    `Missing`.
+    """
 
     epoch: Natural
     round: Natural

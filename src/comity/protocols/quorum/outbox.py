@@ -22,8 +22,8 @@ class PeerBatch:
         self.stored: list[int] = []
 
     def split(self, max_bytes: int) -> list[PeerBatch]:
-        """Split the batch into parts with at most `max_bytes` of copies. A larger copy gets a part
-        to itself.
+        """Split the batch into parts that each carry at most `max_bytes` of encoded values. A larger value
+        gets a part to itself.
         """
         size = sum([len(store.cell) for store in self.stores])
         size += sum([len(answer.cell) for answer in self.answers if answer.cell is not None])

@@ -13,7 +13,9 @@ from comity.replica import NEVER, KeyOperation, NodeId, RequestId
 from comity.replica.registers import Report
 
 BYTES_PER_EXTRA_TIMEOUT = 4 << 20
-"""A store phase waits one more `retry_ns` before retransmitting for each multiple of this size."""
+"""A store phase waits one more `retry_ns` before retransmitting for each multiple of this size in the value
+being stored.
+"""
 
 
 class RequiredQuorum(msgspec.Struct):

@@ -28,11 +28,11 @@ class TimestampAllocator:
         self.disk = disk
         self.ceiling = self.recover_ceiling()
         self.ceiling_turn = 0
-        """The turn that wrote the current ceiling."""
+        """The number of the turn that wrote the current upper bound on timestamps to disk."""
         self.last = self.ceiling
         self.max_wall_ns = self.ceiling
-        """The highest local wall-clock reading, or the recovered ceiling. Peers' timestamps do not
-        raise it.
+        """The highest local wall-clock reading, or the upper bound on timestamps recovered at startup. Peers'
+        timestamps do not raise it.
         """
         self.number = 0
         """The last ID given to a phase, round or handoff. IDs are unique on this node, even across
@@ -40,7 +40,9 @@ class TimestampAllocator:
         """
 
     def recover_ceiling(self) -> int:
-        """Read the persisted ceiling, which bounds every timestamp allocated before the restart."""
+        """Read the persisted upper bound on the timestamps allocated before the restart, or 0 if there is
+        none.
+        """
         return int.from_bytes(self.disk.cells.get(CLOCK_CELL) or b"", "big")
 
     def next(self, after: int = 0) -> int:
@@ -58,9 +60,9 @@ class TimestampAllocator:
         return stamp
 
     def begin_numbering(self) -> None:
-        """Start the ID sequence at a fresh timestamp.
+        """Start the sequence of phase, round and handoff IDs at a fresh timestamp.
 
-        IDs are used more slowly than one per nanosecond, so the sequences of different incarnations cannot
+        IDs are used more slowly than one per nanosecond, so the sequences before and after a restart cannot
         overlap.
         """
         self.number = self.next()
@@ -71,7 +73,9 @@ class TimestampAllocator:
         return self.number
 
     def durable(self) -> bool:
-        """Return True if the ceiling is durable, so that allocated timestamps may be sent to peers."""
+        """Return True if the upper bound on timestamps is durable, so that the allocated ones may be sent to
+        peers.
+        """
         return self.ceiling_turn <= self.disk.synced
 
     def plausible(self, stamp: int) -> bool:

@@ -179,7 +179,7 @@ class Siblings(Resolver):
         return self.bounded(Copy(mine.sync(VersionSet(theirs.entries)).entries))
 
     def bounded(self, copy: Copy) -> Copy:
-        """Drop the oldest siblings beyond `limit` values or `MAX_SIBLING_BYTES`.
+        """Drop the oldest siblings that exceed the limit on their number or `MAX_SIBLING_BYTES`.
 
         Their tags stay in the causal context, so other replicas drop them too.
         """

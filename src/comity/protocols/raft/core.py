@@ -174,7 +174,7 @@ class RaftCore(LoggedCore):
 
     @property
     def busy(self) -> bool:
-        """Whether `take` has work to do or effects to return."""
+        """Whether there are effects to return, or work to do at the end of the turn."""
         if self.elections.role is LEADER:
             if self.followers.pending:
                 return True
@@ -590,7 +590,9 @@ class RaftCore(LoggedCore):
                 self.incoming.stage(now_ns, sender, message)
 
     def snapshot_staged(self, now_ns: int) -> None:
-        """Record that the host has staged a snapshot chunk, and resume the transfer if it was paused."""
+        """Record that the node has stored a received snapshot chunk, and resume the transfer if it was
+        paused.
+        """
         self.incoming.staged(self.elections.term, self.elections.leader)
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:

@@ -14,7 +14,9 @@ class RaftOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     """
     election_max_ns: int = 1000 * MILLISECOND_NS
     campaign_ns: int = 50 * MILLISECOND_NS
-    """The initial delay before a campaign is retried. It doubles per attempt, up to `election_ns`."""
+    """The initial minimum delay before a failed election is retried. It doubles per attempt, up to
+    `election_ns`, and the actual delay is random between it and twice as much.
+    """
     bootstrap_ns: int = 20 * MILLISECOND_NS
     """The delay before the lowest-numbered voter of a new group campaigns."""
     hint_min_ns: int = 10 * MILLISECOND_NS

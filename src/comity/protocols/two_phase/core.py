@@ -73,7 +73,9 @@ class CommitProtocol:
         self._unfinished_numbers: dict[int, None] = {}
         """The numbers of this node's unfinished transactions, in ascending order."""
         self._floor_sent: dict[int, int] = {}
-        """For each participant, the last value of `floor` that it was sent."""
+        """For each participant, the number up to which it was last told that our transactions have
+        finished.
+        """
         self._floor_deadline_ns = NEVER
         self._retry_deadline_ns = NEVER
         """A lower bound on the time of the next retry."""
@@ -102,8 +104,10 @@ class CommitProtocol:
             self._decide(name, txn, committed)
 
     def time_out(self, name: Name) -> None:
-        """Time out the prepare phase: queue requests that make the participants vote no unless they have
-        voted.
+        """Time out the prepare phase of a transaction: ask each participant whose vote is missing for that
+        vote.
+
+        A participant that has not voted yet must then vote no.
         """
         txn = self.transactions.get(name)
         if txn is not None and txn.committed is None and txn.step is Step.PREPARE:
@@ -170,8 +174,8 @@ class CommitProtocol:
         return min(self._floor_deadline_ns, self._retry_deadline_ns)
 
     def on_timer(self, now_ns: int) -> None:
-        """Queue the retries that are due, and tell participants which transactions have finished since last
-        told.
+        """Queue the retries that are due, and tell participants about the transactions that have finished
+        since their last notice.
         """
         if now_ns >= self._retry_deadline_ns:
             for name, txn in self.transactions.items():
@@ -196,7 +200,7 @@ class CommitProtocol:
 
     @property
     def floor(self) -> int:
-        """The number up to which all of this node's transactions have finished."""
+        """The sequence number up to which all transactions that this node began have finished."""
         return next(iter(self._unfinished_numbers), self._number + 1) - 1
 
     def _request(self, name: Name, txn: TxnState, participant: int) -> Request:
