@@ -64,7 +64,6 @@ class Space(NamedTuple):
         """Raise `Fenced` if the backend's stored epoch `fence` is above the caller's, or `Rejected` if it is
         None because the space does not exist.
         """
-        # The backend has no fencing epoch for this space.
         if fence is None:
             raise Rejected(
                 "the keyspace's data is missing; check whether the backend was emptied or the URL "
