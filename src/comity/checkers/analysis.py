@@ -19,7 +19,7 @@ from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Limits, Report, Status, Verdict
 
 DEFAULT_SEQUENTIAL_STATES = 1_000
-"""State limit of the sequential-consistency search when the caller named no models."""
+"""The limit on cached states in the sequential-consistency search when the caller named no models."""
 MAX_STALENESS_OPERATIONS = 300_000
 """Longest non-linearizable history for which staleness is measured; measuring costs as much as the check."""
 KNOWN_MODELS = (*MODELS, *ON_REQUEST)
@@ -122,6 +122,8 @@ def analyse(
 
 
 class _Analysis:
+    """One run of all the requested checkers on a history, under a shared deadline."""
+
     def __init__(
         self,
         history: History,

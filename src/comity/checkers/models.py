@@ -117,8 +117,8 @@ def weaker_than(model: str) -> frozenset[str]:
 
 
 def strongest(models: Mapping[str, Status]) -> list[str]:
-    """Return the valid models that no other valid model implies, in the order of `MODELS` and
-    `ON_REQUEST`.
+    """Return the valid models that no other valid model implies, in the order of `MODELS`, followed by
+    regular and safe.
     """
     valid = [name for name in (*MODELS, *ON_REQUEST) if models.get(name) is Status.VALID]
     implied = {weaker for name in valid for weaker in weaker_than(name) - {name}}

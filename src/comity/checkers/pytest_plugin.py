@@ -1,11 +1,12 @@
-"""A pytest plugin: what a test's clients did is recorded, and checked when the test has passed.
+"""A pytest plugin that records the operations of a test's clients, and checks the history once the test has
+passed.
 
     @pytest.mark.comity(type="register", model="linearizable")
     def test_readers_see_the_latest_write(comity_history):
         store = comity_history.wrap(connect(), {"get": Method("read"), "set": Method("write", 0, 1)})
         ...
 
-With `--comity-save DIR` the history of a test that fails is saved, with a page about it beside.
+With `--comity-save DIR`, a history that fails the check is saved in DIR together with an HTML report.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     time_ns: int | None = 60_000_000_000
     """Time limit for the whole check, or None for no limit."""
     states: int = 5_000_000
-    """Maximum number of cached configurations in each search."""
+    """The maximum number of dead-end search states that each search may cache."""
     memory_bytes: int = 1 << 30
     """The maximum estimated memory for the states that the search has visited."""
     clock_ns: Callable[[], int] = time.monotonic_ns
@@ -75,7 +75,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     reduced, if possible, to a few operations that fail on their own.
     """
     smallest: bool = True
-    """False if a limit was reached before the witness was shown to be minimal. It still is a violation."""
+    """Whether the witness is known to be minimal. False if a limit was reached first, or if the key is only
+    listed, without a witness. The verdict is a violation either way.
+    """
     linearization: tuple[Operation, ...] = ()
     """The longest valid partial order of the witness."""
     stuck: tuple[Operation, ...] = ()

@@ -114,7 +114,9 @@ class Core(abc.ABC):
         """Handle expired timers. Called at or after `deadline_ns`; an early call is harmless."""
 
     def take(self, now_ns: int) -> Effects:
-        """Finish this turn and return its effects, leaving `effects` empty."""
+        """Return the effects produced since the last call, and leave `effects` empty. Called at the end of an
+        event-loop iteration.
+        """
         taken, self.effects = self.effects, Effects()
         return taken
 
@@ -202,7 +204,9 @@ class Core(abc.ABC):
         """Handle a message from `sender`. Invalid messages are counted, logged and dropped, never raised."""
 
     def awaited(self, now_ns: int, peer: NodeId) -> None:
-        """Note that clients of `peer` are waiting, so the leader should notify it of commits promptly."""
+        """Note that clients of node `peer` are waiting for a commit, so the leader should send it new commit
+        indexes promptly.
+        """
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
         """Handle a hint, possibly wrong, that `peer` has exited: its port refuses connections."""
@@ -214,7 +218,9 @@ class Core(abc.ABC):
 
     @abc.abstractmethod
     def persisted(self, now_ns: int, records: int) -> None:
-        """Note that the first `records` records written since `start` are durable."""
+        """Note that the first `records` WAL records that this replica has written since `start` are
+        durable.
+        """
 
     @abc.abstractmethod
     def compact(self, now_ns: int, index: int) -> None:
@@ -226,7 +232,8 @@ class Core(abc.ABC):
 
     @abc.abstractmethod
     def checkpoint(self) -> Sequence[Record]:
-        """Return the records that start a new WAL segment: the hard state and the compaction point.
+        """Return the records that start a new WAL segment: the hard state (such as term and vote) and the
+        compaction point.
 
         They have index 0, and let older segments be deleted once their entries are compacted.
         """

@@ -1,7 +1,8 @@
-"""The outputs of a core, and the ordering rules that the host must follow when it executes them.
+"""The outputs of a core (a replica's state machine), and the ordering rules that the host (the node that runs
+the core) must follow when it executes them.
 
 A core does no I/O. Any call may add to its effects, which the host collects with `Core.take` at the end of
-each turn. Each list of effects has its own rule:
+each turn (event-loop iteration). Each list of effects has its own rule:
 
 - `send`: messages that may be sent at once, without waiting for the disk.
 - `write`: WAL records, made durable in order and then reported through `Core.persisted`.
@@ -26,7 +27,9 @@ NodeId = int
 """A node's ID within its cluster: 1 or more, and never reused for a different disk."""
 
 RequestId = int
-"""A request ID chosen by the host, unique within one core and process start."""
+"""The ID that the node gives a request to a replica. It is unique for that replica until the process
+restarts.
+"""
 
 
 class EntryKind(enum.IntEnum):
@@ -185,7 +188,7 @@ class SnapshotWrite(msgspec.Struct, frozen=True):
 
 
 class Effects:
-    """The outputs of a core during one turn, like etcd's `Ready`."""
+    """The outputs of a replica's state machine during one event-loop iteration, like etcd's `Ready`."""
 
     __slots__ = ("_call", "apply", "reply", "send", "send_durable", "snapshot", "write")
 

@@ -1,4 +1,4 @@
-"""Exceptions raised by replication cores."""
+"""Exceptions raised by replication cores, the state machines that implement a protocol on one replica."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class InvariantBroken(ReplicaError):
 class Contradiction(InvariantBroken):
     """A peer's message that conflicts with entries committed on this replica.
 
-    Either side may be wrong. The message changed no state, so the host drops it and continues.
+    Either side may be wrong. The message changed no state, so the node drops it and continues.
     """
 
 

@@ -65,7 +65,8 @@ class Cells(Protocol):
 
     @property
     def full(self) -> bool:
-        """Whether this event-loop turn has used up its budget of bytes read and written.
+        """Whether the current event-loop iteration has reached its limit on bytes read from and written to
+        this storage.
 
         Work that can be deferred or retried should then wait: even a small message can touch large values.
         """
@@ -165,7 +166,9 @@ class KeyedCore(abc.ABC):
         """Handle expired timers. Called at or after `deadline_ns`; an early call is harmless."""
 
     def take(self, now_ns: int) -> Effects:
-        """Finish this turn and return its effects, leaving `effects` empty."""
+        """Return the effects produced since the last call, and leave `effects` empty. Called at the end of an
+        event-loop iteration.
+        """
         taken, self.effects = self.effects, Effects()
         return taken
 
@@ -194,15 +197,16 @@ class KeyedCore(abc.ABC):
 
     @abc.abstractmethod
     def persisted(self, now_ns: int, writes: int) -> None:
-        """Note that the first `writes` writes since `start` are durable. All puts of one event-loop turn
-        count as one write.
+        """Note that the first `writes` storage writes since `start` are durable. All calls of `Cells.put` in
+        one event-loop iteration count as one write.
         """
 
     @abc.abstractmethod
     def client_value(self, cell: bytes) -> bytes | None:
-        """Extract the client's value from a stored cell, or return None for a tombstone.
+        """Extract the client's value from `cell`, the bytes that the protocol stores for a key, or return
+        None for a tombstone.
 
-        The host uses this for key listings and digests of the local replica.
+        The node uses this for key listings and digests of the local replica.
         """
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
@@ -211,8 +215,8 @@ class KeyedCore(abc.ABC):
 
     @property
     def settled(self) -> int:
-        """The highest epoch whose data handoff is complete, so that this replica no longer needs the view
-        before it.
+        """The epoch of the latest view for which data handoff is complete, so that this replica no longer
+        needs the view before it.
         """
         return 0
 
@@ -234,10 +238,11 @@ class KeyedProtocol(msgspec.Struct, frozen=True, kw_only=True):
     """The descriptor that registers a per-key replication protocol, exported as its module's `PROTOCOL`.
 
     - `semantics`: "register" or "lattice", the kind of semantics that `build` expects.
-    - `build`: creates a core from (context, options, cells, semantics).
+    - `build`: creates a core from (context, options, storage, semantics).
     - `atomic`: whether several commands on one key may be combined into one operation.
-    - `majority_settles`: whether a view change completes once a majority of the outgoing nodes have settled,
-      instead of all. The core must then reject every message of an earlier epoch.
+    - `majority_settles`: whether a view change completes once a majority of the outgoing nodes, instead of
+      all, report that data handoff is complete (`KeyedCore.settled`). The core must then reject every message
+      of an earlier epoch.
     - `promise`: returns the guarantees for (options, number of replicas).
     """
 

@@ -34,9 +34,13 @@ class SimProfile(msgspec.Struct, frozen=True, kw_only=True):
     options: dict[str, Any] = {}
     """Options of the protocol."""
     bounds: dict[str, Any] = {}
-    """Further protocol options that bound data loss, so that the checker can verify the bound."""
+    """Further protocol options that limit how many acknowledged writes may be lost. The simulator checks that
+    the limit holds.
+    """
     registers: Weights = ()
-    """The operation mix on single keys. If empty, a log-based protocol gets its full workload."""
+    """The operation mix of the workload on single keys. If empty, a log-based protocol gets the full workload
+    of the simulator.
+    """
     counters: bool | None = None
     """Whether the workload includes INCR and APPEND. None includes them if the protocol supports them."""
     levels: tuple[str, ...] = ()
@@ -56,7 +60,9 @@ class SimProfile(msgspec.Struct, frozen=True, kw_only=True):
     removals: bool = False
     """Whether counters are deleted during increments. Such counters are checked only for convergence."""
     kin: tuple[str, ...] = ()
-    """The protocols to which the keyspace may migrate during a run. All must give the checked guarantees."""
+    """The names of the protocols to which the keyspace may migrate during a run. Each must provide the
+    guarantees that the run checks.
+    """
     transactions: bool = False
     """Whether clients run transactions that span this keyspace and others."""
     moves: float = 0.0

@@ -1,4 +1,4 @@
-"""Optional abilities of a `KeyedCore`, which the host uses to list keys and to reclaim expired ones."""
+"""Optional interfaces of a `KeyedCore`, which the node uses to list keys and to reclaim expired ones."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from comity.replica.effects import NodeId
 
 @runtime_checkable
 class VersionedCore(Protocol):
-    """A core whose replicas may each lack acknowledged writes, and whose cells have ordered versions."""
+    """A replication core whose replicas may each lack acknowledged writes, and whose stored values have
+    ordered versions.
+    """
 
     @property
     def listable(self) -> bool:
@@ -27,18 +29,24 @@ class VersionedCore(Protocol):
 
 @runtime_checkable
 class TrimmingCore(Protocol):
-    """A core in which each replica drops expired data from its own cells."""
+    """A replication core in which each replica drops expired data from its own storage."""
 
     def values(self, cell: bytes) -> list[bytes]:
-        """Return all client values in a stored cell. There can be several if the keyspace keeps siblings."""
+        """Return all client values in `cell`, the bytes stored for one key. There can be several if the
+        keyspace keeps concurrent versions (siblings).
+        """
 
     def trim(self, now_ns: int, key: bytes, remainder: Callable[[bytes], bytes | None]) -> None:
-        """Replace each value of a key by its unexpired remainder, and keep its version."""
+        """Replace each value of `key` by its unexpired part, which `remainder` computes, without changing its
+        version.
+        """
 
 
 @runtime_checkable
 class StabilityCore(Protocol):
-    """A core that tracks causal stability."""
+    """A replication core that tracks causal stability: whether a write concurrent with a given one can still
+    arrive.
+    """
 
     def is_stable(self, token: bytes) -> bool:
         """Return True if every replica has the writes that a session token covers, and this one has all

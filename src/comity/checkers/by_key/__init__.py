@@ -122,7 +122,9 @@ class ByKey:
             yield batch
 
     def _divide_into_parts(self, spill: SpillFile, batches: Iterable[list[Operation]]) -> None:
-        """Partition the operations into parts that leave at least a quarter of the memory to the search."""
+        """Partition the operations by key into worker tasks, each small enough to leave at least a quarter of
+        the memory limit to the search.
+        """
         max_bytes = self.limits.memory_bytes * 3 // 4
         room = 0
         for bucket in spill.partition(self._count_outcomes(batches), max_bytes):
@@ -158,8 +160,8 @@ class ByKey:
         return replace(self.limits, memory_bytes=self.limits.memory_bytes - taken)
 
     def _decide(self, spill: SpillFile, workers: Workers | None, notify: Notify, progress: Progress) -> None:
-        """Check all parts in rounds with growing state limits, as `decide_all` does, so that a hard key does
-        not delay finding an easy violation in another part.
+        """Run all worker tasks in rounds with growing limits on cached search states, as `decide_all` does,
+        so that a hard key does not delay finding an easy violation in another task.
         """
         sizes = [sum(bucket.operations for bucket in part) for part in self._parts]
         waiting = list(range(len(sizes)))

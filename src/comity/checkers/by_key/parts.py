@@ -45,7 +45,7 @@ class Finding(NamedTuple):
     undecided key.
     """
     states: int = 0
-    """The state limit under which the violation was found."""
+    """The limit on cached search states under which the violation was found."""
 
 
 class Tally(msgspec.Struct):
@@ -65,7 +65,9 @@ class Tally(msgspec.Struct):
 
 
 class PartResult(NamedTuple):
-    """The result of checking one part: `hard` has the keys that hit the state limit, `settled` the rest."""
+    """The result of checking one worker task: `hard` tallies the keys that hit the limit on cached search
+    states, and `settled` the other keys.
+    """
 
     number: int
     settled: Tally
@@ -86,8 +88,8 @@ def objects_in(
 
 
 def decide_part(part: Part) -> PartResult | UnsuitableHistory:
-    """Check one part. `UnsuitableHistory` is returned, not raised, so that it is not taken for a worker
-    failure.
+    """Check the keys of one worker task for linearizability. `UnsuitableHistory` is returned, not raised, so
+    that it is not taken for a worker failure.
     """
     try:
         return _decide(part)

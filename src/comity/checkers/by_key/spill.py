@@ -23,10 +23,7 @@ MEMORY_EXPANSION = 10
 
 
 class Bucket:
-    """The file extents that hold the operations of some keys.
-
-    `key` is one of these keys, and `mixed` is True if there are others.
-    """
+    """The file extents that hold the operations of one or more keys. `key` is the first key added."""
 
     def __init__(self, key: Hashable) -> None:
         self.key = key

@@ -66,7 +66,9 @@ ANYTHING: Final = Anything.ANYTHING
 
 
 class Use(NamedTuple):
-    """An operation's precondition and possible effects, used to prune the search."""
+    """The state that an operation requires and the states that it can produce, used to prune the
+    linearizability search.
+    """
 
     needs: Any
     """The only state in which the operation is legal, or `ANYTHING` if there may be several."""
@@ -166,18 +168,20 @@ class DataType(abc.ABC):
         return set()
 
     def goals(self, required: Sequence[Operation], optional: Sequence[Operation]) -> list[Goal | None] | None:
-        """Return pruning predicates that say when an indeterminate (`optional`) operation is worth trying.
+        """Return predicates with which the linearizability search decides whether an indeterminate
+        (`optional`) operation is worth trying.
 
-        The list has one entry per `required` operation. Its predicate may return False for a state only if
-        the operation is illegal in that state and in every state reachable from it through optional
-        operations that do not overwrite the whole state. The entry is None if the operation is legal in every
-        state and always produces the same one. Return None instead of a list to disable this pruning.
+        The list has one entry per `required` operation, that is, one with a known outcome. Its predicate may
+        return False for a state only if the operation is illegal in that state and in every state reachable
+        from it through optional operations that do not overwrite the whole state. The entry is None if the
+        operation is legal in every state and always produces the same one. Return None instead of a list to
+        disable this pruning.
         """
         return None
 
     def use(self, operation: Operation) -> Use | None:
-        """Return the operation's precondition and possible effects, or None to search without that
-        pruning.
+        """Return the state that the operation requires and the states that it can produce, or None to search
+        without lookahead pruning.
         """
         return None
 

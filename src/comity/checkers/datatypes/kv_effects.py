@@ -89,9 +89,10 @@ def _is_number(state: Any) -> bool:
 
 
 def goal_of(operation: Operation) -> Goal | None:
-    """Return the pruning predicate of a required operation; see `DataType.goals`.
+    """Return a predicate that is False for states from which the completed `operation` cannot become legal;
+    see `DataType.goals`.
 
-    Valid only if no optional operation maps a value to an unrelated one.
+    Valid only if no indeterminate operation maps a value to an unrelated one.
     """
     f, result = operation.f, operation.result
     if f in WRITES or f in DELETES:
@@ -154,7 +155,11 @@ def _is_integer_text(state: str) -> bool:
 
 
 class Observations(msgspec.Struct):
-    """Everything that the operations on one key may have observed about its values."""
+    """Everything that the operations on one key may have observed about its values.
+
+    `within_budget` is False if searching the observed strings for each indeterminate write would cost too
+    much. No write then counts as unobserved.
+    """
 
     values: dict[Any, int | float]
     """Maps each value that may have been observed to the last event index at which that can have happened."""
@@ -244,7 +249,7 @@ def _observes_only_whole_value(operation: Operation) -> bool:
     if is_error(operation.result):
         return False
     test = _OBSERVES_ONLY_WHOLE_VALUE.get(operation.f)
-    # Increments observe a number, which `Observations.numbers` accounts for.
+    # Increments observe a number, which `Observations.is_unobserved` accounts for separately.
     return operation.f in INCREMENTS or (test is not None and test(operation))
 
 

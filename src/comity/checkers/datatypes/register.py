@@ -189,8 +189,8 @@ def last_seen(operations: Sequence[Operation]) -> dict[Hashable, int | float]:
 
 
 def _origins(optional: Sequence[Operation]) -> Callable[[Any], frozenset[Any]]:
-    """Return a function that maps a value to itself plus all values that the optional cas operations can turn
-    into it.
+    """Return a function that maps a value to the set of itself and all values that the indeterminate
+    (`optional`) cas operations can turn into it.
     """
     sources: dict[Any, set[Any]] = {}
     for operation in optional:

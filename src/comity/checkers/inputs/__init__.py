@@ -97,7 +97,9 @@ class _PeekedStream:
         self.head = stream.read(SNIFF_BYTES)
         self._unread_head = self.head
         self.passed = 0
-        """Bytes of whole lines read after `head`, since the caller last reset this counter."""
+        """The bytes of the lines read after the one in which `head` ends, since the caller last reset this
+        counter.
+        """
 
     def readline(self, limit: int = -1) -> bytes:
         """Read one line, like `BinaryIO.readline`."""

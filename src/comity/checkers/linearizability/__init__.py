@@ -27,17 +27,23 @@ MODEL = "linearizable"
 DETAILED_VIOLATIONS = 3
 """Number of violated keys that get a minimal failing prefix and an explanation. The rest are only listed."""
 PREFIX_STATES = 100_000
-"""State budget for finding the shortest failing prefix, on top of the states that the original check used."""
+"""The limit on cached search states for finding the shortest failing prefix, on top of the states that the
+original check used.
+"""
 EXPLANATION_STATES = 100_000
-"""State budget for the search that explains a violation."""
+"""The limit on cached search states for the search that explains a violation."""
 NO_LOOKAHEAD_STATES = 2_000
-"""State budget for explaining a violation without lookahead pruning, which pinpoints the first illegal
-response.
+"""The limit on cached search states for explaining a violation without lookahead pruning. Such a search
+pinpoints the first illegal response.
 """
 LARGE_WITNESS = 2_000
-"""Witness size above which a register violation is explained with the zone algorithm instead of a search."""
+"""The number of operations in a failing prefix above which a register violation is explained with the zone
+algorithm (see `zones`) instead of a search.
+"""
 PROBE_STATES = 10_000
-"""State budget per prefix or subset probe when the full history was decided by type-specific rules."""
+"""The limit on cached search states for checking one prefix or subset of a history that a type-specific
+algorithm decided.
+"""
 _NO_HINTS: Mapping[int, Any] = {}
 
 __all__ = [
@@ -304,6 +310,7 @@ def unknown_verdict(
 
 
 def brief_violation(data_type: DataType, key: Any, operations: int) -> Verdict:
+    """Build the verdict for a non-linearizable key without a witness or a detailed explanation."""
     return Verdict(
         status=Status.VIOLATION,
         model=MODEL,

@@ -3,8 +3,7 @@
 A read of "abc" shows that "a" was written and then "b" and "c" were appended, with nothing in between. While
 that read is not yet linearized:
 
-- Once no remaining operation can start its string afresh, every step must keep the state a prefix of it
-  (`target`).
+- Once no remaining operation can start its string afresh, every step must keep the state a prefix of it.
 - An append that appears in the read fails anywhere else, unless another operation appends the same string.
 
 Also, while no remaining read can observe the state before it is overwritten (`is_unobservable`), an operation
@@ -49,9 +48,9 @@ def append_pruner_of(problem: Problem, lookahead: Lookahead) -> AppendPruner | N
 
 
 class AppendPruner:
-    """Prunes the search on one key, using the append orders that its reads reveal.
+    """Prunes the linearizability search on one key, using the append orders that its reads reveal.
 
-    `unseen[i]` is True if the string that operation i writes or appends is never read. `placeholder` is the
+    It marks each operation that writes or appends a string which is never read. `placeholder` is the
     canonical unobservable state: no read returns it or an extension of it.
     """
 
@@ -123,8 +122,8 @@ class AppendPruner:
         return None
 
     def is_dead_end(self, place: int, aim: str | None, state: Any) -> bool:
-        """Return True if the search must fail after the operation at `place` produces `state`. `aim` is the
-        result of `target` for the preceding state.
+        """Return True if the search must fail after the operation at `place` produces `state`. `aim`, if not
+        None, is a string that a remaining read needs and that only extending the preceding state can produce.
         """
         if aim is not None and not aim.startswith(state or ""):
             return True

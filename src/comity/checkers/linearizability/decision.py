@@ -1,4 +1,6 @@
-"""Decides each key with the cheapest applicable algorithm, and shares the budget among keys in rounds."""
+"""Decides whether each key is linearizable with the cheapest applicable algorithm. Keys that need a search
+are retried in rounds with growing limits on cached states.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +18,13 @@ from comity.checkers.linearizability.zones import has_order
 from comity.checkers.verdict import Limits
 
 FIRST_ROUND_STATES = 2_000
-"""State budget per key in the first round."""
+"""The limit on cached search states per key in the first round."""
 ROUND_GROWTH_FACTOR = 8
-"""Factor by which the state budget grows in each round."""
+"""The factor by which the limit on cached search states grows in each round."""
 STATES_AFTER_VIOLATION = 100
-"""State budget per key once another key is known to be violated. Many keys need no more."""
+"""The limit on cached search states per key once another key is known not to be linearizable. Many keys need
+no more.
+"""
 _NO_HINTS: Mapping[int, Any] = {}
 
 
@@ -34,7 +38,7 @@ class KeyResult(NamedTuple):
     part: Sequence[Operation] | None = None
     """The failing subset of the operations, if the key was decomposed into independent parts."""
     problem: Problem | None = None
-    """The problem of the first violated key, kept for its explanation."""
+    """The preprocessed history, set only for the first non-linearizable key and kept for its explanation."""
 
     @property
     def hit_state_limit(self) -> bool:
@@ -92,7 +96,9 @@ def _decide_parts(
 
 
 def decide_each(data_type: DataType, objects: Objects, limits: Limits) -> dict[Hashable, KeyResult]:
-    """Decide the keys one by one. After the first violation, the remaining keys get a minimal budget."""
+    """Decide for each key in turn whether it is linearizable. After the first violation, each remaining
+    search may cache at most `STATES_AFTER_VIOLATION` states.
+    """
     deadline_ns = None if limits.time_ns is None else limits.clock_ns() + limits.time_ns
     answers: dict[Hashable, KeyResult] = {}
     violated = False
@@ -110,7 +116,8 @@ def decide_each(data_type: DataType, objects: Objects, limits: Limits) -> dict[H
 def decide_all(
     data_type: DataType, objects: Objects, limits: Limits, each: DecideEach = decide_each
 ) -> dict[Hashable, KeyResult]:
-    """Decide all keys under one time limit, smallest first, in rounds with growing state budgets.
+    """Decide whether each key is linearizable, smallest first and under one time limit, in rounds with
+    growing limits on cached search states.
 
     A hard key therefore cannot starve the others. Stops after the first round that finds a violation.
     """
@@ -130,7 +137,7 @@ def decide_all(
 
 
 def rounds(states: int) -> Iterator[int]:
-    """Yield the per-key state budget of each round, ending with `states`."""
+    """Yield each round's limit on cached search states per key, ending with `states`."""
     share = FIRST_ROUND_STATES
     while share < states:
         yield share

@@ -1,4 +1,5 @@
-"""Shared by the queue and stack algorithms: each value is inserted once and removed at most once.
+"""Shared by the queue and stack algorithms: each value is inserted once (a put: enqueue or push) and removed
+at most once (a take: dequeue or pop).
 
 A value that is never removed is treated as removed after everything else. An indeterminate put took effect if
 its value was returned. Otherwise it can be dropped, along with any indeterminate take that might have removed
@@ -132,8 +133,8 @@ def each_span_has_gap(empty: Iterable[Span], occupied: Iterable[Span]) -> bool:
 
 
 def meets_deadlines(invoked: list[int], deadlines: Iterable[int]) -> bool:
-    """Return True if each deadline can be matched to a distinct take invoked before it. Both inputs are
-    sorted.
+    """Return True if each deadline can be matched to a distinct dequeue or pop invoked before it. `invoked`
+    has their invocation indices. Both inputs are sorted.
     """
     available = iter(invoked)
     return all(next(available, NEVER) < deadline for deadline in deadlines)

@@ -137,7 +137,8 @@ class Lookahead:
     def is_promising(self, state: Any) -> bool:
         """Return True if a remaining operation needs `state` or a string that starts with it.
 
-        This only orders the search, so it examines at most `MAX_PREFIX_SCAN` strings.
+        The result only affects the order in which the search tries operations, so at most `MAX_PREFIX_SCAN`
+        strings are examined.
         """
         if self._needed.get(state, 0):
             return True

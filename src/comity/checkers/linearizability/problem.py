@@ -29,7 +29,7 @@ class Problem(msgspec.Struct, frozen=True):
     returned: list[int]
     optional: list[Operation]
     """Indeterminate operations whose effect may have been observed, in invocation order. `optional_actions`
-    is parallel to it, and `groups` lists the positions of those with equal effects.
+    is parallel to it, and the field after that groups the positions of those with equal effects.
     """
     optional_actions: list[Action]
     groups: list[list[int]]

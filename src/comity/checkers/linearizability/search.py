@@ -2,15 +2,16 @@
 
 It is the backtracking algorithm of Jeannette Wing and Chun Gong, "Testing and Verifying Concurrent Objects",
 JPDC 1993, with the memoization of failed configurations (linearized set, state) from Gavin Lowe, "Testing for
-Linearizability", CCPE 2017. The remaining operations form a doubly linked list, so placing an operation in
-the order and undoing that take two assignments each.
+Linearizability", CCPE 2017. To place an operation is to append it to the linearization being built. The
+remaining operations form a doubly linked list, so placing one and undoing that take two assignments each.
+Operations with a known outcome are required, and indeterminate ones are optional.
 
 Further pruning rules, none of which loses a valid order:
 
 - A read-only operation is placed as soon as it is legal, without branching: it changes nothing, so any order
   that places it later can place it here.
-- Indeterminate operations are optional and tried last. Of those with equal effects, only the earliest invoked
-  is tried, because it can go wherever the others can.
+- Optional operations are tried last. Of those with equal effects, only the earliest invoked is tried, because
+  it can go wherever the others can.
 - After an optional operation, an operation that was legal before it too is skipped if it reaches the same
   state without the optional one, or with the two swapped. That alternative is also explored, and dominates.
   Two optional operations that commute are tried in one order only.
@@ -72,7 +73,12 @@ class SearchResult(msgspec.Struct, frozen=True):
 
 
 class _Frame(msgspec.Struct, gc=False):
-    """A search stack frame: a configuration, its undo information and its untried choices."""
+    """A search stack frame: a configuration (the linearized operations and the resulting state), its undo
+    information and its untried choices.
+
+    `horizon` is the earliest completion among the operations not yet linearized: only operations invoked
+    before it can come next. `depth` is the length of the partial linearization.
+    """
 
     state: Any
     low: int
@@ -103,6 +109,8 @@ def search(
 
 
 class _Search:
+    """One backtracking search for a linearization of the operations on one object."""
+
     def __init__(
         self, problem: Problem, limits: Limits, deadline_ns: int | None, furthest_from: int, ahead: bool
     ) -> None:
@@ -139,6 +147,7 @@ class _Search:
     # -- placing and undoing
 
     def place_required(self, place: int) -> None:
+        """Append the required operation at position `place` to the partial linearization."""
         left, after = self.preceding[place], self.following[place]
         self.following[left] = after
         self.preceding[after] = left
@@ -148,6 +157,7 @@ class _Search:
             self.lookahead.place_required(place)
 
     def undo_to(self, depth: int) -> None:
+        """Shorten the partial linearization to `depth` operations."""
         order, following, preceding, taken = self.order, self.following, self.preceding, self.used_per_group
         lookahead = self.lookahead
         while len(order) > depth:
@@ -242,8 +252,8 @@ class _Search:
         return _Frame(state, low, mask, used, horizon, depth, options, held > 0, before, last, window)
 
     def releases(self, held: int, place: int, state: Any) -> bool:
-        """Return True if the operation at `place` is the only one of the `held` remaining operations that
-        needs `state`, so that it may change the state.
+        """Return True if the operation at `place` may change `state` because it is the only remaining
+        operation that needs it. `held` is the number of remaining operations that do.
         """
         return held == 1 and self.lookahead is not None and self.lookahead.needs(place, state)
 
@@ -280,7 +290,9 @@ class _Search:
         return False
 
     def optional_options(self, frame: _Frame) -> list[tuple[int, Any]]:
-        """Return the optional operations worth trying from `frame`, as (-1 - group, next state)."""
+        """Return the indeterminate operations worth trying from `frame`, each as (-1 - the index of its group
+        of equal effects, next state).
+        """
         problem, taken, state = self.problem, self.used_per_group, frame.state
         options: list[tuple[int, Any]] = []
         helps: list[Goal] | None = None
@@ -319,9 +331,10 @@ class _Search:
         return options
 
     def open_goals(self, frame: _Frame) -> list[Goal]:
-        """Return the goals of the candidate operations that an optional operation could enable.
+        """Return the pruning predicates (`DataType.goals`) of the operations that could come next and that an
+        indeterminate operation could enable.
 
-        A candidate is skipped if it is already legal and its effect does not depend on the state.
+        An operation is skipped if it is already legal and its effect does not depend on the state.
         """
         assert self.goals is not None
         found: list[Goal] = []
@@ -466,7 +479,9 @@ def _cache_key(state: Any) -> Any:
 
 
 def _normalize(low: int, mask: int) -> tuple[int, int]:
-    """Normalize (low, mask) so that `low` is the lowest position not yet placed."""
+    """Normalize the set of linearized operations so that `low` is the lowest position not in it. Bit i of
+    `mask` stands for position `low + i`.
+    """
     if mask & 1:
         run = (~mask & (mask + 1)).bit_length() - 1
         return low + run, mask >> run

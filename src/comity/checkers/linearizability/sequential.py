@@ -35,6 +35,8 @@ class _TimeUp(Exception):
 
 
 class _Search:
+    """A backtracking search for a legal total order of all operations that respects program order."""
+
     def __init__(
         self, history: History, data_type: DataType, limits: Limits, deadline_ns: int | None
     ) -> None:

@@ -6,7 +6,7 @@ under inclusion, so each read need only be linked to the adds that distinguish i
 chain, which keeps the number of edges linear.
 
 Michael Emmi and Constantin Enea, "Sound, Complete, and Tractable Linearizability Monitoring for Concurrent
-Collections", POPL 2018, treat sets with per-element queries; `rules.parts_of` splits those by element.
+Collections", POPL 2018, treat sets with per-element queries; the module `rules` splits those by element.
 """
 
 from __future__ import annotations

@@ -99,7 +99,9 @@ def _clusters(problem: Problem, events: int) -> dict[Any, _Cluster] | int | None
 
 
 def _conflict(clusters: Collection[_Cluster]) -> tuple[_Cluster, _Cluster] | None:
-    """Return two clusters whose zones conflict, or None."""
+    """Return two clusters (each a write and its reads) whose zones are both forward and overlap, or of which
+    a backward one lies within a forward one. Return None if there are none.
+    """
     # An unread indeterminate write has no completion, so it imposes no constraint.
     bound = [cluster for cluster in clusters if cluster.first_return != NEVER]
     forward = [cluster for cluster in bound if cluster.first_return < cluster.last_invocation]

@@ -73,6 +73,8 @@ def measure_staleness(
 
 
 class _Check:
+    """One check of a register history against models weaker than linearizability."""
+
     def __init__(
         self, history: History, semantics: Semantics, limits: Limits, deadline_ns: int | None
     ) -> None:

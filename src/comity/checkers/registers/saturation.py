@@ -55,7 +55,8 @@ class Step(NamedTuple):
 class Closure:
     """An order on operations and its transitive closure.
 
-    `before` holds each operation's direct predecessors, and `past` the bit set of all writes that precede it.
+    It stores each operation's direct predecessors. `preceding_writes` maps each operation to the bit set of
+    all writes that precede it, once `close` has computed it.
     """
 
     def __init__(self, problem: RegisterHistory, nodes: Sequence[int], budget: Budget) -> None:
@@ -71,7 +72,9 @@ class Closure:
         self.before[after].append((before, kind, via))
 
     def close(self) -> bool:
-        """Compute `past` for every operation. If the relation is cyclic, set `cycle` and return False."""
+        """Compute `preceding_writes` for every operation. If the relation is cyclic, set `cycle` and return
+        False.
+        """
         self.budget.check_deadline()
         before = self.before
         waiting = {node: len(steps) for node, steps in before.items()}
@@ -126,7 +129,9 @@ class Closure:
         return []
 
     def saturate(self, reads: Sequence[int]) -> bool:
-        """Apply the saturation rule for `reads` until nothing changes. Return False if a cycle results."""
+        """Until nothing changes, order each write that precedes one of `reads` on its key before the write
+        which that read returned. Return False if a cycle results.
+        """
         problem = self.problem
         while True:
             if not self.close():

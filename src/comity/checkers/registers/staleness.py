@@ -122,7 +122,8 @@ def _regions(clusters: Sequence[Cluster]) -> Iterator[list[Cluster]]:
 
 
 def lower_bound(region: Sequence[Cluster]) -> int:
-    """Return a lower bound on k for clusters sorted by invocation.
+    """Return a lower bound on the k of k-atomicity for clusters (each a write and its reads) sorted by
+    invocation.
 
     It is 1 exactly if they are linearizable (Gibbons & Korach 1997; see
     `comity.checkers.linearizability.zones`).
@@ -269,8 +270,8 @@ def _order_backwards(
 
 
 class _Search:
-    """An exhaustive back-to-front search over the write orders of one region, limited to `steps`
-    placements.
+    """An exhaustive search over the orders of a group of overlapping writes, built back to front. It gives up
+    after `steps` placements of a write.
     """
 
     def __init__(self, region: Sequence[Cluster], steps: int) -> None:
@@ -292,7 +293,7 @@ class _Search:
         """For each cluster, the bit set of clusters whose last read must follow its write."""
 
     def narrow(self, low: int, high: int) -> tuple[int, int]:
-        """Tighten the bounds on k as far as the step budget allows."""
+        """Tighten the bounds on the k of k-atomicity until they meet or the search runs out of steps."""
         while low < high:
             fits = self._fits(low)
             if fits is None:
@@ -304,7 +305,9 @@ class _Search:
         return low, high
 
     def _fits(self, k: int) -> bool | None:
-        """Return whether some write order achieves `k`, or None if the step budget runs out."""
+        """Return whether some write order makes the region `k`-atomic, or None if the search runs out of
+        steps.
+        """
         failed: set[Any] = set()
         order = sorted(range(len(self.region)), key=lambda n: -self.region[n].first_completion)
 

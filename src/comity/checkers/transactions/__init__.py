@@ -100,6 +100,8 @@ def check(
 
 
 class _Check:
+    """One check of a transactional history against all isolation levels."""
+
     def __init__(
         self,
         history: History,

@@ -50,9 +50,9 @@ class VersionGroup(NamedTuple):
 class HistoryFacts:
     """The transactions of a history and what is known about their versions.
 
-    `order` holds each key's versions of known order, oldest first, without the initial version. `tail` holds
-    the later versions, whose order is unknown. `writer` maps (key, value) to the writing transaction's
-    position. `findings` holds the non-cycle anomalies.
+    `order` holds each key's versions of known order, oldest first, without the initial version. The later
+    versions, whose order is unknown, are kept separately. `writer` maps (key, value) to the writing
+    transaction's position in `all`. `findings` holds the non-cycle anomalies.
     """
 
     def __init__(self, transactions: Transactions) -> None:

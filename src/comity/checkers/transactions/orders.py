@@ -46,7 +46,9 @@ class LimitReached(Exception):
 
 
 class _Pair(NamedTuple):
-    """Two writers of one key, with `first`'s version ordered before `second`'s. `ROOT` is always first."""
+    """Two writers of one key, with `first`'s version ordered before `second`'s. `ROOT`, the writer of the
+    last version of known order, is always first.
+    """
 
     group: int
     first: int
@@ -54,17 +56,20 @@ class _Pair(NamedTuple):
 
 
 class _Choice(NamedTuple):
-    """A decision on the search trail: the chosen pair, and the number of added edges before it."""
+    """A decision that the search may later reverse: the order chosen for two versions, and the number of
+    edges added before it.
+    """
 
     edges: int
     pair: _Pair
 
 
 class VersionOrderSearch:
-    """The version-order search for one isolation level.
+    """A search for an order of each key's versions under which the history satisfies one isolation level.
 
     `kinds` selects the edges that count. `split` gives each transaction separate start and commit nodes, in
-    which case rw edges always count.
+    which case rw edges always count. A decision level is the 1-based position of a choice on the stack of
+    choices made, as in a SAT solver.
     """
 
     def __init__(
@@ -166,8 +171,8 @@ class VersionOrderSearch:
     # -- conflicts with the current topological order
 
     def _propagate(self) -> bool:
-        """Propagate the forced choices in all version groups marked dirty. Return False on a contradiction
-        that backjumping cannot resolve.
+        """Recheck each key whose transactions have moved or gained edges, and order every two versions whose
+        opposite order would close a cycle. Return False on a contradiction that backjumping cannot resolve.
         """
         groups, self.dirty = sorted(self.dirty), set()
         for done, index in enumerate(groups):
@@ -188,7 +193,9 @@ class VersionOrderSearch:
         self.topology.moved.clear()
 
     def _conflicts(self, index: int) -> list[_Pair]:
-        """Return the adjacent version pairs of a group whose implied edges contradict the current order."""
+        """Return the pairs of adjacent versions in version group `index` whose implied edges contradict the
+        current topological order.
+        """
         place = self.topology.place
         group = self.groups[index]
         split = self.split
@@ -231,8 +238,8 @@ class VersionOrderSearch:
     # -- choices
 
     def _attempt(self, pair: _Pair) -> frozenset[int] | None:
-        """Try to add the pair's edges. On a cycle, roll back and return the decision levels involved;
-        otherwise None.
+        """Try to add the edges implied by the order of two versions. If they close a cycle, roll back and
+        return the decision levels that the cycle depends on; otherwise return None.
         """
         count = len(self.topology.added)
         for source, target in self._edges(pair):
@@ -294,7 +301,9 @@ class VersionOrderSearch:
         return True
 
     def _force(self, pair: _Pair, reason: frozenset[int]) -> bool:
-        """Apply the order that the decisions in `reason` force, backjumping if it is cyclic too."""
+        """Order two versions as the decisions in `reason` require, and backjump if that order closes a cycle
+        too. Return False if backjumping fails.
+        """
         count = len(self.topology.added)
         against = self._attempt(pair)
         if against is not None:
@@ -303,8 +312,8 @@ class VersionOrderSearch:
         return True
 
     def _choose(self) -> bool | None:
-        """Choose an order for the deferred pairs. Return None if a valid version order has been found, False
-        if none exists, and True if the search must continue.
+        """Choose an order for each pair of versions that could go either way. Return None if a valid version
+        order has been found, False if none exists, and True if the search must continue.
         """
         pairs, self.open = self.open, []
         pairs.sort(key=self._later_completion, reverse=True)

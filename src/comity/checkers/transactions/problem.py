@@ -42,8 +42,8 @@ class Transaction(msgspec.Struct, gc=False):
 class Transactions:
     """The transactions of a history, in invocation order.
 
-    `all` holds the ok transactions, plus the indeterminate ones that `keep` adds because their writes were
-    read. `failed` and `unknown` hold the failed and the indeterminate transactions.
+    `all` holds the ok transactions, and later also the indeterminate ones whose writes were read. `failed`
+    and `unknown` hold the failed and the indeterminate transactions.
     """
 
     def __init__(self, history: History, writes: str) -> None:
@@ -63,8 +63,8 @@ class Transactions:
                 self.unknown.append(transaction)
 
     def keep(self, happened: set[int]) -> None:
-        """Add the indeterminate transactions whose indices are in `happened` to `all`, then assign positions
-        and sessions.
+        """Add the indeterminate transactions whose indices are in `happened` to `all`, then give each
+        transaction there its position and that of its process's previous ok transaction.
         """
         self.all.extend(t for t in self.unknown if t.operation.index in happened)
         self.all.sort(key=lambda t: t.operation.index)

@@ -29,8 +29,8 @@ EDGE_LIMIT = 10_000
 class RegisterFacts(HistoryFacts):
     """The known partial order of register versions.
 
-    `after` maps (key, version) to the transactions that read that version and wrote the key. `first` maps
-    each key to the writers whose version has no known predecessor.
+    It records which transactions read each version and then wrote its key, and for each key the writers whose
+    version has no known predecessor.
     """
 
     def __init__(self, transactions: Transactions) -> None:

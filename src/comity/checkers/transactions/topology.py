@@ -11,10 +11,8 @@ from collections.abc import Sequence
 
 
 class TopologicalOrder:
-    """A topological order of the nodes 0 to n - 1.
-
-    `after` holds each node's successors, `place` its position in the order, and `added` the edges added since
-    construction, oldest first.
+    """A topological order of the nodes 0 to n - 1, kept valid as edges are added. The added edges are
+    recorded, oldest first, so that `rollback` can remove them.
     """
 
     def __init__(self, after: list[list[int]], order: Sequence[int]) -> None:

@@ -37,7 +37,7 @@ class _Violation(NamedTuple):
 
 
 class VisibilitySearch:
-    """The search for a version order without a G-single cycle."""
+    """A search for a version order without a G-single cycle (a dependency cycle with exactly one rw edge)."""
 
     def __init__(
         self,
@@ -82,7 +82,9 @@ class VisibilitySearch:
                     return self.first
 
     def _advance(self, ways: list[tuple[int, list[list[Nodes]]]]) -> bool:
-        """Apply the next untried repair of the latest violation. Return False if none is left."""
+        """Add the next untried set of edges that could break the latest cycle found. Return False if none is
+        left.
+        """
         count, untried = ways[-1]
         self.topology.rollback(count)
         while untried:
@@ -148,8 +150,8 @@ class VisibilitySearch:
         return best
 
     def _guess(self) -> tuple[dict[Nodes, Hashable], dict[Nodes, Nodes | None]]:
-        """Return the guessed ww edges of the current order, and every rw edge with the guess it depends on,
-        if any.
+        """Return the ww edges that the current topological order implies but the history does not, and every
+        rw edge with the one such guessed edge that it depends on, if any.
         """
         place, after = self.topology.place, self.topology.after
         guessed: dict[Nodes, Hashable] = {}

@@ -20,7 +20,9 @@ Handler = Callable[[int, NodeId, Any], None]
 
 
 class LoggedCore(Core):
-    """One replica of a log. Subclasses add the rules for leadership, commitment and reads."""
+    """The base class of a replica in a log-based protocol. Subclasses add the rules for leadership,
+    commitment and reads.
+    """
 
     protocol: ClassVar[str]
     """The protocol's name, used in log events and error messages."""

@@ -19,6 +19,7 @@ class DebugTrail:
         self.latest: deque[tuple[Any, ...]] = deque(maxlen=HISTORY_EVENTS)
 
     def remember(self, *event: Any) -> None:
+        """Record an event for inclusion in invariant failures."""
         self.latest.append(event)
 
     def events(self) -> tuple[str, ...]:
@@ -44,10 +45,12 @@ class DurabilityTracker:
 
     def __init__(self, effects: Effects, history: DebugTrail) -> None:
         self.effects = effects
-        """The current turn's effects. The core replaces them each turn, so components get them from here."""
+        """The outputs of the current event-loop iteration. The replica replaces this object in each
+        iteration, so its components get it from here.
+        """
         self.history = history
         self.written = 0
-        """Records written since the start."""
+        """The number of WAL records written since the replica started."""
         self.synced = 0
         """The number of written records that are durable. Never exceeds `written`."""
         self.hard_state_written = 0

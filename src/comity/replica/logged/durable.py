@@ -12,7 +12,11 @@ from comity.replica.logged.recovery import base_record, entry_record
 
 
 class DurableLog(Log):
-    """A log that records every change in the WAL. Invariant: base <= commit <= last."""
+    """A log that records every change in the WAL.
+
+    Invariant: base <= commit <= last, where `base` is the last compacted index. `unsynced_bases` holds
+    (`disk.written` after the record, compaction index) for each compaction record that awaits an fsync.
+    """
 
     __slots__ = (
         "commit",
@@ -40,7 +44,9 @@ class DurableLog(Log):
         """The highest compaction index whose WAL record is durable."""
         self.uncommitted_bytes = sum(map(size_of, self.after(applied)))
         self.unsynced: deque[tuple[int, int]] = deque()
-        """For each write that awaits an fsync: (`disk.written` after it, its last index)."""
+        """For each batch of entries that awaits an fsync: (the count of WAL records written including the
+        batch, the batch's last log index).
+        """
         self.unsynced_bases: deque[tuple[int, int]] = deque()
 
     # -- entries
@@ -141,7 +147,7 @@ class DurableLog(Log):
     # -- compaction
 
     def write_base(self, record: Record | None = None) -> None:
-        """Write the compaction point (`base`) to the WAL.
+        """Write the compaction point (`base`, the last compacted index) to the WAL.
 
         If it has moved backwards, `compacted` is lowered too, so that the WAL keeps the records above it.
         """
@@ -159,8 +165,8 @@ class DurableLog(Log):
     def shorten(self, index: int, held: int, keep_bytes: int, most_bytes: int) -> None:
         """Compact the log up to at most `index`, where the state machine is durable.
 
-        At least `keep_bytes` of entries are kept. Entries after index `held` are dropped only while the log
-        exceeds `most_bytes`.
+        At least `keep_bytes` of entries are kept. Entries after index `held`, which followers still need, are
+        dropped only while the log exceeds `most_bytes`.
         """
         history = self.disk.history
         if index > self.commit:
@@ -191,7 +197,9 @@ class DurableLog(Log):
     # -- durability
 
     def persisted(self, records: int) -> None:
-        """Advance `durable` and `compacted`, now that the first `records` WAL records are durable."""
+        """Advance the durable log index and the durable compaction index, now that the first `records` WAL
+        records written since the start have been synced.
+        """
         disk = self.disk
         if not disk.synced <= records <= disk.written:
             raise disk.history.broken(f"{records} records durable of {disk.written}, {disk.synced} before")

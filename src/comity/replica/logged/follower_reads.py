@@ -37,14 +37,16 @@ class ReadIndexClient:
         self.inflight: list[RequestId] = []
         """The reads covered by the ReadIndex request in flight."""
         self.sent_ns = 0
-        """The time at which that request was first sent."""
+        """The time at which the ReadIndex request in flight was first sent."""
         self.interval_ns = 0
         self.retry_ns = self.expiry_ns = NEVER
         """The times at which the ReadIndex request in flight is resent, and at which its reads are
         rejected.
         """
         self.timeout_ns = min_timeout_ns
-        """The current adaptive timeout of a batch."""
+        """The time to wait for a ReadIndex reply before rejecting its reads. It adapts to the round-trip
+        time.
+        """
 
     def send_batch(self, now_ns: int, term: int, leader: NodeId) -> None:
         """Send a ReadIndex for the waiting reads, unless one is already in flight."""

@@ -47,7 +47,7 @@ class HeartbeatRounds:
         self.commit_notice_delay_ns = notify_ns
         """The maximum delay before followers are sent a new commit index."""
         self.deadline_ns = self.commit_deadline_ns = NEVER
-        """The deadlines of the next heartbeat and of the next commit notice."""
+        """The times at which the next heartbeat and the next announcement of the commit index are due."""
         self.waiting: list[RequestId] = []
         """Reads of this node that wait for the next round."""
         self.waiting_peer_reads: dict[NodeId, int] = {}
@@ -62,7 +62,9 @@ class HeartbeatRounds:
     def begin(self, now_ns: int) -> None:
         """Reset the rounds and start the heartbeat timer, on becoming leader."""
         self.round = self.confirmed = 0
-        """The latest round started and the latest confirmed. Invariant: confirmed <= round."""
+        """The numbers of the latest round started and of the latest one that a quorum acknowledged, which is
+        never higher.
+        """
         self.sent: deque[int] = deque(maxlen=MAX_ROUNDS)
         """The send times of the most recent rounds."""
         self.confirmed_ns = LONG_AGO_NS
@@ -140,7 +142,8 @@ class HeartbeatRounds:
     def announce_commit(self, now_ns: int, eager: bool) -> None:
         """Notify followers of a new commit index, which they need to answer their own clients.
 
-        Unless `eager` is set, followers without waiting clients are notified after up to `notify_ns`.
+        Unless `eager` is set, followers without waiting clients are notified after up to
+        `commit_notice_delay_ns`.
         """
         commit, peers = self.log.commit, self.followers.peers
         behind = [peer for peer in peers if peer.commit_sent < commit and peer.state is REPLICATE]

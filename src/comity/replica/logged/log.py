@@ -23,7 +23,7 @@ def size_of(entry: Entry) -> int:
 
 
 class Log:
-    """The entries with indexes in (base, last].
+    """An in-memory log with the entries at indexes in (base, last]. `base` is the last compacted index.
 
     In an empty log, `last` and `last_term` equal `base` and `base_term`.
     """
@@ -97,7 +97,7 @@ class Log:
         self.last_term = self.entries[-1].term if self.entries else self.base_term
 
     def compact(self, index: int) -> None:
-        """Drop everything up to `index`, in [base, last]."""
+        """Drop the entries up to and including `index`, which must be in [base, last]."""
         if index == self.base:
             return
         self.base_term = self.term(index)
@@ -109,8 +109,8 @@ class Log:
     def compactable(self, index: int, held: int, keep_bytes: int, most_bytes: int) -> int:
         """Return the highest index, at most `index`, up to which the log may be compacted.
 
-        At least `keep_bytes` of entries are kept. Entries after index `held` are dropped only while the log
-        exceeds `most_bytes`.
+        At least `keep_bytes` of entries are kept. Entries after index `held`, which followers still need, are
+        dropped only while the log exceeds `most_bytes`.
         """
         floor = self.base
         size_bytes = self.size_bytes

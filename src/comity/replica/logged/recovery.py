@@ -59,7 +59,9 @@ class LogRecovery:
     def __init__(self) -> None:
         self.log = Log()
         self.known = True
-        """Whether the term of the log's base is known."""
+        """Whether the term of the entry just before the recovered log is known. It is not after a gap in the
+        WAL's entries, until a compaction record or the state machine supplies it.
+        """
         self.recorded = (0, 0)
         """The highest compaction point (index, term) found in the WAL. If the recovered log starts elsewhere,
         its new compaction point must be written before any other record.

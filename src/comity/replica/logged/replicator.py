@@ -21,7 +21,8 @@ BuiltAppend = tuple[Append, int, int]
 class Replicator:
     """Sends the log to followers and tracks the `Progress` of each.
 
-    New entries are batched: `replicate` sends them at the end of a turn.
+    New entries are batched: `replicate` sends them at the end of an event-loop iteration. `append` and
+    `install` are the constructors of the protocol's Append and InstallSnapshot messages.
     """
 
     def __init__(

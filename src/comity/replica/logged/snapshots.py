@@ -59,8 +59,8 @@ class Transfer:
     ) -> bool:
         """Handle the result of a chunk read. Return True if there is now a chunk to send.
 
-        The transfer restarts if the snapshot is gone or older than the log's `base`. If the host has no
-        usable snapshot at all, it restarts after a pause.
+        The transfer restarts if the snapshot is gone or older than `base`, the log's last compacted index. If
+        the node has no usable snapshot at all, it restarts after a pause.
         """
         if not self.reading or (request.snapshot, request.cursor) != (self.index, self.cursor):
             return False
@@ -118,7 +118,7 @@ class IncomingSnapshot:
         self.reply = reply
         self.partial: PartialSnapshot | None = None
         self.staging = 0
-        """The number of chunks handed to the host and not yet staged."""
+        """The number of received chunks that were passed to the node and are not stored yet."""
         self.installing = 0
         """The index of the snapshot being installed, or 0. No entries are applied during installation."""
         self.pause_until_ns = -(1 << 62)

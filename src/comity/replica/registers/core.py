@@ -18,8 +18,10 @@ Handler = Callable[[int, NodeId, Any], None]
 
 
 class RegisterCore(KeyedCore):
-    """The base class of a replica in a per-key protocol. It provides diagnostics, durability tracking, and a
-    buffer for messages from views not yet received.
+    """The base class of a replica in a protocol that replicates each key separately.
+
+    `report` collects diagnostics, `disk` wraps the storage and tracks which writes are durable, and `early`
+    buffers messages from membership views that this replica has not received yet.
     """
 
     protocol: ClassVar[str]
@@ -34,8 +36,8 @@ class RegisterCore(KeyedCore):
         self.early = FutureViewBuffer()
 
     def take(self, now_ns: int) -> Effects:
-        """Return this turn's effects. Components share `self.effects`, so it is emptied instead of
-        replaced.
+        """Return the messages and replies produced since the last call. Components share `self.effects`, so
+        it is emptied instead of replaced.
         """
         effects, taken = self.effects, Effects()
         taken.send, effects.send = effects.send, taken.send
@@ -49,7 +51,9 @@ class RegisterCore(KeyedCore):
         """The earliest deadline among the core's timers."""
 
     def hear_early(self, now_ns: int, epoch: int) -> None:
-        """Deliver the buffered messages of `epoch`, whose view has just been adopted."""
+        """Process the messages that arrived before their view did, now that the view with `epoch` has been
+        adopted.
+        """
         for sender, message in self.early.take(epoch):
             self.receive(now_ns, sender, message)
 

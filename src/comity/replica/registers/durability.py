@@ -1,4 +1,4 @@
-"""Tracking of which writes to a replica's `Cells` are durable."""
+"""Tracking of which writes to a replica's key-value storage (`Cells`) are durable."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ T = TypeVar("T")
 
 
 class DurabilityTracker:
-    """A wrapper of `Cells` that counts the writes made and the writes synced. All puts of one event-loop turn
-    form one write.
+    """A wrapper of a replica's key-value storage (`Cells`) that counts the writes made and the writes synced
+    to disk. All puts of one event-loop iteration (a turn) form one write.
     """
 
     __slots__ = ("cells", "dirty", "report", "synced", "written")
@@ -28,11 +28,13 @@ class DurabilityTracker:
         self.cells = cells
         self.report = report
         self.dirty = False
-        """Whether something was put in this turn."""
+        """Whether a key was stored or deleted in the current event-loop iteration."""
         self.written = 0
-        """The number of completed turns with a write since the replica started."""
+        """The number of completed event-loop iterations that stored or deleted a key since the replica
+        started.
+        """
         self.synced = 0
-        """The number of those writes that are durable. Never exceeds `written`."""
+        """How many of the writes counted by `written` are durable. Never exceeds `written`."""
 
     def recovered(self, key: bytes, decode: Callable[[bytes], T], missing: T) -> T:
         """Decode the metadata stored at `key`, or return `missing`. Raises `UnusableRecord` if malformed."""
@@ -44,13 +46,17 @@ class DurabilityTracker:
             raise UnusableRecord(f"{what} cannot be read: {error}") from None
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """Store `value`, or delete the key if it is None, as part of this turn's write."""
+        """Store `value`, or delete the key if it is None, as part of the current event-loop iteration's
+        write.
+        """
         self.cells.put(key, value)
         self.dirty = True
 
     @property
     def turn(self) -> int:
-        """The value that `synced` must reach for all puts so far to be durable."""
+        """The sequence number of the write that includes the latest put. All puts so far are durable once
+        `synced` reaches it.
+        """
         return self.written + 1 if self.dirty else self.written
 
     def durable(self) -> bool:
@@ -58,7 +64,7 @@ class DurabilityTracker:
         return not self.dirty and self.synced == self.written
 
     def close_turn(self) -> bool:
-        """End the turn, and return True if it wrote anything."""
+        """End the event-loop iteration: if it made any put, count its puts as one write and return True."""
         if not self.dirty:
             return False
         self.dirty = False
@@ -66,7 +72,9 @@ class DurabilityTracker:
         return True
 
     def persisted(self, writes: int) -> None:
-        """Record that the first `writes` writes are durable. Raises `InvariantBroken` if out of range."""
+        """Record that the first `writes` writes since the start are durable. Raises `InvariantBroken` if that
+        is fewer than before, or more than were made.
+        """
         if not self.synced <= writes <= self.written:
             raise self.report.broken(f"{writes} turns durable of {self.written}, {self.synced} before")
         self.synced = writes

@@ -1,4 +1,4 @@
-"""Diagnostics of a per-key replica."""
+"""Diagnostics of a replica in a protocol that replicates each key separately."""
 
 from __future__ import annotations
 

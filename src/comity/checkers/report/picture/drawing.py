@@ -44,6 +44,8 @@ def draw(shown: Selection) -> str:
 
 
 class _Drawing:
+    """The SVG rendering of one selection of operations: header, lanes, bars, arrows and legend."""
+
     def __init__(self, shown: Selection) -> None:
         self.shown = shown
         self.pills = self._pill_rows()

@@ -88,8 +88,9 @@ class Selection:
     def _stuck(self) -> set[int]:
         """Return the indices of the operations to mark as impossible to order.
 
-        If the verdict names none and has no cycle, these are the last read of a register witness, or the ok
-        transactions of a witness that also has others.
+        If the verdict names none and has no cycle, these are the last ok read in the witness of a
+        non-transactional model, or else the witness's ok operations if it also has failed or indeterminate
+        ones.
         """
         verdict = self.verdict
         if verdict is None or not self.violation or self.cycle or verdict.stuck:
