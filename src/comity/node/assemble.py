@@ -98,11 +98,11 @@ class DriverHooks:
     send_alert: Callable[[str, bytes, Callable[[bool], None]], None] = lambda _urls, _body, _done: None
     """Posts a JSON body to space-separated URLs, then calls back with whether any of them accepted it."""
     on_replica_created: Callable[[Replica], None] = lambda _: None
-    """Called with each new replica of a group in the catalogue, before its core starts."""
+    """Called with each new local replica of a group in the catalogue, before its protocol core starts."""
 
 
 class Components:
-    """All components of one node."""
+    """All components of one node, constructed in dependency order and wired together."""
 
     def __init__(
         self,
@@ -162,7 +162,9 @@ class Components:
         self.admission = Admission(context, clients, self.disk, self.access, command_index)
 
     def _build_groups(self, engine: Engine, limits: StoreLimits, seed: int, hooks: DriverHooks) -> None:
-        """Create the replicas that the configuration names. The reconciler creates all others."""
+        """Create the replicas that the startup configuration names. The catalogue reconciler creates all
+        others.
+        """
         config = self.config
         self.factory = ReplicaFactory(
             self.context,
@@ -180,6 +182,9 @@ class Components:
         )
         logs = [self.factory.create_static(keyspace) for keyspace in config.keyspaces]
         self.default = next(log for log in logs if not log.number)
+        """The local replica of the metadata group, which is also the initial home of the `default`
+        keyspace.
+        """
         self.chartered = [self.factory.create_chartered(charter) for charter in config.charters]
 
     def _build_executors(self, upcalls: _Upcalls) -> None:
@@ -299,7 +304,9 @@ class Components:
         self.local_commands = LocalCommands(self.clients, handlers)
 
     def _build_input(self) -> None:
-        """Build the entry points for clients and peers, which lead to all other components."""
+        """Build the components that receive input from clients and from peers. They come last, because they
+        call all others.
+        """
         executors = Executors(
             local=self.local_commands,
             multi=self.multi,

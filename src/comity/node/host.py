@@ -24,11 +24,13 @@ from comity.store.errors import StateError
 from comity.store.limits import StoreLimits
 
 COPY_FORWARD_DIVISOR = 32
-"""A group's remaining log is copied into a new WAL segment if it is at most 1/N of the segment size."""
+"""A group's retained log entries are copied into a new WAL segment if they take at most the segment size
+divided by this number. Their old segment can then be deleted.
+"""
 PASSES_PER_TURN = 4
 APPLY_BYTES_PER_TURN = 64 << 10
-"""The bytes of log entries to apply in one pass of a turn, divided among the groups that had a backlog in the
-previous turn.
+"""The bytes of log entries to apply in each of a turn's `PASSES_PER_TURN` passes over the groups. It is
+divided among the groups that had a backlog in the previous turn.
 """
 MANAGED_BY_METADATA_GROUP = "the metadata group manages the replicas of this keyspace; use KEYSPACE ALTER"
 STOP_GRACE_NS = 3_000_000_000
@@ -119,7 +121,7 @@ class Host(Components):
     # -- startup and shutdown
 
     def start(self) -> None:
-        """Start all components. Clients are served once the boot record is durable."""
+        """Start all components. Clients are served once the WAL record of the new incarnation is durable."""
         self.context.started_ns = self.context.now_ns
         self.audit.begin()
         if self.config.charters_only:
@@ -171,7 +173,9 @@ class Host(Components):
     # -- disk
 
     def on_wal_written(self, sequence: int) -> None:
-        """Handle a durable WAL write: release the messages that waited for it and notify the cores."""
+        """Handle a durable WAL write: send the messages that waited for it, and tell the protocol cores which
+        of their records are persisted.
+        """
         written = self.wal.on_written(sequence)
         if written is None:
             return
@@ -199,7 +203,9 @@ class Host(Components):
         self.disk.on_wal_failed(reason)
 
     def on_disk_space_restored(self) -> None:
-        """Accept writes again and retry the postponed storage job, now that the disk reserve is restored."""
+        """Accept writes again and retry the postponed storage job, now that there is room for the ballast
+        file again.
+        """
         if self.disk.on_space_restored():
             self.jobs.retry_now()
 

@@ -39,7 +39,7 @@ UNAUTHENTICATED_BYTES, UNAUTHENTICATED_ARGUMENTS = 16 << 10, 10
 
 
 class AccessControl:
-    """A node's copy of the users, and the permission checks for its clients."""
+    """A node's copy of the ACL users, and the permission checks for its clients."""
 
     def __init__(
         self,
@@ -51,7 +51,9 @@ class AccessControl:
         acl_log: AclLog,
     ) -> None:
         self.redirect = redirect
-        """Returns the redirection for a command on the cluster port whose slot another node owns."""
+        """Returns the Redis Cluster redirection for a command whose hash slot another node owns, otherwise
+        None.
+        """
         self.context = context
         self.clients = clients
         self.router = router
@@ -59,12 +61,14 @@ class AccessControl:
         # The end of the ACL lease. `NEVER` if no lease is needed, or if it has already expired.
         self.lease_until_ns = NEVER
         self._lease_was_held = False
-        """Whether this node has ever held a lease, which makes an expiry worth a warning."""
+        """Whether this node has ever held an ACL lease. Only then is an expiry logged as a warning."""
         self._timer = context.timers.register(TimerId.ACL_EXPIRY, self.expire_lease)
         self.lease_expired = False
         """Whether the ACL lease has expired, so that the users may be out of date."""
         self._initial_users = initial_users
-        """The initial users, which apply until the catalogue has some."""
+        """The ACL rules by user name from the startup configuration. They apply until the catalogue has
+        users.
+        """
         self._rules_by_user: Mapping[bytes, bytes] = {}
         self.users: dict[bytes, Permissions] = {}
         self.set_users({})
@@ -140,6 +144,9 @@ class AccessControl:
         self._update_restricted(connection)
 
     def _update_restricted(self, connection: Connection) -> None:
+        """Recompute whether the connection's commands must be checked one by one, or may skip the
+        ACL check.
+        """
         rights = connection.rights
         free = rights is not None and rights.unrestricted and not self.lease_expired
         connection.restricted = not free or connection.clustered
@@ -159,8 +166,8 @@ class AccessControl:
         return denied
 
     def _allowed_without_lease(self, info: CommandInfo, args: list[bytes]) -> bool:
-        """Return whether a command is allowed without an ACL lease: it is a local command flagged as such, or
-        its keyspace promises availability during a partition.
+        """Return whether a command is allowed without an ACL lease: either the node answers it itself and its
+        flags exempt it, or its keyspace stays available during a network partition.
         """
         if info.kind == LOCAL:
             return "no_auth" in info.command.flags or "no_acl_lease" in info.command.flags

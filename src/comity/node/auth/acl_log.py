@@ -19,13 +19,14 @@ NAME_BYTES = 256
 AUTH = "auth"
 KINDS = (AUTH, "command", "key", "channel")
 SLOT, READY_REPLY = "slot", "told"
-"""Values of `Denial.missing` on the cluster port that are not permission failures and are not logged: another
-node owns the slot, or the reply is already known and stored in `Denial.name`.
+"""Values of `Denial.missing` that occur only on the Redis Cluster port. They are not permission failures and
+are not logged. The first means that another node owns the hash slot, the second that `Denial.name` holds the
+complete reply.
 """
 
 
 class Entry(msgspec.Struct, eq=False):
-    """One denial, or several identical ones."""
+    """One entry of ACL LOG: a denied command or failed login, or several identical ones."""
 
     number: int
     reason: str

@@ -48,14 +48,17 @@ class AuditTrail:
     peers: Callable[[], Sequence[int]]
     """Returns the IDs of the reachable peers."""
     lines: list[Line] = field(default_factory=list)
-    """The lines that this turn hands to the I/O driver."""
+    """The audit log lines that are handed to the I/O driver at the end of this event-loop turn."""
     write_error: str = ""
     """The reason why the last write of the audit log failed, or an empty string."""
     audited_commands: dict[str, Callable[[bytes], object | None]] = field(default_factory=dict)
-    """The additional commands to log, each with a predicate that selects its keys."""
+    """The commands that `comity-audit-commands` adds to the audit log, by name, each with a predicate that
+    selects the keys to audit.
+    """
     _pending_lines: int = 0
     _lost: int = 0
     _head: tuple[int, str] = (0, "")
+    """The line number and digest of the last line written to the hash chain."""
     _denials_second: int = 0
     _denials: Counter[str] = field(default_factory=Counter)
     """The number of denials for each client host in the current second."""
@@ -65,7 +68,9 @@ class AuditTrail:
     """
     _announced_line_number: int = 0
     _backup_connection: Connection | None = None
-    """The backup's connection. It sends many requests per second, and only its first is logged."""
+    """The connection of the backup process. It sends many requests per second, and only its first
+    is logged.
+    """
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.AUDIT, self.on_timer)
@@ -170,7 +175,7 @@ class AuditTrail:
     # -- writing, and exchanging heads with peers
 
     def drain(self) -> list[Line]:
-        """Remove and return the lines to be written."""
+        """Remove and return the audit log lines that wait to be written."""
         lines, self.lines = self.lines, []
         return lines
 

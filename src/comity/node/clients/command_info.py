@@ -48,6 +48,7 @@ class CommandInfo:
         self.ranged = command.tips == (RANGED,)
         """Whether the command operates on a range of keys."""
         self.single_key = command.first_key > 0 and alone and not self.ranged
+        """Whether the command's only key is the argument at `first_key`."""
         self.may_block = "blocking" in command.flags
         self.scripted = "script" in command.flags
         self.has_nested_replies = command.name == b"EXEC"
@@ -67,7 +68,9 @@ class CommandInfo:
         self.all_shards = bool(policies) and not command.first_key and self.kind != LOCAL
         """Whether the command names no key and applies to all shards, such as DBSIZE."""
         self.admission_class = ADDS if self.kind == LOG and "denyoom" in command.flags else self.kind
-        """The command's index into `GroupHandle.cached_rejections`: `ADDS`, or else its kind."""
+        """Which of a group's `cached_rejections` applies to the command: `ADDS` for a write that may add
+        data, otherwise the command's kind.
+        """
 
 
 class CommandIndex:

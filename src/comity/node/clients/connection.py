@@ -1,4 +1,4 @@
-"""The state of a client connection, and the groups of commands that are dispatched from it.
+"""The state of a client connection, and `ClientRequest`: consecutive commands that are dispatched together.
 
 Replies are sent in request order. To make that cheap, all outstanding commands of a connection belong to one
 replication group, and either all go through its log or all are reads. Any other command waits in the queue
@@ -24,13 +24,18 @@ IDLE = LOCAL
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
 
 APPLIED = "applied"
-"""The internal consistency level of reads that follow a write applied here: local state is fresh enough."""
+"""An internal consistency level for reads that are pipelined behind a write. Once this replica has applied
+the write, its local state is recent enough for them.
+"""
 
 NO_GROUP = -1
-"""A group ID that matches no group. No command can be pipelined behind one that is outstanding in it."""
+"""A group ID that matches no replication group. While a command is outstanding under this ID, no other
+command is pipelined behind it.
+"""
 REROUTED = -2
-"""The `Connection.proxied_group` after a proxied command was returned to its sender. It matches no group, so
-the commands behind that one are returned too.
+"""The value of `Connection.proxied_group` after a proxied command was rejected as misrouted. It matches no
+replication group, so the commands pipelined behind that one are rejected too, and the sender retries all in
+order.
 """
 
 
@@ -38,7 +43,7 @@ class Executor(Protocol):
     """A replication group, or a component of this node, that executes commands."""
 
     def submit(self, request: ClientRequest) -> None:
-        """Execute a group of commands and reply to its connection, now or later."""
+        """Execute the commands of a request and reply to its connection, now or later."""
 
 
 class Session(Protocol):
@@ -94,10 +99,15 @@ class Connection(msgspec.Struct, eq=False):
     output: list[bytes] = []
     """The replies to send at the end of this turn."""
     touched: bool = False
-    """Whether the connection is on the list that `ClientManager.collect` flushes in this turn."""
+    """Whether the connection is on the list whose output `ClientManager.collect` hands to the I/O driver in
+    this turn.
+    """
     deferred: bool = False
-    """Whether dispatch is suspended, until the next turn or while the connection is parked."""
+    """Whether dispatch is suspended, either until the next event-loop turn or while the next command waits
+    for migrating or locked keys.
+    """
     protocol: int = 2
+    """The RESP version, 2 or 3."""
     rights: Permissions | None = None
     """The permissions of the authenticated user, or None before authentication."""
     certificate_user: bytes = b""
@@ -116,11 +126,13 @@ class Connection(msgspec.Struct, eq=False):
     write_quorum: int = 0
     name: bytes = b""
     library: dict[bytes, bytes] = {}
+    """The client library's name and version, from CLIENT SETINFO."""
     queued: list[tuple[CommandInfo, list[bytes]]] | None = None
     """The commands queued since MULTI, or None outside a transaction."""
     queued_bytes: int = 0
     """The size of the commands queued since MULTI, plus that of the watched keys."""
     queued_error: bool = False
+    """Whether a command was rejected since MULTI, so that EXEC must abort."""
     watches: dict[tuple[int, bytes], tuple[int, int]] = {}
     # Whether the connection will be closed once its outstanding commands are answered.
     closing: bool = False
@@ -133,32 +145,42 @@ class Connection(msgspec.Struct, eq=False):
     final_error: bytes | None = None
     """The error to send before closing, once all earlier commands are answered. No more input is read."""
     tokens: dict[int, bytes] = {}
-    """The session token for each group ID, which records how much of the group the client has observed."""
+    """The session token for each replication group ID. A token records which of the group's writes the client
+    has observed, so that later reads are not older.
+    """
     retired_replica: Session | None = None
     """The replica that still owes this connection replies, although it no longer serves its group."""
     pending_reads: ClientRequest | None = None
     """The reads whose ReadIndex round has not started yet, so that more reads can join them."""
     covered_reads: int = 0
-    """The number of reads at the head of `queue` that need no ReadIndex round once nothing is outstanding."""
+    """The number of reads at the head of `queue` that may skip the ReadIndex round once nothing is
+    outstanding, because the write or read before them has shown that the local replica is recent enough.
+    """
     maybe_executed: list[list[bytes]] = []
     """The commands in `queue` that were proxied before, and that another node may have executed."""
     requeued: int = 0
     """The number of requeued commands at the head of `queue`. Commands requeued later go behind them."""
     serial_reads: bool = False
-    """Whether pipelined reads go to one group at a time, because their replies are too large to gather."""
+    """Whether pipelined reads are sent to one shard at a time instead of in parallel, because their replies
+    were too large to buffer.
+    """
     is_subrequest: bool = False
-    """Whether this internal connection runs part of a client's command, which was monitored as a whole."""
+    """Whether this internal connection runs one shard's part of a client's command. MONITOR and the audit log
+    skip it, because they have seen the whole command.
+    """
     catalogue_refreshed: bool = False
     """Whether the command is being retried after a refresh of the catalogue, which may have been stale."""
     importing: bool = False
     """Whether the connection carries internal commands, such as the keys that a migration copies."""
     original_command: list[bytes] | None = None
-    """The original of a command that is outstanding in a partial or rewritten form.
+    """The command as the client sent it, while a part or a rewritten form of it is outstanding.
 
     Nothing is pipelined behind it, and on a retry this original is requeued.
     """
     proxied_group: int = NO_GROUP
-    """For commands proxied from another node, the schedule key of the only replica that may serve them."""
+    """For commands proxied from another node, the scheduling key (see `GroupHandle`) of the only local
+    replica that may serve them. Otherwise `NO_GROUP`.
+    """
     subscriptions: dict[tuple[str, bytes], dict[bytes, dict[int, Connection]]] = {}
     """The subscriptions as (kind, channel), each with the subscriber table that it is registered in.
 
@@ -183,10 +205,14 @@ class Connection(msgspec.Struct, eq=False):
     trace_parent: SpanContext | None = None
     """The parent span that the client supplied for its next command."""
     on_output: Callable[[], None] | None = None
-    """For an internal connection, the callback that consumes `output` in each turn that has some."""
+    """For an internal connection, the callback that consumes `output`. It is called at the end of each turn
+    in which the connection was answered.
+    """
 
     def begin(self, mode: int, group_id: int, count: int = 1) -> None:
-        """Record that `count` more commands are outstanding in a group."""
+        """Record that `count` more commands of kind `mode` (`LOG` or `READ`) are outstanding in a replication
+        group.
+        """
         self.mode = mode
         self.group_id = group_id
         self.outstanding += count
@@ -250,7 +276,9 @@ class ClientRequest(msgspec.Struct, eq=False):
     info: CommandInfo
     """The metadata of the first command."""
     mode: int
+    """`LOG` if the commands take the write path, or `READ` if they take the read path."""
     level: str
+    """The consistency level, or an empty string if the executor does not use it."""
     commands: list[list[bytes]]
     arrived_ns: int
     size: int = 0
@@ -258,7 +286,9 @@ class ClientRequest(msgspec.Struct, eq=False):
     count: int = 1
     """The number of commands, and therefore of replies."""
     finish: Callable[[list[bytes]], list[bytes] | None] | None = None
-    """A hook that maps the replies to those for the client. If it returns None, nothing is delivered."""
+    """An optional callback that receives the replies and returns those to send to the client. If it returns
+    None, nothing is sent.
+    """
     done: bool = False
     """Whether the commands were answered or requeued. A late reply, as after a timeout, is then dropped."""
     validated: list[tuple[CommandInfo, list[bytes], list[bytes]]] = []

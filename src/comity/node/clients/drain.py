@@ -26,7 +26,7 @@ class ClientDrain:
     deadline_ns: int = NEVER
 
     def begin(self) -> None:
-        """Start draining."""
+        """Start closing the client connections, each as soon as it has no unanswered command."""
         self.deadline_ns = self.context.now_ns + DRAIN_TIMEOUT_NS
         self.tick()
 

@@ -17,7 +17,7 @@ WINDOW_NS = 10 * SECOND_NS
 MIN_SAMPLES = 5
 """The number of samples below which a key is never reported as hot."""
 HOT_SHARE = 0.02
-"""The fraction of sampled commands at which a key is hot."""
+"""The fraction of the sampled commands that must access a key for it to be reported as hot."""
 LARGE_BYTES = 64 << 10
 LARGE_KEY_TTL_NS = 600 * SECOND_NS
 """How long a large key is reported after it was last sampled."""

@@ -22,7 +22,9 @@ from comity.node.runtime.errors import HELD, MOVED
 from comity.node.runtime.turn import Turn
 
 READ_BYTES_PER_TURN = 8 << 20
-"""The budget for read replies in one turn. It bounds the output held for a client that does not read it."""
+"""The limit on the size of the read replies produced in one event-loop turn. Further reads wait for the next
+turn, which bounds the output buffered for a client that does not read it.
+"""
 
 UNCOUNTED_INPUT_BYTES = 64 << 10
 """Undispatched input up to this size per client does not count toward `NodeLimits.waiting_bytes`."""
@@ -41,7 +43,9 @@ class ClientManager:
     ) -> None:
         self.command_index = command_index
         self.on_tracked_reply = on_tracked_reply
-        """Called when a client with CLIENT TRACKING is answered, with its commands and how many wrote."""
+        """Called when a client with CLIENT TRACKING is answered, with the connection, the answered commands,
+        and how many of them went through the log.
+        """
         self.context = context
         self.audit = audit
         self.bounds = context.bounds
@@ -62,7 +66,9 @@ class ClientManager:
         self.parked = ParkedClients(context, self._mark_resumable, self.answer)
         self.sampler = TraceSampler(context, self.parked.since_ns, key_size)
         self._read_budget_exhausted = False
-        """Whether the previous turn used up its read budget and deferred a connection."""
+        """Whether the previous turn deferred a connection, usually because it reached
+        `READ_BYTES_PER_TURN`.
+        """
         self._connections_to_unpause: list[int] = []
 
     # -- connections
@@ -92,8 +98,8 @@ class ClientManager:
             self._touch(connection)
 
     def exceeds_input_limit(self, connection: Connection) -> bool:
-        """Note that `connection` has buffered more input, and return whether the undispatched input of all
-        large buffers now exceeds the limit.
+        """Record that `connection` has buffered more input. Return whether the undispatched input of all
+        connections that buffer more than `UNCOUNTED_INPUT_BYTES` now exceeds the node's limit.
         """
         self._large_buffers[connection.number] = connection
         self._large_buffers = {
@@ -115,7 +121,9 @@ class ClientManager:
 
     @property
     def must_reply_first(self) -> bool:
-        """Whether pending replies must be sent before another turn with many reads begins."""
+        """Whether dispatch must wait until the pending replies are handed to the I/O driver, because the
+        previous turn already deferred connections for producing too much output.
+        """
         return self._read_budget_exhausted and bool(self._connections_to_flush)
 
     # -- replies
@@ -285,9 +293,11 @@ class ClientManager:
         self.defer(connection)
 
     def requeue(self, requests: Sequence[ClientRequest], first: bool = False) -> None:
-        """Requeue unexecuted requests whose keys may have moved, so that they are routed again.
+        """Requeue unexecuted requests whose keys may have moved to another group, so that they are routed
+        again.
 
-        Internal and proxied requests get an error instead. For `first`, see `requeue_commands`.
+        Requests with a `finish` callback and those proxied from another node get an error instead, so that
+        their sender retries. For `first`, see `requeue_commands`.
         """
         commands: dict[int, list[list[bytes]]] = {}
         connections: dict[int, Connection] = {}
@@ -315,8 +325,8 @@ class ClientManager:
     ) -> None:
         """Return outstanding commands to the head of their connection's queue.
 
-        With `first`, they stay ahead of commands that are requeued later. With `hold`, the connection is
-        parked instead of retrying immediately.
+        With `first`, they stay ahead of commands that are requeued later. With `hold`, the connection waits
+        in `ParkedClients` instead of retrying immediately.
         """
         connection.outstanding -= len(commands)
         connection.covered_reads = 0
@@ -346,8 +356,8 @@ class ClientManager:
                 connection.retired_replica = replica
 
     def reset_covered_reads(self) -> None:
-        """Cancel the exemption from ReadIndex that queued reads got from an earlier write or read. Called
-        after a group's state was replaced, or keys changed owner.
+        """Make all queued reads take a ReadIndex round again, even those that an earlier write or read had
+        exempted. Called after a snapshot replaced a group's state, or keys moved to another group.
         """
         for connection in self.connections.values():
             connection.covered_reads = 0
@@ -385,7 +395,9 @@ class ClientManager:
         )
 
     def collect(self, turn: Turn) -> None:
-        """Move pending replies, closes and resumes into `turn`, and reset the per-turn state."""
+        """Add to `turn` the pending replies and the connections to close or to resume reading from, and reset
+        the per-turn state.
+        """
         for connection in self._connections_to_flush:
             connection.touched = False
             if connection.trace is not None:

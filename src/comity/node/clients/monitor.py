@@ -20,7 +20,9 @@ MONITOR_ARGUMENT_BYTES = 4096
 SECRET_COMMANDS = names_with("secret")
 """The commands whose arguments may be passwords. CONFIG SET requirepass is handled separately."""
 _NODE_CLIENT_ID = b"node:"
-"""The prefix of the client IDs under which a node proxies writes exactly once."""
+"""The prefix of the CLIENT ONCE client IDs that a node generates to deduplicate the writes that it
+proxies.
+"""
 _ESCAPE_BY_BYTE = {9: b"\\t", 10: b"\\n", 13: b"\\r", 7: b"\\a", 8: b"\\b", 34: b'\\"', 92: b"\\\\"}
 _QUOTED = [
     _ESCAPE_BY_BYTE.get(byte) or (bytes((byte,)) if 32 <= byte < 127 else b"\\x%02x" % byte)

@@ -15,7 +15,9 @@ from comity.replica import NEVER
 RETRY_NS = 10 * MILLISECOND_NS
 """The retry interval, in case no event releases the client earlier."""
 MAX_GAP_NS = 10 * RETRY_NS
-"""A client that is parked again after a longer gap starts a new wait with a new deadline."""
+"""The longest time between two attempts of the same command. A client that is parked again after a longer
+time is assumed to have a new command, which gets a new deadline.
+"""
 
 
 @dataclass(eq=False)
@@ -28,13 +30,17 @@ class ParkedClients:
     resume: Callable[[Connection], None]
     answer: Callable[[Connection, bytes], None]
     _waiting: dict[int, tuple[Connection, int, int, int]] = field(default_factory=dict)
-    """By connection ID: the connection, the start of its wait, its last attempt, and its reply count then."""
+    """By connection ID: the connection, when it was first parked, when it was last parked, and how many of
+    its commands had been answered by then.
+    """
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.PARKED_CLIENTS, self.release)
 
     def park(self, connection: Connection) -> None:
-        """Park a connection, or reject the command at the head of its queue if it has waited too long."""
+        """Suspend a connection until the next retry, or reject the command at the head of its queue if it has
+        waited too long.
+        """
         now_ns = self.context.now_ns
         _, since_ns, last_ns, _ = self._waiting.get(connection.number, (connection, now_ns, now_ns, 0))
         if now_ns - last_ns > MAX_GAP_NS:

@@ -36,7 +36,9 @@ class Pause:
         self.timer.set(self.until_ns or NEVER)
 
     def holds(self, connection: Connection, find: Callable[[bytes], CommandInfo | None]) -> bool:
-        """Hold a connection and return True if its next command must wait. Local commands never do."""
+        """Return whether the connection's next command must wait for the end of the pause, and if so remember
+        to resume the connection. Commands that the node answers itself never wait.
+        """
         args = connection.queue[0]
         info = find((nested_command(args) or args)[0])
         if info is None or info.kind == LOCAL or (self.writes_only and info.kind == READ):

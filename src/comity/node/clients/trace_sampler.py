@@ -29,7 +29,9 @@ class TraceSampler:
         self.context = context
         self.tracer = context.tracer
         self.parked_since = parked_since
-        """Returns when a connection's current command was first parked, or 0 if it never was."""
+        """Returns when a connection's current command began to wait for migrating or locked keys, or 0 if it
+        never waited.
+        """
         self.keys = HotKeys(context, key_size)
         self.countdown = 0
         """The commands left until `sample` must be called. The caller decrements it."""
@@ -49,7 +51,9 @@ class TraceSampler:
         self._end(connection, "client disconnected")
 
     def sample(self, request: ClientRequest) -> None:
-        """Sample a request before execution, and start its span if it is to be traced."""
+        """Before a request executes, count it for hot key detection if a sample is due, and start its span if
+        it is to be traced.
+        """
         connection = request.connection
         if self.countdown <= 0:
             passed, self.countdown = self._step - self.countdown, self._step

@@ -1,9 +1,9 @@
 """Rewords errors whose original bytes cannot change, just before a client receives them.
 
-Two kinds of error are frozen. Nodes of different releases compare some proxied replies byte for byte. And an
-error produced while a log entry is applied can be stored (`CLIENT ONCE` replies, transaction votes), counts
-toward the size limits of its batch, and is signed by Byzantine replicas, so every replica and every replay
-must produce the same bytes.
+Two kinds of error cannot change. Nodes of different releases compare some proxied replies byte for byte. And
+an error produced while a log entry is applied can be stored (`CLIENT ONCE` replies, transaction votes),
+counts toward the size limits of its batch, and is signed by Byzantine replicas, so every replica and every
+replay must produce the same bytes.
 
 A new text keeps the error code, and every phrase that a released client searches for.
 """

@@ -50,10 +50,11 @@ class LoginFailures(msgspec.Struct, eq=False):
 
 
 class AuthResult(NamedTuple):
-    """The result of the fast credential check.
+    """The result of checking credentials without computing an Argon2 hash.
 
-    `rights` is set on success. `argon2_hashes` are the hashes that the password must still be verified
-    against. `rejection` is the error if the credentials were not checked at all.
+    It has the user's permissions on success. `argon2_hashes` are the hashes that the password must still be
+    verified against. `rejection` is the error if the credentials were not checked at all, as during a
+    lockout.
     """
 
     rights: Permissions | None

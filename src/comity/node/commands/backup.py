@@ -51,8 +51,8 @@ REPLY_LATER = object()
 class BackupCommands(Commands):
     """The handler of COMITY.BACKUP requests.
 
-    Data is served to one connection only: the last that sent `GetCatalogue` with the configured backup run
-    ID.
+    Data is served to one connection only: the last that sent `GetCatalogue` with the ID of the running
+    backup, which is the setting `comity-backup-run`.
     """
 
     control: MetadataGroup
@@ -145,8 +145,8 @@ class BackupCommands(Commands):
         return group
 
     def on_timer(self) -> None:
-        """Reply to a pending read of a leaderless group with the values so far, and close an idle
-        snapshot.
+        """Answer a pending `Read` request with the values that have been read so far, and close the snapshot
+        if the backup has stopped reading it.
         """
         reading, self._finish_read = self._finish_read, None
         if reading is not None:

@@ -42,7 +42,8 @@ class CatalogueUpdates:
         url: str = "",
         removes: bool = False,
     ) -> bytes | None:
-        """Apply `edit` to the catalogue, and send `answer` once `holds` is true of the catalogue.
+        """Apply `edit` to the catalogue, and send `answer` to the client once the predicate `holds` is true
+        of the catalogue.
 
         Return the reply if it is known at once, and otherwise None. `what` names the change in error
         messages. `since` is the cluster format version that the change needs; older nodes would drop the new

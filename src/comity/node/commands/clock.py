@@ -1,4 +1,6 @@
-"""COMITY.RESETCLOCK: rewind the time recorded in the logs after all clocks ran ahead."""
+"""COMITY.RESETCLOCK: rewinds the time recorded in the replicated logs, after the nodes' clocks were wrongly
+set to the future.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ MAX_DIGITS = 10
 
 @dataclass(eq=False)
 class ClockCommands(Commands):
-    """The handler that proposes a rewind in each log that this node leads and whose time is ahead."""
+    """The handler of COMITY.RESETCLOCK. It proposes a rewind entry in each log that this node leads and whose
+    recorded time is ahead of the node's clock.
+    """
 
     clock: ClusterClock
 

@@ -52,8 +52,8 @@ class ClusterCommands(Commands):
         }
 
     def _cluster_port_only(self, answer: Callable[[Connection, list[bytes]], bytes]) -> Handler:
-        """Wrap a handler so that it refreshes the slot map first, and rejects clients on the
-        ordinary port.
+        """Wrap a handler so that it refreshes the slot map first, and rejects clients that are not on the
+        Redis Cluster port.
         """
 
         def reply(connection: Connection, args: list[bytes]) -> bytes:

@@ -25,8 +25,8 @@ def parse_name(args: Sequence[bytes]) -> str:
 
 
 def parse_options(args: Sequence[bytes]) -> tuple[dict[str, str], dict[str, str]]:
-    """Parse the arguments after the keyspace name. Return the values of the keywords, and the replication
-    protocol's options.
+    """Parse the arguments after the keyspace name. Return two maps: the values of keywords such as REPLICAS,
+    and the replication protocol's options, from OPTION and URL.
     """
     words: dict[str, str] = {}
     options: dict[str, str] = {}

@@ -134,7 +134,9 @@ class KeyspaceInfo:
         return resp.bulk(json.dumps(fields, indent=1, default=str).encode())
 
     def _migration_progress(self, name: str) -> dict[str, Any]:
-        """Return the progress of a keyspace's migration. The counters are complete only on the controller."""
+        """Return the progress of a keyspace's migration. The key counts are complete only on the node that
+        runs the cluster controller, which receives all nodes' reports.
+        """
         migration = self.control.catalogue.migrations[name]
         reports = [
             found for report in self.reconciler.controller.reports.values() for found in report.moves.items()

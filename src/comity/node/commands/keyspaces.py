@@ -219,7 +219,7 @@ class KeyspaceCommands(Commands):
         )
 
     def _desired_state(self, name: str) -> DesiredState:
-        """Return the current desired state of a keyspace."""
+        """Return the replication settings and sharding that are currently requested for a keyspace."""
         return migrations.current_spec(self.metadata.catalogue, name, len(self.metadata.members.voters))
 
     def _parse_allowed_nodes(self, text: str) -> tuple[int, ...]:

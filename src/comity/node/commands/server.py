@@ -42,8 +42,8 @@ class ServerCommands(Commands):
         return resp.array([resp.bulk(b"master"), resp.integer(applied), resp.array(others)])
 
     def _acknowledged_replicas(self) -> int:
-        """Return the replica count for WAIT and WAITAOF: a majority of the `default` keyspace's voters, minus
-        one.
+        """Return the replica count that WAIT and WAITAOF report: the size of a majority of the metadata
+        group's voters, not counting the leader.
         """
         return len(self.router.default.core.members.voters) // 2
 

@@ -27,7 +27,9 @@ from comity.store.errors import CommandError
 
 @dataclass(eq=False)
 class SignedCommands(Commands):
-    """The handlers for clients' signed requests and the operator's charter amendments."""
+    """The handlers for clients' signed requests and for amendments to a charter, which is the operator-signed
+    list of a Byzantine keyspace's replicas and clients.
+    """
 
     logs: Sequence[ByzantineReplica]
 

@@ -203,7 +203,9 @@ class UserCommands(Commands):
         )
 
     def _current_users(self, catalogue: Catalogue) -> dict[bytes, bytes]:
-        """Return the users that an edit starts from: the catalogue's, or the initial ones if it has none."""
+        """Return the ACL rules by user name that a change starts from: those in the catalogue, or those of
+        the startup configuration if the catalogue has none.
+        """
         first = {DEFAULT: users.described(DEFAULT_USER)}
         return first | (catalogue.users or self.updates.control.initial_users)
 

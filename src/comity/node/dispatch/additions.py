@@ -7,7 +7,9 @@ from comity.store.commands.transactions import decode_exec
 
 
 def adds_data(args: list[bytes]) -> bool:
-    """Whether a command, or one that it wraps in CLIENT ONCE or in a relayed EXEC, may add data."""
+    """Return whether a command may add data. Looks inside CLIENT ONCE and inside a transaction encoded as one
+    EXEC.
+    """
     args = nested_command(args) or args
     commands = decode_exec(args)[1] if args[0] == b"EXEC" else [args]
     found = (find(each[0]) for each in commands if each)

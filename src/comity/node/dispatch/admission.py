@@ -21,7 +21,9 @@ from comity.node.storage.health import DiskHealth
 from comity.store.command_table import unknown_command, wrong_arity
 
 EXACT_SIZE_THRESHOLD_BYTES = 64 << 10
-"""Above this many queued bytes the size of a `ClientRequest` is counted; below it is estimated."""
+"""If a connection's queue holds more bytes than this, the size of a `ClientRequest` is counted exactly.
+Otherwise it is estimated from the number of commands.
+"""
 
 SEQUENCE_DIGITS = 19
 
@@ -57,7 +59,9 @@ class Admission:
         return group.cached_rejections[(REMOVES if removes else LOG) if write else READ]
 
     def refresh(self, group: GroupHandle) -> None:
-        """Recompute a group's `cached_rejections`, so that each command needs only a tuple lookup."""
+        """Recompute the error, if any, with which a group rejects each class of command
+        (`cached_rejections`), so that admitting a command needs only a tuple lookup.
+        """
         context = self.context
         error = None
         if group.frozen:

@@ -49,10 +49,12 @@ _STREAM_ID = re.compile(rb"\d+-\d+")
 
 
 class Waiter(msgspec.Struct, eq=False):
-    """A client's blocking command."""
+    """The state of one client's blocking command, which is attempted repeatedly until it succeeds or times
+    out.
+    """
 
     request: ClientRequest
-    """The most recent attempt."""
+    """The request for the most recent attempt to execute the command."""
     args: list[bytes]
     keys: tuple[WaitKey, ...] = ()
     """The keys whose changes trigger a retry."""
@@ -82,7 +84,9 @@ class BlockedClients:
     """The blocked clients by connection ID."""
     _by_key: dict[WaitKey, dict[int, Waiter]] = field(default_factory=dict)
     _groups: dict[int, GroupHandle] = field(default_factory=dict)
-    """The handle of each group with blocked keys when it was last checked, to detect its replacement."""
+    """For each replication group with keys that clients block on, the replica or proxy that served it at the
+    last check. If another has taken its place, the clients register again.
+    """
     _deadline_heap: list[tuple[int, int, Waiter]] = field(default_factory=list)
     _heap_sequence: int = 0
 
@@ -213,7 +217,9 @@ class BlockedClients:
         return True
 
     def _register(self, waiter: Waiter) -> GroupHandle:
-        """Register a waiter on its keys, and return their group."""
+        """Register a waiter to be retried when one of its keys changes, and return the replication group of
+        those keys.
+        """
         request = waiter.request
         group = self.router.route_command(request.info, waiter.args)
         if waiter.keys and waiter.keys[0][0] != group.number:
@@ -290,7 +296,9 @@ class BlockedClients:
     # -- waking
 
     def tick(self) -> None:
-        """Retry the clients whose keys have changed. Called in each pass of a turn."""
+        """Retry the blocked clients whose keys have changed. The event loop calls this after applying log
+        entries.
+        """
         for number, group in list(self._groups.items()):
             if self.router.serving(number) is group:
                 for key in group.machine.drain_ready_keys() if isinstance(group, LogReplicaBase) else ():
@@ -330,7 +338,9 @@ class BlockedClients:
     # -- timeouts
 
     def on_timer(self) -> None:
-        """Time out or poll the waiters that are due."""
+        """Send the timeout reply to the blocked clients whose deadline has passed, and retry those whose
+        polling interval has elapsed.
+        """
         now_ns = self.context.now_ns
         while self._deadline_heap and self._deadline_heap[0][0] <= now_ns:
             _, _, waiter = heappop(self._deadline_heap)

@@ -171,7 +171,9 @@ class ClientInput:
             self.clients.resumable[number] = connection
 
     def _dispatch_or_defer(self, connection: Connection) -> None:
-        """Dispatch a connection's queue, or defer it if this turn has produced enough read replies."""
+        """Dispatch a connection's queued commands, or postpone them to the next turn if this one has reached
+        `READ_BYTES_PER_TURN`.
+        """
         if self.clients.read_bytes < READ_BYTES_PER_TURN:
             self.dispatch(connection)
         else:

@@ -25,7 +25,9 @@ from comity.replica import EVENTUAL
 from comity.store.command_table import unknown_command, wrong_arity
 
 MIN_FAST_PATH_COMMANDS = 4
-"""The shortest queue for which the fast path for identical commands is tried."""
+"""The minimum queue length at which the dispatcher checks whether all queued commands have the same name, in
+which case it dequeues them without checking each.
+"""
 
 
 @dataclass(frozen=True)
@@ -193,8 +195,8 @@ class Dispatcher:
 
         Reads between two writes go through the log with them. Reads after the last write stay queued as
         `covered_reads`: once that write is applied here, so is everything acknowledged before they arrived,
-        and they need no ReadIndex round. A request never exceeds one batch, which bounds the duration of a
-        turn.
+        and they need no ReadIndex round. A request has at most `NodeLimits.batch_commands` commands, which
+        bounds the duration of an event-loop turn.
         """
         connection, commands, info = request.connection, request.commands, request.info
         queue, limit = connection.queue, self.context.bounds.batch_commands
@@ -259,8 +261,9 @@ class Dispatcher:
     # -- routing and validation
 
     def owner(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> GroupHandle:
-        """Return the group that owns a command's keys. If they span several groups, return the scatter-gather
-        executor, or the `several` placeholder for a command that cannot be split.
+        """Return the replication group that owns a command's keys. If they span several groups, return the
+        scatter-gather executor, or the router's placeholder for multi-group commands if the command must not
+        be split.
         """
         if info.kind == LOCAL:  # CLIENT ONCE is routed by the command that it wraps.
             inner = self.command_index.find(args[4])
@@ -301,7 +304,9 @@ class Dispatcher:
 
 
 def may_block(info: CommandInfo, args: list[bytes]) -> bool:
-    """Return whether a blocking-capable command may block, without parsing it fully."""
+    """Return whether a command with the `blocking` flag may block with these arguments. XREAD, for example,
+    blocks only with BLOCK.
+    """
     return info.command.timeout_at != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
 
 

@@ -35,7 +35,7 @@ class Commands:
 
 
 class LocalCommands:
-    """The executor that routes each local command to its handler."""
+    """The executor that passes each command that the node answers itself to its handler."""
 
     def __init__(self, clients: ClientManager, handlers: dict[str, Handler]) -> None:
         self.clients = clients

@@ -15,9 +15,10 @@ from comity.store.commands.patches import PATCH
 
 
 def reject_growth(group: Replica, commands: list[list[bytes]]) -> dict[int, bytes]:
-    """If the shard is full, replace each prepare request that adds data with a vote query, in place.
+    """If the shard is at `maxmemory`, replace each two-phase commit prepare request that adds data with a
+    query for the shard's vote. `commands` is modified in place.
 
-    Return the OOM vote for each replaced position, to be sent if the query aborts the transaction.
+    Return, by position in `commands`, the out-of-memory vote to send if the query aborts the transaction.
     """
     error = group.oom_rejection()
     if error is None or not group.has_log:

@@ -162,7 +162,9 @@ class ProxiedRequest(msgspec.Struct, eq=False):
     size: int = 0
     """The total size of the buffered replies."""
     oom_votes: dict[int, bytes] = {}
-    """By position, the replies to prepare requests that were rejected because the shard is full."""
+    """By position in the request, the out-of-memory votes for the two-phase commit prepare requests that were
+    rejected because the shard is at `maxmemory`.
+    """
 
 
 class DuplicateFilter(msgspec.Struct, eq=False):

@@ -11,7 +11,9 @@ REMOVALS = names_with("removes")
 
 
 def only_removes(args: list[bytes]) -> bool:
-    """Whether a command stores nothing new. Looks inside CLIENT ONCE and inside an encoded transaction."""
+    """Return whether a command only removes data. Looks inside CLIENT ONCE and inside a transaction encoded
+    as one EXEC.
+    """
     name = args[0].upper()
     if name == b"CLIENT" and len(args) > 4 and args[1].upper() == b"ONCE":
         args = args[4:]

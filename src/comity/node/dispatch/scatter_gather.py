@@ -39,7 +39,9 @@ from comity.store.commands.ranges import cursor_after, range_options
 from comity.store.keyed_store import CLIENT
 
 LOOKAHEAD = 16
-"""The number of pipelined commands that are searched for one that goes to a different group."""
+"""How many commands at the head of a pipeline are examined. The pipeline is split only if they go to more
+than one replication group.
+"""
 MAX_CONCURRENT_PARTS = 8
 """The limit on concurrent sub-requests of one command, each of which may have a large reply."""
 
@@ -78,7 +80,9 @@ class FanOut(msgspec.Struct, eq=False):
 
 
 class ScatterGather(GroupHandle):
-    """A pseudo-group that executes requests that span several groups."""
+    """The executor that splits a request among several replication groups and merges their replies. It
+    implements `GroupHandle`, so the dispatcher treats it like a group.
+    """
 
     validates_commands = True
 
@@ -472,7 +476,9 @@ MERGES: dict[frozenset[str], Callable[[FanOut, KeyRouter], bytes]] = {
     frozenset({"request_policy:special", "nondeterministic_output"}): _merge_scan_pages,
     frozenset({RANGED}): _merge_ranges,
 }
-"""The merge function for each set of command tips. Other commands, such as atomic ones, cannot be split."""
+"""The function that merges the replies, for each set of Redis command tips (request and response policies).
+Commands with other tips, such as atomic ones, cannot be split.
+"""
 
 
 def is_splittable(info: CommandInfo) -> bool:

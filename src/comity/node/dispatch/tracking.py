@@ -144,7 +144,7 @@ class TrackingTable:
                     self._invalidate(tracking, found)
 
     def _may_see(self, tracking: Tracking, key: bytes) -> bool:
-        """Return whether a BCAST client's ACL allows it to see a key."""
+        """Return whether a client's ACL allows it to see a key that matches one of its BCAST prefixes."""
         connection = self.tracked[tracking.number]
         return not connection.restricted or (
             connection.rights is not None and connection.rights.allows_key(key)

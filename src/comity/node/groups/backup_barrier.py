@@ -32,7 +32,9 @@ class WriteBarrier:
     _next_allowed_ns: int = 0
     _owner: object = None
     _state_at_start: dict[int, tuple[Position | None, bool]] = field(default_factory=dict)
-    """For each log, its end when the barrier began and whether this node led it."""
+    """By group ID, the (term, index) of the log's last entry when the barrier began, and whether this node
+    led the group then.
+    """
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.BACKUP_BARRIER, self.on_timer)
@@ -41,7 +43,9 @@ class WriteBarrier:
         return self.directory.logs()
 
     def hold(self, owner: object) -> bool:
-        """Begin the barrier. Return False if the previous one began too recently."""
+        """Stop proposals on behalf of `owner` and return True, or return False if the previous barrier began
+        too recently.
+        """
         now_ns = self.context.now_ns
         if now_ns < self._next_allowed_ns:
             return False

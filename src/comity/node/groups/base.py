@@ -25,7 +25,9 @@ from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER, View
 
 STALE = -1
-"""An `admission_epoch` that is never current. Assigning it invalidates the cached rejections."""
+"""A value of `GroupHandle.admission_epoch` that is never current. Assigning it makes admission control
+recompute which commands the group rejects.
+"""
 
 REMOTE = 1 << 32
 """The bit that distinguishes the scheduling key of a proxy from that of a local replica of the same group."""
@@ -67,16 +69,23 @@ class GroupHandle:
     def __init__(self, context: NodeContext, number: int, name: str, protocol: AnyProtocol) -> None:
         self.context = context
         self.number = number
+        """The ID of the replication group. The metadata group has ID 0."""
         self.key = number
-        """The key under which the event loop schedules this handle. A proxy adds `REMOTE` to the number."""
+        """The scheduling key, which identifies this handle to the event loop: the group ID for a local
+        replica, or the group ID plus `REMOTE` for a proxy.
+        """
         self.name = name
         self.keyspace_name = name.partition(":")[0]
-        """The name to show to users. `name` can end with a group number, as in `orders:24`."""
+        """The keyspace's name, for messages to users. `name` is the group's name, which can end with the
+        group ID, as in `orders:24`.
+        """
         self.protocol = protocol
         self.has_log = is_log(protocol)
         """Whether the protocol orders all writes in one log. The replicas may be on other nodes."""
         self.uses_views = has_managed_membership(protocol)
-        """Whether the metadata group chooses the replicas, rather than the protocol's own reconfiguration."""
+        """Whether the metadata group assigns the replicas, in numbered configurations called views. If false,
+        the protocol changes its own membership.
+        """
         self.level: str = LEVELS[0]
         """The consistency level for clients that do not request one."""
         self.guarantees = _DEFAULT_GUARANTEES
@@ -87,7 +96,9 @@ class GroupHandle:
         self.admission_epoch = STALE
         """The `NodeContext.admission_epoch` for which `cached_rejections` was computed, or `STALE`."""
         self.cached_rejections: tuple[bytes | None, ...] = (None,) * 5
-        """The cached rejection for each class of command, indexed by `CommandInfo.admission_class`."""
+        """For each class of command (see `CommandInfo.admission_class`), the error with which the group
+        rejects it now, or None.
+        """
 
     def close(self, reason: str) -> None:
         """Reject all commands with the error message `reason`. An empty reason reopens the group."""
@@ -137,7 +148,9 @@ class GroupHandle:
         return False
 
     def check_command(self, request: ClientRequest, route: CommandInfo, args: list[bytes]) -> bytes | None:
-        """Validate a command and account for it in the batch `run`. Return the error reply, or None."""
+        """Validate a command and count it toward the size limits of `request`, which it is about to join.
+        Return the error reply, or None.
+        """
         return None
 
     # -- execution
@@ -193,7 +206,9 @@ class ActiveGroup(GroupHandle):
         `deadline_ns()`.
         """
         self.min_read_tokens: tuple[bytes, ...] = ()
-        """Session tokens for the data that migrations copied into the group. Every read must cover them."""
+        """Session tokens for the writes with which migrations copied keys into the group. Every read must
+        observe those writes.
+        """
 
     def configure(self, options: Mapping[str, object], replicas: int) -> None:
         """Recompute `guarantees` from the protocol's options and the number of replicas."""
@@ -228,7 +243,9 @@ class ActiveGroup(GroupHandle):
         """Return the arrival time of the oldest unanswered command, or `NEVER` if there is none."""
 
     def requeue_unsent(self) -> None:
-        """Requeue the commands that have not been sent yet, because their keys may have a new owner."""
+        """Return the commands that have not been sent yet to their connections' queues, so that they are
+        routed again. Their keys may have moved to another group.
+        """
 
     @abc.abstractmethod
     def fail_pending(self) -> None:
@@ -248,7 +265,9 @@ class ActiveGroup(GroupHandle):
 
     @abc.abstractmethod
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
-        """Handle a peer message that is not addressed to the core. Return False if its kind is unexpected."""
+        """Handle a peer message for this group that is not part of its replication protocol. Return False if
+        its kind is unexpected.
+        """
 
     def on_link_up(self, peer: int) -> None:
         """Handle a new connection to a peer. Messages sent on the previous connection may have been lost."""
@@ -265,8 +284,12 @@ class RemoteGroup(ActiveGroup):
     """A group whose commands this node proxies to replicas on other nodes."""
 
     preferred_leader = 0
-    """The first node of the group's placement, which is its leader unless a failure prevents that."""
+    """The node that should lead the group: the first of those assigned to it. It is the leader unless a
+    failure prevents that.
+    """
 
     @abc.abstractmethod
     def retire(self) -> None:
-        """Stop pipelining behind the requests in flight, because a local replica serves the group again."""
+        """Stop clients from pipelining commands behind this proxy's requests in flight, because a local
+        replica serves the group now.
+        """

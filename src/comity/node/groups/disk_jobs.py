@@ -27,12 +27,17 @@ RETRY_NS = 1_000_000_000
 RETRY_MAX_NS = 16_000_000_000
 
 SCATTERED_RATIO = 8
-"""The ratio of dirty bytes to applied bytes from which the writes count as small, scattered updates."""
+"""If the unflushed rows are at least this many times as large as the writes that changed them, the writes
+count as small updates scattered over many rows.
+"""
 SCATTERED_FLUSH_FACTOR = 4
-"""The factor by which the flush threshold grows for scattered updates."""
+"""The factor by which `NodeLimits.flush_bytes` is raised while the writes are small updates scattered over
+many rows.
+"""
 LARGE_FLUSH_BYTES, FLUSH_SLOTS = 1 << 20, 5
-"""A flush of at least this size slows a node down. Such flushes are staggered over this many wall-clock slots
-of the flush interval, so that the other replicas can form a quorum meanwhile.
+"""Flushes of at least `LARGE_FLUSH_BYTES` slow a node down. To stagger them, the flush interval is divided
+into `FLUSH_SLOTS` wall-clock slots, and each node flushes in the slot that its ID selects. The other replicas
+can form a quorum meanwhile.
 """
 PAUSE_FACTOR, MAX_PAUSE_NS = 20, 200_000_000
 """After a low-priority snapshot chunk, pause for this multiple of the time that it took to read, up to the
@@ -85,7 +90,7 @@ class StorageJobs:
     _applied_bytes: int = 0
     """Bytes applied since the last flush began."""
     _measured_at_bytes: int = 0
-    """The bytes applied since the last flush, as of the last measurement of the dirty bytes."""
+    """The value of `_applied_bytes` when the size of the unflushed rows was last measured."""
     _flushing_bytes: int = 0
     _wal_bytes_at_sync: int = 0
     _erasures: list[_Work] = field(default_factory=list)
@@ -120,7 +125,9 @@ class StorageJobs:
             self._retryable_error = error
 
     def done(self, number: int, error: str | None) -> None:
-        """Handle a finished job. A permanent failure stops the node, because the engine cannot be trusted."""
+        """Handle the end of a storage job: run its callback, or queue it again after a retryable error. Any
+        other error stops the node, because the storage engine cannot be trusted.
+        """
         if self._running is None or self._running[0] != number:
             return
         work = self._running[1]
@@ -186,7 +193,9 @@ class StorageJobs:
     # -- flush, sync, compact
 
     def applied(self, size: int = 0) -> None:
-        """Account for `size` applied bytes, and schedule a flush within one flush interval."""
+        """Record that `size` more bytes of writes were applied, and schedule a flush within one flush
+        interval.
+        """
         self._applied_bytes += size
         self._flush_check_needed = True
         if self._flush_due_ns == NEVER:
@@ -197,8 +206,9 @@ class StorageJobs:
         self._flush_due_ns = self.context.now_ns
 
     def logged(self) -> None:
-        """After a WAL write, start a sync if enough of the WAL is unsynced. The write may finish long after
-        the last apply, which would otherwise trigger this check.
+        """After a WAL write, start a sync of the storage engine if much of the WAL would have to be replayed
+        after a crash. Applying entries triggers the same check, but the write may finish long after the last
+        apply.
         """
         if not self._flushing and self.unsynced_bytes >= self.context.bounds.log_bytes // 4:
             self._flush_check_needed = True
@@ -273,7 +283,7 @@ class StorageJobs:
             self._flush_due_ns = min(self._flush_due_ns, context.now_ns + wait_ns)
 
     def sync(self) -> None:
-        """Start a sync of everything applied so far, unless a flush is in progress."""
+        """Start a flush and a sync of everything applied so far, unless a flush is in progress."""
         if not self._flushing:
             self._flush(sync=True)
 
@@ -349,7 +359,9 @@ class StorageJobs:
     # -- snapshots
 
     def snapshot(self, group: LogReplicaBase, request: SnapshotRead | SnapshotWrite) -> None:
-        """Queue a job that reads or stages a snapshot chunk for a core."""
+        """Queue a job that reads a snapshot chunk to send, or stores a received one, on behalf of a replica's
+        protocol core.
+        """
         if isinstance(request, SnapshotRead):
             self._read_chunk(group, request)
         else:
@@ -384,8 +396,8 @@ class StorageJobs:
         (self._waiting if urgent else self._low_priority).append(_Work("snapshot-read", run, then))
 
     def _start_low_priority(self) -> None:
-        """Queue the next low-priority snapshot read. The pause after it grows with the load on the
-        machine.
+        """Queue the next low-priority snapshot read. The pause after it is proportional to the time that it
+        takes, and so grows with the node's load.
         """
         work, began_ns = self._low_priority.popleft(), self.context.now_ns
         self._low_priority_ns = NEVER
@@ -398,8 +410,8 @@ class StorageJobs:
         self.add(work.kind, work.run, then)
 
     def _stage_chunk(self, group: LogReplicaBase, request: SnapshotWrite) -> None:
-        """Queue a job that stages a received snapshot chunk and, after the last chunk, installs the
-        snapshot.
+        """Queue a job that writes a received snapshot chunk to the staging area and, after the last chunk,
+        installs the snapshot.
         """
         chunk = request.chunk
         machine = group.machine

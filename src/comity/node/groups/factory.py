@@ -63,7 +63,7 @@ class ReplicaFactory:
     limits: StoreLimits
     seed: int
     on_replica_created: Callable[[Replica], None]
-    """Called with each new replica of a group in the catalogue, before its core starts."""
+    """Called with each new local replica of a group in the catalogue, before its protocol core starts."""
 
     # -- static keyspaces
 
@@ -89,8 +89,8 @@ class ReplicaFactory:
         return log
 
     def create_chartered(self, data: bytes) -> ByzantineReplica:
-        """Create the replica of a Byzantine keyspace from the contents of its charter file. Its group number
-        is below those that the catalogue assigns.
+        """Create the replica of a Byzantine keyspace from the contents of its charter file, the signed list
+        of its replicas and clients. Its group ID is below those that the catalogue assigns.
         """
         context, first = self.context, read_charters(data)[0]
         number = 1 + crc32(b"charter " + first.name.encode()) % (FIRST_GROUP_ID - 1)
@@ -212,7 +212,9 @@ class ReplicaFactory:
     def set_owners(
         self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
     ) -> None:
-        """Update the router's key ownership, and invalidate what depended on the previous owners."""
+        """Pass new key owners to `KeyRouter.set_owners`. If they have changed, invalidate the client-side
+        caches and make all queued reads take a ReadIndex round.
+        """
         if self.directory.set_owners(places, rest, ready, missing):
             self.clients.reset_covered_reads()
             self.context.changes.invalidate_all()

@@ -15,7 +15,7 @@ from comity.store.commands import two_phase
 
 FORGOTTEN = b"-" + UNKNOWN_CLIENT + b"\r\n"
 IDEMPOTENT = frozenset(command.name for command in two_phase.COMMANDS)
-"""The internal commands that are safe to send repeatedly."""
+"""The names of the two-phase commit commands, which are safe to send repeatedly."""
 UNWRAPPABLE_FLAGS = frozenset({"script", "internal"})
 """The flags of the commands that cannot be wrapped in CLIENT ONCE."""
 NOT_EXECUTED_PREFIXES = (
@@ -31,8 +31,8 @@ NOT_EXECUTED_PREFIXES = (
 NODE_CLIENT_PREFIX = b"node:"
 """The prefix of the client IDs that nodes generate."""
 MAX_WRAPPED_WRITES = 16
-"""The maximum number of writes in a batch that is wrapped. Larger batches would cost too much, and are not
-retried.
+"""The maximum number of writes in a proxied batch for them to be wrapped in CLIENT ONCE. Wrapping larger
+batches would cost too much, so they are not retried.
 """
 
 
@@ -42,11 +42,11 @@ def is_proxied_write(args: list[bytes]) -> bool:
 
 
 class InflightRequest(msgspec.Struct, eq=False):
-    """A batch that was proxied to the node `target`.
+    """A batch of commands that was proxied to the node `target` and is not answered yet.
 
-    `commands` are as sent, and `client_ids` are the (client ID, sequence) pairs that wrap them. `retryable`
-    says that a retry is safe, and `retried` that there has been one. `may_decline` says that another replica
-    is available, so the target may decline if it lags.
+    `commands` are as sent, and `client_ids` are the (client ID, sequence number) pairs of their CLIENT ONCE
+    wrappers. `retryable` says that a retry is safe, and `retried` that there has been one. `may_decline` says
+    that another replica is available, so the target may decline if it lags.
     """
 
     run: ClientRequest
@@ -74,7 +74,7 @@ class InflightRequest(msgspec.Struct, eq=False):
 
 
 class ProxyRequestIds:
-    """The pool of client IDs under which this node proxies writes."""
+    """The pool of CLIENT ONCE client IDs with which this node makes its proxied writes safe to retry."""
 
     def __init__(self, context: NodeContext) -> None:
         self.context = context
@@ -119,8 +119,8 @@ class ProxyRequestIds:
     def release(self, inflight: InflightRequest, replies: list[bytes]) -> bool:
         """Return the request's client IDs to the pool, unless one of its attempts may still be in flight.
 
-        Return False if the log had expired an ID and so executed nothing. The batch must then be sent with
-        new IDs.
+        Return False if the group had already expired the session of one of the IDs and so executed nothing.
+        The batch must then be sent with new IDs.
         """
         if inflight.retried or not inflight.client_ids:
             return True

@@ -23,7 +23,9 @@ ROUTES = {name: CommandInfo(command) for name, command in {**TABLE, **INTERNAL}.
 OnReplies = Callable[[list[bytes]], None]
 
 _UNUSED_PARSER = resp.RequestParser()
-"""Shared by all internal sessions. They receive no bytes, and a parser is expensive to create."""
+"""The parser that all internal connections share. They receive no bytes, and a parser is expensive
+to create.
+"""
 
 
 def are_valid_group_commands(commands: list[list[bytes]]) -> bool:
@@ -36,14 +38,15 @@ def are_valid_group_commands(commands: list[list[bytes]]) -> bool:
 
 
 def anonymous_session() -> Connection:
-    """Return a session for commands whose caller needs only the replies, from a replica on this node."""
+    """Return an internal connection for commands to a local replica whose caller needs only the replies."""
     return Connection(-1, "", _UNUSED_PARSER, 0)
 
 
 def new_session(context: NodeContext, protocol: int = 2, trace: ActiveSpan | None = None) -> Connection:
-    """Return a session for commands that may be proxied, which the receiving node also treats as internal.
+    """Return an internal connection for commands that may be proxied. The receiving node also treats them as
+    internal.
 
-    The session collects the tokens of its commands. `protocol` is the RESP version of the replies.
+    The connection collects the session tokens of its commands. `protocol` is the RESP version of the replies.
     """
     session = Connection(-context.next_request_id(), "", _UNUSED_PARSER, context.now_ns)
     session.importing, session.protocol, session.trace = True, protocol, trace
@@ -84,7 +87,9 @@ def submit(
 def submit_or_fail(
     group: GroupHandle, commands: list[list[bytes]], done: OnReplies, protocol: int = 2
 ) -> None:
-    """Call `submit` in a new session. If the group rejects the commands, pass `done` the error reply."""
+    """Call `submit` on a new internal connection. If the group rejects the commands, pass `done` the error
+    reply.
+    """
     if error := submit(group, commands, done, new_session(group.context, protocol)):
         done([error])
 

@@ -33,7 +33,9 @@ from comity.store.scan import MAX_EXACT_COUNT
 from comity.store.state_machine import StateMachine
 
 MAX_SKEW_MS = 5_000
-"""The largest lead of a log's clock over this node's clock that is attributed to ordinary clock skew."""
+"""How far the time recorded in a replicated log may be ahead of this node's clock and still count as ordinary
+clock skew.
+"""
 
 
 class LocalReplica(ActiveGroup):
@@ -46,7 +48,9 @@ class LocalReplica(ActiveGroup):
     traced_entries: Collection[int] = ()
     """The indexes of the log entries that belong to a traced request."""
     lags = False
-    """Whether so much remains to be applied that clients would wait a long time."""
+    """Whether the replica is installing a snapshot, or has so many committed entries to apply that clients
+    would wait a long time.
+    """
 
     def __init__(self, context: NodeContext, number: int, name: str, protocol: AnyProtocol) -> None:
         super().__init__(context, number, name, protocol)
@@ -55,7 +59,9 @@ class LocalReplica(ActiveGroup):
         self.installing = False
         """Whether a snapshot is about to replace the state."""
         self.is_standby = False
-        """Whether this node still proxies its clients to other replicas, so no client waits for this one."""
+        """Whether this node proxies its clients' commands to other replicas, as while this one catches up, so
+        that no client waits for this one.
+        """
         self.leader = 0
         """The leader as of the last `send_pending`, or 0 if there is none or the protocol has none."""
         self.commands = 0
@@ -65,10 +71,14 @@ class LocalReplica(ActiveGroup):
 
     @abc.abstractmethod
     def send_pending(self, now_ns: int) -> None:
-        """Pass pending requests to the core. The event loop calls this before it collects the effects."""
+        """Pass pending requests to the protocol core. The event loop calls this before it collects the core's
+        output.
+        """
 
     def records(self) -> Sequence[Record]:
-        """Return the WAL records of this turn that do not come from the core."""
+        """Return the WAL records that the replica has produced in this turn in addition to those of its
+        protocol core.
+        """
         return ()
 
     def on_wal_write(self, records: Sequence[Record]) -> None:
@@ -115,14 +125,16 @@ class LocalReplica(ActiveGroup):
     # -- membership and migration
 
     def apply_view(self, view: View) -> None:
-        """Pass a view from the metadata group to the core."""
+        """Pass the protocol core a numbered replica set (view) that the metadata group has assigned."""
         self.core.view(self.context.now_ns, view)
         self.context.dirty[self.key] = None
 
     @property
     @abc.abstractmethod
     def view(self) -> View | None:
-        """The core's current view, or None if the protocol manages its own membership."""
+        """The replica set that the protocol core last adopted from the metadata group, or None if the
+        protocol manages its own membership.
+        """
 
     @property
     def is_leader(self) -> bool:
@@ -149,7 +161,9 @@ class LocalReplica(ActiveGroup):
         return 0
 
     def clock_lead_ms(self) -> int:
-        """Return how far a log's clock is ahead of this node's, or 0 if clock skew can explain it."""
+        """Return how far the time recorded in the replicated log is ahead of this node's clock. Return 0 if
+        there is no log, or clock skew can explain the difference.
+        """
         return 0
 
     def health(self) -> str:
@@ -195,7 +209,9 @@ class LogReplicaBase(LocalReplica):
         return self.core.members.known
 
     def clock_lead_ms(self) -> int:
-        """Return how far the log's clock is ahead of this node's, or 0 if clock skew can explain it."""
+        """Return how far the time recorded in the log is ahead of this node's clock, or 0 if clock skew can
+        explain the difference.
+        """
         ahead_ms = self.machine.stamp_ms - self.context.wall_ms
         return ahead_ms if ahead_ms > MAX_SKEW_MS else 0
 
@@ -215,7 +231,9 @@ class LogReplicaBase(LocalReplica):
 
     @abc.abstractmethod
     def on_snapshot_installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
-        """Resume after a snapshot at `index` was installed. `replaces` discards the old history as well."""
+        """Resume after a snapshot at `index` was installed. `replaces` means that the snapshot comes from a
+        diverged history, so this replica's later log entries are discarded too.
+        """
 
 
 class ByzantineReplicaBase(LogReplicaBase):

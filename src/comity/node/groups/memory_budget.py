@@ -25,7 +25,9 @@ class SizedShard(Protocol):
 
 @dataclass(eq=False)
 class MemoryBudget:
-    """The limit and the eviction policy of a keyspace, as one node applies them."""
+    """A keyspace's `maxmemory` limit and eviction policy, with the number of its shards and those that are
+    local.
+    """
 
     limit: int
     policy: str

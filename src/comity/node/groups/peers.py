@@ -39,12 +39,14 @@ class PeerListener(Protocol):
         """Handle a possible change of the metadata group's members."""
 
     def on_first_release_data(self) -> None:
-        """Handle a peer's report that the cluster still writes the first release's data format, see
-        `UNNUMBERED`.
+        """Handle a handshake that shows that the cluster was created by the first release and still writes
+        that release's data format, see `UNNUMBERED`.
         """
 
     def on_directory_recorded(self) -> None:
-        """Handle a newly recorded name of a member's data directory."""
+        """Handle the first recording of a member's data directory name, the unique ID by which a replaced
+        disk is detected.
+        """
 
 
 @dataclass(eq=False)
@@ -62,16 +64,18 @@ class Peers:
 
     def __post_init__(self) -> None:
         self.read: dict[int, Formats] = {self.context.node: self.config.formats}
-        """The cluster versions that each node supports, for this node and each peer that has sent a
-        handshake.
+        """The range of cluster format versions that each node supports, for this node and each peer that has
+        sent a handshake.
         """
         self.links: dict[int, str] = {}
         """The address of each peer to which the I/O driver should keep a connection."""
         self.links_changed = False
         self.newest = 0
-        """The highest group number that this node knows."""
+        """The highest replication group ID that this node knows from the catalogue."""
         self.early_messages: list[tuple[NodeId, int, bytes]] = []
-        """The buffered protocol messages for groups that are newer than any that this node knows."""
+        """The (sender, group ID, body) of the protocol messages for groups that this node has not seen in the
+        catalogue yet.
+        """
         self.since_ns: dict[int, int] = {}
         """The time at which the connection to each peer came up."""
         self.up: set[int] = set()
@@ -88,7 +92,7 @@ class Peers:
         """
         self._handshake_addresses: dict[int, str] = {}
         self._handshakes: dict[int, tuple[int, str]] = {}
-        """The incarnation and the data directory name in each peer's last handshake."""
+        """The incarnation (start count) and the unique data directory name in each peer's last handshake."""
         self._join_tokens: dict[int, str] = {}
         """The join token in each peer's last accepted handshake."""
         self.rejected: dict[int, str] = {}
@@ -114,7 +118,9 @@ class Peers:
         """The applied index of a member that has reported this node as removed from the cluster."""
 
     def place(self, machines: Mapping[int, Machine]) -> None:
-        """Record the location of each node, for `nearest`."""
+        """Record how many location labels, such as the zone, each node shares with this one, for
+        `nearest`.
+        """
         here = self.config.machine
         self._shared_label_counts = {node: shared_labels(here, machine) for node, machine in machines.items()}
 
@@ -224,12 +230,14 @@ class Peers:
 
     @property
     def own_formats(self) -> Formats:
-        """The cluster versions that this node announces in its handshake."""
+        """The range of cluster format versions that this node announces in its handshake."""
         own = self.config.formats
         return Formats(UNNUMBERED, own.newest) if self.jobs.journal.unnumbered else own
 
     def unreadable(self, peer: NodeId, formats: Formats) -> str:
-        """Return why a peer that supports `formats` cannot understand this node, or "" if it can."""
+        """Return why a peer that supports only `formats` cannot read the cluster's current format version, or
+        "" if it can.
+        """
         return formats.unsupported_reason(self.context.format, "the cluster", f"node {peer}")
 
     def format_changed(self) -> None:
@@ -341,7 +349,9 @@ class Peers:
         return dict(sorted(found.items()))
 
     def deliver_early(self, newest: int) -> None:
-        """Deliver the buffered messages, now that this node knows the groups up to `newest`."""
+        """Deliver the protocol messages that arrived before their groups were known here, now that this node
+        knows the group IDs up to `newest`.
+        """
         self.newest = newest
         early, self.early_messages = self.early_messages, []
         for peer, number, body in early:

@@ -162,7 +162,9 @@ class GroupProxy(RemoteGroup):
         self.requests = dict(sorted(self.requests.items(), key=lambda each: each[1].run.arrived_ns))
 
     def _candidates(self) -> Sequence[int]:
-        """Return the replicas that are likely to answer soon, falling back to less likely ones."""
+        """Return the replicas that are likely to answer soon: members that have been connected for a while
+        and do not lag. Each criterion is dropped if no replica meets it.
+        """
         peers, now = self.peers, self.context.now_ns
         linked: Sequence[int] = self.replica_nodes
         if not (peers.up.issuperset(linked) and peers.members.issuperset(linked)):

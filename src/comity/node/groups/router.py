@@ -58,9 +58,13 @@ class KeyRouter:
         self.by_name: dict[bytes, Replica | RemoteGroup] = {}
         """The replica or proxy that serves each group for this node's clients, by group name."""
         self.owners: dict[bytes, GroupHandle] = {}
-        """The owner of each keyspace other than `default`, by keyspace name."""
+        """The group, or the sharded set of groups, that owns the keys of each keyspace other than `default`,
+        by keyspace name.
+        """
         self.chartered: dict[bytes, ByzantineReplicaBase] = {}
-        """The Byzantine keyspaces, by name. The metadata group has no authority over them."""
+        """The local replicas of Byzantine keyspaces, by name. A signed charter defines each, and the metadata
+        group has no authority over them.
+        """
         self.default_owner: GroupHandle = self.unknown
         """The owner of the `default` keyspace."""
         self.sole_owner: GroupHandle | None = None
@@ -73,7 +77,9 @@ class KeyRouter:
     @cached_property
     def default(self) -> LogReplicaBase:
         """The replica of the metadata group. It also stores the keys that belong to no other keyspace, unless
-        they have been migrated. The value is cached, so it survives `keep_only_chartered`."""
+        they have been migrated. The value is cached, so it stays available when the node serves only
+        Byzantine keyspaces.
+        """
         replica = self.replicas[0]
         assert replica.has_log
         return replica
@@ -187,8 +193,8 @@ class KeyRouter:
         )
 
     def route_in_transaction(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
-        """Route a command inside a transaction, where a command on all keys covers only the `default`
-        keyspace.
+        """Return the group for a command inside a transaction. There, a command without keys, such as DBSIZE,
+        covers only the `default` keyspace, unless its pattern names another.
         """
         if route.all_shards and (route.name not in LISTING or keyspace_of(args) is None):
             return self.common_group(self.default_owner.groups)
@@ -219,8 +225,9 @@ class KeyRouter:
         return found if found is not None and found in self.groups() else self.unknown
 
     def common_group(self, found: Iterable[GroupHandle]) -> GroupHandle:
-        """Return the one group that all handles in `found` belong to. Return the `migrating` placeholder if
-        it is among them, or else the `several` placeholder if they differ.
+        """Return the one group that all handles in `found` belong to. If the placeholder for migrating keys
+        is among them, return that. Otherwise, if they differ, return the placeholder for multi-group
+        commands.
 
         If `found` is empty, return the shard of `default` that owns the empty key.
         """

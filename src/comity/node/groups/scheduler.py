@@ -22,7 +22,7 @@ class GroupScheduler:
         Entries that are too early are harmless, so postponing a deadline costs nothing."""
 
     def schedule(self, group: ActiveGroup) -> None:
-        """Register a group's deadline if it has become earlier."""
+        """Add a heap entry for the group if its deadline is now earlier than its existing entry."""
         deadline_ns = group.deadline_ns()
         if deadline_ns < group.scheduled_ns:
             group.scheduled_ns = deadline_ns

@@ -21,7 +21,7 @@ from comity.store.errors import EngineError
 
 INTERVAL_NS = 5 * SECOND_NS
 SHORT_INTERVAL_NS = SECOND_NS
-"""The interval while the WAL is being shortened, and while the disk is full."""
+"""The timer's interval while old WAL segments are being deleted, and while the disk is full."""
 RETRY_NS = 15 * SECOND_NS
 """The delay after a failed compaction."""
 PAUSE_FACTOR, MAX_PAUSE_NS = 10, 30 * SECOND_NS
@@ -30,11 +30,15 @@ pause. There is no pause while the disk is full.
 """
 
 WAL_BYTES = 2 << 20
-"""The size up to which the WAL is not shortened."""
+"""The WAL size up to which the reclaimer does not try to delete segments."""
 COPY_BYTES = 2 << 20
-"""A replicated log up to this size is copied into a new segment, so that it pins no older one."""
+"""A group's retained log entries are copied into a new WAL segment if they take at most this many bytes, so
+that they keep no older segment on disk.
+"""
 ROTATION_INTERVALS = 8
-"""The WAL is left alone if the current write rate replaces it within this many intervals."""
+"""The reclaimer does not shorten the WAL if clients write its whole size within this many timer intervals,
+because ordinary segment rotation then frees the space.
+"""
 WAL_SHORTENING_PASSES = 3
 """The number of timer runs needed to shorten the WAL: one each for a sync, the truncation of the replicated
 logs, and the start of a new segment, in that order.
@@ -43,7 +47,9 @@ logs, and the start of a new segment, in that order.
 MIN_GARBAGE_BYTES = 256 << 10
 """The minimum amount of deleted data for which a group is compacted."""
 REWRITE_FACTOR, FULL_DISK_REWRITE_FACTOR = 8, 64
-"""How many bytes of tables a compaction may rewrite for each byte that it frees."""
+"""How many bytes of SST files a compaction may rewrite for each byte that it frees, normally and on a full
+disk.
+"""
 
 
 @dataclass(slots=True)
@@ -58,11 +64,13 @@ class _Usage:
 
 @dataclass(eq=False)
 class SpaceReclaimer:
-    """The background task that shortens the WAL and compacts the tables of shrunken or dropped groups."""
+    """The background task that deletes old WAL segments, and compacts the SST files of groups that have
+    shrunk or were dropped.
+    """
 
     jobs: StorageJobs
     tables: Tables | None = None
-    """The storage engine's table files, or None for an engine that has no files."""
+    """The storage engine's SST files, or None for an engine that has no files."""
     copy_bytes: int = 0
     """Replicated logs up to this size are copied into the next WAL segment."""
     _wal_passes_left: int = 0
@@ -70,7 +78,7 @@ class SpaceReclaimer:
     """The WAL's `bytes_written` when the timer last fired."""
     _usage: dict[int, _Usage] = field(default_factory=dict)
     _dropped_groups_queued: int = 0
-    """The number of dropped groups in the WAL's `forgotten` list that have been queued for compaction."""
+    """How many of the dropped groups that the WAL lists have been queued for compaction."""
     _ranges: dict[bytes, bytes] = field(default_factory=dict)
     """The ranges of engine keys to compact, as end -> start."""
     _compacting: bool = False
@@ -84,7 +92,8 @@ class SpaceReclaimer:
         self.timer = self.jobs.context.timers.register(TimerId.RECLAIMER, self.on_timer)
 
     def attach(self, tables: Tables) -> None:
-        """Start managing `tables`, and queue a full compaction if they hold mostly garbage.
+        """Start managing the SST files in `tables`, and queue a full compaction if they hold mostly deleted
+        or overwritten data.
 
         Call this right after the node has started and loaded its groups.
         """
@@ -97,7 +106,9 @@ class SpaceReclaimer:
             self._queue_full_compaction()
 
     def on_flush_begin(self) -> None:
-        """Record the group sizes that the flush writes, and set the timer."""
+        """Record each group's logical size as a flush begins, and schedule the next check for reclaimable
+        space.
+        """
         if self.tables is not None:
             self._measure()
         elif self.jobs.journal.size <= WAL_BYTES:

@@ -18,16 +18,19 @@ ENTRY_BYTES = 128
 
 @dataclass(slots=True)
 class Tail:
-    """The buffered entries of one log. They are consecutive, and `base` is the position before the first."""
+    """The consecutive applied entries of one group's log that wait for the backup. `base` is the (term,
+    index) of the entry before the first.
+    """
 
     base: Position
     entries: deque[Committed] = field(default_factory=deque)
     size: int = 0
 
     def after(self, position: Position, last: int, max_bytes: int) -> list[Committed] | None:
-        """Return about `max_bytes` of the entries after `position`, up to index `last`.
+        """Return about `max_bytes` of the entries after the (term, index) `position`, up to index `last`.
 
-        Return None if `position` was already trimmed, or has a different term in this log.
+        Return None if the entries after `position` were already discarded, or its index has a different term
+        in this log.
         """
         known = position[1] - self.base[1]
         if known > len(self.entries):

@@ -26,9 +26,11 @@ class Progress(msgspec.Struct, frozen=True):
     target: Text = msgspec.field(name="target", default="")
     process: Text = msgspec.field(name="process", default="")
     newest_ms: Natural = msgspec.field(name="newest_ms", default=0)
+    """The Unix time of the newest complete recovery point, or 0 if there is none."""
     age_ms: Natural = msgspec.field(name="age_ms", default=0)
     waiting_bytes: Natural = msgspec.field(name="waiting_bytes", default=0)
     trouble: Text = msgspec.field(name="trouble", default="")
+    """The last error of the backup process, or an empty string."""
     verified_ms: Natural = msgspec.field(name="verified_ms", default=0)
     refuted: Text = msgspec.field(name="refuted", default="")
     """Why the last verification failed; empty if it succeeded."""
@@ -43,8 +45,8 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
 class GetCatalogue(Request, frozen=True, tag="Greet"):
     """A request for the cluster's groups and addresses, answered with a `Greeting`.
 
-    `version` is the first catalogue version that the sender does not know. `fetched` has, for each group, the
-    index up to which the node may discard buffered entries.
+    `run` is the ID of the running backup. `version` is the first catalogue version that the sender does not
+    know. `fetched` has, for each group, the index up to which the node may discard buffered entries.
     """
 
     run: Text
@@ -74,7 +76,9 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Greeting(msgspec.Struct, frozen=True, array_like=True):
-    """The response to `GetCatalogue`. `groups` is keyed by group ID, and None if the sender is up to date."""
+    """The response to `GetCatalogue`. `run` is the ID of the backup that the node is configured to serve, and
+    `version` its catalogue version. `groups` is keyed by group ID, and None if the sender is up to date.
+    """
 
     node: int
     incarnation: int
@@ -87,7 +91,9 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PauseWrites(Request, frozen=True, tag="Hold"):
-    """A request to start a write barrier: the node proposes nothing until `ResumeWrites`."""
+    """A request to start a write barrier: the node proposes nothing until `ResumeWrites` or a short
+    timeout.
+    """
 
 
 class ResumeWrites(Request, frozen=True, tag="Release"):
@@ -121,7 +127,7 @@ Fetched = dict[int, list[Committed] | None]
 
 
 class ReadSnapshot(Request, frozen=True, tag="Lend"):
-    """A request for one chunk of a snapshot, answered with None if it is unavailable. See
+    """A request for the chunk at `cursor` of a group's snapshot, answered with None if it is unavailable. See
     `SnapshotSender`.
     """
 
@@ -137,9 +143,10 @@ class Sample(Request, frozen=True, tag="Sample"):
 
 
 class Changed(Request, frozen=True, tag="Changed"):
-    """A request for the keys of a leaderless group that were written since request `number - 1`.
+    """A request for the keys of a leaderless group that were written since the previous such request.
+    `number` is the request's sequence number.
 
-    The response is None if the node does not know them.
+    The response is None if the node does not know those keys, as when it missed request `number - 1`.
     """
 
     group: int

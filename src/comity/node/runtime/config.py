@@ -34,6 +34,9 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     # After this time a command is rejected if it certainly did not run, or else reported as indeterminate.
     request_deadline_ns: int = 5 * SECOND_NS
     resend_ns: int = 400 * MILLISECOND_NS
+    """How long a node first waits for a forwarded batch to be applied before it sends it to the leader
+    again.
+    """
     # A batch is closed when it reaches either of these two limits.
     batch_bytes: int = 1 << 20
     batch_commands: int = 1024
@@ -66,10 +69,17 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     transaction_bytes: int = 16 << 20
     watched_keys: int = 10_000
     frame_bytes: int = 8 << 20
+    """The size limit of a frame to a peer, and of a log entry that combines several batches."""
     forwarded_bytes: int = 64 << 20
+    """The limit on the batches from other nodes that a leader queues for its next proposal."""
     segment_bytes: int = 64 << 20
+    """The size at which a new WAL segment is started."""
     log_bytes: int = 128 << 20
+    """The limit on WAL data whose effects are not synced to the storage engine. A sync starts at a
+    quarter of it.
+    """
     flush_bytes: int = 16 << 20
+    """The size of the unflushed rows at which a flush to the storage engine starts."""
     flush_interval_ns: int = 5 * SECOND_NS
     # Applied data that the storage engine has not flushed, above which applying pauses.
     unflushed_bytes: int = 128 << 20

@@ -53,12 +53,14 @@ class NodeContext:
         """Unix milliseconds: the system clock plus `clock_correction_ms`, see `comity.node.control.clock`."""
         self.clock_correction_ms = 0
         self.clock_unchecked = False
-        """True while a new process waits for its peers' clocks. It writes no timestamp meanwhile."""
+        """True from startup until this node has compared its clock with its peers'. It writes no timestamp
+        meanwhile.
+        """
         self.started_ns = 0
         """The value of `now_ns` when this node started."""
         self.admission_epoch = 0
-        """The version of cached admission decisions. Incremented on every turn, and by anything else that
-        changes which commands are rejected.
+        """A counter that invalidates each group's cached decision on which commands to reject. It is
+        incremented on every turn, and by anything else that changes those decisions.
         """
         self.bootstrapping = False
         """Whether client commands get -LOADING because this new node has not met the other members yet."""
@@ -70,12 +72,18 @@ class NodeContext:
         self.drained = False
         """Whether shutdown has finished draining clients, so that new commands are rejected."""
         self.dirty: dict[int, None] = {}
-        """The schedule keys of the groups that have work in this turn, as an ordered set."""
+        """The scheduling keys (see `GroupHandle`) of the groups that have work in this turn, as an ordered
+        set.
+        """
         self.groups_at_barrier: dict[int, None] | None = None
-        """The groups that wait at the backup's write barrier; None while there is no barrier."""
+        """The scheduling keys of the groups whose proposals wait for the end of the backup's write barrier;
+        None while there is no barrier.
+        """
         self.backup_buffer = BackupBuffer(config.bounds.backup_bytes)
         self.undecided: dict[int, None] = {}
-        """Groups led by this node that have voted on a transaction and are overdue for its outcome."""
+        """The IDs of the groups led by this node that have voted in a two-phase commit and are still waiting
+        for its outcome, as an ordered set.
+        """
         self.lock_contended = False
         """Whether a client of this node has run into a key locked by a transaction."""
         self.locks_released = False
@@ -84,7 +92,9 @@ class NodeContext:
         """Messages that leave for each peer at the end of this turn."""
         self.catch_up_throttle = CatchUpThrottle()
         self.keyed_output_bytes = 0
-        """The bytes of values and replies that commands on leaderless groups are producing now."""
+        """The estimated total size of the commands in progress on leaderless groups, with their values and
+        replies.
+        """
         self._requests = 0
         self.offloaded: list[tuple[int, Callable[[], object]]] = []
         """The (task ID, function) pairs that this turn hands to the thread pool."""

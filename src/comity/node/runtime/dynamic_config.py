@@ -19,7 +19,7 @@ from comity.store.commands import encodings
 VALUE_BYTES = 256
 UNITS = {"": 1, "b": 1, "k": 1000, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
 ALL_EVENT_CLASSES = "g$lshzxetd"
-"""The classes of notifications that `A` stands for."""
+"""The keyspace event classes that `A` stands for in `notify-keyspace-events`."""
 POLICIES = (
     *("noeviction", "allkeys-lru", "allkeys-lfu", "allkeys-random"),
     *("volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"),
@@ -41,7 +41,9 @@ class Setting(NamedTuple):
     per_node: bool = False
     """Whether a node can override it. False if all nodes must agree, or a leader acts for all."""
     recorded: bool = True
-    """Whether changes appear in the history and can be undone. False for state that tools store here."""
+    """Whether changes appear in CONFIG HISTORY and can be undone. False for settings in which tools store
+    their state.
+    """
     since: int = WITH_ELEMENTS
     """The cluster format version that introduced the setting. Older clusters cannot set it."""
 

@@ -18,10 +18,15 @@ NO_MEMBER = b"-CLUSTERDOWN this node is not a member of the cluster: nothing was
 LOADING = b"-LOADING comity is starting: its write-ahead log is not open yet\r\n"
 STOPPING = b"-TRYAGAIN this node is stopping: nothing was done; use another one\r\n"
 MOVED = b"-TRYAGAIN this keyspace is not what it was: nothing was done; try again\r\n"
+"""The reply to a proxied command whose keys the receiving replica does not serve. The sender routes it
+again. Unlike Redis Cluster's MOVED, it names no other node.
+"""
 BEHIND = b"-TRYAGAIN this node has much to catch up with: nothing was done; ask another one\r\n"
-"""Sent only to a proxying node, which then tries another replica."""
+"""The reply of a lagging replica to a proxied command. The proxying node then tries another replica."""
 HELD = b"-TRYAGAIN these keys are on their way to another group: nothing was done; try again\r\n"
-"""An internal signal: the client's command is parked and retried instead of failing."""
+"""An internal signal that a command's keys are migrating or locked by a transaction. The command waits and is
+retried instead of failing.
+"""
 PARK_TIMEOUT = (
     b"-TRYAGAIN timed out waiting for keys that are migrating or locked by a transaction: nothing "
     b"was done; try again\r\n"

@@ -40,7 +40,7 @@ class EventRecorder:
         self.newest = 0
         """The hybrid time of the latest event that this node knows of, on any node."""
         self.unannounced = False
-        """Whether some peer may not have received `newest` yet."""
+        """Whether some peer may not have received the hybrid time of the latest event yet."""
         self._announced_time_by_peer: dict[int, int] = {}
         self._clocks = clocks
         self._sink = sink

@@ -11,7 +11,7 @@ MAX_SAMPLES = 160
 NEVER_NS = 1 << 62
 COMMAND = "command"
 DISK = "aof-fsync-always"
-"""The name that Redis uses for a WAL fsync."""
+"""The name of the LATENCY event that Redis uses for an fsync of its log, and comity for a WAL write."""
 
 
 class LatencyMonitor:

@@ -57,7 +57,9 @@ KIND_PAGE_REQUEST = 30
 KIND_PAGE_REPLY = 31
 """The response to a `PageRequest`: a `PageReply`."""
 KIND_CLOCK_REQUEST = 32
-"""A request for the time of a leaderless replica. The body is empty."""
+"""A request for the wall-clock time of a leaderless replica, for agreeing on which keys have expired. The
+body is empty.
+"""
 KIND_CLOCK_REPLY = 33
 """The response to a request for a leaderless replica's time: a `ClockReply`."""
 KIND_NOT_A_MEMBER = 6
@@ -65,8 +67,10 @@ KIND_NOT_A_MEMBER = 6
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
-    """The state of one replica in a `NodeReport`. `epoch` identifies the view (the assigned replica set) that
-    the replica has adopted. The other fields copy the properties of the same name of its protocol core.
+    """The state of one replica in a `NodeReport`.
+
+    `epoch` identifies the view (the assigned replica set) that the replica has adopted. The other fields copy
+    the properties of the same name of its protocol core.
     """
 
     epoch: int
@@ -170,8 +174,8 @@ class ClockReply(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Load(msgspec.Struct, frozen=True, array_like=True):
-    """A node's load. `busy` is its CPU utilization in thousandths. `commands` (per second) and `bytes`
-    (stored) are keyed by group ID.
+    """A node's load, for the rebalancer. `busy` is its CPU utilization in thousandths. `commands` has the
+    commands per second of each group, and `bytes` its stored size, both by group ID.
     """
 
     busy: int
@@ -259,7 +263,9 @@ class AuditHead(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EventTime(msgspec.Struct, frozen=True, array_like=True):
-    """The time of the latest event that the sender knows of, see `comity.clocks.HybridTime`."""
+    """The hybrid logical time of the latest logged event that the sender knows of, see
+    `comity.clocks.HybridTime`.
+    """
 
     at: Natural
 
@@ -332,8 +338,9 @@ class SlowCommand(msgspec.Struct, frozen=True):
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of the consistency probe for one keyspace, from `since_s` to `at_s` in Unix seconds.
 
-    `unavailable_ms` is the total time in which reads or writes failed. `stale_ms` is the greatest observed
-    staleness, at levels that allow it. `history` is the file that records a violation.
+    `holds` is true if no violation of the consistency level was found. `unavailable_ms` is the total time in
+    which reads or writes failed. `stale_ms` is the greatest observed staleness, at levels that allow it.
+    `history` is the file that records a violation.
     """
 
     keyspace: Word = msgspec.field(name="keyspace")
@@ -399,8 +406,9 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """A snapshot of one node's health and metrics.
 
     `latency` (by command) and `sync` (WAL fsyncs) are histograms: the sum in nanoseconds, then the count of
-    each bucket in `metrics.BUCKETS_NS`, then the overflow count. `resent` counts resent batches. `spent_ns`
-    is CPU time, and `lacked_ns` the time spent waiting for a CPU. `keys` are the hot and large keys.
+    each bucket in `metrics.BUCKETS_NS`, then the overflow count. `linked` are the connected peers. `resent`
+    counts resent batches. `spent_ns` is CPU time, and `lacked_ns` the time spent waiting for a CPU. `slow`
+    are SLOWLOG entries, and `verdicts` results of the consistency probe. `keys` are the hot and large keys.
     `requests` are the latest traced requests, newest first.
     """
 

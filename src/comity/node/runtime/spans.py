@@ -56,7 +56,7 @@ def is_trace_id(name: str) -> bool:
 class ActiveSpan(msgspec.Struct, eq=False, gc=False):
     """A span that is open, or has ended but is not yet converted to a `Span`.
 
-    The span of a client request ends when `Connection.commands` reaches `until`.
+    The span of a client request records at which count of answered commands on its connection it ends.
     """
 
     context: SpanContext
@@ -101,7 +101,9 @@ class Tracer:
         self.unwritten: list[tuple[SpanContext, str, int]] = []
         """The (parent, keyspace, start time) of the spans that wait for the next WAL write."""
         self.writing: list[tuple[SpanContext, str, int]] = []
-        """The spans that end when the WAL write in flight is durable, in the form of `unwritten`."""
+        """The (parent, keyspace, start time) of the spans that end when the WAL write in flight is
+        durable.
+        """
         self._count = 0
         self._requests: deque[tuple[int, Span]] = deque(maxlen=MAX_FINISHED)
         """The spans of client requests with their sequence numbers, so that listing them needs no scan."""

@@ -62,7 +62,9 @@ class TimerQueue:
         """Sorted by key, which is the firing order."""
         self._computed: dict[TimerId, Callable[[], int]] = {}
         self._stale: set[TimerId] = set()
-        """The computed timers whose deadline must be computed again before it is used."""
+        """The timers added with `register_computed` whose deadline must be computed again before it
+        is used.
+        """
         self._earliest_ns: int | None = None
         """The minimum of all deadlines, or None if one has changed since the last scan."""
 

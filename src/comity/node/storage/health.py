@@ -36,7 +36,9 @@ class DiskHealth:
     wal: WriteAheadLog
     transfer_leaderships: Callable[[], None]
     problems: dict[str, str] = field(default_factory=dict)
-    """The reason for each current degraded condition. Empty while the disk is healthy."""
+    """The error message for each current degraded condition (WAL failure, stalled engine, full disk). Empty
+    while the disk is healthy.
+    """
     fsyncs_ns: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=FSYNC_SAMPLES))
     """The (end time, duration) of the most recent WAL writes."""
     _writing_since_ns: int = 0
@@ -60,7 +62,7 @@ class DiskHealth:
         """Return the error for a command that the disk's condition rules out, or None.
 
         Reads of a leaderless (`keyed`) group may write to the WAL too. They are rejected while the WAL is
-        blocked, but not while the disk is merely full and running on its reserve.
+        blocked, but not while the disk is merely full and the space of the ballast file is in use.
         """
         reason = self.reason if write else self.wal_blocked_reason if keyed else ""
         if not reason:
@@ -109,13 +111,15 @@ class DiskHealth:
         self._clear_problem(STATE)
 
     def on_space_low(self, reason: str) -> None:
-        """Record that the disk is full and the reserve is in use."""
+        """Record that the disk is full and the ballast file was released, and transfer all leaderships if
+        that is new.
+        """
         if self._set_problem(SPACE, reason):
             self.context.log_event("disk full, reserve in use", reason=reason)
             self.transfer_leaderships()
 
     def on_space_restored(self) -> bool:
-        """Record that the disk reserve is restored. Return whether it had been in use."""
+        """Record that the ballast file is restored. Return whether it had been released."""
         was_low = self._clear_problem(SPACE)
         if was_low:
             self.context.log_event("disk has room again")

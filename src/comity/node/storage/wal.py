@@ -23,7 +23,9 @@ from comity.replica import Record
 from comity.store.engines.encrypted import RowCipher
 
 HOST_GROUP = 0xFFFF_FFFF
-"""The pseudo-group under which the host keeps records of its own."""
+"""The reserved group ID of the WAL records that are about the node itself and not about a
+replication group.
+"""
 
 
 class Boot(msgspec.Struct, frozen=True, array_like=True, tag="boot"):
@@ -36,7 +38,9 @@ class Boot(msgspec.Struct, frozen=True, array_like=True, tag="boot"):
 
 
 class BootWithDirectories(Boot, frozen=True, array_like=True, tag="boot"):
-    """A `Boot` with one more field, which older releases ignore. It may also occur inside a segment."""
+    """A `Boot` record that also names the members' data directories, in a field that older releases ignore.
+    It may also occur in the middle of a segment.
+    """
 
     directories: dict[int, str] = {}
     """The name of each member's data directory, see `WriteAheadLog.directories`."""
@@ -72,7 +76,9 @@ class _Batch(msgspec.Struct, eq=False):
 
 
 class Written(msgspec.Struct, frozen=True):
-    """The result of a durable write: each group's total of durable records, and the messages now sendable."""
+    """The result of a durable WAL write: how many records of each group are now durable in total, and the
+    (peer, message) pairs that waited for them.
+    """
 
     counts: dict[int, int]
     released: list[tuple[int, Envelope]]
@@ -98,7 +104,9 @@ class WriteAheadLog:
         finalized.
         """
         self.directories: dict[int, str] = {}
-        """The name of the data directory of each other node that is or was a member."""
+        """The unique name of the data directory of each other node that is or was a member. A member that
+        returns with another name has lost its disk.
+        """
         self.pinned = False
         """Whether all segments must be kept, because they hold records of groups that are not running."""
         self.frames_recovered = 0
@@ -224,8 +232,7 @@ class WriteAheadLog:
         self._new_segment_due = True
 
     def format_1_until(self, group: int) -> int:
-        """Return the last index of a group in the segments that have the first release's format, see
-        `unnumbered`.
+        """Return the highest log index of a group in the WAL segments that have the first release's format.
 
         The result is 0 if there is none, and greater than any index while that format is still written.
         """
@@ -355,7 +362,7 @@ class WriteAheadLog:
 
     @property
     def forgotten(self) -> Sequence[int]:
-        """The groups that were passed to `forget`, in that order."""
+        """The IDs of the permanently dropped groups that were passed to `forget`, in that order."""
         return tuple(self._forgotten)
 
     @property

@@ -16,9 +16,11 @@ WATCH_NS = 10 * MILLISECOND_NS
 
 
 class ExpirySweeper:
-    """Scans the backend in a loop and deletes expired keys, unless the backend expires keys itself.
+    """A background task that scans the external backend repeatedly and deletes expired keys, unless the
+    backend expires keys itself.
 
-    It speeds up while at least a tenth of a page has expired. Each node starts at a random position.
+    It speeds up while at least a tenth of the rows in a page have expired. Each node starts at a random
+    position.
     """
 
     def __init__(self, group: KeyedReplica, core: EngineCore) -> None:
@@ -77,7 +79,9 @@ class ExternalWatch:
         self._changes: deque[tuple[int, list[bytes]]] = deque()
 
     def tick(self) -> None:
-        """Send the invalidations that are ready, and poll the feed while any client needs it."""
+        """Send the invalidations whose earlier requests have all been answered, and poll the backend's change
+        feed while any client needs it.
+        """
         core, space = self.core, self.core.space
         while self._changes and self._changes[0][0] < self.group.oldest_ns():
             self.reliable = True

@@ -30,7 +30,9 @@ LEFT = resp.error("TRYAGAIN this key has just moved: nothing was done; try again
 
 
 class ExternalGroup(KeyedReplica):
-    """A keyed replica that stores nothing locally: its core reads and writes the external backend."""
+    """A group whose keys are in an external backend. It reuses the request path of a leaderless replica, but
+    stores nothing locally: its protocol core reads and writes the backend.
+    """
 
     core: EngineCore
 
@@ -74,7 +76,9 @@ class ExternalGroup(KeyedReplica):
         return on_result
 
     def set_catalogue_version(self, version: int, *, leaving: bool) -> None:
-        """Use the catalogue version as the fencing epoch of later backend calls."""
+        """Use the catalogue version as the fencing epoch of later backend calls. `leaving` says that a
+        migration is moving the keys out of this group.
+        """
         self.core.space, self.core.marking = Space(self.core.space.name, version), leaving
 
     # -- commands

@@ -24,7 +24,7 @@ TOO_MANY = resp.error("ERR the external backend has too many keys to list at onc
 
 
 class ExternalScan:
-    """One key listing command in progress."""
+    """One KEYS, SCAN, DBSIZE or RANDOMKEY command in progress on an external backend."""
 
     def __init__(
         self,
@@ -79,7 +79,9 @@ class ExternalScan:
             self.done(self, answer)
 
     def _process_page(self, rows: list[Row]) -> bytes | None:
-        """Process a page. Return the reply, or None if another page was requested."""
+        """Collect the matching keys from a page of backend rows. Return the command's reply, or None if
+        another page was requested.
+        """
         for row in rows:
             place, key = int.from_bytes(row.place[1:PLACE_BYTES], "big"), row.place[PLACE_BYTES:]
             if self.rows_left <= 0 and place != self.last and (self.count or self.name != "randomkey"):

@@ -53,7 +53,9 @@ class DeadlineIndex:
         return self._position is not None
 
     def index_writes(self, puts: Iterable[Put]) -> bool:
-        """Index the records written in one event-loop turn, and return True if any has a deadline."""
+        """Add the keys with an expiry deadline among the records written in one event-loop turn, and return
+        whether there were any.
+        """
         found = False
         for name, cell in puts:
             if cell is not None and name[:1] == CLIENT and (deadline_ms := self.deadline_of(cell)):
@@ -93,10 +95,11 @@ class DeadlineIndex:
         self._position, self._omitted_ms = 0, NEVER
 
     def scan(self, before_ms: int) -> None:
-        """Run one step of the scan, starting a new scan if an omitted key is due by `before_ms`.
+        """Scan the next stored records for expiry deadlines. If no scan is in progress, start one only if a
+        key that did not fit in the index expires by `before_ms`.
 
-        Due keys enter the index even when it is full. To bound memory, the scan therefore pauses while the
-        index is full and contains due keys.
+        Keys that expire by then enter the index even when it is full. To bound memory, the scan therefore
+        pauses while the index is full and contains such keys.
         """
         if self._position is None:
             if self._omitted_ms > before_ms:

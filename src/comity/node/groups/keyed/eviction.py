@@ -22,13 +22,13 @@ from comity.store.keyed_store import CLIENT
 from comity.store.write_back_cache import weight_of
 
 STEP_CELLS, STEP_BYTES = 256, 4 << 20
-"""The maximum number of records and of bytes that one step of a pass reads."""
+"""The maximum number of stored records and of bytes that the eviction scan reads in one step."""
 STEP_NS = 10 * MILLISECOND_NS
 PAUSE_NS = 100 * MILLISECOND_NS
-"""The shortest pause between passes while the shard is within its limit."""
+"""The shortest pause between two scans of the shard while it is within its memory limit."""
 PAUSE_FACTOR = 3
-"""The pause between passes, as a multiple of the pass's duration. It bounds the CPU spent on a
-large shard.
+"""The pause between two scans of the shard, as a multiple of the last scan's duration. It bounds the CPU
+spent on a large shard.
 """
 
 
@@ -39,18 +39,20 @@ class LeaderlessEviction:
         self.replica = replica
         self.budget: MemoryBudget | None = None
         self.weight = 0
-        """The size of the whole shard in bytes, estimated from the last complete pass."""
+        """The size of the whole shard in bytes, estimated from the last complete scan of this replica's
+        records.
+        """
         self._deleting = False
         self._position: int | None = None
-        """The hash at which the current pass continues; None between passes."""
+        """The key hash at which the current scan continues; None between scans."""
         self._counted_bytes = 0
         self._bytes_to_evict = 0
-        """The bytes that the current pass still has to evict."""
+        """The bytes that the current scan still has to evict."""
         self._began_ns = 0
         self._resume_ns = 0
         self._measured_at_record = -1
-        """The store's last applied record number when the last pass began. Until that number changes, the
-        shard need not be measured again.
+        """The number of the store's last WAL record when the last scan began. Until that number changes, the
+        shard's size need not be measured again.
         """
 
     def configure(self, budget: MemoryBudget | None) -> None:
@@ -60,7 +62,9 @@ class LeaderlessEviction:
         self.replica.access_tracker = (self.replica.access_tracker or AccessTracker()) if ranked else None
 
     def poll(self, now_ns: int, reachable: Collection[int]) -> int:
-        """Run the next step of a pass if one is due, and return the nanoseconds until the next call."""
+        """If it is time, scan the next stored records to measure the shard, and evict some if it is over its
+        limit. Return the nanoseconds until the next call.
+        """
         replica, budget = self.replica, self.budget
         if budget is None or replica.closed_reason or replica.is_standby:
             return PAUSE_NS
@@ -117,7 +121,9 @@ class LeaderlessEviction:
         return found, following
 
     def _evict(self, budget: MemoryBudget, weights: dict[bytes, int]) -> None:
-        """Delete the keys of one step that the policy ranks lowest."""
+        """Delete the keys that the eviction policy ranks lowest among those just scanned. `weights` has their
+        sizes.
+        """
         replica = self.replica
         if self._bytes_to_evict <= 0 or replica.rejection() is not None:
             return

@@ -61,8 +61,8 @@ class ExpiryReclaimer:
         self.index = DeadlineIndex(group.machine, self._deadline)
         self.deadline_ns = 0
         self.watching = False
-        """Whether writes are indexed. It is set when this node coordinates a write with a TTL, a scan finds a
-        TTL, or another replica requests this node's time.
+        """Whether new writes are checked for expiry deadlines. It becomes true when this node coordinates a
+        write with a TTL, a scan finds a TTL, or another replica requests this node's time.
         """
         self._trimming_core = group.core if isinstance(group.core, TrimmingCore) else None
         self._stability_core = group.core if isinstance(group.core, StabilityCore) else None
@@ -73,10 +73,11 @@ class ExpiryReclaimer:
         """
         self._clocks_requested_ns = -IDLE_NS
         self._marker: tuple[bytes, int] | None = None
-        """The session token of the pending gossip marker, and the time up to which data may be reclaimed once
-        every replica has the marker.
+        """For the last gossip marker (see `MARKER_MS`): its session token, and the Unix time up to which
+        expired data may be reclaimed once every replica has the marker.
         """
         self._stable_ms = 0
+        """The Unix time up to which this gossip replica is known to have all replicas' writes."""
         self._in_flight_sizes: dict[bytes, int] = {}
         """The keys with an operation in flight, and the sizes of their records."""
 
@@ -96,8 +97,8 @@ class ExpiryReclaimer:
             return 0
 
     def on_written(self, puts: Iterable[Put]) -> None:
-        """Index the writes of one event-loop turn. The caller skips this until the keyspace is known to use
-        TTLs.
+        """Add the expiry deadlines of one event-loop turn's writes to the index. The caller skips this until
+        the keyspace is known to use TTLs.
         """
         self._watch()
         if self.index.index_writes(puts):
@@ -107,8 +108,8 @@ class ExpiryReclaimer:
         self.deadline_ns = min(self.deadline_ns, self.context.now_ns + IDLE_NS)
 
     def _watch(self, *, announce: bool = True) -> None:
-        """Start indexing writes, and schedule a scan for earlier ones. With `announce`, make the other
-        replicas do the same.
+        """Start checking new writes for expiry deadlines, and schedule a scan of the stored records for
+        earlier ones. With `announce`, make the other replicas do the same.
         """
         if not self.watching:
             self.watching = True
@@ -139,7 +140,7 @@ class ExpiryReclaimer:
             self.context.dirty[self.group.key] = None
 
     def on_clock(self, peer: int, reply: messages.ClockReply) -> None:
-        """Record a replica's time."""
+        """Record the wall-clock time that another replica has reported."""
         self._clocks[peer] = reply.wall_ms
         self.deadline_ns = min(self.deadline_ns, self.context.now_ns + BUSY_NS)
         self.context.dirty[self.group.key] = None
@@ -168,7 +169,9 @@ class ExpiryReclaimer:
     # -- steps
 
     def on_timer(self) -> None:
-        """Run one bounded step of scanning and reclaiming, and schedule the next."""
+        """Scan a limited number of records for deadlines, reclaim a limited number of expired keys, and
+        schedule the next run.
+        """
         index, context = self.index, self.context
         before_ms, busy = self._agreed_ms(), False
         index.scan(before_ms)
@@ -188,7 +191,7 @@ class ExpiryReclaimer:
             self.deadline_ns = NEVER if index.first_ms == NEVER else context.now_ns + IDLE_NS
 
     def _may_write(self) -> bool:
-        """Return True if this replica may reclaim data now.
+        """Return True if this replica may reclaim expired data now.
 
         Reclaiming pauses until an upgrade is finalized, during a migration, and while the disk lags.
         """

@@ -30,6 +30,7 @@ class KeyWalk:
         self.number = 0
         """The request ID of the page being collected, or 0 between pages."""
         self.epoch = 0
+        """The epoch of the replica set (view) from which the current page is collected."""
         self.pages: dict[int, PageReply] = {}
         self.since_ns = request.arrived_ns
         """The time at which the command arrived or last completed a page."""
@@ -61,7 +62,9 @@ class KeyWalk:
         matcher(self.pattern)
 
     def on_page(self, keys: list[ListedKey], following: int) -> bytes | None:
-        """Consume a merged page, and return the command's reply, or None if more pages are needed."""
+        """Add a page of keys, merged from the replicas' pages, to the result. `following` is the hash at
+        which the next page starts. Return the command's reply, or None if more pages are needed.
+        """
         self.position = following
         if self.name == "dbsize":
             self._key_count += len(keys)

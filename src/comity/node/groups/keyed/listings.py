@@ -29,7 +29,9 @@ MAX_WALKS = 1024
 
 
 class Listings:
-    """The coordinator of this node's key listings in one keyspace. It also serves pages to other nodes."""
+    """The coordinator of this node's KEYS, SCAN, DBSIZE and RANDOMKEY commands in one leaderless group. It
+    also serves pages of keys to other nodes.
+    """
 
     def __init__(self, group: KeyedReplica) -> None:
         self.group = group
@@ -37,7 +39,9 @@ class Listings:
         self.walks: dict[KeyWalk, None] = {}
         self._versioned_core = group.core if isinstance(group.core, VersionedCore) else None
         self._unresponsive: set[int] = set()
-        """The replicas that an `eventual` listing does not wait for until they respond again."""
+        """The replicas that have missed a page request. Listings at level `eventual` do not wait for them
+        until they respond again.
+        """
 
     @property
     def queries_other_replicas(self) -> bool:
@@ -153,8 +157,8 @@ class Listings:
             self._end(walk, reply)
 
     def _page(self, request: PageRequest) -> PageReply | None:
-        """Return this replica's page, or None if the request is for another view or the replica cannot serve
-        listings yet.
+        """Return the requested page of this replica's keys, or None if the request is for another replica set
+        (view) or the replica cannot serve listings yet.
         """
         if request.epoch != self.group.core.current.epoch:
             return None

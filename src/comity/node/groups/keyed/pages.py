@@ -12,7 +12,7 @@ PAGE_CELLS = 2000
 PAGE_KEY_BYTES = 1 << 20
 PAGE_CELL_BYTES = 32 << 20
 END = 0
-"""The position after the last page, as in a SCAN cursor."""
+"""The position that stands for the end of the keys, like the cursor 0 in a reply to SCAN."""
 
 Describe = Callable[[int, bytes, bytes], ListedKey]
 """A function that builds a page entry from a key's hash, the key, and its stored record."""

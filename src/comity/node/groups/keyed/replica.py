@@ -55,20 +55,20 @@ from comity.store.registers import padded_length
 from comity.store.semantics import KEY_TOO_LONG, Semantics
 
 BATCH_BUDGET_DIVISOR = 32
-"""One batch may produce at most `bounds.register_bytes` divided by this number, unless it is a single
-command.
+"""The values and replies of one batch may take at most `NodeLimits.register_bytes` divided by this number,
+unless the batch is a single command.
 """
 
 SMALL_BATCH_DIVISOR = 8192
-"""A batch smaller than `bounds.register_bytes` divided by this number starts even if the memory budget is
-used up.
+"""A batch smaller than `NodeLimits.register_bytes` divided by this number starts even if the batches in
+progress have already reached that memory limit.
 """
 
 CAPACITY_POLL_NS = 5_000_000
 """The polling interval for batches that wait for memory or WAL capacity, which other groups may free."""
 
 MAX_TRACE_MARKS, MAX_MARK_AGE_NS = 100, 1_000_000_000
-"""The maximum number and age of the span contexts that wait for the next WAL record."""
+"""The maximum number and age of the traced writes whose spans wait for the next WAL record."""
 
 ORDERED_LEVELS = frozenset({SEQUENTIAL, CAUSAL, SESSION})
 """The consistency levels at which a session's operations must take effect in order, even on
@@ -76,7 +76,9 @@ different keys.
 """
 
 SINGLE_KEY_COMMANDS = {"mget": b"GET", "mset": b"SET"}
-"""The single-key form of each `per_key` command that has a different name."""
+"""The single-key command that MGET and MSET are split into. Other multi-key commands keep their name when
+split.
+"""
 
 REPLY_TOO_LARGE = "ERR the reply would exceed %d bytes: request fewer keys at a time"
 READ_REPLY_DROPPED = (
@@ -127,11 +129,12 @@ class KeyedReplica(KeyedReplicaBase):
         self.queued_operations = 0
         """The number of operations that wait for an earlier operation of the same request."""
         self.held: dict[int, KeyedRequest] = {}
-        """The requests that wait to start, because the memory budget is used up, the WAL is behind, or the
-        node's clock has not been checked yet.
+        """The requests that wait to start, because those in progress have reached
+        `NodeLimits.register_bytes`, the disk is behind, or the node's clock has not been checked against its
+        peers yet.
         """
         self.poll_ns = NEVER
-        """The next time to check whether the held requests can start."""
+        """The next time to check whether the requests that wait for memory or for the disk can start."""
         self.waiting_bytes = 0
         """The total size of the unanswered commands."""
         self.marks: deque[tuple[int, SpanContext]] = deque(maxlen=MAX_TRACE_MARKS)
@@ -205,7 +208,8 @@ class KeyedReplica(KeyedReplicaBase):
         """Return whether a migration or restore may import data that the current size limits reject with
         `error`.
 
-        Cluster version 1 stored keys of any length, and gossip strings up to the size of a request.
+        Cluster format version 1 allowed keys of any length and, in gossip keyspaces, strings as large as a
+        request.
         """
         if error == KEY_TOO_LONG:
             return True
@@ -253,7 +257,9 @@ class KeyedReplica(KeyedReplicaBase):
         self.context.dirty[self.key] = None
 
     def _may_begin(self, request: ClientRequest) -> bool:
-        """Return whether the memory budget, the WAL backlog and the clock check allow a batch to start."""
+        """Return whether a batch may start now. It waits while the batches in progress use too much memory or
+        the node's clock is unchecked, and, if it writes, while the disk is behind.
+        """
         full = self.context.keyed_output_bytes >= self.bounds.register_bytes
         if (
             full and request.output_bytes + request.size > self.small_batch_bytes
@@ -359,7 +365,9 @@ class KeyedReplica(KeyedReplicaBase):
         self.reclaimer.on_link_up(peer)
 
     def apply_view(self, view: View) -> None:
-        """Apply a view, and rescan for expired keys, because responsibility for them may have changed."""
+        """Adopt a replica set that the metadata group has assigned. If it is new, scan for expired keys
+        again, because responsibility for them may have changed.
+        """
         if view.epoch > self.core.current.epoch:
             self.reclaimer.rescan()
         super().apply_view(view)
@@ -386,8 +394,8 @@ class KeyedReplica(KeyedReplicaBase):
         return request
 
     def catch_up(self, request: ClientRequest, then: Callable[[Outcome], None]) -> int:
-        """Call `then` once this replica has caught up with the session of the client that sent `run`, or has
-        failed to. Return the request ID.
+        """Call `then` once this replica has caught up with the session token of the client that sent
+        `request`, or has failed to. Return the ID of the internal read that waits for this.
         """
         tokens = request.connection.tokens
         operation = KeyOperation(
@@ -517,7 +525,7 @@ class KeyedReplica(KeyedReplicaBase):
     # -- the event loop
 
     def send_pending(self, now_ns: int) -> None:
-        """Advance key listings and expiry, and start the held requests for which there is capacity now."""
+        """Advance key listings and expiry, and start the waiting requests for which there is capacity now."""
         if self.key_listings.walks:
             self.key_listings.on_timer()
         if self.reclaimer.deadline_ns <= now_ns:
@@ -597,7 +605,9 @@ class KeyedReplica(KeyedReplicaBase):
     # -- compaction
 
     def compact(self, now_ns: int) -> None:
-        """Advance the store's durable position. The core has no log to compact."""
+        """Record that the storage engine has synced this group's flushed records, so that their WAL records
+        are no longer needed. The core has no log to compact.
+        """
         self.machine.synced()
 
     def compaction_index(self) -> int:
@@ -607,7 +617,7 @@ class KeyedReplica(KeyedReplicaBase):
 
     @property
     def can_migrate(self) -> bool:
-        """Whether this node is in the current view. Any such replica may run a migration."""
+        """Whether this node is in the group's current replica set. Any such replica may run a migration."""
         return self.context.node in self.core.current.nodes
 
     @property

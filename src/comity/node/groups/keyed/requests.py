@@ -18,6 +18,7 @@ class KeyedRequest(msgspec.Struct, eq=False):
     number: int
     run: ClientRequest
     quorums: tuple[int, int]
+    """The connection's read and write quorum sizes, or 0 for the keyspace's default."""
     answers: list[bytes]
     missing: int
     begun: bool = False
@@ -38,11 +39,13 @@ class KeyedSubRequest(msgspec.Struct, eq=False):
 
     owner: KeyedRequest
     slot: int
+    """The position of the command in its batch."""
     key: bytes
     args: list[bytes]
     writes: bool
     gather: ReplyMerger | None = None
     position: int = 0
+    """For a multi-key command, the position of this key among its keys."""
     trace: ActiveSpan | None = None
 
 

@@ -61,8 +61,8 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
     # -- ordinary clients
 
     def rejection(self) -> bytes | None:
-        """Reject commands unless this node is a replica. A proxy would be one more node that clients must
-        trust.
+        """Reject commands unless this node is a voting replica. They are not proxied, because a proxy would
+        be one more node that clients must trust.
         """
         if self.core.votes:
             return super().rejection()
@@ -116,8 +116,8 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
     # -- the event loop
 
     def send_pending(self, now_ns: int) -> None:
-        """Pass pending requests to the core. If keys have expired, request a block to advance the log's
-        clock.
+        """Pass pending requests to the protocol core. If keys are due to expire, request a block, whose
+        timestamp makes all replicas expire them.
         """
         self.writes.push(now_ns, self.context.node)
         self.reads.start_round(now_ns)
@@ -128,8 +128,8 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
                 self.core.submit_signed(BARRIER, b"")
 
     def apply(self, now_ns: int, limit: int) -> bool:
-        """Apply decided blocks, and take a requested checkpoint once the engine is flushed up to
-        its height.
+        """Apply decided blocks. If the core has requested a checkpoint, start reading it once the storage
+        engine is flushed up to the checkpoint's block height.
         """
         more = super().apply(now_ns, limit)
         if self.core.members is not self._members:

@@ -20,14 +20,14 @@ from comity.store.write_back_cache import weight_of
 
 SAMPLE_KEYS = 64
 MAX_SAMPLES = 16
-"""The maximum number of samples for one eviction command."""
+"""The maximum number of random key samples from which the victims of one eviction command are chosen."""
 EVICT_ONE_IN = 4
 """One in this many keys of a sample is evicted."""
 OUT_OF_MEMORY = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 
 
 class Eviction:
-    """Keeps one log-replicated shard near its memory budget."""
+    """The evictor that keeps one log-replicated shard near its share of the keyspace's `maxmemory`."""
 
     def __init__(self, log: LogReplicaBase) -> None:
         self.log = log

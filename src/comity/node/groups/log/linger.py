@@ -29,8 +29,8 @@ class BatchLinger:
         self._answered_ns = 0
         self._pause = 0
         self._pauses = 0
-        """How many more answered batches will not be followed by lingering. The count backs off exponentially
-        while lingering keeps timing out.
+        """How many more batches are answered before lingering is tried again. The count grows exponentially
+        while lingering keeps timing out without enough new commands.
         """
 
     def answered(self, now_ns: int, arrived_ns: int, count: int, waiting: int) -> None:

@@ -43,14 +43,14 @@ class ReadPipeline:
         self.clients = clients
         self.disk = disk
         self.waiting: list[ClientRequest] = []
-        """The linearizable reads that wait for the next round."""
+        """The linearizable reads that wait for the next ReadIndex round."""
         self.round: ReadIndexRound | None = None
-        """The round in flight. There is at most one."""
+        """The ReadIndex round in flight. There is at most one."""
         self.awaiting_apply: list[tuple[int, int, list[ClientRequest]]] = []
         """The reads that wait for the log to be applied, as (index, expiry cutoff in Unix ms, reads)."""
         self.linger = BatchLinger()
         self.next_round_ns = 0
-        """The earliest time for the next round, after the core has rejected one."""
+        """The earliest time for the next ReadIndex round, after the core has rejected one."""
 
     @property
     def any(self) -> bool:
@@ -123,7 +123,9 @@ class ReadPipeline:
         self.log.core.read(now_ns, request)
 
     def _on_read_index(self, outcome: Outcome) -> None:
-        """Handle the core's answer to the round in flight."""
+        """Handle the core's answer to the ReadIndex round in flight: execute its reads, let them wait until
+        the index is applied, or retry them.
+        """
         found, self.round = self.round, None
         assert found is not None
         if not isinstance(outcome, ReadAt):
@@ -142,10 +144,11 @@ class ReadPipeline:
             self.awaiting_apply.append((outcome.index, found.started_ms, found.runs))
 
     def _is_readable(self, index: int, requested_ms: int) -> bool:
-        """Return whether reads with this read index and expiry cutoff can run now.
+        """Return whether reads that were requested at Unix time `requested_ms` and got this read index can
+        run now.
 
-        The index must be applied. The leader also waits until the log's clock has expired the keys that were
-        due at `requested_ms`; the entry that advances the clock is already on its way.
+        The index must be applied. The leader also waits until the time recorded in the log has expired the
+        keys that were due at `requested_ms`; the entry that advances that time is already on its way.
         """
         log = self.log
         machine = log.machine
@@ -157,7 +160,7 @@ class ReadPipeline:
         return due is None or due > requested_ms
 
     def _has_budget(self) -> bool:
-        """Return whether this turn's budget for read replies is not used up. If it is, schedule
+        """Return whether this turn's read replies are still below `READ_BYTES_PER_TURN`. If not, schedule
         another turn.
         """
         if self.clients.read_bytes < READ_BYTES_PER_TURN:
@@ -191,7 +194,9 @@ class ReadPipeline:
                 self.clients.deliver([run], [resp.bulk(msgspec.msgpack.encode(versions))])
 
     def _deliver_partly(self, runs: list[ClientRequest], replies: list[bytes]) -> None:
-        """Deliver the replies that fit in the budget, and requeue the remaining reads."""
+        """Deliver the replies that were produced before the per-turn size limit was reached, and requeue the
+        remaining reads.
+        """
         position = 0
         for run in runs:
             read = replies[position : position + run.count]
@@ -237,7 +242,7 @@ class ReadPipeline:
     # -- timers
 
     def deadline_ns(self) -> int:
-        """Return the time at which a round must be started or retried."""
+        """Return the time at which a ReadIndex round must be started or retried."""
         if self.round is not None:
             return self.round.started_ns + ROUND_TIMEOUT_NS
         return max(self.next_round_ns, self.context.now_ns) if self.waiting and not self.held else NEVER
@@ -252,7 +257,9 @@ class ReadPipeline:
         return min(oldest, default=NEVER)
 
     def retry_round(self, now_ns: int) -> None:
-        """Abandon a round that has been unanswered for too long, and queue its reads for a new one."""
+        """Abandon a ReadIndex round that has been unanswered for too long, and queue its reads for
+        a new one.
+        """
         if self.round is not None and self.round.started_ns <= now_ns - ROUND_TIMEOUT_NS:
             self.waiting = self._abandon_round() + self.waiting
 

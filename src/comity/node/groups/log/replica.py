@@ -48,7 +48,9 @@ from comity.store.scan import MAX_EXACT_COUNT
 from comity.store.state_machine import StateMachine
 
 COMMAND_BYTES = 128
-"""The cost of executing one command, in bytes of the per-turn apply budget."""
+"""The number of bytes that each executed command counts for in the limit on bytes applied per turn, in
+addition to its data.
+"""
 LAG_THRESHOLD_BYTES = 16 << 10
 UNDECIDED_CHECK_NS = 100 * MILLISECOND_NS
 """The interval between the leader's checks for undecided cross-shard transactions."""
@@ -135,7 +137,9 @@ class LogReplica(LogReplicaBase):
 
     @property
     def frozen(self) -> bool:
-        """Whether the log was frozen for a migration by a catalogue version that this node has not seen."""
+        """Whether a migration has frozen the group at a catalogue version that this node has not adopted yet,
+        so that the new owner of the keys is unknown here.
+        """
         return self.machine.frozen_version > self.context.version
 
     def set_notifications(self, serves: bool) -> None:
@@ -273,7 +277,9 @@ class LogReplica(LogReplicaBase):
         self.entries.written(records)
 
     def on_snapshot_installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
-        """Resume after a snapshot has replaced the state. The replies to the batches in it are lost."""
+        """Resume after a snapshot has replaced the state. This node's batches that the snapshot includes are
+        reported as indeterminate, because it does not contain their replies.
+        """
         self.installing = False
         kept = () if replaces else (entry for entry in self.committed if entry.index > index)
         self.committed = deque(kept)

@@ -38,8 +38,8 @@ def batch_of(request: Request) -> Batch | None:
 
 
 class SignedRequests:
-    """The signed client requests to one Byzantine keyspace, and a cache of their replies. `key` is the
-    replica's scheduling key.
+    """The signed client requests to one Byzantine keyspace, and a cache of their replies. `key` identifies
+    the replica to the event loop.
     """
 
     def __init__(self, context: NodeContext, clients: ClientManager, core: ByzantineCore, key: int) -> None:
@@ -47,7 +47,9 @@ class SignedRequests:
         self.unchecked: list[tuple[ClientRequest, Request]] = []
         self.checking = False
         self.waiting: dict[bytes, list[ClientRequest]] = {}
-        """The commands that wait for each request, by request digest, oldest first."""
+        """The client requests that wait for the result of each signed request, by its digest,
+        oldest first.
+        """
         self.kept: OrderedDict[bytes, SignedReply] = OrderedDict()
         self.reply_cache_bytes = 0
         self._replies: dict[bytes, bytes] = {}

@@ -17,8 +17,8 @@ MAX_TRACED_ENTRIES = 100
 
 
 class Entry(msgspec.Struct, eq=False):
-    """A traced log entry. `mark` is the parent of the spans recorded for it. On the proposing node, `own` is
-    that parent, open until the entry commits.
+    """A traced log entry: the parent context of the spans recorded for it and, on the proposing node, that
+    parent span itself, which stays open until the entry commits.
     """
 
     mark: SpanContext

@@ -28,7 +28,7 @@ from comity.store.commands.two_phase import DECIDE
 
 
 class BatchBuilder(msgspec.Struct, eq=False):
-    """The commands collected for one batch, and the command groups that wait for their replies."""
+    """The commands collected for one batch, and the client requests that wait for their replies."""
 
     protocol: int
     version: int = 0
@@ -40,7 +40,7 @@ class BatchBuilder(msgspec.Struct, eq=False):
     size: int = 0
 
     def remove_late(self, limit_ns: int) -> list[ClientRequest]:
-        """Remove and return the command groups that arrived at or before `limit_ns`."""
+        """Remove and return the client requests that arrived at or before `limit_ns`."""
         late: list[ClientRequest] = []
         runs: list[ClientRequest] = []
         commands: list[list[bytes]] = []
@@ -71,7 +71,9 @@ class InflightBatch(msgspec.Struct, eq=False):
     refused: bool = False
     """Whether the local core rejected the last proposal that contained the batch."""
     awaited: bool = True
-    """Whether a client waits for the batch. It is false if the batch holds only transaction decisions."""
+    """Whether a client waits for the batch. It is false if the batch holds only commit or abort decisions of
+    two-phase commit.
+    """
     closed_ns: int = 0
     """The time at which the batch got its sequence number."""
     trace: ActiveSpan | None = None
@@ -112,8 +114,8 @@ class WritePipeline:
         self.answered = 0
         """The highest sequence number that has been applied."""
         self.refusals = 0
-        """The value of `Batch.refusals` for new batches: how many of this node's batches the log has rejected
-        because keys were locked.
+        """How many of this node's batches the state machine has rejected because their keys were locked. Each
+        new batch carries this count as `Batch.refusals`.
         """
         self.resend_ns = NEVER
         self.resend_wait_ns = self.bounds.resend_ns
@@ -123,14 +125,14 @@ class WritePipeline:
         """
         self.linger = BatchLinger()
         self.tick_index = 0
-        """The index of the last entry accepted from this leader. No entry is proposed just to advance the
-        log's clock until this one is applied.
+        """The log index of this leader's last accepted proposal. Until it is applied, the leader proposes no
+        empty entry just to advance the log's time and expire keys.
         """
 
     # -- incoming commands
 
     def submit(self, request: ClientRequest) -> None:
-        """Add a group of commands to the open batch."""
+        """Add a client request's commands to the open batch."""
         connection = request.connection
         connection.begin(LOG, self.log.number, request.count)
         self.waiting += request.count
@@ -148,7 +150,7 @@ class WritePipeline:
             self.log.admission_epoch = STALE  # Make admission notice that the queue is full.
 
     def _split(self, request: ClientRequest, builder: BatchBuilder) -> BatchBuilder:
-        """Split a large command group over as many batches as it needs, and return the last, open one."""
+        """Split a large client request over as many batches as it needs, and return the last, open one."""
         connection = request.connection
         part: ClientRequest | None = None
         for command in request.commands:
@@ -179,8 +181,8 @@ class WritePipeline:
         return gathered + sum([builder.size for builder in self.closed]) if self.closed else gathered
 
     def expiry_due(self) -> bool:
-        """Return whether this node is the leader, and a key has expired by the wall clock but not by the
-        log's clock.
+        """Return whether this node is the leader, and a key has expired by the wall clock but not yet by the
+        time recorded in the log.
         """
         if self.log.leader != self.context.node:
             return False
@@ -416,8 +418,8 @@ class WritePipeline:
                 pending.sent = False
 
     def answer(self, sequence: int, replies: list[bytes] | None) -> None:
-        """Deliver the replies of an applied batch, or requeue its commands if their keys were frozen or
-        locked. `replies` is None if they are no longer available.
+        """Deliver the replies of an applied batch, or requeue its commands if their keys were frozen by a
+        migration or locked by a transaction. `replies` is None if they are no longer available.
         """
         pending = self.pending.pop(sequence, None)
         if pending is None:
@@ -447,7 +449,9 @@ class WritePipeline:
             self.clients.deliver(runs, replies)
 
     def requeue_unsent(self) -> None:
-        """Requeue the commands whose batches have no sequence number yet."""
+        """Return the commands whose batches have no sequence number yet to their connections' queues, so that
+        they are routed again.
+        """
         builders = (*self.closed, *self.builders.values())
         runs = [run for builder in builders for run in builder.runs]
         self.closed.clear()
