@@ -8,7 +8,9 @@ MIN_GENERATION_KEYS = 1000
 
 
 class AccessTracker:
-    """Read counts per key, in two generations. A key in neither has not been read recently."""
+    """Read counts per key, for the current period and the one before it. A new period (generation) starts
+    when enough distinct keys have been read, and the counts of the oldest one are then dropped.
+    """
 
     __slots__ = ("before", "generation_keys", "older_reads", "recent", "since")
 
@@ -18,9 +20,11 @@ class AccessTracker:
         self.generation_keys = MIN_GENERATION_KEYS
         """The number of distinct keys at which a new generation starts."""
         self.since = 0
-        """The log index at which `recent` started. Keys written after it count as recently used."""
+        """The log index at which the current generation started. Keys written after it count as recently
+        used.
+        """
         self.before = 0
-        """The log index at which `older` started."""
+        """The log index at which the previous generation started."""
 
     def record_reads(self, commands: Sequence[list[bytes]], index: int) -> None:
         """Count the keys of read commands that were executed at log index `index`."""

@@ -18,20 +18,24 @@ FIRST_SESSION_ORIGIN = 1 << 62
 
 
 class OriginRecord(msgspec.Struct, array_like=True, gc=False):
-    """The stored form of an `OriginRow`."""
+    """The stored form of one proposing node's deduplication state; see `OriginRow`."""
 
     incarnation: int
     last: int
+    """The sequence number of the node's last applied batch."""
     used: int
+    """The log index of the node's last batch, by which the least recently used node is evicted."""
     refusals: int | dict[int, list[bytes]] = 0
-    """A count from format 5 on. Format 1 stored a map of cached replies here, which is ignored."""
+    """The number of the node's batches that were rejected for a locked key, from cluster format 5 on. Format
+    1 stored a map of cached replies here, which is ignored.
+    """
 
 
 class OriginRow:
-    """The deduplication state of one origin: its newest incarnation and the last sequence applied.
+    """The deduplication state of one proposing node (origin).
 
-    `used` is the log index of its last batch. `refusals` counts its batches that were rejected because of a
-    locked key (see `Batch`).
+    It holds the node's newest incarnation, the sequence number and log index of its last applied batch, and
+    the number of its batches that were rejected because of a locked key (see `Batch`).
     """
 
     __slots__ = ("incarnation", "last", "refusals", "used")
@@ -48,7 +52,7 @@ _decode = msgspec.msgpack.Decoder(OriginRecord).decode
 
 
 class BatchDedupTable:
-    """The last applied batch of each origin in one replication group."""
+    """The last applied batch of each proposing node (origin) in one replication group."""
 
     __slots__ = ("_limits", "_stored_as_format_1", "changed", "rows")
 
@@ -59,7 +63,9 @@ class BatchDedupTable:
         self._stored_as_format_1: dict[int, None] = {}
 
     def admit(self, batch: Batch, index: int) -> OriginRow | None:
-        """Return the row of the batch's origin, or None if the batch is from an earlier incarnation."""
+        """Return the deduplication state of the node that proposed a batch, creating it for a new node or
+        incarnation. Return None if the batch is from an earlier incarnation.
+        """
         row = self.rows.get(batch.origin)
         if row is None or batch.incarnation > row.incarnation:
             row = self.rows[batch.origin] = OriginRow(batch.incarnation)
@@ -78,7 +84,9 @@ class BatchDedupTable:
         self.changed[batch.origin] = None
 
     def may_have_forgotten(self, session: int, index: int) -> bool:
-        """Return True if `session` may have applied a batch after `index` and then been evicted."""
+        """Return True if the Byzantine-mode client session `session` may have applied a batch after log index
+        `index` and then been evicted from this table, so that a duplicate would go undetected.
+        """
         if session in self.rows or len(self.rows) < self._limits.origins:
             return False
         return all(row.used > index for origin, row in self.rows.items() if origin >= FIRST_SESSION_ORIGIN)

@@ -47,17 +47,19 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
 
 class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """One log entry."""
+    """The payload of one log entry: a timestamp and the command batches to apply."""
 
     stamp_ms: Natural
     """The leader's wall clock, unix milliseconds."""
     batches: list[memoryview]
     """Encoded `Batch`es, as views into the entry's payload."""
     format: Annotated[int, msgspec.Meta(ge=WITH_ENGINES, le=SUPPORTED.newest)] = WITH_ENGINES
-    """The cluster format under whose rules the entry is applied. Entries before format 8 name none."""
+    """The cluster format version under whose rules the entry is applied. Entries logged before format 8 omit
+    it, and get the default.
+    """
     rewind_ttl_ms: Natural | None = None
-    """If set, the log's time goes back to `stamp_ms`, and keys with at most this much time left keep their
-    remaining TTL. Since format 8.
+    """If set, this entry moves the replicated clock back to `stamp_ms`, and keys with at most this many
+    milliseconds left keep their remaining TTL. Since cluster format 8.
     """
 
 
@@ -139,5 +141,5 @@ def encode_proposal(
 
 
 def encode_rewind(stamp_ms: int, short_ttl_ms: int, cluster_format: int) -> bytes:
-    """Return the bytes of a `Proposal` that sets the log's time back, see `comity.store.rewind`."""
+    """Encode a `Proposal` that moves the replicated clock back to `stamp_ms`; see `comity.store.rewind`."""
     return _encode((stamp_ms, (), cluster_format, short_ttl_ms))

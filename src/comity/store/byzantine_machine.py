@@ -62,9 +62,10 @@ class ByzantineStateMachine(StateMachine):
         self._context.format = WITH_ENGINES  # Blocks name no format, and no catalogue finalizes one for them.
 
     def apply_block(self, index: int, term: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
-        """Apply a block, like `apply`, and return an answer for each session batch, in order.
+        """Apply a committed block of batches, like `apply`, and return their answers in order.
 
-        The `after` field of a session batch is a log index that was applied before the batch was created.
+        A batch signed by a client (a session batch) is answered on every replica. Its `after` field is a log
+        index that was applied before the batch was created.
         """
         self._advance_applied(index, term)
         self._reply_bytes_left, self._signed_read_counters = MAX_REPLY_BYTES, (1 << 41, 0, 0)

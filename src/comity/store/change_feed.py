@@ -10,7 +10,7 @@ from collections.abc import Callable
 from comity.store.layout import Cell
 
 Touched = dict[bytes, tuple[Cell, Cell]]
-"""Maps each written key to (old cell, new cell)."""
+"""Maps each written key to its old and new (value, log index, expiry time) record."""
 
 EXPIRED = [b"COMITY.EXPIRED"]
 """The pseudo-command reported for deletions caused by expiry."""
@@ -30,9 +30,13 @@ class ChangeFeed:
         self.entry = 0
         """The number of entries published so far."""
         self.done: list[tuple[list[bytes], Touched]] = []
-        """The commands of the current entry that changed keys, in order, including nested commands."""
+        """Each command of the current log entry that changed keys, with its changes, in order. Nested
+        commands are included.
+        """
         self.locked: list[bytes] = []
-        """Keys that a prepared transaction will write. Its client may get a reply before they change here."""
+        """Keys that a cross-shard transaction prepared in this entry will write. Its client may get a reply
+        before they change on this replica.
+        """
         self.emptied = False
         """Whether any key may have changed, because of a FLUSHALL or because changes were missed."""
         self.touched: Touched = {}
@@ -45,7 +49,9 @@ class ChangeFeed:
         self.enabled = bool(self.listeners)
 
     def touch(self, key: bytes, before: Cell, now: Cell) -> None:
-        """Record a write to `key`, keeping the cell from before the command's first write."""
+        """Record a write to `key`: its new record, and the one it had before the command's first
+        write to it.
+        """
         first = self.touched.get(key)
         self.touched[key] = (before if first is None else first[0], now)
 

@@ -38,20 +38,21 @@ StoredReply = tuple[int, bytes | None]
 
 
 class ClientRecord(msgspec.Struct, array_like=True, gc=False):
-    """The stored form of a `ClientRow`."""
+    """The stored form of one client's session; see `ClientRow`."""
 
     last: int
+    """The highest sequence number among the requests recorded without a digest."""
     used: int
+    """The session table's logical clock at the last use of this session, for LRU eviction."""
     answers: dict[int, StoredReply]
     receipts: StoredReceipts | None = None
 
 
 class ClientRow:
-    """The session of one client: its highest sequence, its LRU position and its latest replies.
+    """The session of one client: its highest sequence number, its LRU position and its latest replies.
 
-    `answers` maps sequences to replies, oldest first, and `size` is their total bytes. `receipts` holds the
-    requests recorded with a digest, which `last`, `answers` and `size` do not cover. `checked` caches the
-    value of `ExpiredSessions.imports` at which the client was last found not to have been evicted.
+    `answers` maps sequence numbers to replies, oldest first. Requests recorded with a digest of their command
+    are in `receipts` instead, and do not count towards this object's highest sequence number and byte total.
     """
 
     __slots__ = ("answers", "checked", "last", "receipts", "size", "used")
@@ -63,6 +64,9 @@ class ClientRow:
         self.size = 0
         self.receipts: Receipts | None = None
         self.checked = -1
+        """The number of tombstone imports (see `ExpiredSessions`) at which this client was last found to have
+        no tombstone. The lookup is repeated only after another import.
+        """
 
     def record(self) -> ClientRecord:
         """Return a copy of the session for storage, unaffected by later changes."""
@@ -75,9 +79,7 @@ _decode = msgspec.msgpack.Decoder(ClientRecord).decode
 
 
 class SessionTable:
-    """The client sessions of one group, least recently used first. `uses` is the logical clock of
-    that order.
-    """
+    """The exactly-once client sessions of one group, least recently used first."""
 
     __slots__ = ("changed", "expired", "limits", "rows", "size", "uses")
 
@@ -86,6 +88,7 @@ class SessionTable:
         self.expired = forgotten
         self.rows: OrderedDict[bytes, ClientRow] = OrderedDict()
         self.uses = 0
+        """A logical clock that advances with each use of a session, and defines the LRU order."""
         self.size = 0
         self.changed: dict[bytes, None] = {}
 
@@ -119,15 +122,20 @@ class SessionTable:
         return None
 
     def receipts(self, client: bytes) -> Receipts | None:
-        """Return the receipts of a client, or None if it has none."""
+        """Return a client's records of executed requests, or None if it has none that carry a
+        command digest.
+        """
         row = self.rows.get(client)
         return None if row is None else row.receipts
 
     def find_request(
         self, client: bytes, sequence: int, scope: int, digest: bytes, now_ms: int
     ) -> StoredReply | None:
-        """Look up a request like `find`, under format 8: any sequence may be the first, and digests must
-        match.
+        """Return the stored reply to a request, or None if it should be executed, by the rules of cluster
+        format 8.
+
+        A new client may start at any sequence number, and a retry must have the same command digest. Raise
+        `CommandError` if the request must not be executed.
         """
         row = self.rows.get(client)
         if row is None:
@@ -228,7 +236,9 @@ class SessionTable:
             self._enforce_limits(now_ms)
 
     def since(self, used: int) -> list[tuple[bytes, ClientRecord]]:
-        """Return the sessions used since `uses` had the value `used`, least recently used first."""
+        """Return the sessions used after the table's logical clock had the value `used`, least recently used
+        first.
+        """
         found = [
             (client, row.record())
             for client, row in takewhile(lambda item: item[1].used > used, reversed(self.rows.items()))
@@ -295,7 +305,9 @@ def encode_record(record: ClientRecord) -> bytes:
 
 
 def compact(record: ClientRecord) -> object:
-    """Return a record ready for encoding. One without receipts has the three fields of formats before 8."""
+    """Return a session record in the form to encode. One without receipts becomes the three-field tuple that
+    cluster formats before 8 use.
+    """
     return record if record.receipts is not None else (record.last, record.used, record.answers)
 
 

@@ -162,7 +162,7 @@ def command(
 
 
 def node_only(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Reject a command that the client's node handles, and that must therefore never be in the log."""
+    """Reject a command that reached the state machine although only the client's node can handle it."""
     raise CommandError(b"ERR '%b' concerns a connection and cannot be in the log" % args[0].lower())
 
 

@@ -47,24 +47,27 @@ NOT_ALLOWED_IN_ONCE = (
 )
 
 Counters = tuple[int, int, int]
-"""The (random_counter, generated_bytes, visited) counters of a `CommandContext`."""
+"""The work counters of a `CommandContext`: (random numbers drawn, bytes generated, keys and elements
+scanned).
+"""
 
 
 class CommandContext(WriteBackCache):
     """The keys of a replication group, as command handlers read and write them.
 
-    `now_ms` is the log's time in Unix milliseconds; a key that expires at or before it does not exist.
-    `index` is the log index being applied. `protocol` is the RESP version of replies, and `null` and
-    `null_array` are its null replies. `random_counter` separates the random choices within one entry. `keys`
-    counts keys, including expired ones that are not reclaimed yet. `frozen_version` is the oldest
-    `Batch.version` accepted. `catalogue` is opaque here and is changed only by COMITY.CATALOGUE. `execute`
-    runs a nested command.
+    Each key has a cell: a (value, log index of the last write, expiry time) tuple.
 
-    Three counters bound the work of an entry (see `ReplicatedLimits`). `reply_budget` is the bytes left for
-    read replies; at 0 or below, reads are skipped. `generated_bytes` is the data produced from small inputs,
-    and `visited` the keys and elements scanned. Every replica executes writes, but only some execute reads,
-    so reads use the separate `read_counters`. The exception is a read inside CLIENT ONCE (`once`), whose
-    reply is state.
+    `now_ms` is the replicated clock, in Unix milliseconds, which log entries advance; a key that expires at
+    or before it does not exist. `index` is the log index being applied. `protocol` is the RESP version of
+    replies, and `null` and `null_array` are its null replies. `random_counter` separates the random choices
+    within one entry. The key count includes expired keys that are not reclaimed yet. `frozen_version` is the
+    oldest `Batch.version` accepted. `catalogue` is opaque here and is changed only by COMITY.CATALOGUE.
+    `execute` runs a nested command.
+
+    Three counters bound the work of an entry (see `ReplicatedLimits`): the bytes left for read replies (at 0
+    or below, reads are skipped), the bytes generated from small inputs, and the keys and elements scanned.
+    Every replica executes writes, but only some execute reads, so reads use the separate `read_counters`. The
+    exception is a read inside CLIENT ONCE, whose reply is replicated state.
     """
 
     __slots__ = (
@@ -122,7 +125,7 @@ class CommandContext(WriteBackCache):
         self.now_ms = 0
         self.index = 0
         self.format = SUPPORTED.newest
-        """The cluster format of the entry being applied, see `Proposal.format`."""
+        """The cluster format version of the log entry being applied; see `Proposal.format`."""
         self.expired = self.evicted = 0
         """The numbers of keys expired and evicted since this replica started."""
         self.random_counter = 0
@@ -138,7 +141,9 @@ class CommandContext(WriteBackCache):
         self.blocked_keys: set[bytes] = set()
         """Keys on which clients of this node are blocked."""
         self.ready_keys: dict[bytes, None] = {}
-        """The blocked keys that have changed, so that their clients should retry."""
+        """The keys on which clients are blocked and that have since changed, so that those clients should
+        retry.
+        """
         self.protocol = 2
         self.null = b"$-1\r\n"
         self.null_array = b"*-1\r\n"
@@ -158,14 +163,18 @@ class CommandContext(WriteBackCache):
     # -- reading
 
     def cell(self, key: bytes) -> Cell | None:
-        """Return the cell of a key, or None if the key is missing or expired."""
+        """Return a key's (value, log index of the last write, expiry time), or None if it is missing or
+        expired.
+        """
         cell = self.dirty.get(key) or self.load(key)
         if cell[0] is None or 0 < cell[2] <= self.now_ms:
             return None
         return cell
 
     def string(self, key: bytes) -> Cell | None:
-        """Return the cell of a string key, or None if it is missing. Raise WRONGTYPE for other types."""
+        """Return a string key's (value, log index of the last write, expiry time), or None if it is missing.
+        Raise WRONGTYPE for other types.
+        """
         cell = self.dirty.get(key) or self.load(key)
         if cell[0] is None or 0 < cell[2] <= self.now_ms:
             return None
@@ -196,7 +205,7 @@ class CommandContext(WriteBackCache):
         return value
 
     def live(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
-        """Yield (xxh3_64(key) || key, cell) for each unexpired key, in hash order from the hash
+        """Yield (key hash + key, record of the key) for each unexpired key, in hash order from the hash
         `position`.
         """
         now_ms = self.now_ms
@@ -280,7 +289,7 @@ class CommandContext(WriteBackCache):
             self.ready_keys[key] = None
 
     def discard(self, value: Value) -> None:
-        """Free the rows of a newly built collection that will not be stored."""
+        """Free the B-tree nodes of a newly built collection that will not be stored."""
         if value.rows.number:
             self.rows.delete_value(value.rows.number)
 
@@ -355,14 +364,18 @@ class CommandContext(WriteBackCache):
             value.metadata = first_ms
 
     def _free_value(self, key: bytes, value: Value) -> None:
-        """Free the rows and the field expiry entry of a deleted collection."""
+        """Free the B-tree nodes of a deleted collection, and remove it from the index of hash field expiry
+        times.
+        """
         if value.rows.number:
             self.rows.delete_value(value.rows.number)
         if value.kind is HASH and value.metadata:
             self.field_expiry.remove(value.metadata, key)
 
     def detach(self, key: bytes) -> Cell:
-        """Remove a key and return its cell, keeping the value's rows so that RENAME can reuse them."""
+        """Remove a key and return its (value, log index, expiry time), without freeing the value's B-tree
+        nodes, so that RENAME can store it under another key.
+        """
         cell = self._remove(key, forgets=False)
         if cell[0].__class__ is Value and cell[0].kind is HASH and cell[0].metadata:
             self.field_expiry.remove(cell[0].metadata, key)
@@ -370,7 +383,9 @@ class CommandContext(WriteBackCache):
         return cell
 
     def _remove(self, key: bytes, forgets: bool = True) -> Cell:
-        """Remove a key and return its old cell. With `forgets` false, the value's rows are not freed."""
+        """Remove a key and return its old (value, log index, expiry time). With `forgets` false, a
+        collection's B-tree nodes are not freed.
+        """
         old = self.dirty.get(key) or self.load(key)
         if old[0] is not None:
             if forgets and old[0].__class__ is not bytes:
@@ -449,7 +464,9 @@ class CommandContext(WriteBackCache):
         return cell[1], deleted
 
     def unchanged(self, key: bytes, version: int, deleted: int) -> bool:
-        """Return True if a key has not changed since `version()` returned (`version`, `deleted`) for it."""
+        """Return True if a key has not changed since WATCH saw it with this `version` and last deletion
+        index.
+        """
         if version:
             cell = self.dirty.get(key) or self.load(key)
             return bool(cell[1] == version and cell[0] is not None and not 0 < cell[2] <= self.now_ms)

@@ -76,8 +76,8 @@ _NESTABLE_WRITES = {
 def execute_batch(
     ctx: CommandContext, commands: Sequence[list[bytes]], answers: list[bytes], failed: FailureHandler
 ) -> None:
-    """Execute the commands of a batch and append their replies. Reads run only while the reply
-    budget lasts.
+    """Execute the commands of a batch and append their replies to `answers`. Once the batch has reached its
+    limit on reply bytes, reads get an error instead of running.
     """
     append = answers.append
     entry_of = IN_LOG.get
@@ -106,8 +106,8 @@ def execute_batch(
 def read_all(
     ctx: CommandContext, commands: Sequence[list[bytes]], left: int, failed: FailureHandler
 ) -> list[bytes]:
-    """Execute read commands and return their replies. Stop after the one that brings the reply bytes, plus a
-    charge for scanned keys, to `left`.
+    """Execute read commands and return their replies. Stop early once the reply bytes, plus a byte equivalent
+    for each key scanned, reach the limit `left`.
     """
     answers: list[bytes] = []
     append = answers.append

@@ -50,7 +50,9 @@ class ExpiredSessions:
         self._has_expired_periods = False
         """Whether the engine still holds expired periods, which the next flush deletes."""
         self.imports = 0
-        """The number of times this replica has merged tombstones from another group since it started."""
+        """The number of times this replica has merged session tombstones from another group since it was
+        loaded.
+        """
 
     def __len__(self) -> int:
         return sum(count for count, _ in self._periods.values())
@@ -113,7 +115,9 @@ class ExpiredSessions:
         return [*self._added_tombstones, *self._flushing_tombstones]
 
     def _advance(self, now_ms: int) -> int:
-        """Drop expired periods and return the number of the current one."""
+        """Drop the tombstones of time periods beyond the retention time, and return the number of the current
+        period.
+        """
         now = now_ms * PERIODS // self._limits.forgotten_ms
         for period in [period for period in self._periods if period < now - PERIODS]:
             del self._periods[period]
@@ -138,7 +142,9 @@ class ExpiredSessions:
         self._flushing_tombstones = {}
 
     def periods(self) -> list[Period]:
-        """Return the period summaries, oldest first, for the meta record and the state digest."""
+        """Return the number, tombstone count and checksum of each time period, oldest first, for the group's
+        meta record and its state digest.
+        """
         return [
             (number, count, mixed.to_bytes(TRACE_BYTES, "big"))
             for number, (count, mixed) in sorted(self._periods.items())

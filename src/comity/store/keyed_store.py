@@ -1,8 +1,9 @@
-"""Storage for one replica of a leaderless keyspace: implements `replica.Cells` on a shared engine.
+"""Key-value storage for one replica of a leaderless keyspace. It implements `replica.Cells` on a shared
+storage engine.
 
 There is no replicated log to apply. The protocol core writes values directly, and the writes of each
-event-loop turn form one WAL record, numbered consecutively from 1. A flush stores the latest values with the
-number of the last record they include. Recovery replays the records after that number.
+event-loop iteration (turn) form one WAL record, numbered consecutively from 1. A flush stores the latest
+values with the number of the last record they include. Recovery replays the records after that number.
 """
 
 from __future__ import annotations
@@ -56,16 +57,16 @@ class KeyedStore:
         self._prefix = layout.generation_prefix(group, GENERATION)
         self._cells = WriteBackCache(engine, self._prefix, self.limits.cache_bytes)
         self._turn_writes: dict[bytes, bytes | None] = {}
-        """The writes of the current turn, with the last value for each key."""
+        """The writes of the current event-loop iteration, with the last value for each key."""
         self.written: dict[bytes, None] | None = None
         """The client keys written, for a migration to copy. None while not tracking."""
         self.keys_since_backup: dict[bytes, None] | None = None
-        """The client keys written since the last backup pass. None while not tracking, or after an
-        overflow.
+        """The client keys written since the last backup pass. None while not tracking, or once they have
+        exceeded the memory limit.
         """
         self._unsaved_bytes = 0
         self._turn_bytes = 0
-        """Bytes of values read and written in the current turn."""
+        """The bytes of values read and written in the current event-loop iteration."""
         self._flush_job: FlushJob | None = None
         self._sender = SnapshotSender(engine, group, 0)
 
@@ -80,17 +81,21 @@ class KeyedStore:
         return value
 
     def peek(self, key: bytes) -> bytes | None:
-        """Return the value at a key without charging it to the current turn's budget."""
+        """Return the value at a key, without counting its size towards the byte limit of this event-loop
+        iteration.
+        """
         value: bytes | None = (self._cells.dirty.get(key) or self._cells.load(key))[0]
         return value
 
     @property
     def puts(self) -> Iterable[Put]:
-        """The writes of the current turn so far."""
+        """The (key, value) writes of the current event-loop iteration so far, with None for a deletion."""
         return self._turn_writes.items()
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """Store a value, or delete the key if `value` is None, as part of the current turn's WAL record."""
+        """Store a value, or delete the key if `value` is None, as part of this event-loop iteration's WAL
+        record.
+        """
         if self.written is not None and key[:1] == CLIENT:
             self.written[key[1:]] = None
         if self.keys_since_backup is not None and key[:1] == CLIENT and key not in self.keys_since_backup:
@@ -108,7 +113,7 @@ class KeyedStore:
 
     @property
     def full(self) -> bool:
-        """Whether the current turn has used up its budget of bytes read and written."""
+        """Whether the current event-loop iteration has exceeded its limit on bytes read and written."""
         return self._turn_bytes > self.limits.turn_bytes
 
     def _put(self, key: bytes, value: bytes | None) -> None:
@@ -122,7 +127,9 @@ class KeyedStore:
             yield item
 
     def peek_walk(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
-        """Iterate like `walk`, without charging the current turn's budget."""
+        """Yield (hash, key, value) in hash order, without counting the values towards the byte limit of this
+        event-loop iteration.
+        """
         for place, cell in self._cells.walk(position):
             value = cell[0]
             assert value is not None
@@ -146,7 +153,9 @@ class KeyedStore:
 
     @property
     def growth(self) -> int:
-        """By how many bytes the cells have grown since this store was opened. Negative if they shrank."""
+        """The approximate bytes by which the keys and values have grown since this store was opened. Negative
+        if they shrank.
+        """
         return self._cells.weight
 
     def take_unsaved(self) -> list[bytes] | None:
@@ -157,7 +166,9 @@ class KeyedStore:
     # -- the log
 
     def record(self) -> tuple[int, bytes] | None:
-        """End the turn and return its WAL record as (number, data), or None if it wrote nothing."""
+        """End the event-loop iteration and return its writes as a WAL record (number, data), or None if there
+        were none.
+        """
         self._turn_bytes = 0
         if not self._turn_writes:
             return None

@@ -55,7 +55,9 @@ ROW_BYTES = 12
 
 
 def generation_prefix(group: int, generation: int) -> bytes:
-    """Return the prefix of all engine keys in one generation of a group."""
+    """Return the prefix of all engine keys in one generation of a group. A generation is a full copy of the
+    group's data; installing a snapshot switches to a new one.
+    """
     return _prefix(group, generation)
 
 
@@ -100,12 +102,16 @@ def meta_key(group: int) -> bytes:
 
 
 def family_prefix(prefix: bytes, family: int) -> bytes:
-    """Return the prefix of one key family within the generation that has the prefix `prefix`."""
+    """Return the prefix of one kind of record (key family), within the generation of a group's data that has
+    the prefix `prefix`.
+    """
     return prefix + bytes((family,))
 
 
 def keys_range(prefix: bytes) -> tuple[bytes, bytes]:
-    """Return the key range [start, end) that covers a generation's cells and its expiry index."""
+    """Return the engine key range [start, end) of the key records and the expiry index under the generation
+    prefix `prefix`.
+    """
     return family_prefix(prefix, FAMILY_CELLS), family_prefix(prefix, FAMILY_EXPIRY + 1)
 
 
@@ -117,7 +123,9 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def cell_key(family: bytes, key: bytes) -> bytes:
-    """Return the engine key of a client key's cell. `family` is the prefix from `family_prefix`."""
+    """Return the engine key under which a client key's record is stored. `family` is the prefix from
+    `family_prefix`.
+    """
     return family + xxh3_64_digest(key) + key
 
 
@@ -143,12 +151,16 @@ def decode_expiry_key(family: bytes, engine_key: bytes) -> tuple[int, bytes]:
 
 
 def period(number: int) -> bytes:
-    """Return the prefix, within their family, of the session tombstones of period `number`."""
+    """Return the key prefix of the session tombstones from time period `number`, without the family
+    prefix.
+    """
     return _period(number)
 
 
 def tombstone_suffix(number: int, trace: bytes) -> bytes:
-    """Return the key, within its family, of a session tombstone in period `number`."""
+    """Return the engine key of a session tombstone without its family prefix: the time period `number`, then
+    the client ID hash `trace`.
+    """
     return _period(number) + trace
 
 

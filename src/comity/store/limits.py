@@ -8,7 +8,9 @@ MAX_STRING_BYTES = 100 << 20
 """The longest string value, Redis's proto-max-bulk-len: a node holds several copies while it is written."""
 
 MAX_STORED_BYTES = 512 << 20
-"""The longest string that may exist: the limit of format 1. Snapshots and migrations must carry it."""
+"""The longest string that may exist, which is the limit of cluster format 1. Snapshots and migrations must be
+able to transfer such a string.
+"""
 
 FORMAT_1_REQUEST_BYTES = 64 << 20
 """The default limit on a request in format 1, and so the longest string in a gossip keyspace."""
@@ -68,7 +70,9 @@ class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Whether CLIENT ONCE refuses a client id that was dropped from the table, or treats it as new."""
 
     def of_format_1(self) -> ReplicatedLimits:
-        """Return the limits for entries logged in format 1. Later limits would reject acknowledged writes."""
+        """Return the looser limits for entries logged in cluster format 1. Replaying them under the current
+        limits could reject writes that were already acknowledged.
+        """
         unlimited = 1 << 62
         return msgspec.structs.replace(
             self,

@@ -17,31 +17,37 @@ class Meta(msgspec.Struct, array_like=True, kw_only=True):
     version: int
     """The newest format used by any part of the state; see `comity.formats.versions`."""
     applied: int
+    """The log index of the last entry that the stored state includes."""
     term: int
     members: bytes
     """The encoded membership as of the entry at (`applied`, `term`)."""
     stamp_ms: int
-    """The log's time, in Unix milliseconds."""
+    """The replicated clock: the timestamp as of the last applied entry, in Unix milliseconds."""
     generation: int
-    """The key generation that holds the current data; see `layout`."""
+    """Which copy of the group's data in the storage engine is current; see `layout`."""
     keys: int
+    """The number of keys."""
     expires: int
+    """The number of keys with a TTL."""
     uses: int
+    """The logical clock that orders client sessions for LRU eviction."""
     malformed: int
     """The number of log entries and batches that could not be decoded."""
     buckets: bytes
-    """The index of the last deletion in each bucket of keys, u64 big-endian each."""
+    """For WATCH, the log index of the last deletion in each hash bucket of keys, as big-endian u64 values."""
     catalogue_version: int = 0
     catalogue: bytes = b""
     """The encoded keyspace catalogue. Only the metadata group has one."""
     forgotten: list[tuple[int, int, bytes]] = []
-    """The summaries of evicted client sessions; see `expired_sessions.Period`."""
+    """A summary, per time period, of the tombstones of evicted client sessions; see
+    `expired_sessions.Period`.
+    """
     weight: int = -1
     """The approximate memory size of all keys, or -1 if unknown."""
     sealed: int = 0
     """The catalogue version at which the group was frozen for a migration; see `Batch.version`."""
     ledger: bytes = b""
-    """The encoded `TxnTable`."""
+    """The encoded `TxnTable`: the prepared cross-shard transactions and their outcomes."""
 
 
 EMPTY = Meta(

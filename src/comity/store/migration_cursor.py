@@ -20,13 +20,15 @@ MAX_STEP_BYTES = 1 << 20
 """The target size of the values in one step. The last value may exceed it."""
 
 MAX_QUEUED_FLUSHES = 3
-"""The maximum number of flushed dirty sets that wait to be scanned. Each keeps its values in memory."""
+"""The maximum number of flushes whose changed keys may wait to be scanned. Each keeps its values in
+memory.
+"""
 
 MAX_BACKLOG = 1_000_000
 """The backlog of keys to recopy may exceed twice the group's key count by this much."""
 
 KeyCells = list[tuple[bytes, Cell | None]]
-"""Keys with their current cells, or None for deleted keys."""
+"""Keys with their current (value, log index, expiry time), or None for deleted keys."""
 
 
 class MigrationCursor:
@@ -45,14 +47,16 @@ class MigrationCursor:
         self._queued_through_index = context.index
         """The log index up to which all changes have been queued."""
         self._sent_deletions: set[bytes] = set()
-        """Keys sent as deleted since the last flush. They are listed because a deleted cell has no log index
-        that shows whether it was already sent.
+        """Keys sent as deleted since the last flush. They are listed because a deleted key has no log index
+        that shows whether its deletion was already sent.
         """
         self._flushed: deque[Iterator[bytes]] = deque()
         self._queued_keys: dict[bytes, None] = {}
 
     def on_flush(self) -> None:
-        """Capture the dirty set just before a flush, after which it no longer changes."""
+        """Remember the keys changed since the last flush, so that they are sent again. Call just before a
+        flush begins.
+        """
         self.forgotten += self.context.clients.expired.unflushed()
         if self.emptied:
             return
@@ -96,9 +100,9 @@ class MigrationCursor:
         return len(self._queued_keys)
 
     def next(self, limit: int) -> KeyCells:
-        """Return up to `limit` keys to send, or fewer if their values are large.
+        """Return up to `limit` keys to send with their records, or fewer if their values are large.
 
-        No keys remain once both `walked` and `is_drained` are true.
+        No keys remain once the initial scan is complete and `is_drained` is true.
         """
         found = self._take_changed_keys(limit)
         room = MAX_STEP_BYTES - _size_of(found)

@@ -1,8 +1,8 @@
 """An index of a group's keys in byte order, for range-partitioned keyspaces.
 
-Cells are stored in hash order, which cannot serve range scans. So these groups also keep a B-tree (`Tree`)
-from each key to its expiry time, which is updated and flushed with the cells. Its root has its own record,
-and its other nodes are stored among the rows of large collections.
+Keys are stored in hash order, which cannot serve range scans. So these groups also keep a B-tree (`Tree`)
+from each key to its expiry time, which is updated and flushed with the keys. Its root has its own record, and
+its other nodes are stored like those of large collections.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ REVERSE_SCAN_KEYS = 128
 
 
 class _Record(msgspec.Struct, array_like=True):
-    """The stored root of the index, with the fields of its `ValueRows`."""
+    """The stored root node of the index, with its tree's ID (`number`), last allocated node number (`last`)
+    and content bytes (`held`).
+    """
 
     number: int
     last: int

@@ -32,7 +32,9 @@ SEQUENCE_REUSED = (
 
 DIGEST_BYTES = 8
 ANY_SCOPE = -1
-"""The scope of a request whose keys are not known. Its floor applies to every scope, and vice versa."""
+"""The scope (keyspace prefix hash) of a request without known keys. A sequence number evicted in this scope
+counts as evicted in every scope, and vice versa.
+"""
 MAX_SCOPES = 64
 """The maximum number of scopes for which a client's highest evicted sequence is kept. Beyond it, the lowest
 of these sequences is applied to every scope.
@@ -50,7 +52,9 @@ def digest_of(request: object) -> bytes:
 
 
 def scope_of(keys: Sequence[bytes]) -> int:
-    """Return the scope of a command with these keys: a hash of its first key's prefix before the colon."""
+    """Return a command's scope, which identifies its keyspace: a hash of its first key's prefix before the
+    colon.
+    """
     if not keys:
         return ANY_SCOPE
     name, colon, _ = keys[0].partition(b":")
@@ -71,12 +75,17 @@ class StoredReceipts(msgspec.Struct, array_like=True, gc=False):
     """The form in which `Receipts` are stored and sent to another group."""
 
     own: list[Receipt]
+    """The requests that this group executed."""
     inherited: list[Receipt]
+    """The requests that other groups executed before their keys migrated here."""
     floors: dict[int, int]
+    """For each keyspace prefix hash (scope), the highest sequence number whose receipt was evicted."""
 
 
 class Receipts:
-    """The receipts and floors of one client in one group."""
+    """One client's executed requests (receipts) in one group, and the highest sequence numbers whose receipts
+    were evicted.
+    """
 
     __slots__ = ("floors", "inherited", "own", "size")
 
@@ -87,7 +96,7 @@ class Receipts:
         self.inherited = {(receipt.sequence, receipt.digest): receipt for receipt in stored.inherited}
         """Requests that other groups executed. They answer retries and never reject a different command."""
         self.floors = stored.floors
-        """By scope, the highest sequence whose receipt was evicted."""
+        """For each keyspace prefix hash (scope), the highest sequence number whose receipt was evicted."""
         self.size = sum(len(receipt.reply or b"") for receipt in self)
         """Bytes of all replies."""
 
@@ -107,7 +116,9 @@ class Receipts:
         return self.inherited.get((sequence, digest))
 
     def floor(self, scope: int) -> int:
-        """Return the highest sequence in `scope` that may have been executed although no receipt is kept."""
+        """Return the highest sequence number in the keyspace `scope` whose request may have been executed
+        although its receipt was evicted.
+        """
         floors = self.floors
         if scope == ANY_SCOPE:
             return max(floors.values(), default=0)
@@ -133,7 +144,9 @@ class Receipts:
             self._drop_replies(max_bytes)
 
     def inherit(self, other: StoredReceipts, window: int, max_bytes: int) -> None:
-        """Add what another group knows of this client. The same receipts may arrive more than once."""
+        """Merge in the client's receipts from a group whose keys have migrated here. The same receipts may
+        arrive more than once.
+        """
         for scope, floor in other.floors.items():
             self._raise_floor(scope, floor)
         for receipt in (*other.inherited, *other.own):
@@ -146,7 +159,9 @@ class Receipts:
             self._drop_replies(max_bytes)
 
     def _evict_inherited(self, count: int) -> None:
-        """Evict the lowest sequences of the largest scopes: sequences of two scopes are not comparable."""
+        """Evict `count` receipts that came from other groups, each time the lowest sequence number of the
+        keyspace with the most. Sequence numbers of different keyspaces are not comparable.
+        """
         scopes: dict[int, list[Receipt]] = {}
         for receipt in sorted(self.inherited.values(), key=lambda each: -each.sequence):
             scopes.setdefault(receipt.scope, []).append(receipt)

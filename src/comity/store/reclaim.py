@@ -6,7 +6,7 @@ import msgspec
 
 
 class Reclaim(msgspec.Struct, frozen=True):
-    """Removes the key, or its hash fields, if they expired at or before `before_ms`.
+    """An operation that removes a key, or its hash fields, if they expired at or before `before_ms`.
 
     The protocol evaluates it against the current value, so it leaves a newer write alone.
     """

@@ -66,7 +66,9 @@ Payload = tuple[int, Sequence[list[bytes]], bytes]
 
 
 def payload_of(protocol: int, commands: Sequence[list[bytes]], key: bytes) -> Payload:
-    """Return the payload for commands that run on one key, in order and atomically."""
+    """Bundle commands on one key and the RESP version of their replies into one operation for a register
+    protocol, which runs them in order and atomically.
+    """
     return protocol, commands, key
 
 
@@ -138,8 +140,8 @@ class Registers:
     def change(
         self, payload: Payload | Reclaim, value: bytes | None, now_ms: int
     ) -> tuple[bytes | None, bytes]:
-        """Return (new value, reply); see `replica.RegisterSemantics.change`. Raise `ValueError` for a corrupt
-        value.
+        """Run an operation on a register's stored value and return (new value, reply); see
+        `replica.RegisterSemantics.change`. Raise `ValueError` for a corrupt value.
         """
         if isinstance(payload, Reclaim):
             return value and self.unexpired(value, payload.before_ms), OK
@@ -192,7 +194,9 @@ class Registers:
         return _HEADER.pack(HASH.number, max(changed_ms, before_ms), expires) + record
 
     def expiry(self, value: bytes | None) -> tuple[int, int]:
-        """Return the times at which the first part and the whole of a value expire, each 0 for never."""
+        """Return when a value first loses data to expiry (the key or a hash field), and when all of it has
+        expired. Each is 0 for never.
+        """
         first = last = expires_ms(value)
         if value and value[0] == HASH.number:
             with suppress(ValueError, TypeError, IndexError):
@@ -207,7 +211,9 @@ class Registers:
         return len(payload[1]) == 1 and len(args) == 3 and args[0].upper() == b"SET"
 
     def blind(self, payload: Payload) -> bool:
-        """Return True if neither the new value nor the reply depends on the old value."""
+        """Return True if the operation is a blind write: neither the new value nor the reply depends on the
+        old value.
+        """
         commands = payload[1]
         return _is_blind(commands[0]) if len(commands) == 1 else all(map(_is_blind, commands))
 

@@ -1,4 +1,4 @@
-"""Sets a log's time back after all clocks were ahead, see `Proposal.rewind_ttl_ms`."""
+"""Moves a group's replicated clock back after the nodes' clocks ran ahead; see `Proposal.rewind_ttl_ms`."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ ALL = 1 << 62
 
 
 def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
-    """Set the log's time back to `to_ms`, unless a transaction locks a key whose expiry time would change.
+    """Move the replicated clock back to `to_ms`, unless a transaction locks a key whose expiry time would
+    change.
 
     Keys and fields that have expired stay expired. Those with at most `short_ttl_ms` left keep their
-    remaining TTL, so that locks taken at the wrong time expire. The others keep their deadline.
+    remaining TTL, so that locks taken while the clock was ahead still expire. The others keep their absolute
+    expiry time.
     """
     by_ms, until_ms = context.now_ms - to_ms, context.now_ms + short_ttl_ms
     if by_ms <= 0:

@@ -62,8 +62,8 @@ def keyspace_of(args: Sequence[bytes]) -> bytes | None:
 
 
 def count_cells(walk: Walk, is_visible: IsVisible, limit: int = MAX_EXACT_COUNT) -> tuple[int, bool]:
-    """Return (key count, whether it is exact). After `limit` values, extrapolate from the hash
-    range covered.
+    """Count the visible client keys of a leaderless keyspace, and return (count, whether it is exact). After
+    `limit` stored values, extrapolate from the hash range covered.
     """
     found = 0
     for visited, (place, key, cell) in enumerate(walk(0)):

@@ -46,10 +46,11 @@ KEY_TOO_LONG = (
 
 
 class Semantics:
-    """A common interface to register and CRDT semantics.
+    """A common interface to the two ways in which leaderless keyspaces run commands: on registers, or on
+    CRDTs.
 
-    `kind` is "register" or "lattice", and `meaning` is the implementation that is passed to the protocol
-    core.
+    `kind` is "register" or "lattice" (CRDT). The matching `Registers` or `CrdtSemantics` object is passed to
+    the protocol core.
     """
 
     def __init__(self, kind: str) -> None:
@@ -64,7 +65,9 @@ class Semantics:
         self._too_large = TOO_LARGE if register else TOO_LARGE_FOR_LATTICES
 
     def payload(self, protocol: int, commands: list[list[bytes]], key: bytes) -> Payload | LatticePayload:
-        """Package commands on one key for replication. `protocol` is the client's RESP version."""
+        """Bundle commands on one key into an operation for the protocol core. `protocol` is the client's RESP
+        version.
+        """
         if self.kind == "lattice":
             return lattice_payload_of(protocol, commands)
         return payload_of(protocol, commands, key)

@@ -191,10 +191,10 @@ class CheckpointSender(SnapshotSender):
 
 
 class SnapshotReceiver:
-    """Stages an incoming snapshot in its own key generation, beside the group's current one.
+    """Stages an incoming snapshot as a second copy (generation) of the group's data, beside the current one.
 
-    Received generations are odd, and a group's initial one is even. `generation` is 0 while nothing is
-    staged.
+    Received generations have odd numbers, and a group's initial one is even. `generation` is 0 while nothing
+    is staged.
     """
 
     def __init__(self, engine: Engine, group: int) -> None:

@@ -58,12 +58,12 @@ class StateMachine:
     """The replicated data of one group, stored in an engine that it shares with other groups.
 
     `applied`, `applied_term` and `members` are the index, term and encoded membership as of the last entry,
-    and `stamp_ms` is the log's time. `flushed` is the last index written to the engine, and `durable` the
-    last one that survives a crash. `malformed` counts undecodable entries and batches, which every replica
-    skips.
+    and `stamp_ms` is the replicated clock, which the entries' timestamps advance. `flushed` is the last index
+    written to the engine, and `durable` the last one that survives a crash. `malformed` counts undecodable
+    entries and batches, which every replica skips.
 
     Only batches from the (node, incarnation) in `answers_for` get replies and have their reads executed; None
-    means all batches. `faults` counts unexpected exceptions in commands, and `fault` describes the last one.
+    means all batches. Unexpected exceptions in commands are counted, and the last one is kept as text.
     `ordered` enables the index of keys in byte order.
     """
 
@@ -163,8 +163,8 @@ class StateMachine:
             yield key[len(start) :], value
 
     def _unused_generation_ranges(self) -> list[tuple[bytes, bytes]]:
-        """Return the non-empty key ranges of unused generations, such as a snapshot that was never
-        installed.
+        """Return the engine key ranges with leftover copies (generations) of this group's data, such as a
+        snapshot that was never installed.
         """
         spans = layout.other_generations(self.group, self._generation)
         return [span for span in spans if next(iter(self.engine.scan(*span)), None) is not None]

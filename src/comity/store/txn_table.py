@@ -26,8 +26,8 @@ class PreparedTxn(msgspec.Struct, array_like=True):
     """The write commands to execute on commit."""
     tried_ms: int
     tried_index: int
-    """With `tried_ms`, the log position and time of the speculative run, so that a rerun gives the same
-    result.
+    """The log index of the speculative run. With its time `tried_ms`, it makes a rerun give the
+    same result.
     """
 
 
@@ -47,6 +47,7 @@ class Record(msgspec.Struct, array_like=True):
     votes: list[tuple[TxnId, PreparedTxn]]
     outcomes: list[tuple[TxnId, TxnOutcome]]
     floors: list[tuple[int, int, int]]
+    """For each coordinator, the (node, incarnation, sequence number) up to which prepares are rejected."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -56,8 +57,8 @@ _decode = msgspec.msgpack.Decoder(Record).decode
 class TxnTable:
     """The prepared transactions, locks and outcomes of one group.
 
-    `released` is set when locks are released, and `blocked_coordinators` collects the nodes whose
-    transactions hit a lock. Both are local hints that the node reads and clears.
+    It also keeps two unreplicated hints, which the node reads and clears: whether locks were released, and
+    which coordinator nodes had a transaction hit a lock.
     """
 
     __slots__ = ("_readers", "_writers", "blocked_coordinators", "floors", "outcomes", "released", "votes")

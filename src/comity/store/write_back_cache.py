@@ -55,7 +55,9 @@ class CreatedKeys:
 
 
 class WriteBackCache:
-    """A write-back cache of the cells in one generation of one group."""
+    """A write-back cache of one group's cells: the decoded (value, log index, expiry time) record of each
+    key.
+    """
 
     __slots__ = (
         "cache_bytes",
@@ -101,7 +103,9 @@ class WriteBackCache:
     # -- one key
 
     def load(self, key: bytes) -> Cell:
-        """Return and cache the cell of a key that is not dirty. A missing key has the cell `ABSENT`."""
+        """Return and cache the record of a key that has not been written since the last flush began. A
+        missing key gives `ABSENT`.
+        """
         cell = self.flushing.get(key) or self.hot.get(key)
         if cell is None:
             cell = self._read_through(key)
@@ -123,7 +127,7 @@ class WriteBackCache:
         self.hot_bytes += len(key) + len(cell[0] or b"") + KEY_OVERHEAD_BYTES
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
-        """Load the uncached cells of `keys` with a single engine call."""
+        """Load the records of the uncached `keys` with a single engine call, if there are at least two."""
         hot, cold, dirty, flushing = self.hot, self.cold, self.dirty, self.flushing
         wanted = [
             key
@@ -139,7 +143,7 @@ class WriteBackCache:
             self._warm(key, ABSENT if value is None else decode_cell(value, self.rows))
 
     def store(self, key: bytes, cell: Cell) -> Cell:
-        """Write the cell of a key and return the previous one."""
+        """Write a key's (value, log index, expiry time) record, and return the previous one."""
         data = cell[0] or b""
         old = self.dirty.get(key)
         if old is None:
@@ -160,7 +164,9 @@ class WriteBackCache:
         return old
 
     def rotate(self) -> None:
-        """Start a new cache generation, evicting the cells that were unused for a whole generation."""
+        """Make the hot cache the cold one and start an empty hot cache, evicting the keys unused since the
+        previous call.
+        """
         self.cold, self.cold_bytes = self.hot, self.hot_bytes
         self.hot, self.hot_bytes = {}, 0
         if self.rows.hot_bytes:
@@ -173,7 +179,8 @@ class WriteBackCache:
     # -- all keys, in the order of xxh3_64(key), then key
 
     def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
-        """Yield (xxh3_64(key) || key, cell) for all keys from the hash `position` on, including expired ones.
+        """Yield (key hash + key, record of the key) for all keys from the hash `position` on, including
+        expired ones.
 
         No key may be written during the iteration.
         """
@@ -214,14 +221,16 @@ class WriteBackCache:
                 previous = place
 
     def estimate(self, keys: int) -> int:
-        """Estimate `weight` for a group with `keys` keys, from a sample."""
+        """Estimate the total memory size of a group with `keys` keys, from a sample of its first 1000."""
         found = [weight_of(place[layout.HASH_BYTES :], cell[0]) for place, cell in islice(self.walk(), 1000)]
         return keys * sum(found) // len(found) if found else 0
 
     # -- flushing
 
     def begin_flush(self) -> dict[bytes, Cell]:
-        """Return the dirty cells for a flush. The returned dict is not modified again."""
+        """Return the key records changed since the last flush, for a new one. The returned dict is not
+        modified again.
+        """
         self.flushing, self.dirty = self.dirty, {}
         self.flushing_bytes = self.dirty_bytes + len(self.flushing) * KEY_OVERHEAD_BYTES
         self.dirty_bytes = 0
@@ -230,7 +239,9 @@ class WriteBackCache:
         return self.flushing
 
     def end_flush(self) -> None:
-        """Move the flushed cells into the cache. If they are too large for it, empty the cache instead."""
+        """Move the key records that a flush has written into the read cache. If they are too large for it,
+        empty the cache instead.
+        """
         self.rows.end_flush()
         size = self.flushing_bytes
         if 2 * (self.hot_bytes + size) > self.cache_bytes:
@@ -245,7 +256,7 @@ class WriteBackCache:
         self.flushing_created = CreatedKeys()
 
     def restart(self, engine: Engine) -> None:
-        """Drop all cached and dirty cells, and continue on `engine`."""
+        """Drop all cached and unflushed keys, and read from `engine` from now on."""
         self.engine = engine
         self.rows.restart(engine)
         self.hot, self.cold, self.dirty, self.flushing = {}, {}, {}, {}

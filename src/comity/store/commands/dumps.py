@@ -23,7 +23,7 @@ VERSION = 9
 MAX_VERSION = 80
 FOOTER_BYTES = 10
 CHECKSUM_BYTES_PER_VISIT = 16
-"""Checksumming this many bytes is charged as scanning one key."""
+"""Checksumming this many bytes counts as scanning one key, towards a log entry's work limit."""
 MAX_DUMP_BYTES = 8 << 20
 """The size limit of a dump. Checksumming a larger one would take too long."""
 

@@ -1,7 +1,7 @@
-"""COMITY.FETCH, which returns keys to a node that runs a command across groups.
+"""COMITY.FETCH, which returns keys and their values to a node that runs a command across shards.
 
-It works like COMITY.SEE, but of a large collection it returns only an excerpt: the roots of its trees, the
-rows at both ends, and the rows that the node asks for. Nodes send it from format 8 on.
+It works like COMITY.SEE, but of a large collection it returns only an excerpt: the roots of its B-trees, the
+tree nodes (rows) at both ends, and the rows that the requester asks for. It is used from cluster format 8 on.
 """
 
 from __future__ import annotations
@@ -36,10 +36,12 @@ class Excerpt(msgspec.Struct, array_like=True):
 
     kind: int
     facts: Any
+    """The collection's type-specific metadata; see `Value`."""
     expires_ms: int
     weight: int
     """The approximate memory size of the whole value."""
     last_row: int
+    """The highest row (tree node) number allocated in the collection."""
     roots: list[Packed]
     rows: dict[int, Packed]
 
@@ -49,6 +51,7 @@ class Fetched(msgspec.Struct, array_like=True):
 
     version: int
     deleted: int
+    """The log index of the last deletion in the key's hash bucket, which WATCH compares for a missing key."""
     commands: list[list[bytes]]
     """The commands that recreate the key, unless it is missing or an excerpt is sent."""
     excerpt: Excerpt | None = None
@@ -59,17 +62,19 @@ _decode_wanted = msgspec.msgpack.Decoder(list[frozenset[int] | None]).decode
 
 
 def encode_fetch(max_bytes: int, version: int, wanted: dict[bytes, list[int] | None]) -> list[bytes]:
-    """Return the command that asks for these rows of each key. None asks for all rows."""
+    """Return the COMITY.FETCH command for the keys in `wanted`. Each maps to the B-tree nodes (rows) to fetch
+    if it is a large collection, or to None for all of them.
+    """
     return [FETCH, b"%d" % max_bytes, b"%d" % version, _encode(list(wanted.values())), *wanted]
 
 
 def _rows_below(
     rows: Rows, node: Node, wanted: Collection[int], left: bool, right: bool
 ) -> Iterator[tuple[int, Node]]:
-    """Yield the wanted rows below a node, and those at the left and right ends of the tree.
+    """Yield the `wanted` B-tree nodes (rows) below `node`, and those at the left and right ends of the tree.
 
-    Two rows are sent at each end, because a pop may merge the last one into its neighbour. The walk starts
-    at the root, so a wanted row that no longer exists is ignored.
+    Two rows are sent at each end, because a pop may merge the last one into its neighbour. The walk starts at
+    the root, so a wanted row that no longer exists is ignored.
     """
     if node.counts is None:
         return
@@ -84,7 +89,9 @@ def _rows_below(
 
 
 def _excerpt(value: Value, expires_ms: int, wanted: Collection[int], room: int) -> tuple[Excerpt, int]:
-    """Return an excerpt and its approximate size in bytes. It is incomplete if that size exceeds `room`."""
+    """Return the roots, end nodes and `wanted` nodes of a collection's B-trees, with their approximate size
+    in bytes. The excerpt is incomplete if that size exceeds `room`.
+    """
     roots = [packed(tree.root) for tree in value.trees]
     excerpt = Excerpt(
         value.kind.number, value.metadata, expires_ms, value.counted, value.rows.last, roots, {}
@@ -100,8 +107,8 @@ def _excerpt(value: Value, expires_ms: int, wanted: Collection[int], room: int) 
 
 
 def fetch(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.FETCH bytes version rows key...: return keys, or excerpts of large ones, up to `bytes`
-    in total.
+    """COMITY.FETCH bytes version rows key...: return each key's version and value, or an excerpt of a large
+    collection. Fail if they exceed `bytes` in total.
     """
     if integer(args[2]) < ctx.frozen_version:
         return MOVED

@@ -14,7 +14,7 @@ MAX_PAIRS = 4 << 20
 """The limit on the product of the two lengths, since every pair of bytes is compared."""
 
 PAIRS_PER_VISIT = 8
-"""Comparing this many byte pairs is charged as scanning one key."""
+"""Comparing this many byte pairs counts as scanning one key, towards a log entry's work limit."""
 
 Match = tuple[int, int, int]
 """(last index in the first string, last index in the second, length)."""

@@ -60,7 +60,9 @@ _decode_traces = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def copy_commands(key: bytes, cell: Cell | None) -> list[list[bytes]]:
-    """Return the commands that recreate a key in another group, or delete it there if `cell` is None."""
+    """Return the commands that recreate a key in another group from its (value, log index, expiry time)
+    record `cell`, or that delete it there if `cell` is None.
+    """
     if cell is None:
         return [[b"DEL", key]]
     data, _, expires_ms = cell

@@ -1,9 +1,8 @@
-"""Stores and replays one group's replies to its part of a `CLIENT ONCE ... EXEC` transaction, from format 8
-on.
+"""Stores and replays one shard's replies to its part of an exactly-once (`CLIENT ONCE ... EXEC`) transaction.
 
-After a split, a merge or a new keyspace, a retry may be divided among the groups differently from the first
-attempt. So the digest covers the whole transaction, and each reply is stored with the position of its command
-in it.
+After a shard split or merge, or the creation of a keyspace, a retry may be divided among the shards
+differently from the first attempt. So the digest covers the whole transaction, and each reply is stored with
+the position of its command in it. This is used from cluster format 8 on.
 """
 
 from __future__ import annotations
@@ -20,7 +19,9 @@ from comity.store.replies import translated
 
 
 class OncePart(msgspec.Struct, frozen=True, array_like=True):
-    """Identifies a part: the digest of the transaction, and the positions of the part's commands in it."""
+    """Identifies one shard's part of an exactly-once transaction: the digest of the whole transaction, and
+    the positions (`places`) of this shard's commands in it.
+    """
 
     digest: bytes
     places: list[int]
@@ -33,12 +34,13 @@ _decode_replies_by_position = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
 
 def encode_part(digest: bytes, places: Sequence[int]) -> bytes:
-    """Encode the last argument of `COMITY.ONCE` and of `COMITY.KEEP`."""
+    """Encode a `OncePart`, as the last argument of `COMITY.ONCE` and of `COMITY.KEEP`."""
     return _encode(OncePart(digest, list(places)))
 
 
 def earlier_replies(ctx: CommandContext, name: bytes, encoded_part: bytes) -> list[bytes] | None:
-    """Return the stored replies to a part if its transaction was executed before, or None if it is new.
+    """Return the stored replies to this shard's commands if their transaction was executed before, or None if
+    it is new.
 
     Raise `CommandError` if it must not be executed and its replies are not known.
     """
@@ -69,7 +71,9 @@ def earlier_replies(ctx: CommandContext, name: bytes, encoded_part: bytes) -> li
 def record_replies(
     ctx: CommandContext, name: bytes, protocol: int, replies: bytes, encoded_part: bytes
 ) -> None:
-    """Record the encoded replies to a part of a transaction that has committed."""
+    """Store the replies to this shard's commands in a committed transaction, so that a retry can
+    replay them.
+    """
     part = _decode_part(encoded_part)
     placed = dict(zip(part.places, _decode_replies(replies), strict=True))
     # Parts get different sequences so that a merged group keeps them all. A part that only watches gets 1.

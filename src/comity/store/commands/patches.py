@@ -32,10 +32,12 @@ WRONG_BASE = b"TRYAGAIN the value changed while the command was running: nothing
 
 
 class Patch(msgspec.Struct, array_like=True):
-    """Edits of a value, with what is needed to check that they apply to it."""
+    """A batch of edits to a collection, with what the receiver needs to check that they apply to its copy."""
 
     kind: int
+    """The collection's type number; see `Kind`."""
     facts: Any
+    """The collection's type-specific metadata after the edits; see `Value`."""
     first: bool
     """Whether the edits apply to an empty value that replaces whatever the key holds."""
     length: int
@@ -48,7 +50,9 @@ _decode = msgspec.msgpack.Decoder(Patch).decode
 
 
 def is_large(data: Any) -> TypeGuard[Value]:
-    """Return whether the content of a cell is a collection that is worth sending in pieces."""
+    """Return whether a key's value is a collection so large that it should be sent in pieces rather than
+    whole.
+    """
     return data.__class__ is Value and data.rows.number != 0 and data.weight > LARGE_BYTES
 
 
@@ -99,7 +103,9 @@ class PatchSender:
             del self._journals[self.number]
 
     def commands(self, key: bytes, value: Value, expires_ms: int) -> list[list[bytes]]:
-        """Return the patches with all edits since the last call and, until `complete`, the next chunk."""
+        """Return COMITY.PATCH commands with all edits since the last call and, while the initial copy is
+        unfinished, the next chunk of elements.
+        """
         journal = self._journal
         edits = [*journal.edits, *self._changed_keys(value)]
         if not self.complete:
@@ -209,7 +215,9 @@ def _edit_keys(value: Value, edits: list[Edit]) -> None:
 
 
 def _has_base(ctx: CommandContext, key: bytes, patch: Patch) -> bool:
-    """Return whether the key holds what the sender expects. It may have expired, or missed a patch."""
+    """Return whether the key holds a value that the patch can apply to: one of the same type and, for a list,
+    the expected length. The key may have expired, or missed a patch.
+    """
     cell = ctx.cell(key)
     value = None if cell is None else cell[0]
     if value is not None and (value.__class__ is not Value or value.kind.number != patch.kind):

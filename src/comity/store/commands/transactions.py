@@ -103,7 +103,9 @@ def client(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def watch(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """WATCH, as logged for Byzantine-mode clients: return the key versions in the form that EXEC takes."""
+    """WATCH, as logged for Byzantine-mode clients: return the current versions of the keys, which the client
+    passes back in EXEC.
+    """
     return bulk(_encode([ctx.version(key) for key in args[1:]]))
 
 

@@ -24,8 +24,8 @@ PREPARE = b"COMITY.PREPARE"
 DECIDE = b"COMITY.DECIDE"
 VERSIONS = b"COMITY.VERSIONS"
 ONCE = b"COMITY.ONCE"
-"""Precedes a participant's commands with a request name, which deduplicates retried transactions. From format
-8 on, a `OncePart` follows the name.
+"""A pseudo-command that precedes a participant's commands and carries the client's request ID, by which a
+retried transaction is deduplicated. From cluster format 8 on, a `OncePart` follows the ID.
 """
 KEEP = b"COMITY.KEEP"
 MALFORMED = b"ERR malformed transaction"
@@ -37,7 +37,7 @@ LOCKED = b"-LOCKED\r\n"
 REFUSED = b"-REFUSED\r\n"
 """A no vote: this group has already aborted the transaction."""
 FORGOTTEN = b"-FORGOTTEN\r\n"
-"""No vote is given: the transaction is so old that its outcome may have been garbage-collected."""
+"""The reply instead of a vote for a transaction so old that its outcome may have been garbage-collected."""
 CLIENT_ERROR = b"-TOLD "
 """The prefix of a no vote that carries an error for the client, such as an unknown outcome or a
 work limit.

@@ -60,12 +60,13 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     node: int
     floor: int
-    """The node's writes at or before this position have been removed."""
+    """The position in this node's write sequence up to which its writes have been removed."""
     floor_total: int
+    """The node's running sum of increments at `floor`, which no longer counts towards the value."""
     last: int
     """The position of the node's last write."""
     total: int
-    """The node's running sum of increments at `last`. `floor_total` is the sum at `floor`."""
+    """The node's running sum of increments, up to and including its last write."""
     counted: int = 0
     """The position of the node's last increment, or 0 if none is live."""
     register: Register | None = None
@@ -124,7 +125,9 @@ def _check_part(floor: int, last: int, part: Register | Deadline) -> None:
 
 
 def canonical(entry: Entry) -> Entry:
-    """Return an entry without the writes at or below its floor."""
+    """Return an entry in normal form: without the value, expiry time and increments that were removed, that
+    is, written at or below its `floor`.
+    """
     floor, last, total = entry.floor, entry.last, entry.total
     if last < floor:
         last, total = floor, entry.floor_total
@@ -189,7 +192,9 @@ def join(left: Entries, right: Entries) -> dict[int, Entry]:
 
 
 def winner(entries: Entries) -> Register | None:
-    """Return the live register with the highest (stamp, node), or None."""
+    """Return the SET that wins under last-writer-wins: the unremoved one with the highest (timestamp, node
+    ID), or None.
+    """
     best: tuple[int, int, Register] | None = None
     for node, entry in entries.items():
         register = entry.register

@@ -1,8 +1,9 @@
-"""The CRDT state of a key: a map with one `cell` for the key itself and one per collection element.
+"""The CRDT state of a key: a map of cells, each a register-and-counter CRDT (see the module `cell`).
 
-The key's own cell holds its string or counter and its expiry time. The others are named by type and element,
-and hold a set member, a hash field's value or counter, or a sorted set member's score. So each element merges
-like a key: a removal undoes only what it saw, increments add up, and the later of two concurrent writes wins.
+The key's own cell holds its string or counter and its expiry time. There is one more cell per collection
+element, named by type and element, which holds a set member, a hash field's value or counter, or a sorted set
+member's score. So each element merges like a key: a removal undoes only what it saw, increments add up, and
+the later of two concurrent writes wins.
 
 Concurrent writes of different types to one key are all kept. Clients see the first of string, hash, set and
 sorted set; the next appears after a deletion that had not seen it.
@@ -26,7 +27,7 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import HASH, KINDS, SET, SORTED_SET, Kind, Value
 
 KEY = b""
-"""The name of the key's own cell."""
+"""The name under which a key's CRDT map holds the key's own string or counter and its expiry time."""
 
 Cells = Mapping[bytes, Entries]
 
@@ -34,7 +35,9 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[bytes, list[Entry]]).decode
 
 _MSGPACK_MAP_MARKERS = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
-"""The first bytes of msgpack maps. A key without elements is encoded as an array instead: its own cell."""
+"""The first bytes of msgpack maps. The state of a key without collection elements is encoded as an array
+instead.
+"""
 
 _MAP_HEADERS = {0xDE: 3, 0xDF: 5}
 _ENCODED_KEY = _encode(KEY)
@@ -44,7 +47,9 @@ _NO_ROWS.set_inline_limit(0)
 
 
 def name_of(kind: Kind, element: bytes) -> bytes:
-    """Return the name of the cell for a collection element."""
+    """Return the name under which a key's CRDT map holds a collection element: its type number, then the
+    element.
+    """
     return bytes((kind.number,)) + element
 
 
@@ -68,7 +73,9 @@ def decode(state: bytes | None) -> Cells:
 
 
 def has_own_cell(state: bytes) -> bool:
-    """Return True if an encoded state has the key's own cell, without decoding it: `KEY` sorts first."""
+    """Return True if an encoded state has CRDT state for the key itself (string, counter or expiry time),
+    rather than only for elements. That part sorts first, so nothing is decoded.
+    """
     if not state or state[0] not in _MSGPACK_MAP_MARKERS:
         return True
     return state.startswith(_ENCODED_KEY, _MAP_HEADERS.get(state[0], 1))

@@ -23,32 +23,34 @@ from comity.store.types.strings import OVERFLOW
 
 
 class Changes:
-    """One node's pending writes to the cells of a key, with a `Change` created for each cell on
-    first access.
+    """One operation's pending writes to a key. Each cell (the CRDT of the key itself or of one collection
+    element) gets a `Change` on first access.
     """
 
     __slots__ = ("_change_by_cell", "_write", "cells", "now_ms")
 
     def __init__(self, cells: Cells, node: int, counter: int, stamp: int, now_ms: int) -> None:
         self.cells = cells
-        """The cells before any of these writes."""
+        """The key's CRDT state before any of these writes."""
         self.now_ms = now_ms
         self._write = (node, counter, stamp, now_ms)
         self._change_by_cell: dict[bytes, Change] = {}
 
     def of(self, name: bytes) -> Change:
-        """Return the pending change of the cell `name`, creating it if needed."""
+        """Return the pending change to one part of the key (its own value, or the element `name`), creating
+        it if needed.
+        """
         change = self._change_by_cell.get(name)
         if change is None:
             change = self._change_by_cell[name] = Change(self.cells.get(name, {}), *self._write)
         return change
 
     def now(self) -> Cells:
-        """Return all cells with the pending writes applied."""
+        """Return the key's CRDT state with the pending writes applied."""
         return {**self.cells, **{name: change.entries for name, change in self._change_by_cell.items()}}
 
     def remove(self) -> None:
-        """Remove all observed writes from every cell of the key."""
+        """Remove all observed writes to the key and to each of its elements."""
         for name in (*self.cells, *self._change_by_cell):
             self.of(name).remove()
 
@@ -59,11 +61,11 @@ class Changes:
 
 
 class Change:
-    """One node's pending writes to one cell.
+    """One operation's pending writes to one cell: the CRDT of a key's own value or of one collection element.
 
     `entries` is the current state, and (`node`, `counter`) the dot of the write. `stamp` is its hybrid
-    timestamp, raised above every stamp in the cell so that timestamp order respects causality despite clock
-    skew.
+    timestamp, raised above every timestamp in the cell so that timestamp order respects causality despite
+    clock skew.
     """
 
     __slots__ = ("before", "counter", "entries", "node", "now_ms", "stamp")
@@ -86,7 +88,7 @@ class Change:
         }
 
     def remove(self) -> None:
-        """Remove all observed writes by raising each node's floor."""
+        """Remove all observed writes, by marking each node's writes as removed up to its last one."""
         for node, entry in self.entries.items():
             if entry.alive or entry.floor < entry.last:
                 self.entries[node] = Entry(node, entry.last, entry.total, entry.last, entry.total)

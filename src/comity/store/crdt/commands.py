@@ -200,7 +200,7 @@ class CrdtContext:
         self._key: bytes | None = None
         self._random_counter = 0
         self._cached_visible_value: tuple[tuple[Any, int] | None] | None = None
-        """The cached result of `cell`, cleared by each write."""
+        """The key's value and expiry time as clients see them, cached until the next write."""
 
     def run(self, args: list[bytes]) -> bytes:
         """Execute a command and return its reply, which may be an error."""
@@ -261,7 +261,9 @@ class CrdtContext:
         )
 
     def cell(self, key: bytes) -> Cell | None:
-        """Return the key's cell as clients see it now, or None. Raise `CommandError` for a second key."""
+        """Return the key's (value, 0, expiry time) as clients see it now, or None if it is missing. Raise
+        `CommandError` if the command has already accessed another key.
+        """
         if self._key is None:
             self._key = key
         elif key != self._key:
@@ -272,7 +274,9 @@ class CrdtContext:
         return None if seen is None else (seen[0], 0, seen[1])
 
     def string(self, key: bytes) -> Cell | None:
-        """Return the cell of a string key, or None if it is missing. Raise WRONGTYPE for other types."""
+        """Return a string key's (value, 0, expiry time), or None if it is missing. Raise WRONGTYPE for other
+        types.
+        """
         cell = self.cell(key)
         if cell is not None and cell[0].__class__ is not bytes:
             raise CommandError(WRONG_TYPE)

@@ -1,4 +1,4 @@
-"""CRDT writes to the elements of hashes, sets and sorted sets, each of which is its own cell.
+"""CRDT writes to the elements of hashes, sets and sorted sets. Each element merges independently.
 
 An add is recorded even if the element already exists, so that it wins over a concurrent removal.
 """

@@ -28,7 +28,9 @@ Only the resulting deltas are replicated. A payload stays on the receiving node,
 
 
 def payload_of(protocol: int, commands: Sequence[list[bytes]]) -> Payload:
-    """Return the payload for commands on one key, with replies in RESP version `protocol`."""
+    """Bundle commands on one key and the RESP version of their replies into an operation for the gossip
+    protocol.
+    """
     return protocol, commands
 
 
@@ -58,7 +60,9 @@ class CrdtSemantics:
         stamp: int,
         now_ms: int,
     ) -> tuple[bytes | None, bytes]:
-        """Execute a payload and return (delta, reply). The delta is None if nothing changed."""
+        """Execute an operation on a key's encoded CRDT state, and return (delta to replicate, reply). The
+        delta is None if nothing changed.
+        """
         changes = Changes(self._decode(state), node, counter, stamp, now_ms)
         if isinstance(payload, tuple):
             reply = self._run(changes, payload, len(state or b""), writable=True)

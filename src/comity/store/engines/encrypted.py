@@ -14,7 +14,7 @@ from comity.store import layout
 from comity.store.engines import Engine, EngineView
 
 _FAMILIES_WITH_KEY_NAMES = frozenset({layout.FAMILY_CELLS, layout.FAMILY_EXPIRY, layout.FAMILY_FIELDS})
-"""The key families whose engine keys end with a client's key name."""
+"""The kinds of engine record (key families) whose engine keys end with a client's key name."""
 _PLAIN_BYTES = layout.PREFIX_BYTES + 1 + 8
 """The number of leading bytes of such an engine key that stay in plain text."""
 MIN_CACHED_ROWS = 256

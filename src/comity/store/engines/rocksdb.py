@@ -46,7 +46,9 @@ MEMORY_TABLE_BYTES = 2 << 30
 
 SLICE_PUTS = 256
 SLICE_BYTES = 256 << 10
-"""Limits one slice of a write, which holds the GIL, to a few tenths of a millisecond."""
+"""The size limit of one slice of a write. A slice holds the GIL, and this keeps that to a few tenths of a
+millisecond.
+"""
 
 PAUSE_SECONDS = 0.00005
 """The pause between slices. `sleep(0)` would retake the GIL before another thread woke up."""
@@ -64,7 +66,9 @@ MAX_COMPACTION_POLLS = 2000
 
 TABLE_BYTES, SMALLEST_TABLE_BYTES = 64 << 20, 1 << 20
 TABLES_PER_DISK = 128
-"""A compaction frees its inputs only when it ends, so a small disk needs small tables."""
+"""A disk's size divided by this is its SST file size. A compaction frees its inputs only when it ends, so a
+small disk needs small files.
+"""
 BASE_LEVEL_TABLES, STEP_TABLES, HEADROOM_TABLES = 4, 8, 16
 """As multiples of the SST file size: the size of the first sorted level, the input of one compaction, and the
 free space that is kept for compactions.

@@ -17,7 +17,9 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 
 Read = tuple[bytes, int, int]
-"""(key, version, last deletion), from `CommandContext.version`."""
+"""A key that was read, for validation at commit: (key, version, log index of the last deletion in its hash
+bucket).
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_reads = msgspec.msgpack.Decoder(list[Read]).decode

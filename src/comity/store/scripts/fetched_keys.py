@@ -33,7 +33,9 @@ _CACHE_BYTES = 1 << 20
 
 
 class _PartialValue(NamedTuple):
-    """Bookkeeping for a large collection of which only some rows were fetched."""
+    """What is known of a large collection of which only some B-tree nodes (rows) were fetched: its local ID,
+    its full size in bytes, the number of fetches so far, and the rows received.
+    """
 
     number: int
     weight: int
@@ -42,8 +44,8 @@ class _PartialValue(NamedTuple):
 
 
 class FetchedKeys(CommandContext):
-    """A command context with the keys fetched so far. `missing` collects the unfetched keys that were
-    accessed.
+    """A command context with the keys fetched so far from other shards. It records each access to a key that
+    has not been fetched, so that the command can be retried with it.
     """
 
     __slots__ = ("excerpts", "missing", "partial", "versions")
@@ -63,10 +65,12 @@ class FetchedKeys(CommandContext):
         self.rows = self.partial = PartialRows(_CACHE_BYTES)
         self.rows.set_inline_limit(limits.node_entries)
         self.excerpts: dict[bytes, _PartialValue] = {}
-        """The keys of which only some rows are here."""
+        """The keys with large collections of which only some B-tree nodes have been fetched."""
 
     def add(self, keys: Sequence[bytes], answer: bytes) -> None:
-        """Take in the reply to COMITY.SEE or COMITY.FETCH. It replaces earlier excerpts of these keys."""
+        """Store the keys and values in a reply to COMITY.SEE or COMITY.FETCH, replacing earlier excerpts of
+        them.
+        """
         for key, fetched in zip(keys, _decode(answer), strict=True):
             self.versions[key] = (fetched.version, fetched.deleted)
             self.missing.pop(key, None)
@@ -86,12 +90,14 @@ class FetchedKeys(CommandContext):
                 execute(self, args)
 
     def keys_to_fetch(self) -> list[bytes]:
-        """Return the keys that were read but have not been fetched, or of which rows were missing."""
+        """Return the keys that were accessed but not fetched, or whose fetched excerpt lacked a needed B-tree
+        node.
+        """
         numbers = {row >> ROW_BITS for row in self.partial.missing}
         return [*self.missing, *(key for key, held in self.excerpts.items() if held.number in numbers)]
 
     def wanted_rows(self, key: bytes, max_bytes: int) -> list[int] | None:
-        """Return the rows to fetch of a key, or None for all of them.
+        """Return the B-tree nodes (rows) to fetch of a key's collection, or None for all of them.
 
         The rows that are here already are fetched again, so that all rows are from one version.
         """

@@ -108,7 +108,7 @@ class Program(NamedTuple):
 
 
 class LoadedLibrary(NamedTuple):
-    """A loaded library: its functions, its table of globals and its approximate memory size."""
+    """A loaded library: its functions, its Lua table of globals (`place`) and its approximate memory size."""
 
     functions: Any
     place: Any

@@ -47,7 +47,7 @@ _NOT_ALLOWED_IN_SCRIPT = b"-ERR This Redis command is not allowed from script\r\
 
 
 class _OverlayRows(Rows):
-    """Copy-on-write collection rows over those of the underlying state."""
+    """A copy-on-write layer over the B-tree nodes (rows) of the underlying state's collections."""
 
     __slots__ = ("below",)
 
@@ -125,7 +125,9 @@ class Overlay(CommandContext):
         return Value(value.kind, rows, trees, value.metadata, SHARED_EPOCH)
 
     def store(self, key: bytes, cell: Cell) -> Cell:
-        """Write the cell of a key and return the previous one, without size accounting."""
+        """Write a key's (value, log index, expiry time) to the overlay and return the previous one, without
+        size accounting.
+        """
         old = self.dirty.get(key) or self.hot.get(key) or self._read_through(key)
         self.dirty[key] = cell
         return old

@@ -32,7 +32,9 @@ class _Placeholder(Node):
 
 
 class PartialRows(Rows):
-    """In-memory rows of fetched excerpts, which record accesses to rows that were not fetched."""
+    """The in-memory B-tree nodes (rows) of partly fetched collections. Accesses to unfetched nodes are
+    recorded.
+    """
 
     __slots__ = ("missing",)
 
@@ -41,7 +43,7 @@ class PartialRows(Rows):
         self.missing: set[int] = set()
 
     def load(self, number: int) -> Node:
-        """Return a row, or note that it is missing and return a placeholder."""
+        """Return a B-tree node. If it was not fetched, record that and return a placeholder."""
         node = self.dirty.get(number)
         if node is None:
             self.missing.add(number)
@@ -49,7 +51,9 @@ class PartialRows(Rows):
         return node
 
     def drop_value(self, number: int) -> None:
-        """Forget the rows of a value, and which of them were missing."""
+        """Drop the fetched B-tree nodes of the collection with ID `number`, and the record of its missing
+        ones.
+        """
         self.dirty = {row: node for row, node in self.dirty.items() if row >> ROW_BITS != number}
         self.missing = {row for row in self.missing if row >> ROW_BITS != number}
 

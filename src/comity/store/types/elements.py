@@ -20,7 +20,7 @@ from comity.store.values.tree import Tree
 HASH_BYTES = 8
 
 LOOKUPS_PER_VISIT = 8
-"""This many membership lookups are charged as scanning one element."""
+"""This many membership lookups count as scanning one element, towards a log entry's work limit."""
 
 MAX_MATCHED_BYTES = 1 << 18
 """An HSCAN, SSCAN or ZSCAN call with a pattern returns after scanning about this many bytes of elements."""
@@ -56,7 +56,9 @@ def check_count(count: int) -> int:
 
 
 def charge_combination(sizes: list[int], ctx: CommandContext) -> None:
-    """Charge the work of combining sets of these sizes, or raise `CommandError` if it exceeds a limit."""
+    """Count the work of combining sets of these sizes towards the log entry's limit, or raise `CommandError`
+    if it exceeds a limit.
+    """
     ctx.charge_visits(
         check_count(sum(sizes)) + check_count(max(sizes, default=0) * len(sizes) // LOOKUPS_PER_VISIT)
     )

@@ -22,7 +22,7 @@ INDEX_BITS = 14
 REGISTERS = 1 << INDEX_BITS
 MAX_RANK = 64 - INDEX_BITS + 1
 REGISTERS_PER_VISIT = 32
-"""Reading this many registers is charged as scanning one key."""
+"""Reading this many HyperLogLog registers counts as scanning one key, towards a log entry's work limit."""
 HEADER_BYTES = 16
 DENSE_BYTES = HEADER_BYTES + REGISTERS * 6 // 8
 DENSE, SPARSE = 0, 1
@@ -53,7 +53,9 @@ def murmur(data: bytes) -> int:
 
 
 def register_and_rank(element: bytes) -> tuple[int, int]:
-    """Return an element's register index and its rank, the minimum value for that register."""
+    """Return the index of the register that an element hashes to, and its rank: the number of trailing zeros
+    in the rest of the hash, plus one.
+    """
     found = murmur(element)
     rest = found >> INDEX_BITS | 1 << 64 - INDEX_BITS
     return found & REGISTERS - 1, (rest & -rest).bit_length()

@@ -139,8 +139,8 @@ def getset(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _old_value_reply(ctx: CommandContext, key: bytes) -> bytes:
-    """Return a key's value as a reply, and charge for its size. Call before the write, because it
-    may raise.
+    """Return a key's value as a reply, and count its size towards the log entry's output limit. Call before
+    the write, because it may raise.
     """
     data = ctx.get(key)
     if data is None:

@@ -99,8 +99,8 @@ class UnexpiredFields:
         return None if place in self.hidden else self.tree.get(place)
 
     def rank(self, place: bytes) -> int:
-        """Return the number of fields before a tree key, including expired ones, as `spans` counts
-        positions.
+        """Return the number of fields before a tree key, including expired ones, because `spans` takes
+        positions that include them.
         """
         return self.tree.rank(place)
 

@@ -48,13 +48,17 @@ class Journal:
         self.reset(elements)
 
     def reset(self, elements: int) -> None:
-        """Forget the recorded edits of the value, whose size is now `elements`."""
+        """Forget the recorded edits. `elements` is the collection's current size, which sets the overflow
+        limit.
+        """
         self.keys: dict[tuple[int, bytes], None] = {}
         """The (tree, key) pairs that changed. Their current state is read when they are sent."""
         self.edits: list[Edit] = []
-        """The edits of the copied part of a list, in order."""
+        """The edits, in order, to the part of a list that has already been copied."""
         self.count = 0
-        """How many edits happened, including those beyond the copied part."""
+        """The number of edits since the last reset, including those to elements that have not been copied
+        yet.
+        """
         self.limit = elements + SPARE_EDITS
 
     @property

@@ -1,7 +1,7 @@
-"""Storage and caching of the B-tree nodes of large collections. Each node is one engine row.
+"""Storage and caching of the B-tree nodes of large collections. Each node is one engine record, called a row.
 
-As with cells, lookups try dirty, flushing, hot, cold and then the engine. The rows of a collection are
-contiguous, so one range deletion removes it whatever its size.
+The cache has the same layers as `WriteBackCache`: dirty, flushing, hot, cold and then the engine. The rows of
+a collection are contiguous, so one range deletion removes it whatever its size.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ decode = msgspec.msgpack.Decoder(Packed).decode
 
 
 class Rows:
-    """A write-back cache of the collection rows in one generation of a group."""
+    """A write-back cache of the B-tree nodes (rows) of one group's large collections."""
 
     __slots__ = (
         "cache_bytes",
@@ -73,7 +73,9 @@ class Rows:
         self.format = FIRST
         """The oldest storage format that can represent the values created so far."""
         self.journals: dict[int, Journal] = {}
-        """The journals that record edits, by the number of their value."""
+        """The journals that record the edits of collections being copied to another group, by
+        collection ID.
+        """
         self.misses = 0
         self.deleted: list[int] = []
         """The IDs of the collections deleted since the last flush began."""
@@ -147,20 +149,26 @@ class Rows:
         self.deleted.append(value)
 
     def rotate(self) -> None:
-        """Start a new cache generation, evicting the rows that were unused for a whole generation."""
+        """Make the hot cache the cold one and start an empty hot cache, evicting the nodes unused since the
+        previous call.
+        """
         self.cold, self.hot, self.hot_bytes = self.hot, {}, 0
 
     # -- flushing
 
     def begin_flush(self) -> None:
-        """Freeze the dirty rows and the deleted collections for a flush, and start a new epoch."""
+        """Set aside the changed nodes and the deleted collections for a flush. Later changes copy a node
+        before modifying it.
+        """
         self.epoch += 1
         self.flushing, self.dirty = self.dirty, {}
         self.flushing_bytes, self.dirty_bytes = self.dirty_bytes, 0
         self.flushing_deleted, self.deleted = self.deleted, []
 
     def end_flush(self) -> None:
-        """Move the flushed rows into the cache. If they are too large for it, empty the cache instead."""
+        """Move the nodes that a flush has written into the read cache. If they are too large for it, empty
+        the cache instead.
+        """
         if 2 * self.flushing_bytes > self.cache_bytes:
             # Too large to cache. Also drop the cached rows, which may be stale copies of these.
             self.hot, self.cold, self.hot_bytes = {}, {}, 0
@@ -197,7 +205,9 @@ def unpacked(stored: Packed, value: int, size: int = -1) -> Node:
 def puts(
     family: bytes, rows: dict[int, Node | None], forgotten: list[int]
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield the engine writes for dirty rows, skipping deleted collections. Safe to run on any thread."""
+    """Yield the engine writes for changed B-tree nodes, skipping the deleted collections in `forgotten`. Safe
+    to run on any thread.
+    """
     gone = frozenset(forgotten)
     for number, node in rows.items():
         if number >> ROW_BITS not in gone:
@@ -206,10 +216,10 @@ def puts(
 
 
 class ValueRows:
-    """The row allocator of one collection.
+    """Allocates the rows (stored B-tree nodes) of one collection.
 
-    `number` is the collection's ID, or 0 until it has rows. `last` is the last row allocated, and `held` the
-    total bytes of its keys and values.
+    It holds the collection's ID, which is 0 until it has rows, the last row number allocated, and the total
+    bytes of the collection's keys and values.
     """
 
     __slots__ = ("held", "last", "number", "rows")

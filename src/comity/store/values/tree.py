@@ -232,7 +232,9 @@ class Tree:
         return path, node, position
 
     def _record(self, action: Action, path: Path, leaf: Node, at: int, value: Any) -> None:
-        """Report an edit to the journal of the value, if it has one. For CUT, `value` is a count."""
+        """Report an edit to the collection's journal, which exists while it is being copied to another group.
+        For CUT, `value` is the number of entries removed.
+        """
         journal = self.nodes.rows.journals.get(self.nodes.number)
         if journal is None:
             return

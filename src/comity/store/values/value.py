@@ -41,9 +41,12 @@ class _Record(msgspec.Struct, array_like=True):
     """The stored form of a collection, within its key's record."""
 
     number: int
+    """The collection's ID, or 0 if it has no separately stored B-tree nodes."""
     last: int
+    """The last B-tree node (row) number allocated."""
     roots: list[Packed]
     facts: Any
+    """The type-specific metadata."""
     held: int = -1
     """The total bytes of keys and values, or -1 if unknown."""
 
@@ -52,7 +55,9 @@ _decode = msgspec.msgpack.Decoder(_Record).decode
 
 
 class Value:
-    """A hash, list, set, sorted set or stream. Its `len` is the approximate size of its record, never 0."""
+    """A hash, list, set, sorted set or stream. Its `len` is the approximate bytes of its key's record, which
+    holds only the tree roots, and is never 0.
+    """
 
     __slots__ = ("counted", "epoch", "kind", "metadata", "rows", "size", "trees", "weight")
 
@@ -67,17 +72,19 @@ class Value:
         self.epoch = epoch
         """The flush epoch in which this object may be modified in place; see `Node.epoch`."""
         self.weight = 0
-        """The approximate memory size of the whole collection, as of the last `weigh`."""
+        """The approximate memory size of the whole collection, as last computed."""
         self.size = self.weigh()
         """The size of the record, as charged to the cache when the value was last saved."""
         self.counted = self.weight
-        """The `weight` that was charged to the group when the value was last saved."""
+        """The memory size that was added to the group's total when the collection was last saved."""
 
     def __len__(self) -> int:
         return self.size
 
     def weigh(self) -> int:
-        """Recompute `weight`, and return the approximate size of the record."""
+        """Recompute the collection's approximate memory size, and return the approximate size of its key's
+        record.
+        """
         size = weight = OVERHEAD_BYTES
         for tree in self.trees:
             root = tree.root
@@ -87,7 +94,9 @@ class Value:
         return size
 
     def writable(self) -> Value:
-        """Return this value if it is writable in the current epoch, and otherwise a copy-on-write copy."""
+        """Return this collection if no flush has begun since it was made writable, and otherwise a
+        copy-on-write copy.
+        """
         rows = self.rows
         if self.epoch == rows.rows.epoch:
             return self

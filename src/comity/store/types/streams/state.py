@@ -30,6 +30,7 @@ class Consumer(NamedTuple):
     """A consumer in a stream's consumer group."""
 
     number: int
+    """The ID that prefixes the consumer's pending entries."""
     seen_ms: int
     """The time of its last attempt to read or claim."""
     active_ms: int
@@ -40,6 +41,7 @@ class Group(NamedTuple):
     """A consumer group, whose consumers share the entries of a stream."""
 
     number: int
+    """The ID that prefixes the group's pending entries."""
     last: bytes
     """The id delivered last."""
     read: int
@@ -51,6 +53,7 @@ class StreamMetadata(NamedTuple):
     """The metadata of a stream. It is replaced, never mutated, because a flush may be encoding it."""
 
     last: bytes = ZERO_ID
+    """The last generated entry ID. New entries must have a higher one."""
     deleted: bytes = ZERO_ID
     """The highest ID that XDEL has deleted, unless XSETID has overridden it. Trimming does not change it."""
     added: int = 0
