@@ -50,7 +50,8 @@ class GroupSpec(msgspec.Struct, frozen=True, kw_only=True):
     initial_nodes: tuple[int, ...] = msgspec.field(name="founders")
     view: View = msgspec.field(name="view")
     options: dict[str, Any] = msgspec.field(name="options", default={})
-    # `state` and `since` serve earlier releases, which create and drop keyspaces in steps of their own.
+    # `state` and `since` (the catalogue version at which that state began) exist for earlier releases, which
+    # create and drop a keyspace in several steps. This release always writes `ACTIVE`.
     state: str = msgspec.field(name="state", default=ACTIVE)
     since: int = msgspec.field(name="since", default=0)
     # The catalogue version that changed `level`, until every node has applied the change; then 0.
@@ -118,6 +119,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True):
     workers: dict[int, tuple[int, int]] = msgspec.field(name="drivers", default={})
     # Nodes that were not waited for when the sources were frozen. Their unfinished operations are void.
     absent: tuple[int, ...] = msgspec.field(name="absent", default=())
+    # Why the controller started the migration, such as an automatic split; "" if a user requested it.
     reason: str = msgspec.field(name="reason", default="")
 
 
@@ -130,7 +132,9 @@ class Alert(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Revision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """One recorded change of settings. See `config_history`."""
+    """One recorded change of settings, with the user and client address that made it. See
+    `config_history`.
+    """
 
     number: int = msgspec.field(name="number", default=0)
     at_ms: int = msgspec.field(name="at_ms")
@@ -143,6 +147,7 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     after: dict[str, str | None] = msgspec.field(name="after")
     """The new value of each changed setting; None means unset."""
     undoes: int = msgspec.field(name="undoes", default=0)
+    """The number of the revision that this one reverts; 0 if it is not an undo."""
 
 
 class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
@@ -172,7 +177,8 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     token_key: str = msgspec.field(name="token_key", default="")
     # Revoked token IDs, each with the token's expiry time.
     revoked: dict[str, int] = msgspec.field(name="revoked", default={})
-    # The join token of each node that may join.
+    # For each node that was given a join token, the token's hash or, once used, the name of its data
+    # directory.
     join_tokens: dict[int, str] = msgspec.field(name="invited", default={})
     # Shard maps by keyspace. `default` appears only if it has groups other than the metadata group.
     shards: dict[str, Shards] = msgspec.field(name="shards", default={})
@@ -346,7 +352,9 @@ def with_group_fields(catalogue: Catalogue, name: str, **fields: Any) -> Catalog
 
 
 def alter(catalogue: Catalogue, name: str, level: str, nodes: tuple[int, ...], replicas: int) -> Catalogue:
-    """Return the catalogue with a new consistency level and placement for a group. Raises `KeyspaceError`."""
+    """Return the catalogue with a new consistency level, desired nodes and replica count for a group. Raises
+    `KeyspaceError`.
+    """
     before = find_group(catalogue, name)
     altered = before.altered if level == before.level else catalogue.version + 1
     return with_group_fields(catalogue, name, level=level, nodes=nodes, replicas=replicas, altered=altered)
@@ -361,7 +369,9 @@ def without_groups(catalogue: Catalogue, numbers: Collection[int]) -> Catalogue:
 
 
 def with_spaces(catalogue: Catalogue, random_bytes: Callable[[int], bytes]) -> Catalogue:
-    """Give each new group in an external backend a random namespace, so that clusters never collide there."""
+    """Return the catalogue with a random namespace for each group in an external backend that has none yet,
+    so that clusters that share a backend never collide.
+    """
     new = {
         name: msgspec.structs.replace(group, space=random_bytes(10).hex())
         for name, group in catalogue.keyspaces.items()
@@ -453,7 +463,9 @@ def with_users_known(catalogue: Catalogue) -> Catalogue:
 
 
 def with_view(catalogue: Catalogue, name: str, view: View) -> Catalogue:
-    """Install a group's next view. Raises `KeyspaceError` unless its epoch is the current one plus 1."""
+    """Return the catalogue with a group's next view (its numbered replica set). Raises `KeyspaceError` unless
+    the view's epoch is the current one plus 1.
+    """
     keyspace = find_group(catalogue, name)
     if view.epoch != keyspace.view.epoch + 1:
         raise KeyspaceError(f"view {view.epoch} does not follow view {keyspace.view.epoch} of {name!r}")

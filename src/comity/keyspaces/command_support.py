@@ -22,7 +22,11 @@ _CONDITIONAL_SET = "SET with NX or XX"
 
 
 class CommandSupport(msgspec.Struct, frozen=True, kw_only=True):
-    """Data commands grouped by support. `limited` and `refused` contain (reason, command names) pairs."""
+    """The data commands of a keyspace, grouped by how well it supports them.
+
+    `possible` has the names of the fully supported commands. `limited` (supported with a restriction) and
+    `refused` (not supported) contain (reason, command names) pairs.
+    """
 
     possible: tuple[str, ...]
     limited: tuple[tuple[str, tuple[str, ...]], ...]

@@ -23,6 +23,7 @@ def effective_settings(catalogue: Catalogue, node: int) -> dict[str, str]:
 
 
 def _explicit_settings(catalogue: Catalogue, node: int) -> dict[str, str]:
+    """Return the settings that were set cluster-wide (for `ALL_NODES`), or else one node's overrides."""
     return catalogue.settings if node == ALL_NODES else catalogue.node_overrides.get(node, {})
 
 

@@ -138,7 +138,7 @@ def _level_details(promise: Guarantees, level: str, replicas: int) -> dict[str, 
 
 
 def pacelc_classes(promise: Guarantees, level: str) -> tuple[str, str]:
-    """Return the PACELC classes of (reads, writes) at a level.
+    """Return the PACELC classes, such as "PC/EL", of reads and of writes at a consistency level.
 
     They can differ: a keyspace whose writes wait for other replicas may still serve weaker reads locally.
     """

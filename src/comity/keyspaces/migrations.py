@@ -63,7 +63,9 @@ def _without(found: Mapping[str, Any], name: str) -> dict[str, Any]:
 
 
 def with_desired_state(catalogue: Catalogue, name: str, wanted: DesiredState) -> Catalogue:
-    """Record the state that a keyspace should reach. Raises `KeyspaceError`."""
+    """Return the catalogue with the state that a keyspace should reach recorded, which queues a migration.
+    Raises `KeyspaceError`.
+    """
     if name != DEFAULT:
         check_name(name)
     if wanted.replication == ENGINE and catalogue.format < WITH_ENGINES:
@@ -78,9 +80,10 @@ def with_desired_state(catalogue: Catalogue, name: str, wanted: DesiredState) ->
 
 
 def abort(catalogue: Catalogue, name: str, error: str) -> Catalogue:
-    """Abandon a keyspace's desired state and migration, and record the error.
+    """Return the catalogue without a keyspace's desired state, migration and target groups, and with the
+    error recorded.
 
-    If the desired state has changed since the migration began, only the migration is removed.
+    If the desired state has changed since the migration began, that state stays and no error is recorded.
     """
     move = catalogue.migrations.get(name)
     if move is not None:
@@ -126,8 +129,8 @@ def current_spec(catalogue: Catalogue, name: str, members: int) -> DesiredState:
 
 
 def may_begin(catalogue: Catalogue, name: str) -> bool:
-    """Return True if the keyspace has a pending change, no running migration conflicts with it, and fewer
-    than `MAX_CONCURRENT` are running.
+    """Return True if the keyspace has a pending change, no running migration conflicts with it, and the limit
+    on concurrent migrations has not been reached.
     """
     moves = catalogue.migrations
     if name not in catalogue.desired or name in moves or len(moves) >= MAX_CONCURRENT:
@@ -159,7 +162,9 @@ Members = Callable[[int], Sequence[int]]
 def begin(
     catalogue: Catalogue, name: str, members: Members, workers: dict[int, tuple[int, int]], reason: str = ""
 ) -> Catalogue:
-    """Create the target groups and start copying towards the desired state. Raises `KeyspaceError`."""
+    """Return the catalogue with new target groups and a migration that starts copying a keyspace's keys to
+    them, according to its desired state. Raises `KeyspaceError`.
+    """
     wanted = catalogue.desired[name]
     before, part = sources_of(catalogue, name), wanted.part
     sources = before.groups if part is None else part.groups
@@ -244,7 +249,8 @@ def restart(catalogue: Catalogue, name: str, members: Members) -> Catalogue:
 def freeze(
     catalogue: Catalogue, name: str, absent: Sequence[int] = (), fenced: Collection[int] = ()
 ) -> Catalogue:
-    """Freeze a migration's sources, without waiting for the `absent` nodes.
+    """Return the catalogue with a migration's source groups frozen, so that they accept no commands on the
+    migrating keys. The workers do not wait for the `absent` nodes.
 
     The leaderless sources in `fenced` get a new epoch, which voids operations that an absent node has begun.
     """
@@ -266,9 +272,10 @@ def unfreeze(catalogue: Catalogue, name: str) -> Catalogue:
 
 
 def cut_over(catalogue: Catalogue, name: str, floors: Mapping[int, tuple[bytes, ...]]) -> Catalogue:
-    """Switch the shard map to a migration's targets, and start the clearing stage.
+    """Switch the shard map to a migration's targets, and start the stage that cleans up the sources.
 
-    `floors` has, for each target, the session tokens that its reads must cover.
+    `floors` has, for each target group, the session tokens that a read must wait for in order to see the
+    copied keys.
     """
     move = catalogue.migrations[name]
     placed = catalogue.shard_maps()

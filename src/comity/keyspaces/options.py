@@ -52,7 +52,9 @@ def has_managed_membership(protocol: AnyProtocol) -> bool:
 
 
 def is_chartered(protocol: AnyProtocol) -> bool:
-    """Return True if the protocol's keyspaces are defined by a signed charter, not by the catalogue."""
+    """Return True if the protocol's keyspaces are defined by a charter (a signed list of replicas and
+    clients, for Byzantine fault tolerance), not by the catalogue.
+    """
     return isinstance(protocol, Protocol) and protocol.chartered
 
 
@@ -79,9 +81,11 @@ def majority_settles(protocol: AnyProtocol) -> bool:
 
 
 def is_settled(protocol: AnyProtocol, keyspace: GroupSpec) -> bool:
-    """Return True if a group needs no attention until its definition or the cluster's membership changes.
+    """Return True if a group needs no action from the controller until its definition or the cluster's
+    membership changes.
 
-    A log whose membership the metadata group manages is never settled, because its failover must be driven.
+    A log-replicated group whose replica set the metadata group manages, such as a chain, is never settled,
+    because the controller performs its failovers.
     """
     view = keyspace.view
     return (
@@ -103,7 +107,9 @@ def find_protocol(protocols: Mapping[str, AnyProtocol], name: str) -> AnyProtoco
 
 
 def find_catalogue_protocol(protocols: Mapping[str, AnyProtocol], name: str) -> AnyProtocol:
-    """Return the protocol with this name. Raises `KeyspaceError` if it is unknown or requires a charter."""
+    """Return the protocol with this name, for a keyspace that the catalogue will define. Raises
+    `KeyspaceError` if it is unknown or is a Byzantine protocol, whose keyspaces need a signed charter.
+    """
     protocol = find_protocol(protocols, name)
     if is_chartered(protocol):
         raise KeyspaceError(
@@ -161,7 +167,9 @@ def levels_of(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int) 
 
 
 def chosen_level(protocol: AnyProtocol, options: Mapping[str, Any], replicas: int, wanted: str | None) -> str:
-    """Return the level `wanted`, or the strongest if that is None. Raises `KeyspaceError` if unsupported."""
+    """Return the consistency level `wanted`, or the protocol's strongest if that is None. Raises
+    `KeyspaceError` if the protocol does not support the level.
+    """
     promise, levels = guarantees_of(protocol, options, replicas), levels_of(protocol, options, replicas)
     if wanted is None:
         return levels[0]

@@ -59,9 +59,10 @@ class EventRateLimiter:
         self._counts: dict[str, tuple[int, int]] = {}
 
     def admit(self, event: str, now_ns: int) -> tuple[bool, int]:
-        """Count an event at the monotonic time `now_ns`, and return (whether to log it, suppressed count).
+        """Count an event at the monotonic time `now_ns`, and return (whether to log it, number suppressed).
 
-        The count covers the previous window. It is nonzero only for the first event of a new window.
+        The number counts the events of this kind that were suppressed in the previous 10-second window. It is
+        nonzero only for the first event of a new window.
         """
         began_ns, count = self._counts.get(event, (now_ns, 0))
         missed = 0

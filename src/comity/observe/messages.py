@@ -143,7 +143,9 @@ def message_of(event: str, fields: Mapping[str, Any]) -> str:
 
 
 def shown_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an event's fields for text output, where `orders:2` becomes a keyspace and a shard."""
+    """Return an event's fields for text output, with a group name such as `orders:2` split into the fields
+    `keyspace` and `shard`.
+    """
     shown: dict[str, Any] = {}
     for name, value in fields.items():
         if name not in ("keyspace", "group"):

@@ -26,7 +26,9 @@ START_THRESHOLD = 0.3
 measurement is off by a tenth.
 """
 FOLLOW_UP_THRESHOLD = 0.15
-"""The lower threshold used right after a rebalancing, whose result reveals load that groups do not cause."""
+"""The lower imbalance threshold for the plan that follows a rebalancing. The new measurements reveal CPU load
+that no group causes, which the first plan could not predict.
+"""
 MIN_IMBALANCE = 0.08
 """The relative load difference below which no step is ever planned."""
 MIN_GAIN = 0.2
@@ -101,7 +103,7 @@ def plan(
 
 
 class _Costs:
-    """Estimates the utilization that groups cause on each node. `idle` is the fixed cost of a replica."""
+    """Estimates the CPU utilization that a command rate, or an idle replica, causes on each node."""
 
     def __init__(self, groups: Sequence[GroupLoad], busy: Mapping[int, float]) -> None:
         self.counts = Counter(node for group in groups for node in group.nodes)

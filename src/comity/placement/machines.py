@@ -13,8 +13,8 @@ import msgspec
 
 
 class Machine(msgspec.Struct, frozen=True):
-    """A node's reported location labels, such as `zone`, and its Redis Cluster address ("" if it
-    has none).
+    """A node's reported location labels, such as `zone`. `cluster` is its host:port for Redis Cluster
+    clients, or "" if it has none.
     """
 
     labels: dict[str, str] = msgspec.field(name="labels", default={})

@@ -68,7 +68,9 @@ class Shards(msgspec.Struct, frozen=True, array_like=True):
         return list(zip(firsts, lasts, self.groups, strict=True))
 
     def replaced(self, old: Sequence[int], starts: Sequence[bytes], new: Sequence[int]) -> Shards:
-        """Return the map with the adjacent shards `old` replaced by `new`, divided at the points `starts`."""
+        """Return the map with the adjacent shards of the groups `old` replaced by those of `new`. `starts`
+        has the lower bound of each new shard after the first.
+        """
         first = self.groups.index(old[0])
         last = first + len(old)
         if self.groups[first:last] != tuple(old):
@@ -80,7 +82,9 @@ class Shards(msgspec.Struct, frozen=True, array_like=True):
         )
 
     def middle_of(self, group: int) -> bytes | None:
-        """Return the point that splits a hash shard in half, or None if it has only one slot."""
+        """Return the middle slot of a group's hash shard, encoded as a shard boundary, or None if the shard
+        has only one slot.
+        """
         first, last = next((first, last) for first, last, number in self.slots() if number == group)
         return ((first + last + 1) // 2).to_bytes(SLOT_BYTES, "big") if last > first else None
 

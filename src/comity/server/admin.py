@@ -60,7 +60,7 @@ READ_METHODS, WRITE_METHODS = ("GET", "HEAD"), ("POST",)
 
 
 class KeyspaceRequest(msgspec.Struct):
-    """The body of `POST /keyspaces`: the arguments of a KEYSPACE command."""
+    """The body of `POST /keyspaces`. `words` are the arguments of a KEYSPACE command."""
 
     words: list[str]
 

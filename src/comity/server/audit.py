@@ -34,7 +34,9 @@ class AuditLog:
         self._size = 0
 
     def append(self, lines: Sequence[Line]) -> tuple[int, str]:
-        """Append lines durably and return the new `head`. On `OSError`, none of them was written."""
+        """Append lines durably, and return the sequence number and digest of the last one. On `OSError`, none
+        of them was written.
+        """
         if self._fd < 0:
             self._open()
         written, head = append_to_chain(self.head, lines)

@@ -17,7 +17,8 @@ SMALL_BYTES = 64 << 10
 
 
 class BallastFile:
-    """The ballast file at `path`. Call `shrink` until a write fits or nothing is left.
+    """A file that only reserves disk space, so that it can be freed when the disk is full. Call `shrink`
+    until a write fits or nothing is left.
 
     It is thread-safe. `fill` blocks.
     """

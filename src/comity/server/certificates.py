@@ -148,7 +148,7 @@ def identity_in(addresses: Iterable[str]) -> Identity | None:
 
 
 class CertificateInfo(NamedTuple):
-    """A certificate's identity, serial number and expiry time."""
+    """A certificate's identity, its serial number in hex, and its expiry time (`ends`)."""
 
     identity: Identity | None
     serial: str

@@ -40,7 +40,8 @@ def _unusable(path: Path, error: Exception) -> SettingsError:
 
 
 def charters_in(directory: Path, node: int) -> tuple[tuple[bytes, ...], bytes]:
-    """Return the encoded charters in a directory and this node's signing key.
+    """Return the encoded charters (signed member lists of Byzantine keyspaces) in a directory, and this
+    node's signing key.
 
     The key is required if a charter lists the node. Raises `SettingsError`.
     """

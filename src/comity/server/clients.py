@@ -50,7 +50,8 @@ class Client(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Pass input to the node, and pause reading if the node asks for that.
 
-        Pausing cannot wait for the node's next turn, because the loop could read megabytes before then.
+        Pausing cannot wait until the node next processes its input, because the loop could read megabytes
+        before then.
         """
         driver = self.port.driver
         if driver.deliver(driver.host.client_input.on_data, self.number, data) and self.transport is not None:

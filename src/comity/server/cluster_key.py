@@ -37,7 +37,7 @@ class ClusterKeyFile:
 
     @property
     def key(self) -> bytes:
-        """The key as bytes, for the handshake's proofs."""
+        """The key as bytes, for the challenge-response authentication in the peer handshake."""
         return self.text.encode()
 
     def write(self, text: str) -> None:

@@ -43,7 +43,11 @@ _UNITS_BYTES = {"kb": 1 << 10, "mb": 1 << 20, "gb": 1 << 30, "b": 1}
 
 
 class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of `comity serve`. docs/reference/configuration.md describes them for users."""
+    """The settings of `comity serve`. docs/reference/configuration.md describes them for users.
+
+    `data` is the data directory. `redis`, `peer` and `admin` are listen addresses. `bounds` overrides fields
+    of `NodeLimits`, and `raft` those of `RaftOptions`.
+    """
 
     # This node's ID.
     node: int = 1
@@ -175,7 +179,9 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         return Bootstrap(",".join(members), self.joining)
 
     def for_replacement(self) -> ServerConfig:
-        """Return the settings with the node ID and members that `comity rebuild` has recorded, if it has."""
+        """Return the settings with the new node ID, members and join token that `comity rebuild` has recorded
+        in the data directory, or unchanged if this node has not been rebuilt.
+        """
         successor = read_replacement(self.data) if self.engine != "memory" else None
         if successor is None or self.node not in (successor.place, successor.node):
             return self

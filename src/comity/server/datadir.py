@@ -43,7 +43,8 @@ LOG_DISK_DIVISOR = 4
 class Bootstrap(NamedTuple):
     """The membership with which a node first started.
 
-    The log records members only once they change, so a restart with other settings must not redefine them.
+    The metadata log records the members only once they change. Until then this record defines them, so that a
+    restart with other settings cannot.
     """
 
     members: str
@@ -62,7 +63,8 @@ ALONE = Bootstrap("", joining=False)
 def read_bootstrap(path: str, node: int) -> Bootstrap | None:
     """Return the initial membership that a directory records for this node.
 
-    Return None for a new directory, and for a foreign or unreadable one, which `DataDirectory` rejects.
+    Return None for a new directory, and for one that is unreadable or belongs to another node, which
+    `DataDirectory` rejects.
     """
     found = identity_of(path)
     try:
@@ -135,7 +137,9 @@ class DataDirectory:
         self.created = False
         """Whether this is the first time the directory is used."""
         self.name = ""
-        """A random ID that distinguishes this directory from any other of the same node; "" in old files."""
+        """A random ID that distinguishes this directory from any other of the same node; "" if an earlier
+        release created the directory without one.
+        """
         self._create_directory()
         self._reject_foreign()
         self._lock()
@@ -234,7 +238,9 @@ class DataDirectory:
         )
 
     def fit_limits(self, bounds: NodeLimits) -> NodeLimits:
-        """Return the limits, lowered so that the WAL alone cannot fill this disk."""
+        """Return the node limits with the WAL, segment and flush sizes lowered to fit the size of
+        this disk.
+        """
         disk = os.statvfs(self.path)
         size = disk.f_blocks * disk.f_frsize
         return msgspec.structs.replace(

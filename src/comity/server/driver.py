@@ -19,8 +19,9 @@ from comity.server.wal_files import DiskFailedError, DiskFullError, NoFiles, Wal
 
 RETRY_FULL_DISK_S = 1.0
 ENGINE_WRITE_BYTES = 1 << 20
-"""The size assumed for a storage engine write when ballast (reserved disk space) is released for it. It is
-large enough that the engine never gets the last part, which is kept for small writes.
+"""The size assumed for a storage engine write when ballast (reserved disk space) is released for it. It
+counts as a large write, so the engine never gets the last part of the ballast, which is kept for votes and
+startup.
 """
 WORKER_STOP_S = 5.0
 INLINE_SYNC_NS = 2_000_000
@@ -32,9 +33,10 @@ SYNCS_TO_AVERAGE = 8
 
 
 class AsyncioDriver(HostLoop):
-    """Runs one host on the current event loop until it stops or fails.
+    """Performs the network and disk I/O of one sans-I/O node (`Host`) on the current event loop, until the
+    node stops or fails.
 
-    `advertised` is this node's peer address, used if the membership does not list one.
+    `advertised` is this node's peer address, used if the membership does not list one. `note` logs an event.
     """
 
     def __init__(
@@ -70,13 +72,15 @@ class AsyncioDriver(HostLoop):
         self._closed = False
 
     def start(self) -> None:
-        """Start the host and run its first turn."""
+        """Start the node, perform its first batch of I/O, and fill the ballast file (reserved disk space)."""
         self.enter(self.host.start)
         self.flush()
         self._refill_ballast()
 
     def execute_turn(self, turn: Turn) -> None:
-        """Send a turn's frames and replies, and start its disk writes and background work."""
+        """Perform the I/O that the node produced in one event-loop iteration: send peer frames and client
+        replies, and start disk writes and background work.
+        """
         # Send frames first, so that the followers write to disk in parallel with this node.
         self.peers.send(turn.frames)
         clients = self.clients
@@ -184,8 +188,8 @@ class AsyncioDriver(HostLoop):
         self._preallocating = False
 
     def _on_low_space(self, reason: str) -> None:
-        """Make the host reject new data until the ballast file is refilled and compaction has
-        enough space.
+        """Make the node reject writes that add data, until the ballast file (reserved disk space) is refilled
+        and compaction has enough space.
         """
         self.deliver(self.host.disk.on_space_low, reason)
         if not self._low_on_space:

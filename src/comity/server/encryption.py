@@ -120,7 +120,9 @@ class DataKeys:
         os.replace(draft, self.path)
 
     def cipher(self) -> Cipher:
-        """Return a new cipher with its own nonce prefix. It follows key rotations while `watch` runs."""
+        """Return a new cipher with its own nonce prefix. It picks up rotated data keys while the key file is
+        being polled.
+        """
         cipher = Cipher(self._keys, self._names_key, secrets.token_bytes(NONCE_PREFIX_BYTES))
         self._ciphers.append(cipher)
         return cipher

@@ -18,10 +18,13 @@ class Headroom:
 
     path: str
     needed: Callable[[], int]
+    """Returns the free bytes that flushing and compacting currently need."""
     _unchecked_bytes: int = 0
 
     def logged(self, size: int) -> str:
-        """Count `size` bytes written to the WAL. Return `shortage()` if a check is due, and otherwise ""."""
+        """Count `size` bytes written to the WAL, and check the free space after every `CHECK_BYTES`. Return
+        why writes must be rejected, or "" if there is enough space or no check was due.
+        """
         self._unchecked_bytes += size
         if self._unchecked_bytes < CHECK_BYTES:
             return ""

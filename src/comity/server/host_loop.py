@@ -24,7 +24,9 @@ Result = TypeVar("Result")
 
 
 class HostLoop(ABC):
-    """Schedules the turns and timers of one host. A subclass, the I/O driver, executes each turn's output."""
+    """Schedules the timers and turns of one sans-I/O node (`Host`). A turn processes all input that has
+    arrived, and yields the I/O that a subclass, the I/O driver, then performs.
+    """
 
     def __init__(self, host: Host, log_event: Callable[..., None]) -> None:
         self.host = host
@@ -33,6 +35,7 @@ class HostLoop(ABC):
         self.fatal: str | None = None
         """The reason for a fatal error; None while the node is healthy."""
         self.ended = asyncio.Event()
+        """Set once the node has stopped or failed."""
         self._engine_worker = Worker(self.loop, "comity-engine")
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = 0
@@ -41,10 +44,13 @@ class HostLoop(ABC):
 
     @abstractmethod
     def execute_turn(self, turn: Turn) -> None:
-        """Perform the I/O that a turn requests."""
+        """Perform the network and disk I/O that the node produced in one event-loop iteration."""
 
     def enter(self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
-        """Update the host's clock and call `handler`. Return its result, or None if the node has failed."""
+        """Call `handler`, a function that touches the node's state, after updating the node's clock.
+
+        Return its result, or None if the node has failed. An exception from `handler` stops the node.
+        """
         if self.fatal is not None:
             return None
         self.host.set_time(elapsed_ns(), time.time_ns() // 1_000_000)
@@ -55,7 +61,9 @@ class HostLoop(ABC):
             return None
 
     def deliver(self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
-        """Call `handler` through `enter`, and schedule a turn if the host now has work."""
+        """Pass an input event to the node: call `handler` as `enter` does, and then schedule the node to
+        process the resulting work, or update its timer.
+        """
         return self.enter(self._deliver_and_schedule, handler, args)
 
     def _deliver_and_schedule(self, handler: Callable[[*Args], Result], args: tuple[*Args]) -> Result:
@@ -69,7 +77,7 @@ class HostLoop(ABC):
         return answer
 
     def flush(self) -> None:
-        """Run one turn of the host."""
+        """Let the node process all input that has arrived, and perform the I/O that it produces."""
         self._turn_scheduled = False
         self.enter(self._turn)
 

@@ -130,7 +130,7 @@ def bind(address: str, what: str, option: str) -> list[socket.socket]:
 
 
 class Listener:
-    """Accepts connections on one port while `free_slots` allows.
+    """Accepts connections on one port while `free_slots` reports that the port is below its connection limit.
 
     With TLS, the protocol gets a connection only after the handshake. Pending handshakes are limited, and the
     oldest is cancelled to admit a new one. With `optional`, plaintext is accepted too.

@@ -60,7 +60,9 @@ class Node:
         self.log_event = log_event
         self.driver: AsyncioDriver | None = None
         self.building_host = False
-        """True while the host is being built from the data on disk. It stays True if that fails."""
+        """True while the sans-I/O node (`Host`) is being built from the data on disk. It stays True if that
+        fails.
+        """
         self.redis_port = 0
         self.cluster_port = 0
         self.peer_port = 0
@@ -188,7 +190,8 @@ class Node:
         return host
 
     def open_offline(self, hooks: DriverHooks | None = None) -> Host:
-        """Recover the data directory, and return a host that has no I/O driver.
+        """Recover the data directory, and return the sans-I/O node without starting an I/O driver, for tools
+        that work on a stopped node.
 
         The caller must call `close` afterwards. Raises `StartError`.
         """

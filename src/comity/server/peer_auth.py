@@ -52,12 +52,18 @@ class PeerAuthenticator:
         """The reason for each peer's last rejection of this node, until it accepts a connection."""
 
     def hello(self, nonce: bytes = b"", asks: bytes = b"") -> Hello:
-        """Return the first handshake message of an outgoing connection."""
+        """Return the first handshake message of an outgoing connection.
+
+        A non-empty `asks` is the nonce of a `Hello` that this node received, and asks the peer whether it
+        sent that one.
+        """
         formats = self.driver.host.peers.own_formats
         return msgspec.structs.replace(self._hello, nonce=nonce, asks=asks, formats=formats)
 
     def check(self, hello: Hello) -> None:
-        """Raise `FrameError` if a hello is from another cluster or has an invalid node ID."""
+        """Raise `FrameError` if a peer's first handshake message names another cluster or an
+        invalid node ID.
+        """
         if hello.cluster != self._hello.cluster:
             raise FrameError(f"this is cluster {self._hello.cluster!r}, not {hello.cluster!r}")
         if hello.node == self.node:

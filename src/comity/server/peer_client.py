@@ -99,10 +99,12 @@ class Outbound(asyncio.Protocol):
         self._parser = FrameParser(HANDSHAKE_BYTES)
         self._challenge: Challenge | None = None
         self._expected_proof = b""
-        """The proof expected from the peer; empty if either side has no cluster key."""
+        """The value with which the peer must prove that it has the cluster key; empty if either side has no
+        key.
+        """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Check the peer's certificate and send the hello."""
+        """Check the peer's certificate and send the first handshake message (`Hello`)."""
         self.transport = cast("asyncio.Transport", transport)
         if self._aborted:
             self.transport.abort()  # The attempt was abandoned just as it succeeded.
@@ -181,7 +183,9 @@ class PeerLink:
         self.address = address
         """The peer's address in the cluster membership."""
         self.nonce = b""
-        """The nonce of the last hello, with which this node can confirm that it sent that hello."""
+        """The nonce of the last `Hello` sent to the peer. If the peer calls back to verify this node's
+        address, the nonce shows that the `Hello` came from here.
+        """
         self.current: asyncio.Transport | None = None
         """The transport while the connection is established and authenticated; otherwise None."""
         self._secure = False

@@ -2,7 +2,7 @@
 
 Unauthenticated connections are limited in number, frame size and time. A peer normally proves that it has the
 cluster key. If either side has no key yet, this node connects to the address listed for the peer's ID and
-asks whether the hello came from there.
+asks whether the handshake's first message (`Hello`) came from there.
 """
 
 from __future__ import annotations
@@ -261,12 +261,12 @@ class PeerPort:
     # -- verification by address
 
     def has_sent(self, nonce: bytes, peer: int) -> bool:
-        """Return True if `nonce` is that of this node's latest hello to `peer`."""
+        """Return True if `nonce` is that of the latest handshake that this node started with `peer`."""
         link = self.links.get(peer)
         return bool(nonce) and link is not None and hmac.compare_digest(link.nonce, nonce)
 
     async def verify_by_address(self, hello: Hello) -> str:
-        """Ask the node at a peer's listed address whether it sent this hello.
+        """Ask the node at a peer's listed address whether it sent this first handshake message.
 
         Return "" if it did, and otherwise the reason for rejecting the connection.
         """

@@ -31,7 +31,9 @@ RENEW_DAYS = 30
 
 
 class Issued(NamedTuple):
-    """The record of an issued certificate."""
+    """The record of an issued certificate. `kind` is "node" or "user", and `ends_s` is the expiry time in
+    Unix seconds.
+    """
 
     kind: str
     name: str

@@ -21,16 +21,20 @@ FILES_MOVED_ASIDE = ("wal", "state", "written", "keys.json", "audit", "identity.
 
 
 class Replacement(msgspec.Struct, frozen=True, kw_only=True):
-    """The contents of successor.json."""
+    """The contents of successor.json, with which `comity rebuild` tells a damaged node to restart under a new
+    node ID.
+    """
 
     place: int
     """The node ID in the settings. It stays the same across rebuilds, so the settings need no editing."""
     node: int
     """The replacement's node ID in the cluster."""
     replaces: int
+    """The node ID of the damaged node."""
     members: str
     """The cluster's addresses, in the syntax of the setting `members`."""
     invitation: str = ""
+    """The replacement's join token; "" if the cluster needs none."""
     begun: bool = False
     """Whether the damaged files have been moved aside. After that, the files belong to the replacement."""
 

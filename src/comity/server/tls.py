@@ -53,6 +53,7 @@ class Tls:
         self.peers: ssl.SSLContext
         """The context for the peer port, where a certificate is required."""
         self.admin: ssl.SSLContext
+        """The context for the admin port, which requests no client certificate."""
         self.outgoing: ssl.SSLContext
         """The context for outgoing peer connections."""
         self._timer: asyncio.TimerHandle | None = None

@@ -50,8 +50,8 @@ class WalFiles:
     """The WAL segment files in one directory, of which the last is open for appending.
 
     The open segment ends in preallocated zeros, and is truncated to its real length before the next one
-    starts. `extend` preallocates from any thread. When the disk is full, space is released from the ballast
-    file.
+    starts. Any thread may preallocate. When the disk is full, space is released from the ballast file
+    `reserve`. `mark` is the path of the file that records the last durable frame's sequence number.
     """
 
     def __init__(self, directory: str, reserve: BallastFile | None = None, mark: str = "") -> None:
@@ -61,7 +61,9 @@ class WalFiles:
         )
         self._ballast = reserve
         self.low_space_reason = ""
-        """Why the ballast file is not at its full size; "" if it is."""
+        """Why disk space is low, so that the ballast file (reserved disk space) is below its full size; "" if
+        it has its full size.
+        """
         self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         self._segment = ""
         self._fd = -1
@@ -169,7 +171,9 @@ class WalFiles:
 
     @property
     def needs_preallocation(self) -> bool:
-        """Whether `extend` should be called."""
+        """Whether less than half of the open segment's preallocated space is left, and disk space
+        is not low.
+        """
         return (
             self._fd >= 0
             and self._file_bytes - self._data_bytes < PREALLOCATE_BYTES // 2

@@ -39,7 +39,9 @@ class AclLease:
         self._request_id = 0
         self._requested_ns = 0
         self._read_index = -1
-        """The log index that must be applied before the lease is renewed; -1 if no renewal waits for one."""
+        """The metadata log index that this node must apply before its lease is extended; -1 if no renewal is
+        waiting for that.
+        """
 
     def on_catalogue_changed(self) -> None:
         """Load the users of a new catalogue, and start or stop renewing the lease."""
@@ -92,7 +94,9 @@ class AclLease:
             self.context.timers.invalidate(TimerId.CATALOGUE)
 
     def tick(self) -> None:
-        """Extend the lease once the read index of the renewal has been applied. Call once per turn."""
+        """Extend the lease once this node has applied the metadata log up to the renewal's read index. Call
+        once per event-loop iteration.
+        """
         if 0 <= self._read_index <= self.metadata.router.default.machine.applied:
             self._read_index = -1
             self.deadline_ns = self._requested_ns + RENEW_INTERVAL_NS

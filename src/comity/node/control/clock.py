@@ -38,12 +38,16 @@ its own.
 
 
 class ClockSample(NamedTuple):
-    """One measurement of a node's clock. `base_ms` is its reading minus this node's monotonic clock."""
+    """One measurement of a node's system clock.
+
+    `base_ms` is its reading minus this node's monotonic clock. `error_ms` is the uncertainty: half the round
+    trip.
+    """
 
     base_ms: int
     error_ms: int = 0
     steps: int = 0
-    """The number of times that the node's system clock had been stepped."""
+    """How often the sampled node had detected a jump of its system clock when it replied."""
     confirmed_base_ms: int | None = None
     """The offset from our monotonic clock of the sampled node's corrected wall time; None unless a majority
     has confirmed that time.
@@ -55,8 +59,8 @@ class ClockSample(NamedTuple):
 
 
 def majority_base(own: ClockSample, others: Sequence[ClockSample], members: int) -> int | None:
-    """Return the clock offset that a majority agrees with, preferring the node's own; None if there
-    is none.
+    """Return the offset (system clock minus this node's monotonic clock) on which a majority of the `members`
+    nodes agree, preferring this node's own; None if no majority agrees.
     """
     samples = [own, *others]
     agreed = [each for each in samples if 2 * sum(map(each.agrees, samples)) > members]
@@ -73,13 +77,17 @@ class ClusterClock:
         self.peers = peers
         self.timer = context.timers.register(TimerId.CLOCK, self.on_timer)
         self.system_base_ms = 0
-        """The system clock minus the monotonic clock, as of the last clock step."""
+        """The system clock minus the monotonic clock, measured when the system clock last jumped."""
         self.drift_range = range(0)
-        """The offsets of the system clock from the monotonic clock that count as drift and not as a step."""
+        """The offsets of the system clock from the monotonic clock that count as gradual drift. Any other
+        offset means that the system clock has jumped.
+        """
         self.has_majority = False
         """Whether a majority of the system clocks agree with the time in use."""
         self._time_confirmed = False
-        """Whether a majority once confirmed the time in use, so that it is kept when there is no majority."""
+        """Whether a majority of the clocks has ever agreed with this node's corrected wall time. If so, that
+        time stays in use while no majority agrees.
+        """
         self._started = False
         self._clock_step_count = 0
         self._samples: dict[int, ClockSample] = {}
@@ -126,6 +134,7 @@ class ClusterClock:
 
     @property
     def _base_ms(self) -> int:
+        """The offset of the corrected wall time from the monotonic clock."""
         return self.system_base_ms + self.context.clock_correction_ms
 
     def _members(self) -> set[int]:
@@ -138,6 +147,9 @@ class ClusterClock:
         return [p for p in sorted(self.peers.up) if p in formats and formats[p].newest >= WITH_ENTRY_FORMATS]
 
     def _choose_time(self) -> None:
+        """Adopt the wall time on which a majority of the members agree. Without a majority, keep the last
+        confirmed time, or make a first estimate.
+        """
         members = self._members()
         samples = [self._samples[peer] for peer in sorted(members & self.peers.up & self._samples.keys())]
         base_ms = majority_base(ClockSample(self.system_base_ms), samples, len(members))
@@ -169,7 +181,9 @@ class ClusterClock:
         return own.base_ms if own.agrees(nearest) else nearest.base_ms
 
     def _expects_samples(self) -> bool:
-        """Return whether a new process should wait for more samples before it writes timestamps."""
+        """Return whether a newly started node should wait for more peers' clock readings before it writes
+        timestamps.
+        """
         recent_ns, peers = self.context.now_ns - STARTUP_WAIT_NS, self.peers
         if not peers.up:
             return self.context.started_ns > recent_ns
@@ -188,7 +202,9 @@ class ClusterClock:
             self._schedule_groups()
 
     def _schedule_groups(self) -> None:
-        """Schedule every local replica to propose held-back writes and recompute its expiry deadline."""
+        """Schedule every local replica to run, so that it proposes the writes that waited for the clock check
+        and recomputes when its next key expires.
+        """
         for group in self.peers.directory.replicas.values():
             self.context.dirty[group.key] = None
 
@@ -225,8 +241,8 @@ class ClusterClock:
             self.on_timer()
 
     def on_reply(self, peer: int, number: int, reply: messages.SystemClockReply) -> None:
-        """Record a sample of a peer's clock, unless the reply is slow or predates our last restart or clock
-        step.
+        """Record a sample of a peer's clock, unless the reply was too slow, or answers a request from before
+        this node last restarted or its system clock last jumped.
         """
         context = self.context
         request = reply.request

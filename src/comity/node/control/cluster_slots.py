@@ -63,8 +63,8 @@ class SlotMap:
     _version: int = -1
 
     def refresh(self) -> None:
-        """Rebuild the slot map if addresses, liveness or the catalogue have changed. Checks at most once per
-        turn.
+        """Rebuild the slot map if addresses, liveness or the catalogue have changed. Repeated calls are
+        cheap: addresses and liveness are checked at most once per event-loop iteration.
         """
         now = (self.context.admission_epoch, self.context.version)
         if now == self._last_refresh_stamp:
@@ -111,8 +111,8 @@ class SlotMap:
     # -- commands
 
     def denial(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Denial | None:
-        """Return the MOVED, CROSSSLOT or empty reply for a command on the cluster port; None to run
-        it here.
+        """Return the reply that replaces a command on the Redis Cluster port (a MOVED redirect, a CROSSSLOT
+        error, or an entry of `EMPTY_REPLIES`), or None if this node should run the command.
         """
         if info.single_key:
             slots = {slot_of(key) for key in args[info.first_key : info.first_key + 1]}

@@ -166,7 +166,9 @@ class ClusterVersion:
         return with_format(catalogue, self.newest)
 
     def adopt(self) -> None:
-        """Switch to the catalogue's format version if it is newer, or stop the node if it is unsupported."""
+        """Switch this node to the cluster format version that the catalogue names, if that is newer. Stop the
+        node if it does not support that version.
+        """
         found, own = self.metadata.catalogue.format, self.peers.config.formats
         if found <= self.context.format:
             return

@@ -1,8 +1,9 @@
-"""The cluster controller, which runs on the metadata leader and decides each group's next view.
+"""The cluster controller, which runs on the metadata leader and decides each replication group's next view:
+its set of replicas, numbered by an epoch.
 
-Every node reports the catalogue version that it has confirmed and the positions of its replicas. A node that
-stops reporting is suspected. Views change one step at a time, and each step is one entry in the metadata log,
-so a controller that is deposed leaves nothing half done.
+Every node reports the catalogue version that it has confirmed and the replication progress of its replicas. A
+node that stops reporting is suspected. Views change one step at a time, and each step is one entry in the
+metadata log, so a controller that is deposed leaves nothing half done.
 """
 
 from __future__ import annotations
@@ -82,26 +83,29 @@ class Controller:
     """The failure detector; None unless this node is the active controller."""
     gray_failures: GrayFailures = field(default_factory=GrayFailures)
     avoided: tuple[int, ...] = ()
+    """The nodes with a gray failure (alive but degraded), which should not lead groups or get new
+    replicas.
+    """
     _last_report_ns: dict[int, int] = field(default_factory=dict)
     """The arrival time of each node's last report."""
     _caught_up_ns: dict[int, dict[tuple[int, int], int]] = field(default_factory=dict)
-    """For each reporting leader and (group, node) pair, when the leader first reported that replica as caught
-    up.
+    """When each joining replica was first reported as caught up: leader's node ID -> (group ID, replica's
+    node ID) -> time.
     """
     _leader_transfer_ns: int = 0
     _last_join_ns: int = -NEVER
     """When a group last began to add replicas."""
     _proposal_deadline_ns: int = 0
     _grace_until_ns: int = 0
-    """A new controller runs until this time even with nothing to manage, because reports may bring machine
-    labels.
+    """Until this time, a new controller keeps running even if the catalogue has nothing to manage, because a
+    first report may bring a node's location labels.
     """
     _checked_members: Members | None = None
     """The cluster membership against which all groups were last checked. None forces a full check."""
     _confirmed_versions: dict[int, int] = field(default_factory=dict)
     """The newest catalogue version that each node has ever confirmed."""
     _last_acl_change: tuple[int, int] = (0, 0)
-    """The catalogue version that last changed the users, and when this controller first saw it."""
+    """The catalogue version that last changed the ACL users, and when this controller first saw it."""
 
     def __post_init__(self) -> None:
         self.rebalancer = Rebalancer(self.context, SplitMergePolicy(self.context, self.candidate_nodes))
@@ -123,7 +127,9 @@ class Controller:
         self._set_deadline(self.context.now_ns)
 
     def _set_deadline(self, deadline_ns: int) -> None:
-        """Change the deadline from outside `on_timer`. The deadline is part of the reconciler's timer."""
+        """Reschedule this controller from outside `on_timer`, and make the node recompute the timer that the
+        controller shares with `CatalogueReconciler`.
+        """
         self.deadline_ns = deadline_ns
         self.context.timers.invalidate(TimerId.CATALOGUE)
 
@@ -132,7 +138,9 @@ class Controller:
         self.record_report(peer, report)
 
     def record_report(self, node: int, report: NodeReport) -> None:
-        """Record a member's report, and schedule the controller to run at once if its state has changed."""
+        """Record a member's report. If it is the first, or shows a change in the member's catalogue version,
+        replicas, migrations or labels, schedule the controller to run at once.
+        """
         if node not in self.metadata.members.everyone():
             return
         now = self.context.now_ns
@@ -194,8 +202,8 @@ class Controller:
         self.detector.start(now_ns)
 
     def _detect_failures(self, now_ns: int) -> None:
-        """Detect dead nodes and gray failures. If this node has a gray failure, transfer its leaderships
-        away.
+        """Update which nodes are dead or have a gray failure (alive but degraded). If this node has a gray
+        failure, transfer the leadership of its groups to other nodes.
         """
         detector = self.detector
         assert detector is not None
@@ -300,7 +308,9 @@ class Controller:
         return None
 
     def _acl_change_propagated(self, catalogue: Catalogue) -> bool:
-        """Return whether every node has either confirmed the latest user change or lost its ACL lease."""
+        """Return whether every member has confirmed the latest change of ACL users, or enough time has passed
+        for every older ACL lease to have expired (see `acl_lease`).
+        """
         members, confirmed = self.metadata.members.everyone(), self._confirmed_versions
         if all(confirmed.get(node, 0) >= catalogue.users_changed for node in members):
             return True
@@ -324,8 +334,8 @@ class Controller:
         return self.context.now_ns - self._last_report_ns.get(node, self._grace_until_ns - STARTUP_GRACE_NS)
 
     def candidate_nodes(self, replicas: int) -> list[int]:
-        """Return the candidate nodes for a new group: the healthy voters, or all voters if too few are
-        healthy.
+        """Return the candidate nodes for a new group: the healthy, connected voters of the metadata group, or
+        all its voters if fewer than `replicas` are healthy.
         """
         voters = self.metadata.members.voters
         present = [node for node in voters if self._is_reachable(node) and node not in self.avoided]
@@ -387,7 +397,9 @@ class Controller:
         return self.is_alive(node) and node not in self.avoided
 
     def position(self, keyspace: GroupSpec, node: int) -> Position | None:
-        """Return the last reported position of a node's replica of a group."""
+        """Return the epoch and replication progress that a node last reported for its replica of a group;
+        None if it reported none.
+        """
         report = self.reports.get(node)
         return None if report is None else report.groups.get(keyspace.number)
 
@@ -450,7 +462,8 @@ class Controller:
         return position is not None and position.settled >= keyspace.view.epoch
 
     def _next_voters_view(self, keyspace: GroupSpec) -> View | None:
-        """Return the next view of a log group that manages its own membership, such as a Raft group.
+        """Return the next view of a log-replicated group that manages its own membership, such as a Raft
+        group; None if no change is due.
 
         New nodes first join as learners. Once all have caught up they serve clients, and once every reachable
         node knows that, they become voters.

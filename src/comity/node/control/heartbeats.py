@@ -45,14 +45,14 @@ class NodeHeartbeats:
     def deadline_ns(self) -> int:
         """The time of the next heartbeat round; NEVER if only the `default` keyspace exists.
 
-        Its group always sends its own heartbeats. With any other keyspace, even nodes without a replica send
-        node heartbeats, or their peers would suspect them.
+        The Raft group of `default` never quiesces, so it needs no node heartbeats. Once another keyspace
+        exists, even nodes without a replica of it send them, or their peers would suspect those nodes.
         """
         return self._deadline_ns if len(self.router.by_name) > 1 else NEVER
 
     def set_neighbours(self, neighbours: frozenset[int]) -> None:
-        """Set the nodes that share a group with this one. New ones get a grace period to learn of
-        the change.
+        """Set the nodes that share a group with this one. A node that is new in this set may miss extra
+        heartbeat rounds at first, because it may not know yet that it must send heartbeats more often.
         """
         self._missed_rounds.update(
             dict.fromkeys(neighbours - (self.neighbours or frozenset()), -MAX_MISSED_ROUNDS)
@@ -60,7 +60,9 @@ class NodeHeartbeats:
         self.neighbours = neighbours
 
     def on_timer(self) -> None:
-        """Send a round of heartbeats, and update which peers count as silent from their missed rounds."""
+        """Send a round of heartbeats, and mark each peer as silent or recovered according to how many rounds
+        have passed without a message from it.
+        """
         now, peers = self.context.now_ns, self.peers
         self._rounds += 1
         to_all = not self._rounds % NON_NEIGHBOUR_INTERVAL_ROUNDS

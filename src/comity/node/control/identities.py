@@ -1,4 +1,4 @@
-"""Replicates the name of each member's data directory through the metadata group.
+"""Replicates the name (a random unique ID) of each member's data directory through the metadata group.
 
 A member that restarts on an empty directory has forgotten its votes and acknowledgements, so the other nodes
 must not count it (`Peers.directory_rejection`). Each node records a member's directory name in its log at

@@ -1,4 +1,4 @@
-"""Gives each replica on this node the `maxmemory` budget of the keyspace whose keys it holds."""
+"""Applies each keyspace's memory limit (`maxmemory`) to the replicas on this node that store its keys."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from comity.replica import NEVER
 
 
 class MemoryLimits:
-    """Assigns `maxmemory` budgets to local replicas. A migration target gets none until it serves
-    its keys.
+    """Gives each local replica the `maxmemory` limit and eviction policy of its keyspace, and polls for
+    eviction.
     """
 
     def __init__(self, context: NodeContext, router: KeyRouter) -> None:
@@ -29,10 +29,17 @@ class MemoryLimits:
         """The time of the next eviction poll."""
         self._leaderless_evictions: dict[Replica, LeaderlessEviction] = {}
         self._log_shard_evictions: list[Eviction] = []
-        """The log shards that share a budget: writes to one of them can require another to evict."""
+        """The eviction state of the log-replicated shards that share one `maxmemory` limit with other shards.
+        They are polled, because writes to one shard can require another to evict.
+        """
 
     def adopt(self, catalogue: Catalogue) -> None:
-        """Assign the budgets again after the catalogue, which includes the settings, has changed."""
+        """Recompute the `maxmemory` limit and eviction policy of every local replica from a new catalogue,
+        which holds the settings and shard maps.
+
+        A migration target gets no limit until it serves its keys, and a frozen source that will be removed
+        has none.
+        """
         budgets = dict(self._budgets(catalogue))
         past_copying = [
             migration for migration in catalogue.migrations.values() if migration.stage != COPYING
@@ -67,7 +74,9 @@ class MemoryLimits:
         )
 
     def on_timer(self, now_ns: int, reachable: Collection[int]) -> None:
-        """Trigger eviction in leaderless replicas, and in the log shards that share a memory budget."""
+        """Trigger eviction in leaderless replicas, and in the log-replicated shards that share a `maxmemory`
+        limit.
+        """
         for eviction in self._log_shard_evictions:
             if eviction.log.is_leader and eviction.excess() > 0:
                 self.context.dirty[eviction.log.key] = None
@@ -75,7 +84,9 @@ class MemoryLimits:
         self.deadline_ns = now_ns + min(waits_ns, default=PAUSE_NS)
 
     def _budgets(self, catalogue: Catalogue) -> Iterator[tuple[int, MemoryBudget]]:
-        """Yield pairs of a group ID and its memory budget. A later pair overrides an earlier one."""
+        """Yield (group ID, `maxmemory` limit and eviction policy) for each group that has a limit. A later
+        pair comes from a more specific setting, and overrides an earlier one.
+        """
         settings = self.context.settings
         for setting in sorted(settings.overrides, key=lambda name: name.count(":")):
             name, _, plain = setting.rpartition(":")

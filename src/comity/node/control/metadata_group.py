@@ -34,6 +34,7 @@ class PendingChange(msgspec.Struct, eq=False):
     """A requested catalogue change whose caller has not been answered yet."""
 
     edit: Edit
+    """Computes the changed catalogue from the current one. Called again after a conflict."""
     description: str
     is_effective: Callable[[Catalogue], bool]
     """Returns whether the change has taken effect in a catalogue."""
@@ -45,11 +46,13 @@ class PendingChange(msgspec.Struct, eq=False):
     failure_reason: Callable[[Catalogue], str]
     """Returns the reason why the change has failed for good, or an empty string if it may still succeed."""
     background_ns: int
-    """Until this time a long-running change is answered only on completion. Afterwards it gets an OK reply as
-    soon as it has started.
+    """Until this time, the caller of a long-running change gets a reply only when the change completes.
+    Afterwards it gets OK as soon as the change has started.
     """
     committed: bool = False
-    """Whether the catalogue is known to include the edit. Always true unless the change is long-running."""
+    """Whether the metadata group has committed the edit. Tracked only for long-running changes; for others it
+    starts as True.
+    """
     attempts: int = 0
 
 
@@ -72,13 +75,19 @@ class MetadataGroup:
         self.context = context
         self.router = router
         self.catalogue = catalogue.EMPTY
-        """The catalogue that this node has most recently adopted."""
+        """This node's current copy of the catalogue, decoded from the applied state of its metadata
+        replica.
+        """
         self.unsettled_groups: dict[str, GroupSpec] = {}
-        """The groups that may still need action from the controller, by name. See `is_settled`."""
+        """The groups that may still need action from the controller, such as a replica set change or a
+        failover, by group name. See `comity.keyspaces.options.is_settled`.
+        """
         self.version = 0
-        """The version of the adopted catalogue."""
+        """The version of this node's copy of the catalogue."""
         self.ready = False
-        """Whether the adopted catalogue includes everything that was committed before this node started."""
+        """Whether this node's copy of the catalogue includes everything that was committed before the node
+        started.
+        """
         self.pending: list[PendingChange] = []
         """The requested changes whose callers have not been answered yet."""
 
@@ -89,8 +98,9 @@ class MetadataGroup:
 
     @property
     def local_migration_worker(self) -> dict[int, tuple[int, int]]:
-        """The migration worker for the metadata group, as {group ID: (node, incarnation)}: this node if it
-        leads that group, otherwise empty.
+        """The worker assignment for migrating keys out of the metadata group (ID 0), as {0: (node,
+        incarnation)} of this node if it leads that group. Otherwise it is empty, and the controller assigns a
+        worker later.
         """
         return {0: (self.context.node, self.context.incarnation)} if self.is_leader else {}
 
@@ -191,7 +201,9 @@ class MetadataGroup:
 
     @property
     def deadline_ns(self) -> int:
-        """The earliest time at which a pending change needs a reply."""
+        """The earliest time at which a pending catalogue change times out, or may be answered with OK while
+        it continues in the background.
+        """
         now_ns = self.context.now_ns
         return min(
             [
@@ -204,7 +216,8 @@ class MetadataGroup:
         )
 
     def resolve_pending(self, unconfirmed: Callable[[], list[int]]) -> None:
-        """Reply for each pending change that has taken effect, failed or timed out.
+        """Send the reply for each pending catalogue change that has taken effect, failed, timed out, or will
+        continue in the background.
 
         `unconfirmed` returns the members that have not confirmed the newest catalogue.
         """

@@ -73,8 +73,8 @@ class Rebalancer:
     _loads: dict[int, Load] = field(default_factory=dict)
     """The latest load of each node, measured entirely after the last placement change."""
     _warmed_up_nodes: set[int] = field(default_factory=set)
-    """The nodes that have sent a sample since the last change. The first is discarded, as it spans the
-    change.
+    """The nodes that have sent a load sample since the last placement change. A node's first sample is
+    discarded, because it partly measures the old placement.
     """
     _pending_moves: list[Step] = field(default_factory=list)
     """The planned moves that have not appeared in the catalogue yet."""
@@ -83,7 +83,9 @@ class Rebalancer:
     _planned_move_count: int = 0
     """The number of moves in the original plan, for progress messages."""
     _next_plan_is_follow_up: bool = False
-    """Whether the next plan is a follow-up that corrects the result of the previous one."""
+    """Whether the next rebalancing plan follows one that moved groups, and so uses the lower imbalance
+    threshold.
+    """
 
     def record_load(self, node: int, load: Load) -> None:
         """Record a node's load sample, unless it is the first since a placement change."""

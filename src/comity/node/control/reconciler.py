@@ -1,4 +1,4 @@
-"""Reconciles this node with the catalogue, and reports its state to the controller.
+"""Reconciles this node with the catalogue (the cluster's metadata), and reports its state to the controller.
 
 The locally applied catalogue decides which keyspaces exist. The reconciler creates, updates and drops local
 replicas to match it, and confirms a version to the leader once no request from an older version is in flight.
@@ -143,8 +143,9 @@ class CatalogueReconciler:
     # -- adopting
 
     def tick(self) -> None:
-        """Adopt a newly applied catalogue, update readiness, and confirm the version if possible. Call once
-        per turn.
+        """Apply a new catalogue to this node, check whether the node has caught up since its start, and
+        confirm the catalogue version to the controller once older requests have finished. Call once per
+        event-loop iteration.
         """
         if self.config.charters_only:
             return
@@ -166,8 +167,8 @@ class CatalogueReconciler:
         self._advance_pending()
 
     def _advance_pending(self) -> None:
-        """Advance unfinished work: catalogue changes, delivery of the cluster key, format upgrades, recording
-        members' data directory identities, and creating configured keyspaces.
+        """Advance unfinished control plane work: pending catalogue changes, proposing the cluster key, format
+        upgrades, recording members' data directory names, and creating configured keyspaces.
         """
         if self.metadata.pending:
             self.metadata.resolve_pending(self.controller.unconfirmed)
@@ -236,8 +237,8 @@ class CatalogueReconciler:
         self._advance_pending()
 
     def _old_requests_drained(self) -> bool:
-        """Return whether the changed groups have answered every request that predates the current
-        catalogue.
+        """Return whether the metadata group and the groups whose definitions changed have answered every
+        request that arrived before this node adopted the current catalogue.
         """
         groups: list[ActiveGroup] = [self.router.default]
         for number in self._changed_groups:
@@ -324,8 +325,8 @@ class CatalogueReconciler:
                     group.fail_pending()
 
     def _reroute_requests(self, before: Catalogue) -> None:
-        """Reroute the unsent requests of groups that were frozen, unfrozen or lost keys since catalogue
-        `before`.
+        """Reroute the unsent client requests of every group that has been frozen or unfrozen by a migration,
+        or whose shard map has changed, since the catalogue `before`.
         """
         for number in sorted(_groups_losing_keys(before, self.metadata.catalogue)):
             self._changed_groups.add(number)
@@ -543,15 +544,15 @@ class CatalogueReconciler:
             self._next_report_ns = self.context.now_ns + REPORT_INTERVAL_NS
 
     def _lagging_groups(self) -> tuple[int, ...]:
-        """Return the IDs of the groups that the controller still manages and whose local replica has a large
-        apply backlog.
+        """Return the IDs of the groups that may still need action from the controller and whose local replica
+        has a large apply backlog.
         """
         replicas = (self.router.replicas.get(each.number) for each in self.metadata.unsettled_groups.values())
         return tuple([group.number for group in replicas if group is not None and group.lags])
 
     def _replica_positions(self) -> dict[int, messages.Position]:
-        """Return the epoch and replication progress of the local replicas of the groups in
-        `MetadataGroup.unsettled`, by group ID.
+        """Return the epoch and replication progress of this node's replicas, by group ID, for the groups that
+        may still need action from the controller.
         """
         positions = {}
         for keyspace in self.metadata.unsettled_groups.values():
@@ -592,8 +593,8 @@ def _groups_losing_keys(before: Catalogue, now: Catalogue) -> set[int]:
 
 
 def _frozen_sources(catalogue: Catalogue) -> set[tuple[int, int]]:
-    """Return the migration sources that are frozen or cut over, each with the version at which that stage
-    began.
+    """Return (group ID, catalogue version at which the stage began) for each source of a migration that is
+    past the copying stage.
     """
     return {
         (source, migration.since)

@@ -70,7 +70,9 @@ class SplitMergePolicy:
         return None
 
     def _idle_groups(self, shards: Shards, loads: Mapping[int, Load]) -> list[int]:
-        """Update the idle times, and return the groups that have been idle for at least `MERGE_IDLE_NS`."""
+        """Update since when each shard has received no commands, and return the IDs of the groups that have
+        been idle for at least `MERGE_IDLE_NS`.
+        """
         now_ns = self.context.now_ns
         for group in shards.groups:
             if any(load.commands.get(group) for load in loads.values()):

@@ -44,7 +44,9 @@ class StaticKeyspaces:
         self.missing: dict[bytes, None] = dict.fromkeys(name.encode() for name in self.specs)
         """The declared keyspaces that this node has not seen in the catalogue yet."""
         self.errors: dict[str, str] = {}
-        """The reason why each failed keyspace is missing or differs from its declaration."""
+        """An error message, by keyspace name, for each declared keyspace that could not be created or differs
+        from its declaration.
+        """
         self._names_to_create: list[str] = []
         self._creating = False
         self._retry_ns = 0
@@ -69,10 +71,10 @@ class StaticKeyspaces:
         )
 
     def check_catalogue(self) -> None:
-        """Remove the keyspaces that now exist from `missing`, and record an error for each that differs from
-        its declaration.
+        """Stop waiting for the declared keyspaces that now exist in the catalogue, and record an error for
+        each of them that differs from its declaration.
 
-        The catalogue must be up to date.
+        This node's copy of the catalogue must be up to date.
         """
         for name in [name.decode() for name in self.missing]:
             if not self.metadata.catalogue.has(name):

@@ -121,8 +121,8 @@ class AlertManager:
         self._firing_conditions = found
 
     def _update_catalogue(self, now_ns: int) -> None:
-        """Propose recording new, resolved and notified alerts in the catalogue, then announce the resolved
-        ones.
+        """Propose a catalogue change that adds new alerts, removes resolved ones, and marks delivered ones as
+        notified. Once it has committed, send a notification for each resolved alert.
 
         Only one change is in flight at a time. The next evaluation picks up whatever is left.
         """

@@ -52,7 +52,11 @@ HISTOGRAM_LENGTH = len(BUCKETS_NS) + 2
 
 
 class Resources(msgspec.Struct, frozen=True):
-    """The resource usage of the process and its disk, as measured by the I/O driver."""
+    """The resource usage of the process and its disk, as measured by the I/O driver.
+
+    `spent_ns` is the CPU time used, and `lacked_ns` the time spent runnable but waiting for a CPU.
+    `certificate_ends_s` is the TLS certificate's expiry time in Unix seconds, or 0 without TLS.
+    """
 
     spent_ns: int = 0
     lacked_ns: int = 0

@@ -2,8 +2,8 @@
 
 A node coordinates the transactions of its own clients, and recovers those that other coordinators left
 undecided in groups that it leads. The protocol is in `comity.protocols.two_phase`. Each group executes its
-part on an overlay when it votes, returns the replies with its vote, and keeps the keys locked until it learns
-the outcome.
+part on an overlay (a private write buffer) when it votes, returns the replies with its vote, and keeps the
+keys locked until it learns the outcome.
 """
 
 from __future__ import annotations
@@ -81,12 +81,14 @@ class TxnCoordinator(Commands):
     has_pending_work: bool = False
     """True if `tick` must run in the next event-loop turn."""
     _ready: list[Txn] = field(default_factory=list)
-    """Transactions that have left the wait queue and can be prepared."""
+    """The transactions that no longer wait for keys, and whose prepare requests can be sent."""
     _undecided_batches: dict[Name, TxnBatch] = field(default_factory=dict)
     _batches_holding_locks: dict[Name, TxnBatch] = field(default_factory=dict)
     """The batches that still hold locks in at least one participant."""
     _unsent_outcomes: list[Request] = field(default_factory=list)
-    """Outcomes that the clients already know, buffered to be sent to the participants."""
+    """Commit and abort messages for decided transactions, buffered so that they can be sent to the
+    participants together with the next prepare request.
+    """
     _pending_bytes: int = 0
     """The total size of the commands of all unanswered transactions, for backpressure."""
     _send_outcomes_ns: int = NEVER
@@ -260,14 +262,17 @@ class TxnCoordinator(Commands):
         txn.reexecute(keys)
 
     def release_keys(self, keys: Collection[bytes]) -> None:
-        """Release the reservation of keys whose transaction will not be prepared after all."""
+        """Release the keys that the wait queue reserved for a transaction that will not be prepared after
+        all.
+        """
         self._wait_queue.release(keys)
         self._schedule()
 
     def _prepare_ready(self) -> None:
-        """Start the prepare phase for all ready transactions.
+        """Start the prepare phase for all transactions that no longer wait for keys.
 
-        Transactions with the same batch key are combined, and the participants see them as one transaction.
+        Transactions with the same `Txn.batch_key` are combined, and the participants see them as one
+        transaction.
         """
         by_batch_key: dict[Hashable, list[Txn]] = {}
         for txn in self._ready:
@@ -289,7 +294,9 @@ class TxnCoordinator(Commands):
     # -- two-phase commit
 
     def tick(self) -> None:
-        """Start ready transactions, answer decided ones, and send the protocol's requests in batches."""
+        """Prepare the transactions whose keys are free, reply to the clients of decided ones, and send the
+        pending two-phase commit requests in batches.
+        """
         core, wait_queue = self.core, self._wait_queue
         self.context.timers.invalidate(TimerId.TRANSACTIONS)
         while self.has_pending_work:
@@ -436,7 +443,10 @@ class TxnCoordinator(Commands):
             core.on_failure(now_ns, name, participant)
 
     def _on_unlocked(self, name: Name, participant: int) -> None:
-        """Release a batch's keys in the wait queue, now that one participant has acknowledged the outcome."""
+        """Handle a participant's acknowledgement of an outcome, which means that it has unlocked a batch's
+        keys: let this node's waiting transactions use them, after a short pause if other coordinators wait
+        for them too.
+        """
         batch = self._batches_holding_locks.get(name)
         if batch is not None and participant in batch.keys:
             keys = batch.keys.pop(participant)
@@ -503,8 +513,8 @@ class TxnCoordinator(Commands):
     # -- recovery of abandoned transactions
 
     def recover(self, number: int) -> None:
-        """Start resolving the overdue prepared transactions of a group that this node leads, and resending
-        its old outcomes.
+        """Start recovery in a group that this node leads: resolve the prepared transactions that have been
+        undecided for too long, and resend old outcomes to their participants.
         """
         group = self.router.replicas.get(number)
         if group is None or not group.has_log:

@@ -1,10 +1,11 @@
 """Optimistic execution of commands, scripts and transactions that access keys of several groups.
 
-This node fetches the keys and executes the request speculatively on an overlay. If the execution accesses
-further keys, they are fetched too and the request is executed again. `TxnCoordinator` then commits the writes
-in all groups, unless a key that was read has changed.
+This node fetches the keys and executes the request speculatively on an overlay (a private write buffer above
+the fetched values). If the execution accesses further keys, they are fetched too and the request is executed
+again. `TxnCoordinator` then commits the writes in all groups, unless a key that was read has changed.
 
-Of a large collection only the rows that the commands read are fetched, and only their edits are sent back.
+Of a large collection, only the stored rows that the commands read are fetched, and only their edits are sent
+back.
 """
 
 from __future__ import annotations
@@ -53,12 +54,13 @@ class CrossShardRequest(msgspec.Struct, eq=False):
     request: ClientRequest
     keys: list[bytes]
     execute: Callable[[Overlay], bytes]
-    """Executes the request on an overlay and returns the reply."""
+    """Executes the request on an overlay, which buffers its writes, and returns the reply."""
     requeue: Callable[[], None]
     watches: tuple[Read, ...] = ()
     fetched: FetchedKeys | None = None
     pending_fetches: int = 0
     rounds: int = 0
+    """How often the request has fetched further keys that its arguments did not name."""
     tries: int = 0
     """The number of earlier attempts that were aborted by a conflict."""
     reserved_keys: Collection[bytes] = ()
@@ -82,7 +84,7 @@ class CrossShardExecutor(Commands):
     coordinator: TxnCoordinator
     read_only: ReadOnlyTxns
     publish: Callable[[list[bytes]], None]
-    """Sends a message that a script has published."""
+    """Runs a PUBLISH or SPUBLISH command that a script issued, after the script has committed."""
     _attempt_counter: int = 0
     _fetched_bytes: int = 0
     """The total size of the fetched data that requests still hold, for backpressure."""
@@ -199,8 +201,8 @@ class CrossShardExecutor(Commands):
             self._speculate(state)
 
     def _fetch_command(self, state: CrossShardRequest, keys: list[bytes]) -> list[bytes]:
-        """Return the command that fetches keys of one group: whole values before cluster format version 8,
-        and only the needed rows from then on.
+        """Return the command that fetches keys from one group. From cluster format version 8 on, it fetches
+        only the needed parts of a large collection; before that, whole values.
         """
         limit, fetched = self.context.bounds.transaction_bytes, state.fetched
         if self.context.format < WITH_ENTRY_FORMATS:
@@ -213,7 +215,11 @@ class CrossShardExecutor(Commands):
     def _reject_if_unavailable(
         self, state: CrossShardRequest, groups: list[GroupHandle], growing: Sequence[GroupHandle] = ()
     ) -> bool:
-        """Return True if these groups reject the transaction now, after failing or requeueing the request."""
+        """Check whether these groups can take part in a transaction now. If not, fail the request, or requeue
+        it if its keys are migrating, and return True.
+
+        `growing` are the groups that would gain data, so their memory limits apply.
+        """
         rejection = self.coordinator.rejection(groups, growing)
         if rejection is HELD:
             state.request.done = True
@@ -258,6 +264,9 @@ class CrossShardExecutor(Commands):
         return state.pending_fetches > 0
 
     def _speculate(self, state: CrossShardRequest) -> None:
+        """Execute the request on the fetched keys. Then fetch further keys that it needs, or commit its
+        writes, or validate its reads if it wrote nothing.
+        """
         fetched, request = state.fetched, state.request
         assert fetched is not None
         late_ns = self.context.now_ns - self.context.bounds.request_deadline_ns

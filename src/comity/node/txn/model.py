@@ -20,13 +20,14 @@ _decode_replies = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 class TxnParticipant(msgspec.Struct, eq=False):
-    """One group's part of a transaction."""
+    """One replication group's part of a cross-shard transaction: its commands and watched keys."""
 
     commands: list[list[bytes]] = []
     reply_positions: list[int] = []
     """The position of each command's reply in `Txn.replies`."""
     watches: list[Read] = []
     answered: bool = False
+    """Whether the group has returned the replies of its commands in the current attempt."""
     locks: Collection[bytes] = ()
     """The keys that the group will lock, as far as the commands' arguments show."""
 
@@ -57,11 +58,14 @@ class Txn(msgspec.Struct, eq=False):
     """The catalogue version with which the keys were routed to groups."""
     reexecute: Callable[[Collection[bytes]], None] | None = None
     """Re-executes a transaction whose writes depend on the values that it read. The argument is the keys that
-    the wait queue has reserved for the transaction.
+    `TxnWaitQueue` has reserved for the transaction.
     """
     reserved_keys: Collection[bytes] = ()
-    """The keys that the wait queue has already reserved for this transaction."""
+    """The keys that `TxnWaitQueue` has already reserved for this transaction, so that other transactions of
+    this node wait for them.
+    """
     tries: int = 0
+    """The number of earlier attempts that were aborted."""
     unbatched: bool = False
     """True if the transaction must not be batched, because its failure would abort the whole batch."""
 

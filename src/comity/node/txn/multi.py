@@ -140,8 +140,8 @@ class MultiExec(Commands):
     def _execute(self, connection: Connection, info: CommandInfo, once: Sequence[bytes] = ()) -> bytes | None:
         """Handle EXEC: submit the queued commands as one replicated command, or as a cross-shard transaction.
 
-        `once` holds the client ID and sequence number of CLIENT ONCE. Such a transaction always uses
-        two-phase commit, even within one group.
+        `once` holds the client ID and sequence number of CLIENT ONCE, which deduplicates retries. Such a
+        transaction always uses two-phase commit, even within one group.
         """
         commands, watches = connection.queued or [], connection.watches.copy()
         failed = connection.queued_error
@@ -350,8 +350,8 @@ class MultiExec(Commands):
     def _owning_group(
         self, commands: QueuedCommands, watches: dict[tuple[int, bytes], tuple[int, int]]
     ) -> GroupHandle:
-        """Return the group that owns all keys of the transaction, or the router's marker for
-        several groups.
+        """Return the group that owns all keys of the transaction, or a placeholder handle from the router if
+        the keys are in several groups.
         """
         return self.router.common_group(
             [

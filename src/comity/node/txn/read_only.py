@@ -79,8 +79,8 @@ class ReadOnlyTxns(Commands):
             self._submit(txn, number, commands, partial(on_read, number))
 
     def validate(self, txn: Txn, found: Versions, otherwise: Callable[[], None]) -> None:
-        """Read the versions of the keys in `found` again. Reply to the client if none has changed, or else
-        call `otherwise`.
+        """Read the versions of the keys in `found` a second time. If none has changed, the reads formed a
+        consistent snapshot, so reply to the client. Otherwise call `otherwise`.
         """
         pending, agreed = set(found), [True]
         rejections: list[bytes] = []

@@ -1,9 +1,10 @@
 """EVAL, EVALSHA, FCALL and SCRIPT, and transactions that contain scripts.
 
-A script runs on one node only, speculatively, on an overlay above the replica's applied state. Its read set,
-with versions, and its writes are replicated. If a key that it read has changed by then, none of the writes is
-applied and the script runs again. Scripts that arrive while others are in flight run as a batch, each seeing
-the writes of the earlier ones, so that many scripts on one key still make progress.
+A script runs on one node only, speculatively, on an overlay (a private write buffer) above the replica's
+applied state. Its read set, with versions, and its writes are replicated. If a key that it read has changed
+by then, none of the writes is applied and the script runs again. Scripts that arrive while others are in
+flight run as a batch, each seeing the writes of the earlier ones, so that many scripts on one key still make
+progress.
 """
 
 from __future__ import annotations
@@ -187,7 +188,7 @@ class ScriptExecutor(Commands):
     def _evaluate(
         self, group: GroupHandle, connection: Connection, script_call: ScriptCall, overlay: Overlay
     ) -> bytes:
-        """Run a script or function on an overlay and return its reply."""
+        """Run a script or function on an overlay, which buffers its writes, and return its reply."""
         program, keys, words, read_only = script_call
         limit = self.context.bounds.transaction_bytes
         oom_error = None if "allow-oom" in program.flags else group.oom_rejection()
@@ -299,7 +300,9 @@ class ScriptExecutor(Commands):
     def run_queued_command(
         self, group: GroupHandle, connection: Connection, overlay: Overlay, given: list[bytes] | bytes
     ) -> bytes:
-        """Run one command of a transaction on the overlay. If `given` is already a reply, return it."""
+        """Run one command of a MULTI/EXEC transaction on the overlay that buffers its writes, and return the
+        reply. If `given` is already a reply, return it.
+        """
         if isinstance(given, bytes):
             return given
         if not self.admission.command_index.by_name[given[0].upper()].scripted:
@@ -333,8 +336,8 @@ class ScriptExecutor(Commands):
         return bool(self._dirty_groups)
 
     def tick(self) -> None:
-        """Speculatively execute one batch per group of the queued requests that conflict with none in flight,
-        and propose their writes.
+        """For each group, speculatively execute one batch of queued scripts and transactions that share no
+        key with those in flight, and propose their writes to the group's log.
         """
         dirty, self._dirty_groups = self._dirty_groups, {}
         for number in dirty:
@@ -363,6 +366,9 @@ class ScriptExecutor(Commands):
     def _speculate(
         self, group: LogReplicaBase, queue: SpeculationQueue, items: list[SpeculativeRequest]
     ) -> None:
+        """Execute requests in order on one overlay above the replica's state, and propose their writes with
+        the versions of the keys that they read.
+        """
         below = group.machine.context
         below.prefetch(
             [element for item in items for element in item.footprint if isinstance(element, bytes)]
@@ -406,7 +412,9 @@ class ScriptExecutor(Commands):
             submit(group, [command], partial(self._on_applied, group.number, conflict_set))
 
     def _read_set(self, overlay: Overlay, conflict_set: ConflictSet) -> list[Read]:
-        """Return the key versions that must be unchanged for the conflict set's writes to be applied."""
+        """Return the keys, with versions, that a set of requests has watched or read. The requests' writes
+        are applied only if none of these keys has changed.
+        """
         watches = [watch for item in conflict_set.items.values() for watch in item.watches]
         return [
             *watches,
@@ -414,8 +422,8 @@ class ScriptExecutor(Commands):
         ]
 
     def _on_applied(self, number: int, conflict_set: ConflictSet, results: list[bytes]) -> None:
-        """Handle the result of a replicated conflict set: reply, requeue, or retry after a version
-        conflict.
+        """Handle the log's result for a set of speculatively executed requests: reply to their clients,
+        requeue them if their keys are migrating, or execute them again if a key that they read has changed.
         """
         queue = self._queues[number]
         queue.on_completed(conflict_set)
@@ -448,8 +456,8 @@ class ScriptExecutor(Commands):
     # -- SCRIPT
 
     def _register_script(self, text: bytes) -> bytes:
-        """Cache a script, broadcast it if new, and return its SHA-1. Raises `ScriptError` if it is
-        invalid.
+        """Cache a script, send it to the connected peers if it is new, and return its SHA-1. Raises
+        `ScriptError` if it is invalid.
         """
         sha = sha_of(text)
         if sha not in self.programs:
@@ -497,7 +505,9 @@ class ScriptExecutor(Commands):
 
 
 def _execute_on_overlay(item: SpeculativeRequest, overlay: Overlay) -> None:
-    """Execute a request on the overlay and store its reply, which is null if a watched key has changed."""
+    """Execute a request speculatively and store its reply. If a watched key has changed, skip the execution
+    and store a null reply, as EXEC does.
+    """
     overlay.touched.clear()
     overlay.effects, overlay.written = [], 0
     if not item.watches or all(overlay.below.unchanged(*watch) for watch in item.watches):

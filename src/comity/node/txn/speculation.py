@@ -16,13 +16,15 @@ from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import Overlay
 
 OverlayFunction = Callable[[Overlay], bytes]
-"""Executes a request on an overlay and returns the reply to the client."""
+"""Executes a request on an overlay, which buffers its writes, and returns the reply to the client."""
 
 MAX_BATCH_REQUESTS = 256
 
 
 class SpeculativeRequest(msgspec.Struct, eq=False):
-    """A script or transaction that is executed on an overlay first, and whose effects are then replicated."""
+    """A script or transaction that is first executed on an overlay (a private write buffer), and whose writes
+    are then replicated.
+    """
 
     request: ClientRequest
     execute: OverlayFunction
@@ -44,20 +46,26 @@ class ConflictSet(msgspec.Struct, eq=False):
     items: dict[int, SpeculativeRequest] = {}
     """The requests, by their position in the execution order."""
     effects: dict[int, list[list[bytes]]] = {}
+    """The write and publish commands that each request produced, by its position in the execution order."""
     footprint: set[object] = set()
+    """The keys that the requests access, and their connection numbers."""
     publications: list[list[bytes]] = []
     """The PUBLISH commands to run once the effects have been applied."""
 
     def add(
         self, position: int, item: SpeculativeRequest, effects: list[list[bytes]], footprint: set[object]
     ) -> None:
-        """Add an executed request with its effects and its footprint (its keys and connection number)."""
+        """Add an executed request, with the write and publish commands that it produced (`effects`), and its
+        keys and connection number (`footprint`).
+        """
         self.items[position], self.effects[position] = item, effects
         self.footprint |= footprint
 
 
 def merge_overlapping(index: dict[object, ConflictSet], footprint: set[object]) -> ConflictSet:
-    """Merge all conflict sets that overlap `footprint` into one, update the index, and return that set."""
+    """Merge all conflict sets that share a key or connection with `footprint` into one, and return it.
+    `index` maps each key and connection number to its set, and is updated.
+    """
     found = {id(index[element]): index[element] for element in footprint if element in index}
     conflict_set, *others = found.values() or (ConflictSet(),)
     for other in others:
@@ -78,7 +86,9 @@ class SpeculationQueue(msgspec.Struct, eq=False):
     in_flight: dict[int, ConflictSet] = {}
     """The conflict sets that are proposed but not yet applied, by `id()`."""
     busy: set[object] = set()
-    """The union of the footprints of the requests that are in flight or deferred."""
+    """The keys and connection numbers of the requests that are in flight or deferred. A new request that uses
+    one of them must wait.
+    """
     blocked: bool = False
     """True while a deferred request may access any key, so that no later request may overtake it."""
 
@@ -98,13 +108,15 @@ class SpeculationQueue(msgspec.Struct, eq=False):
         return found
 
     def on_proposed(self, conflict_set: ConflictSet) -> None:
-        """Record that a conflict set has been proposed to the log."""
+        """Record that the writes of a set of requests have been proposed to the log, so that later requests
+        on the same keys or connections wait.
+        """
         self.in_flight[id(conflict_set)] = conflict_set
         self.busy |= conflict_set.footprint
 
     def on_completed(self, conflict_set: ConflictSet) -> None:
-        """Record that a conflict set has been applied or has failed, and move the deferred requests back to
-        `incoming`.
+        """Record that the writes of a set of requests have been applied or rejected, and move the deferred
+        requests back to `incoming`.
         """
         del self.in_flight[id(conflict_set)]
         self.busy = set().union(*[other.footprint for other in self.in_flight.values()])

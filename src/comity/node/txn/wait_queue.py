@@ -21,7 +21,7 @@ YIELD_NS = 4 * MILLISECOND_NS
 them.
 """
 MAX_BATCH_TXNS = 256
-"""The maximum number of transactions with the same batch key that are released together."""
+"""The maximum number of transactions that leave the queue together to be committed as one batch."""
 
 
 class QueuedTxn(msgspec.Struct, eq=False):
@@ -51,7 +51,9 @@ class TxnWaitQueue:
         """When to call `pop_ready` again, even if no key is released before then."""
         self._reserved_keys: Counter[bytes] = Counter()
         self._yielded_until_ns: dict[bytes, int] = {}
-        """The keys that are yielded to other coordinators, each with the time when that ends."""
+        """The keys that this node's transactions must leave alone so that other coordinators can lock them,
+        each with the time when that ends.
+        """
         self._lock_tables = lock_tables
 
     def add(self, txn: QueuedTxn) -> None:

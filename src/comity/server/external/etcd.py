@@ -54,7 +54,9 @@ NOT_EXECUTED_ERRORS = (
 )
 STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
 REJECTED = ("permission denied", "user name is", "authentication", "request is too", "too many operations")
-"""These three lists have the prefixes of errors that guarantee that the request was not executed."""
+"""`NOT_EXECUTED_ERRORS`, `STALE_TOKEN` and this tuple hold the message prefixes of errors that guarantee that
+the request was not executed.
+"""
 MIN_BATCH_ROWS, MAX_BATCH_ROWS, MAX_BATCH_SIZES = 3, 256, 10_000
 MAX_CHANGES = 10_000
 
@@ -132,7 +134,9 @@ class Etcd:
         return [("hasleader", "true"), *([("token", self._token)] if self._token else [])]
 
     def _call(self, method: Callable[[Member], Any], request: Any, tries: int = 0) -> Any:
-        """Call the last member that worked, and fail over to others only if nothing was executed."""
+        """Send a gRPC request to the etcd member that last worked. Fail over to the other members only if the
+        request was certainly not executed.
+        """
         member = self._member
         try:
             if self.user and not self._token:
@@ -164,7 +168,9 @@ class Etcd:
         return f"{self.prefix}/{name}".encode()
 
     def _run_fenced_txn(self, space: Space, request: Any) -> Any:
-        """Run a transaction guarded by the namespace's fencing epoch, and return its responses."""
+        """Run an etcd transaction unless the namespace's stored fencing epoch is above `space.epoch`, and
+        return its responses.
+        """
         fence, above = self._fence_key(space.name), b"%020d" % (space.epoch + 1)
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.LESS, value=above)
         request.failure.add().request_range.key = fence
@@ -239,7 +245,9 @@ class Etcd:
         return self._fetch_adaptively(f"scan {space.name} {end!r}", ask)
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
-        """Write rows in one transaction, with a nested transaction for each conditional row."""
+        """Write rows in one transaction, and return for each whether it was written. A row that expects a
+        certain version gets a nested compare-and-set.
+        """
         prefix, request = self._fence_key(space.name) + b"/", rpc.TxnRequest()
         for row in rows:
             key, operation = prefix + row.place, request.success.add()

@@ -186,7 +186,9 @@ class PostgreSQL:
         return self._rows(SCAN, space, start=start, end=end, most=most)
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
-        """Write rows in one statement, and return whether each row's condition held."""
+        """Write rows in one statement, and return for each whether it was written. A conditional row is
+        written only if its stored version is the expected one.
+        """
         places, values, versions, _ = map(list, zip(*rows, strict=True))
         ((fence, written),) = self._run(
             WRITE, **space._asdict(), places=places, values=values, versions=versions

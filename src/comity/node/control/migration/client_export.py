@@ -1,4 +1,6 @@
-"""Copies a group's CLIENT ONCE deduplication table to migration targets, as `COMITY.REMEMBER` commands."""
+"""Copies a group's table of client sessions, which deduplicates retried requests (CLIENT ONCE), to the
+targets of a migration, as `COMITY.REMEMBER` commands.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class ClientExport:
-    """An incremental export of a group's deduplication table.
+    """An incremental export of the client session table with which a group deduplicates retried requests.
 
     `prefix` is the key prefix of the keyspace that migrates, if the table is read from or written to a group
     that serves another keyspace. Otherwise it is empty.
@@ -26,7 +28,9 @@ class ClientExport:
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
         self._uses = -1
-        """The value of `SessionTable.uses` at the last export."""
+        """The session table's use counter at the last export, from which the next export continues; -1 before
+        the first.
+        """
 
     def commands(self, clients: SessionTable, forgotten: Sequence[bytes] = ()) -> Iterator[list[bytes]]:
         """Yield commands for the whole table on the first call, and later for the changes since the previous

@@ -21,8 +21,8 @@ from comity.node.runtime.messages import MigrationProgress, NodeReport
 from comity.protocols.engine.contract import Space
 
 FREEZE_TIMEOUT_NS, MAX_FREEZE_TIMEOUT_NS = 400 * MILLISECOND_NS, 3200 * MILLISECOND_NS
-"""The initial and maximum time for which a migration may block writes to its source groups. After the timeout
-the sources are unfrozen. The next attempt gets twice as long, in case the machine is just slow.
+"""The initial and maximum time for which a migration may block commands to its source groups. After the
+timeout the sources are unfrozen. The next attempt gets twice as long, in case the machine is just slow.
 """
 BACKOFF_NS, MAX_BACKOFF_NS = 1000 * MILLISECOND_NS, 30_000 * MILLISECOND_NS
 CLEANUP_GRACE_NS = 6000 * MILLISECOND_NS
@@ -47,7 +47,9 @@ class MigrationState:
         """The migration is not restarted again before this time."""
         self.restart_backoff_ns = 100 * MILLISECOND_NS
         self.fences: dict[Space, bool] = {}
-        """The fences requested from an external backend, each with whether it has been confirmed."""
+        """For each external backend namespace in which a write fence was requested, whether the backend has
+        confirmed it.
+        """
 
     def on_fenced(self, space: Space, _: object) -> None:
         """Record that the external backend has confirmed a fence."""
@@ -69,6 +71,7 @@ class MigrationCoordinator:
     candidate_nodes: migrations.Members
     """Returns the candidate nodes for a new group."""
     unconfirmed: Callable[[int], list[int]]
+    """Returns the members that have not confirmed the given catalogue version."""
     protocol: Callable[[int], AnyProtocol]
     """Returns the replication protocol of a group."""
     unsupported: Mapping[int, str] = field(default_factory=dict)
@@ -214,9 +217,10 @@ class MigrationCoordinator:
         return all(state.fences[space] for space in urls)
 
     def _can_remove_without_worker(self, migration: Migration, source: int, grace_expired: bool) -> bool:
-        """Return whether a source without a worker can be removed.
+        """Return whether a source group that has no migration worker can be removed after the cutover.
 
-        A log is kept for a grace period, because other groups may still ask it for transaction outcomes.
+        A log-replicated group is kept for a grace period, because other groups may still ask it for
+        transaction outcomes.
         """
         return source not in migration.retained_sources and (
             grace_expired or not is_log(self.protocol(source))
@@ -238,17 +242,21 @@ class MigrationCoordinator:
         return migrations.freeze(catalogue, name, absent, fenced)
 
     def _nodes_still_serving(self, migration: Migration) -> list[int]:
-        """Return the members that may still accept requests for the sources of a migration.
+        """Return the members that have not confirmed the migration's current stage, and so may still accept
+        requests for its source groups.
 
-        Unreachable nodes do not count for leaderless sources, because the fence rejects their writes.
+        If all sources are leaderless, unreachable nodes do not count, because the group's new epoch fences
+        off their writes.
         """
         logs = any(is_log(self.protocol(source)) for source in migration.sources)
         return [node for node in self.unconfirmed(migration.since) if logs or self.is_reachable(node)]
 
     def _skippable_replicas(self, catalogue: Catalogue, migration: Migration) -> list[int]:
-        """Return the unreachable replicas of leaderless sources that the freeze need not wait for.
+        """Return the unreachable nodes with a replica of a leaderless source group that the freeze need not
+        wait for.
 
-        A replica can be skipped if its protocol sets `majority_settles`, or if the migration is forced.
+        A node can be skipped if the protocol needs only a majority of its replicas to hand over the data, or
+        if the migration is forced.
         """
         absent = []
         for group in catalogue.keyspaces.values():

@@ -1,8 +1,9 @@
 """The migration source for an external backend, and cleanup of the namespaces that are left behind.
 
-The worker first raises the backend's fence to the version at which the migration began. From then on, only
-nodes that know of the migration can write, and they store a dirty marker with each key that they change. The
-freeze raises the fence again. No node is waited for: the backend rejects late writes from a paused node.
+The worker first raises the backend's fence (the lowest epoch whose writes it accepts) to the catalogue
+version at which the migration began. From then on, only nodes that know of the migration can write, and they
+store a dirty marker (an extra row) with each key that they change. The freeze raises the fence again. No node
+is waited for: the backend rejects late writes from a paused node.
 """
 
 from __future__ import annotations
@@ -54,13 +55,15 @@ class ExternalSource(MigrationSource):
         self.context = group.context
         self.space = Space(group.core.space.name, since)
         self._fenced_epoch = -1
-        """The highest confirmed fence: the backend rejects writes from lower epochs."""
+        """The highest fencing epoch that the backend has confirmed. It rejects writes from lower epochs."""
         self._freeze_version = 0
         self._rows_per_call = 0
         self._scan_positions = {VALUES: VALUES}
-        """The resume position of each scan in progress, over the values or the dirty markers."""
+        """Where to resume each unfinished scan of the backend. There are two: of the rows with values, and of
+        the rows that mark changed keys.
+        """
         self._marker_scan_epoch = -1
-        """The fence epoch at which the last scan of the dirty markers began."""
+        """The confirmed fencing epoch when the last scan for changed keys began; -1 before the first."""
         self._keys: dict[bytes, None] = {}
         self._markers_to_delete: list[Row] = []
         self._read: KeyCopies = []
@@ -154,15 +157,18 @@ class ExternalSource(MigrationSource):
 
     @property
     def is_drained(self) -> bool:
-        """Whether the fence is confirmed, all scans have finished, and every key has been handed out."""
+        """Whether the backend has confirmed the fence, all scans have finished, and every key has been passed
+        to the worker.
+        """
         left = self._scan_positions or self._keys or self._markers_to_delete or self._read
         return not left and self._fenced_epoch == self.space.epoch
 
     def collect_changes(self) -> int:
-        """Queue another scan of the dirty markers, and return the number of keys that the previous scan
-        found.
+        """Queue another scan for the markers of changed keys, and return the number of keys that the previous
+        scan found.
 
-        The result is `NEVER` before the first scan, at least 1 while a freeze is pending, and 0 once frozen.
+        The result is `NEVER` (a huge number) before the first scan, at least 1 while a freeze is pending, and
+        0 once frozen.
         """
         if self.frozen:
             return 0
@@ -201,7 +207,9 @@ class NamespaceCleaner:
     _erased: set[str] = field(default_factory=set)
 
     def next_change(self, catalogue: Catalogue) -> Catalogue | None:
-        """Continue erasing, and return the catalogue without the namespaces that are now empty, or None."""
+        """Start the next backend calls that erase unused namespaces. Return the catalogue without the
+        namespaces that are now empty, or None if there are none.
+        """
         left = catalogue.leftovers
         self._erased &= left.keys()
         self._next_attempt_ns = {name: self._next_attempt_ns.get(name, 0) for name in left}

@@ -38,7 +38,9 @@ MAX_QUEUED_KEYS = 10_000
 
 
 class DirtyKeyFeed:
-    """One replica's paged feed of existing and newly written keys, for a migration worker."""
+    """Lists the keys of one local replica for a migration worker, page by page: all existing keys, and every
+    key written since the listing began.
+    """
 
     def __init__(self, group: KeyedReplica, migration_id: int) -> None:
         self.group = group
@@ -50,8 +52,10 @@ class DirtyKeyFeed:
         self._rewound = False
 
     def page(self, number: int, since: int, rewound: bool = False) -> DirtyKeysResponse:
-        """Return the page with sequence number `number`: dirty keys first, then the next keys of the full
-        scan.
+        """Return the page with sequence number `number`: keys written since the last page first, then the
+        next keys of the full scan.
+
+        `since` is the catalogue version that froze the source. `rewound` restarts the scan, once.
         """
         if number == self.last_response.number:
             return self.last_response
@@ -88,7 +92,9 @@ class DirtyKeyFeed:
 
 @dataclass(eq=False)
 class DirtyKeyFeeds:
-    """The dirty-key feeds of this node's leaderless replicas that are migration sources."""
+    """The key listings (`DirtyKeyFeed`) that this node's leaderless replicas provide to migration workers,
+    one per source group.
+    """
 
     context: NodeContext
     router: KeyRouter
@@ -155,9 +161,14 @@ class SourceReplica(msgspec.Struct, eq=False):
     """When the last request was first sent."""
     last_sent_ns: int = 0
     freeze_version: int = NEVER
-    """The freeze version sent in the last request, see `KeyedSource.freeze_version`."""
+    """The catalogue version that froze the source, as sent in the last request; NEVER if it was not
+    frozen.
+    """
     has_more: bool = True
     is_final: bool = False
+    """Whether the replica has reported that it has seen the freeze, has no operation pending, and has listed
+    all its keys.
+    """
 
 
 class KeyedSource(MigrationSource):
@@ -186,14 +197,17 @@ class KeyedSource(MigrationSource):
         self.freeze_version = NEVER
         """The catalogue version that froze the source; NEVER while it is not frozen."""
         self.absent: Sequence[int] = ()
+        """The nodes that were unreachable when the source was frozen, and whose replicas are not
+        waited for.
+        """
         self._keys: dict[bytes, None] = {}
         self._recently_scanned_keys: OrderedDict[bytes, None] = OrderedDict()
         """The keys most recently seen in the replicas' full scans, used to skip duplicates from other
         replicas.
         """
         self._reads_in_flight: dict[bytes, bool] = {}
-        """The keys being read, each with whether to read it again. Concurrent reads could finish out of
-        order.
+        """The keys being read from the source, each with whether it must be read again afterwards. A key is
+        never read twice concurrently, because the reads could finish out of order.
         """
         self._read: KeyCopies = []
         self._changed_key_count = 0
@@ -332,7 +346,9 @@ class KeyedSource(MigrationSource):
 
     @property
     def is_drained(self) -> bool:
-        """Whether all required replicas have returned their last page, and every key has been handed out."""
+        """Whether all required replicas have returned their last page, and every listed key has been read and
+        passed to the worker.
+        """
         heard = all(
             replica.response_number == replica.request_number and not replica.has_more
             for replica in self._required_replicas()
@@ -354,8 +370,8 @@ class KeyedSource(MigrationSource):
         return new_keys
 
     def freeze(self, since: int, absent: Sequence[int]) -> None:
-        """Start polling for the replicas to finish pending operations. The routers already hold back new
-        ones.
+        """Start polling the replicas until they have finished their pending operations. Every node that has
+        seen the freeze already holds back new commands.
         """
         if self.freeze_version != since:
             self.freeze_version, self.absent = since, absent

@@ -1,4 +1,6 @@
-"""The interface through which a migration worker reads a source group, and its implementation for logs."""
+"""The interface through which a migration worker reads a source group, and its implementation for
+log-replicated groups.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +51,8 @@ class MigrationSource(abc.ABC):
         self.requeue(keys)
 
     def enable_patches(self, in_flight: Container[bytes]) -> None:
-        """If the source supports it, copy large values incrementally, and hold back the keys in
-        `in_flight`.
+        """If the source supports it, copy large values in chunks and then send only their edits. Keys in
+        `in_flight` are not sent until their previous copy has been acknowledged.
         """
 
     @abc.abstractmethod
@@ -60,7 +62,7 @@ class MigrationSource(abc.ABC):
     @property
     @abc.abstractmethod
     def is_drained(self) -> bool:
-        """Whether there are no keys to hand out until the next `collect_changes`."""
+        """Whether `next_batch` has no more keys to return until the next `collect_changes`."""
 
     @abc.abstractmethod
     def collect_changes(self) -> int:
@@ -88,7 +90,9 @@ class MigrationSource(abc.ABC):
         return True
 
     def export_sessions(self, export: ClientExport) -> Iterator[list[bytes]]:
-        """Return commands that copy the source's deduplication table to a target log."""
+        """Return commands that copy the source's client sessions, which deduplicate retried requests, to a
+        log-replicated target.
+        """
         return iter(())
 
     def close(self) -> None:
@@ -112,7 +116,9 @@ class LogSource(MigrationSource):
         is called.
         """
         self._patch_senders: dict[bytes, PatchSender] = {}
-        """The patch sender of each large value that has been partly or fully copied to a target, by key."""
+        """For each key with a large value that has been partly or fully copied, the object that tracks which
+        chunks and edits the target still lacks.
+        """
 
     def next_batch(self, limit: int) -> KeyCopies:
         """Return the next keys from the migration cursor, with the commands that copy them."""
@@ -143,11 +149,15 @@ class LogSource(MigrationSource):
         return commands
 
     def enable_patches(self, in_flight: Container[bytes]) -> None:
-        """Copy large values incrementally from now on, and hold back the keys in `in_flight`."""
+        """From now on, copy large values in chunks and then send only their edits. Keys in `in_flight` are
+        not sent until their previous copy has been acknowledged.
+        """
         self._in_flight = in_flight
 
     def postpone(self, keys: list[bytes]) -> None:
-        """Requeue keys that were not sent. Their patch senders still have the unsent changes."""
+        """Requeue keys that were not sent because an earlier copy was still in flight. Unlike `requeue`, this
+        does not restart the chunked copy of a large value.
+        """
         self.cursor.requeue(keys)
 
     def requeue(self, keys: list[bytes]) -> None:
@@ -199,8 +209,8 @@ class LogSource(MigrationSource):
         self._pending_freeze = 0
 
     def export_sessions(self, export: ClientExport) -> Iterator[list[bytes]]:
-        """Return commands that copy the deduplication table: all of it at first, and later only the
-        changes.
+        """Return commands that copy the client sessions, which deduplicate retried requests: all of them at
+        first, and later only the changes.
         """
         return export.commands(self.machine.context.clients, self.cursor.forgotten)
 

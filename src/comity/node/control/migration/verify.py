@@ -16,6 +16,7 @@ class CopyVerifier:
 
     def __init__(self) -> None:
         self.compared = 0
+        """The number of successful comparisons so far."""
         self._scratch_registers = Registers()
         self._mismatch_counts: dict[bytes, int] = {}
 
@@ -39,8 +40,8 @@ class CopyVerifier:
         return mismatches
 
     def _canonical_value(self, commands: list[list[bytes]], now_ms: int) -> bytes:
-        """Return the value and expiry that copy commands produce, in a form that is independent of
-        chunking.
+        """Return the value and expiry time that a key's copy commands produce, serialized so that two copies
+        compare equal however the value was split into commands.
         """
         key, change = commands[0][1], self._scratch_registers.change
         value = change(payload_of(2, commands, key), None, 1)[0]
@@ -49,8 +50,8 @@ class CopyVerifier:
         )[1]
 
     def record_mismatches(self, keys: list[bytes]) -> str:
-        """Count a failed verification for each key. Return an error once one has failed
-        `MAX_ATTEMPTS` times.
+        """Count a failed verification for each key. Return an error message if a key has now failed
+        `MAX_ATTEMPTS` times, and otherwise "".
         """
         for key in keys:
             self._mismatch_counts[key] = self._mismatch_counts.get(key, 0) + 1

@@ -1,8 +1,8 @@
 """Migration workers: each copies the keys of one source group to the target groups.
 
-A key that changes after it was copied is copied again, so little is left to do when the source is frozen.
-Between two logs, a large collection is copied in chunks, and afterwards only its edits are sent.
-`comity.keyspaces.migrations` describes the stages.
+A key that changes after it was copied is copied again, so little is left to do when the source is frozen. If
+source and target are both log-replicated, a large collection is copied in chunks, and afterwards only its
+edits are sent. `comity.keyspaces.migrations` describes the stages.
 """
 
 from __future__ import annotations
@@ -59,7 +59,11 @@ POLL_INTERVAL_NS = 20 * MILLISECOND_NS
 
 
 class InflightCopy(msgspec.Struct, eq=False):
-    """A batch of commands in flight to a group. It copies `keys`, and `on_done` receives all its replies."""
+    """A batch of commands that a migration worker has submitted to a group, and that is not fully answered
+    yet.
+
+    `keys` are the keys that the commands copy, and `on_done` receives all the replies.
+    """
 
     target: GroupHandle
     connection: Connection
@@ -104,11 +108,14 @@ class MigrationWorker:
         """Whether this worker has finished the current stage."""
         self.error = self.fatal_error = ""
         self.read_tokens: dict[int, bytes] = {}
+        """For each target group, the session token that a read needs in order to see all keys
+        copied so far.
+        """
         self.inflight_commands = self.inflight_bytes = self.rounds = 0
         self.batch_size = self.min_batch_size = MIN_EXTERNAL_BATCH if self.verifies_copies else MIN_BATCH
         self.inflight_keys: dict[bytes, bool] = {}
-        """The keys in flight to targets that may reorder writes, each with whether a newer value is
-        waiting.
+        """The keys being copied to targets that may reorder writes. The value is True if the key has changed
+        again and must be resent once this copy is acknowledged.
         """
         self.paused_until_ns = 0
         """No keys are sent before this time, unless the source is frozen."""
@@ -118,11 +125,15 @@ class MigrationWorker:
         self.final_export_started = False
         """Whether the final export of the deduplication table, after the freeze, has been started."""
         self.ready_targets: set[int] = set()
-        """The targets that have answered a probe and can accept keys."""
+        """The IDs of the target groups that have acknowledged a test write, and so can accept keys."""
         self.probe_retry_ns: dict[int, int] = {}
-        """The time of the next probe for each target whose last probe failed or is still to be sent."""
+        """When to send the next test write to each target group whose last one failed or that has not had one
+        yet.
+        """
         self.blind_write_targets: set[int] = set()
-        """Targets whose protocol rejects DEL because it accepts only blind writes."""
+        """The IDs of the target groups that reject DEL, because their protocol accepts only blind writes
+        (writes that do not read the old value).
+        """
         self.stopped = False
         self.last_reported_state = (0, False, "")
         """The state last reported to the controller: the stage's version, whether it is done, and
@@ -149,7 +160,12 @@ class MigrationWorker:
         )
 
     def set_stage(self, migration: Migration, open_source: SourceFactory | None) -> None:
-        """Follow the migration to another stage. `open_source` is given when the cleanup stage begins."""
+        """Update this worker to the migration's current record in the catalogue, resetting its progress if a
+        new stage has begun.
+
+        `open_source` is given when the cleanup stage begins, which scans the source's keys again in order to
+        delete them.
+        """
         if migration.since != self.migration.since:
             self.done = self.final_export_started = False
             self.deadline_ns = 0
@@ -195,10 +211,10 @@ class MigrationWorker:
         return self.inflight_commands < 2 * self.batch_size and self.inflight_bytes < MAX_INFLIGHT_BYTES
 
     def _copy(self) -> None:
-        """Copy the next batch of keys, and update `done` when none is left.
+        """Copy the next batch of keys, and mark the stage as finished when none is left.
 
-        The copying stage is done when few keys have changed since the last pass, or after
-        `MAX_CATCH_UP_ROUNDS`. The frozen stage is done when none has.
+        The copying stage finishes when few keys have changed since the last pass, or after
+        `MAX_CATCH_UP_ROUNDS`. The frozen stage finishes when no key has changed.
         """
         if not self._can_send():
             return
@@ -230,8 +246,8 @@ class MigrationWorker:
             self.deadline_ns = 0
 
     def _targets_take_patches(self) -> bool:
-        """Return whether large values may be copied with COMITY.PATCH: all targets are logs, and no external
-        backend is involved.
+        """Return whether large values may be copied in chunks with COMITY.PATCH: the cluster format supports
+        it, all targets are log-replicated, and no external backend is involved.
         """
         return (
             self.context.format >= WITH_ENTRY_FORMATS
@@ -305,7 +321,9 @@ class MigrationWorker:
         )
 
     def _probe(self, number: int) -> None:
-        """Probe a target with a harmless write. A target that answers can accept keys."""
+        """Test whether a target group is ready for keys, by deleting the key that consists of just the
+        keyspace's prefix.
+        """
 
         def on_reply(replies: list[bytes]) -> None:
             if replies[0][:1] == b"-":
@@ -364,8 +382,8 @@ class MigrationWorker:
         self._send(number, [command], on_done=response)
 
     def _clean_up(self) -> None:
-        """Delete the migrated keys from a source group that stays in use. For a group that will be removed,
-        wait for its transactions to finish.
+        """Delete the migrated keys from a source group that stays in use. If the source group will be removed
+        instead, only wait for its cross-shard transactions to finish.
         """
         source = self.source.group.number
         if source not in self.migration.retained_sources:
@@ -456,7 +474,8 @@ class MigrationWorker:
             sent.on_done(sent.replies)
 
     def _may_need_blind_writes(self, target: GroupHandle, error: bytes) -> bool:
-        """Return whether a register protocol without atomic updates has rejected the DEL that probes it.
+        """Return whether this error probably means that the target accepts only blind writes: it stores each
+        key as a register without atomic updates, and has rejected the DEL that tests its readiness.
 
         DEL is not a blind write, because its reply says whether the key existed.
         """
@@ -520,7 +539,9 @@ class MigrationWorkers:
     def _open_source(
         self, name: str, migration: Migration, group: Replica, on_ready: Callable[[int], None]
     ) -> MigrationSource:
-        """Create the source for a replica. If the group is kept, only the keyspace's own keys migrate."""
+        """Create the `MigrationSource` that reads keys from a local replica. If its group also stores other
+        keyspaces, only the keys with this keyspace's prefix are read.
+        """
         prefix = (
             f"{name}:".encode() if group.number in migration.retained_sources and name != DEFAULT else b""
         )
@@ -533,7 +554,7 @@ class MigrationWorkers:
         return KeyedSource(group, prefix, target, self.feeds, on_ready, wait_for_all=wait_for_all)
 
     def on_dirty_keys(self, peer: int, number: int, response: messages.DirtyKeysResponse) -> None:
-        """Pass a replica's list of dirty keys to the worker for its group."""
+        """Pass a peer's page of keys that need copying to the migration worker of that source group."""
         worker = self.workers.get(number)
         if worker is not None and isinstance(worker.source, KeyedSource):
             worker.source.on_page(peer, response)
@@ -554,8 +575,9 @@ class MigrationWorkers:
                     self.on_state_changed()
 
     def progress(self, catalogue: Catalogue) -> dict[int, MigrationProgress]:
-        """Return the progress of each worker, and an entry for each other source that this node could
-        migrate.
+        """Return the migration progress to report to the controller, by source group ID.
+
+        A source that has no worker on this node gets an empty entry if this node could run one.
         """
         found = {
             source: worker.progress()
@@ -576,8 +598,8 @@ def _blind_delete(key: bytes) -> list[bytes]:
 
 
 def _keeps_order(target: GroupHandle) -> bool:
-    """Return whether a target applies this node's writes in order. Only a local log replica
-    guarantees that.
+    """Return whether a target group applies this node's writes in the order sent. Only a local replica of a
+    log-replicated group guarantees that.
     """
     return isinstance(target, LogReplicaBase)
 
