@@ -32,7 +32,9 @@ class TxnParticipant(msgspec.Struct, eq=False):
     """The keys that the group will lock, as far as the commands' arguments show."""
 
     def compute_locks(self) -> Collection[bytes]:
-        """Set `locks` to the watched keys and the keys that the commands name, and return it."""
+        """Compute, store and return the keys that the group will lock: the watched keys and the keys that the
+        commands name.
+        """
         named = {watch[0] for watch in self.watches}
         for args in self.commands:
             if args[0] in PLAIN_SET:

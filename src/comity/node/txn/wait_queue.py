@@ -25,10 +25,10 @@ MAX_BATCH_TXNS = 256
 
 
 class QueuedTxn(msgspec.Struct, eq=False):
-    """A transaction that waits for its keys.
+    """A transaction that waits for its keys, ordered by the arrival time of the client's request.
 
-    `since_ns` is the arrival time of the client's request, and `not_before_ns` the end of its backoff after a
-    conflict. Transactions with the same `batch_key` need not wait for each other; None means unbatched.
+    `not_before_ns` is the end of its backoff after a conflict. Transactions with the same `batch_key` need
+    not wait for each other; None means unbatched.
     """
 
     keys: Collection[bytes]
