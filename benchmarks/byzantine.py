@@ -12,7 +12,7 @@ from typing import Any
 
 from benchmarks.load import VALUE_BYTES, redis_benchmark_command
 from comity.chaos.cluster import Cluster, Node
-from comity.client.verifier import Verifier, quorum_of
+from comity.client.verifier import Verifier, load_quorum
 from comity.ops.charter import create_charter
 from comity.protocols.byzantine import signatures
 
@@ -44,7 +44,7 @@ def run(rounds: int, seconds: float, log: Callable[[str], None]) -> dict[str, An
         }
         rates: dict[str, list[float]] = {way: [3000.0] for way in ways}
         per_block = []
-        with closing(Verifier(quorum_of(charter, directory / "client-app.key", 5.0), listener)):
+        with closing(Verifier(load_quorum(charter, directory / "client-app.key", 5.0), listener)):
             for _ in range(1 + rounds):
                 for way, (address, prefix) in ways.items():
                     words = ["SET", f"{prefix}:__rand_int__", "x" * VALUE_BYTES]
@@ -79,7 +79,7 @@ def _height(node: Node) -> int:
 def _signatures() -> tuple[float, float]:
     """Return the seconds needed to make one signature and to verify it."""
     secret = digest = bytes(32)
-    key, signature = signatures.key_of(secret), signatures.sign(secret, digest)
+    key, signature = signatures.public_key_of(secret), signatures.sign(secret, digest)
     return (
         timeit.timeit(lambda: signatures.sign(secret, digest), number=1000) / 1000,
         timeit.timeit(lambda: signatures.is_signed(key, digest, signature), number=1000) / 1000,

@@ -29,7 +29,7 @@ import redis
 from benchmarks.load import KEYS, VALUE_BYTES
 from benchmarks.systems import Comity
 from comity.chaos.cluster import Cluster, Node
-from comity.cli.probe import RATE
+from comity.cli.probe import DEFAULT_OPERATIONS_PER_S
 
 SLICES = ("usual", "usual", "usual", "watch", "dashboards")
 PART = 1 / len(SLICES)
@@ -112,7 +112,15 @@ def probe_and_dashboard_losses(seconds: int) -> Losses:
         comity.start()
         cluster, leader = comity.cluster, comity.cluster.wait_leader()
         url = "redis://" + ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
-        watch = ("watch", "--url", url, "--rate", round(RATE / PART), "--keep", cluster.directory / "broken")
+        watch = (
+            "watch",
+            "--url",
+            url,
+            "--rate",
+            round(DEFAULT_OPERATIONS_PER_S / PART),
+            "--keep",
+            cluster.directory / "broken",
+        )
         with (
             running(sys.executable, "-m", "comity.console.main", *watch) as watcher,
             leader.client() as client,

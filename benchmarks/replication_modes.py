@@ -50,7 +50,7 @@ class _ModeBenchmark:
         """Create one keyspace per replication mode, and a Raft keyspace with session consistency."""
         with comity.cluster.node(1).client(10.0) as client:
             for trial in TRIALS.values():
-                client.execute_command(*trial.create(trial.name))
+                client.execute_command(*trial.create_command(trial.name))
             client.execute_command(
                 "KEYSPACE", "CREATE", SESSION, "REPLICATION", "raft", "CONSISTENCY", "session"
             )

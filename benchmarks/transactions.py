@@ -19,7 +19,7 @@ from benchmarks.load import CACHE, KEYS, VALUE_BYTES, Load, LoadFailed, NotInsta
 from benchmarks.machine import cpu_seconds, first_line_of
 from benchmarks.systems import Comity, System
 from comity.chaos.network import free_ports
-from comity.chaos.targets.postgresql import programs
+from comity.chaos.targets.postgresql import find_bin_directory
 from comity.ops.processes import ServerProcess, wait_until
 
 CLIENTS = 64
@@ -38,7 +38,7 @@ class PostgreSQL(System):
 
     def __init__(self) -> None:
         super().__init__()
-        found = programs()
+        found = find_bin_directory()
         if not found:
             raise NotInstalled("PostgreSQL (Debian: postgresql)")
         self.programs = found

@@ -113,10 +113,10 @@ def _submit_on_loop(worker: Any, work: Callable[[], object], done: Callable[[Non
 
     def run() -> None:
         work()
-        worker.waiting -= 1
+        worker.pending_tasks -= 1
         done(None)
 
-    worker.waiting += 1
+    worker.pending_tasks += 1
     asyncio.get_running_loop().call_soon(run)
 
 

@@ -70,7 +70,7 @@ async def _measure(directory: Path) -> dict[str, dict[str, float]]:
         for node in nodes:
             await node.wait_until_ready()
         await asyncio.sleep(SETTLE_S)
-        (leader,) = (node for node in nodes if node.driver.host.control.is_leader)
+        (leader,) = (node for node in nodes if node.driver.host.metadata_group.is_leader)
         results = {}
         for name, workload in WORKLOADS.items():
             clients = [

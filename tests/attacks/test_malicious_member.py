@@ -14,7 +14,7 @@ from tests.support.waiting import until
 from comity.formats.frames import FrameParser, encode_frame
 from comity.formats.handshake import (
     DIALLER,
-    HANDSHAKE_BYTES,
+    MAX_HANDSHAKE_BYTES,
     Hello,
     decode_challenge,
     decode_proof,
@@ -51,7 +51,7 @@ class MaliciousPeer:
             formats=SUPPORTED,
         )
         self.socket = socket.create_connection(("127.0.0.1", receiver.peer), 10)
-        self.parser = FrameParser(HANDSHAKE_BYTES)
+        self.parser = FrameParser(MAX_HANDSHAKE_BYTES)
         self.socket.sendall(encode_hello(hello))
         challenge = decode_challenge(self._frame())
         self.socket.sendall(encode_proof(prove(KEY.encode(), DIALLER, hello, challenge)))

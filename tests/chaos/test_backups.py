@@ -177,7 +177,7 @@ def restore_and_check(at_ms: int, history: list[Write], data: Path) -> dict[str,
 def recovery_points(since_ms: float) -> list[int]:
     return [
         name.at_ms
-        for name in Archive(target_at(TARGET_URL)).listing()
+        for name in Archive(target_at(TARGET_URL)).list_packs()
         if name.kind == WHOLE and name.at_ms > since_ms
     ]
 

@@ -21,7 +21,7 @@ from redis.retry import Retry
 import comity
 from comity.chaos.cluster import Cluster
 from comity.checkers import Limits, Method, Recording, Status
-from comity.checkers.models import LEVELS
+from comity.checkers.models import MODELS_BY_READ_LEVEL
 
 METHODS = {"get": Method("read"), "set": Method("write", key=0, value=1)}
 CLIENTS = 6
@@ -139,7 +139,7 @@ def clients_with_near_caches(cluster: Cluster, history: Recording, operations: r
 def test_near_cache_keeps_session_guarantees_across_leader_kills(tmp_path: Path, operations: int) -> None:
     path, length = tmp_path / "history.jsonl", min(operations, ROUND)
     check = [sys.executable, "-m", "comity", "check", str(path), "--type=register"]
-    check += [f"--model={model}" for model in LEVELS["session"]]
+    check += [f"--model={model}" for model in MODELS_BY_READ_LEVEL["session"]]
     with Cluster(3, directory=tmp_path / "cluster") as cluster:
         cluster.start()
         for first in range(0, operations, length):

@@ -37,9 +37,9 @@ def keys(cluster: PostgreSQL) -> set[str]:
 def test_synchronous_failover_keeps_only_writes_confirmed_by_a_standby() -> None:
     with PostgreSQL(3, replication="synchronous") as cluster:
         _, behind, ahead = cluster.nodes
-        cluster.cut_off([behind])
+        cluster.stop_replication_to([behind])
         write(cluster, "confirmed")
-        cluster.cut_off([ahead])
+        cluster.stop_replication_to([ahead])
         write(cluster, "cancelled", cancels=True)
         with pytest.raises(ConnectionError):
             write(cluster, "unanswered")

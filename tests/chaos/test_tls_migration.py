@@ -118,7 +118,7 @@ def test_enabling_renewing_and_disabling_tls_fails_no_request(tmp_path: Path) ->
         tmp_path / "secrets", "comity", {node: ["127.0.0.1"] for node in NODES}
     )
     for node in NODES:
-        users = tmp_path / f"secrets/node-{node}" / tls.USERS
+        users = tmp_path / f"secrets/node-{node}" / tls.USERS_FILE
         closed, opened = "user default off resetpass -@all", "user default on nopass ~* &* +@all"
         users.write_text(users.read_text().replace(closed, opened))
     secured: dict[str, Any] = {

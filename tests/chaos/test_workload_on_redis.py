@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.chaos.accounting import account_for
+from comity.chaos.accounting import account_for_writes
 from comity.chaos.network import free_ports
 from comity.chaos.scenario import Workload
 from comity.checkers.history import Outcome
@@ -71,16 +71,16 @@ def test_durable_server_keeps_every_acknowledged_write_after_sigkill(
     durable: RedisServer, tmp_path: Path
 ) -> None:
     trial = run(durable, 600, history_file=tmp_path / "history.jsonl", restart=True)
-    account = account_for(trial.history(), trial.final)
+    account = account_for_writes(trial.history(), trial.final_values)
     assert account.problems == ()
     assert account.acknowledged > 500
     assert trial.counts[Outcome.INFO] > 0, "kill -9 under load leaves operations of unknown outcome"
-    assert not trial.unexpected()
+    assert not trial.unexpected_errors()
     written = read_history(tmp_path / "history.jsonl")
     assert written.outcomes() == trial.history().outcomes()
 
 
 def test_volatile_server_is_reported_for_lost_writes(volatile: RedisServer) -> None:
     trial = run(volatile, 300, restart=True)
-    problems = account_for(trial.history(), trial.final).problems
+    problems = account_for_writes(trial.history(), trial.final_values).problems
     assert any("was acknowledged, but the final read found no key" in line for line in problems)

@@ -136,7 +136,9 @@ class Deployment:
 
     def wait_until_ready(self):
         hosts = self.cluster.hosts.values()
-        self.wait(lambda: all(host.control.ready and host.health()[0] for host in hosts), "nodes are ready")
+        self.wait(
+            lambda: all(host.metadata_group.ready and host.health()[0] for host in hosts), "nodes are ready"
+        )
 
     def change(self, words):
         """Run a KEYSPACE command and wait until its migration has ended on every node."""
@@ -149,9 +151,11 @@ class Deployment:
                 for each in catalogue.keyspaces.values()
             )
             busy = catalogue.desired or catalogue.migrations or moving
-            return catalogue.has(NAME) and not busy
+            return catalogue.has_keyspace(NAME) and not busy
 
-        self.wait(lambda: all(settled(host.control) for host in self.cluster.hosts.values()), words, 60_000)
+        self.wait(
+            lambda: all(settled(host.metadata_group) for host in self.cluster.hosts.values()), words, 60_000
+        )
         assert "trouble" not in self.json(f"KEYSPACE INFO {NAME}")
         self.wait_until_ready()
 

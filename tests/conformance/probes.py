@@ -204,7 +204,7 @@ def backup(db):
     taker = BackupHarness(db.cluster)
     db("SET @saved-late b")
     image = taker.image(taker.moment())
-    if NAME in image.external:
+    if NAME in image.external_keyspaces:
         assert "`comity backup` hold no copy" in " ".join(map(str.strip, db(f"KEYSPACE EXPLAIN {NAME}")))
         raise IneffectiveError("EXPLAIN says that backups leave the keyspace out")
     for commands in restore_commands(image, NAME, "restored"):

@@ -33,7 +33,9 @@ def test_client_discovers_all_nodes_from_one_address(cluster: Cluster) -> None:
     with comity.Client(endpoint.host, endpoint.redis_port, decode_responses=True) as client:
         assert client.set("greeting", "hello")
         assert client.get("greeting") == "hello"
-        assert set(client.caller.members.known) == {each.redis_address for each in cluster.endpoints}
+        assert set(client.caller.members.member_by_address) == {
+            each.redis_address for each in cluster.endpoints
+        }
         assert client.gauges["in_use"] == 0
 
 

@@ -471,10 +471,10 @@ def test_6_4_read_index_reply_for_other_batch_is_ignored() -> None:
 
 def test_6_4_read_index_request_ids_differ_across_restarts() -> None:
     cluster = cluster_with_leader()
-    before = cluster[2].read_index.number
+    before = cluster[2].read_index.batch_id
     cluster.crash(2)
     cluster.restart(2)
-    assert abs(cluster[2].read_index.number - before) > 1 << 32
+    assert abs(cluster[2].read_index.batch_id - before) > 1 << 32
     cluster.check()
 
 

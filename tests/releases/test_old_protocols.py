@@ -93,7 +93,7 @@ def test_abd_that_rejects_del_passes_a_seed_with_faults(tmp_path):
 def test_abd_is_linearizable_only_with_write_back(write_back, violation, tmp_path):
     source = written(tmp_path, ABD.replace("WRITE_BACK = True", f"WRITE_BACK = {write_back}"))
     story = ROOT / "examples" / "protocols" / "cases" / "new-then-old.story"
-    plan = ScenarioOptions(schedule=str(story)).applied(Plan(protocol="abd", source=source, nodes=0))
+    plan = ScenarioOptions(schedule=str(story)).apply_to(Plan(protocol="abd", source=source, nodes=0))
     found = run_case(plan.case(0)).violation
     assert (found and found.kind) == violation
 
@@ -106,7 +106,7 @@ def test_abd_replica_that_misses_a_write_is_no_violation(tmp_path):
         "at 10 ms client 1 asks node 1: set x new\n"
     )
     plan = Plan(protocol="abd", source=written(tmp_path, ABD), nodes=0)
-    assert run_case(ScenarioOptions(schedule=str(story)).applied(plan).case(0)).violation is None
+    assert run_case(ScenarioOptions(schedule=str(story)).apply_to(plan).case(0)).violation is None
 
 
 def test_log_protocol_that_uses_removed_names_passes_without_faults(tmp_path):

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from comity.checkers import Limits, Outcome, Status, analyse
-from comity.checkers.models import LEVELS
+from comity.checkers.models import MODELS_BY_READ_LEVEL
 from comity.replica import SeededRng
 from comity.simulator.generate import case_of
 from comity.simulator.settings import Case, Fault, Operation
@@ -50,11 +50,11 @@ def test_mode_satisfies_its_level_and_violates_a_stronger_one(kind: str, level: 
         simulation = Simulation(_case(kind, level, seed))
         result = simulation.run()
         assert result.violation is None, (seed, result.violation)
-        for (recorded_level, _), recorder in simulation.cluster.levels.items():
+        for (recorded_level, _), recorder in simulation.cluster.recorders_by_level.items():
             history = recorder.history()
             if recorded_level != level or not history.operations:
                 continue
-            analysis = analyse(history, "register", models=LEVELS[level], limits=LIMITS)
+            analysis = analyse(history, "register", models=MODELS_BY_READ_LEVEL[level], limits=LIMITS)
             assert Status.VIOLATION not in analysis.models.values()
             if analyse(history, "register", models=(above,), limits=LIMITS).models[above] is Status.VIOLATION:
                 return
@@ -96,7 +96,7 @@ def _lost(seed: int) -> tuple[int, int]:
         reads = [operation for operation in done if operation.f == "GET" and operation.outcome is Outcome.OK]
         lost += max(0, acknowledged - int(reads[-1].result or 0))
     views = {
-        process.host.control.catalogue.keyspaces["t"].view.epoch
+        process.host.metadata_group.catalogue.keyspaces["t"].view.epoch
         for process in simulation.cluster.processes.values()
         if process.host is not None
     }

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from comity.measure.failover import FAILURE_MODES, MACHINE, PROCESS, run_failover_trial, summarise_failovers
-from comity.measure.keyspaces import KINDS, Plan, count_round_trips, run
+from comity.measure.keyspaces import KEYSPACE_MODES, Plan, count_round_trips, run
 from comity.measure.results import Measurement, discrepancies, summarise
-from comity.simulator.runtime.topologies import named
+from comity.simulator.runtime.topologies import topology_named
 
 SEEDS = (0, 1)
 """The first seed partitions the leader away, the second another node."""
@@ -19,8 +19,8 @@ DEADLINE_MS = 1_500
 
 def plan_of(kind: str) -> Plan:
     return Plan(
-        kind=KINDS[kind],
-        topology=named("three-regions"),
+        kind=KEYSPACE_MODES[kind],
+        topology=topology_named("three-regions"),
         period_ms=150,
         warm_ms=1_000,
         steady_ms=2_500,
@@ -36,7 +36,7 @@ def measured(kind: str) -> Measurement:
     return summarise(plan, count_round_trips(plan.kind, plan.replicas), [run(plan, seed) for seed in SEEDS])
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", KEYSPACE_MODES)
 def test_measurements_match_guarantees(kind: str) -> None:
     plan = plan_of(kind)
     guarantees = plan.kind.guarantees(plan.replicas)
@@ -70,7 +70,7 @@ def test_partitioned_async_primary_loses_acknowledged_writes() -> None:
 
 
 def test_discrepancies_are_reported_against_guarantees_of_another_mode() -> None:
-    gossip, raft = KINDS["gossip"].guarantees(3), KINDS["raft"].guarantees(3)
+    gossip, raft = KEYSPACE_MODES["gossip"].guarantees(3), KEYSPACE_MODES["raft"].guarantees(3)
     assert gossip is not None
     assert raft is not None
     problems = discrepancies(msgspec.structs.replace(measured("gossip"), level="linearizable"), raft)
@@ -91,7 +91,13 @@ def test_paxos_stays_available_when_any_one_node_is_killed(victim: int) -> None:
     """The longest interruption is at most a tenth of the request deadline."""
     for way in FAILURE_MODES:
         seen = run_failover_trial(
-            KINDS["paxos"], named("lan"), victim, way, 0, deadline_ms=DEADLINE_MS, watch_ms=2_000
+            KEYSPACE_MODES["paxos"],
+            topology_named("lan"),
+            victim,
+            way,
+            0,
+            deadline_ms=DEADLINE_MS,
+            watch_ms=2_000,
         )
         assert seen.errors == 0
         assert seen.gap_ms <= DEADLINE_MS / 10
@@ -99,7 +105,9 @@ def test_paxos_stays_available_when_any_one_node_is_killed(victim: int) -> None:
 
 def test_raft_failover_is_slower_for_machine_failure_than_process_crash() -> None:
     hits = [
-        run_failover_trial(KINDS["raft"], named("lan"), 1, way, 0, deadline_ms=DEADLINE_MS, watch_ms=2_000)
+        run_failover_trial(
+            KEYSPACE_MODES["raft"], topology_named("lan"), 1, way, 0, deadline_ms=DEADLINE_MS, watch_ms=2_000
+        )
         for way in FAILURE_MODES
     ]
     gaps = {gap.way: gap.worst_ms for gap in summarise_failovers(hits)}

@@ -10,7 +10,7 @@ import hiredis
 import msgspec
 from tests.support.memory_cluster import Cluster
 
-from comity.backup.archive import Archive, newest
+from comity.backup.archive import Archive, newest_recovery_point
 from comity.backup.capture import BackupCapture
 from comity.backup.errors import TargetError
 from comity.backup.format import WHOLE, Pack, Packer, PackName
@@ -74,7 +74,7 @@ class BackupHarness:
         self._draw = random.Random(1)
         self.shelf = MemoryTarget()
         self.archive = Archive(self.shelf, key)
-        self.archive.claim("cluster")
+        self.archive.claim_for_cluster("cluster")
         self.do("CONFIG", "SET", SESSION_ID_SETTING, "run")
         cluster.run(100)
         self.taker = BackupCapture(self, list(map(str, cluster.hosts)), Packer("run", self._write), Progress)
@@ -121,18 +121,18 @@ class BackupHarness:
         self.cluster.run(110)
         taken = self.taker.capture() and not self.taker.last_error
         for _ in range(50):
-            self.taker.step()
+            self.taker.fetch_snapshot_piece()
         return taken
 
     def moment(self) -> PackName:
         """Capture until there is a new complete recovery point, and return its name."""
         assert any(self.once() for _ in range(60)), self.taker.last_error
-        name = newest(self.archive.listing(), NEVER, WHOLE)
+        name = newest_recovery_point(self.archive.list_packs(), NEVER, WHOLE)
         assert name is not None
         return name
 
     def image(self, name: PackName) -> Image:
-        return replay(self.archive, self.archive.listing(), name, MemoryEngine())
+        return replay(self.archive, self.archive.list_packs(), name, MemoryEngine())
 
 
 def image_contents(image: Image) -> dict[bytes, Any]:

@@ -13,14 +13,17 @@ from comity.node import HostConfig, NodeLimits
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.protocols.byzantine.charter import Charter, Replica, write_charters
 from comity.protocols.byzantine.client import BftClient
-from comity.protocols.byzantine.signatures import key_of
-from comity.simulator.byzantine.charters import SMALL, secret_of
+from comity.protocols.byzantine.signatures import public_key_of
+from comity.simulator.byzantine.charters import SMALL_LOG_OPTIONS, signing_key_of
 
-OPERATOR, CLIENT = secret_of("operator"), secret_of("client")
+OPERATOR, CLIENT = signing_key_of("operator"), signing_key_of("client")
 
 
 def replicas(*nodes: int, open_: bool = False) -> dict[int, Replica]:
-    return {node: Replica(key_of(secret_of(node)), f"host{node}:1", f"host{node}:2", open_) for node in nodes}
+    return {
+        node: Replica(public_key_of(signing_key_of(node)), f"host{node}:1", f"host{node}:2", open_)
+        for node in nodes
+    }
 
 
 class ByzantineCluster(Cluster):
@@ -30,10 +33,10 @@ class ByzantineCluster(Cluster):
         first = Charter(
             name="vault",
             identity=bytes(32),
-            operator=key_of(OPERATOR),
+            operator=public_key_of(OPERATOR),
             replicas=replicas(1, 2, 3, 4, open_=open_),
-            clients={"app": key_of(CLIENT)},
-            options=SMALL,
+            clients={"app": public_key_of(CLIENT)},
+            options=SMALL_LOG_OPTIONS,
         )
         self.versions = [first.signed(OPERATOR)]
         self.charters_only = False
@@ -41,11 +44,11 @@ class ByzantineCluster(Cluster):
         super().__init__(count, bounds=NodeLimits(log_bytes=16 << 10, segment_bytes=8 << 10), **more)
 
     def configured(self, config: HostConfig) -> HostConfig:
-        charters, key = (write_charters(self.versions),), secret_of(config.node)
+        charters, key = (write_charters(self.versions),), signing_key_of(config.node)
         return replace(config, charters=charters, signing_key=key, charters_only=self.charters_only)
 
     def log(self, node: int) -> ByzantineReplica:
-        return self.hosts[node].chartered[0]
+        return self.hosts[node].byzantine_replicas[0]
 
     def session(self, name: bytes, secret: bytes = CLIENT) -> BftClient:
         return BftClient(self.versions[-1], secret, name)

@@ -93,8 +93,8 @@ class Cluster:
         host.start()
         for peer in self.hosts:
             if peer != node:
-                host.peers.read[peer] = self.hosts[peer].config.formats
-                self.hosts[peer].peers.read[node] = self.formats
+                host.peers.formats_by_node[peer] = self.hosts[peer].config.formats
+                self.hosts[peer].peers.formats_by_node[node] = self.formats
                 host.peers.link_up(peer)
                 self.hosts[peer].peers.link_up(node)
         self.turn(node)
@@ -157,7 +157,7 @@ class Cluster:
             for peer, envelopes in turn.frames:
                 if peer in self.hosts and (at, peer) not in self.cut:
                     self.hosts[peer].set_time(self.now_ns, self.wall_ms)
-                    self.hosts[peer].peer_input.frame(at, envelopes)
+                    self.hosts[peer].peer_input.on_frame(at, envelopes)
                     pending.append(peer)
 
     def call_backend(self, node: int, call: EngineCall) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from comity.simulator.byzantine.faulty_node import LIES
+from comity.simulator.byzantine.faulty_node import MISBEHAVIORS
 from comity.simulator.campaign import Plan, cores, run_seed
 from comity.workers import spread
 
@@ -29,9 +29,13 @@ def cell(key: Cell) -> tuple[Cell, str]:
 
 def main() -> None:
     """Replace the page's table of results."""
-    cells = dict(spread(cell, [(*row, lie) for row in ROWS for lie in LIES], jobs=cores(), backend="loky"))
-    rows = [["Mode", "Byzantine nodes", *LIES], ["---"] * (2 + len(LIES))]
-    rows += [[f"`{kind}`", str(liars), *[cells[kind, liars, lie] for lie in LIES]] for kind, liars in ROWS]
+    cells = dict(
+        spread(cell, [(*row, lie) for row in ROWS for lie in MISBEHAVIORS], jobs=cores(), backend="loky")
+    )
+    rows = [["Mode", "Byzantine nodes", *MISBEHAVIORS], ["---"] * (2 + len(MISBEHAVIORS))]
+    rows += [
+        [f"`{kind}`", str(liars), *[cells[kind, liars, lie] for lie in MISBEHAVIORS]] for kind, liars in ROWS
+    ]
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
     PAGE.write_text(re.sub(r"(?m)^\| Mode \|.*\n(\|.*\n)+", table, PAGE.read_text(), count=1))
 

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from comity.measure.balancers import compare
+from comity.measure.balancers import compare_balancers
 from comity.measure.campaign import measure_all, measure_failovers
 from comity.measure.charts import balancing, failover, pacelc
 from comity.measure.failover import FailoverSummary
-from comity.measure.keyspaces import KINDS, Plan
+from comity.measure.keyspaces import KEYSPACE_MODES, Plan
 from comity.measure.results import Measurement, discrepancies
 from comity.simulator.campaign import cores
-from comity.simulator.runtime.topologies import named
+from comity.simulator.runtime.topologies import topology_named
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 IMAGES = DOCS / "images"
@@ -26,8 +26,8 @@ DEADLINE_MS = 5_000
 
 def pacelc_chart() -> str:
     """Write the PACELC chart and return its table. Exit if a measurement contradicts a declared guarantee."""
-    topology = named("three-regions")
-    plans = [Plan(kind=kind, topology=topology) for kind in KINDS.values()]
+    topology = topology_named("three-regions")
+    plans = [Plan(kind=kind, topology=topology) for kind in KEYSPACE_MODES.values()]
     measured = [each for each in measure_all(plans, SEEDS, jobs=cores()) if each is not None]
     promises = {plan.kind.name: plan.kind.guarantees(plan.replicas) for plan in plans}
     declared = {name: promise for name, promise in promises.items() if promise is not None}
@@ -61,9 +61,9 @@ def _row(each: Measurement) -> str:
 
 def gap_chart() -> str:
     """Write the failover chart and return its table."""
-    topology = named("lan")
+    topology = topology_named("lan")
     gaps: list[FailoverSummary] = []
-    kinds = list(KINDS.values())
+    kinds = list(KEYSPACE_MODES.values())
     for each in measure_failovers(kinds, topology, GAP_SEEDS, deadline_ms=DEADLINE_MS, jobs=cores()):
         if isinstance(each, list):
             gaps = each
@@ -77,7 +77,7 @@ def gap_chart() -> str:
 
 def balancing_chart() -> None:
     """Write the load balancing chart."""
-    (IMAGES / "balancing.svg").write_text(balancing(*compare(lambda: None, cores())))
+    (IMAGES / "balancing.svg").write_text(balancing(*compare_balancers(lambda: None, cores())))
 
 
 def put(page: str, name: str, table: str) -> str:

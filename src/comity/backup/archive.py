@@ -30,7 +30,7 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd
 
-LABEL = "label"
+LABEL_OBJECT_NAME = "label"
 PLAIN, ENCRYPTED = b"comity back-up 1 plain", b"comity back-up 1 sealed"
 CHECKSUM_BYTES = 16
 MAX_BODY_BYTES = 1 << 30
@@ -38,7 +38,7 @@ MAX_BODY_BYTES = 1 << 30
 segment may end with the largest log entry or value that a node accepts.
 """
 PREFETCH_PACKS = 8
-GAP_MS = 5000
+RECOVERY_POINT_GAP_MS = 5000
 """Recovery points that are at least this far apart are reported as having a gap between them."""
 
 T = TypeVar("T")
@@ -106,26 +106,26 @@ class Archive:
         except (zstd.ZstdError, msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise DamageError(f"{place} cannot be read: {error}") from None
 
-    def claim(self, cluster: str) -> None:
+    def claim_for_cluster(self, cluster: str) -> None:
         """Label the target as this cluster's backup. Fails if it belongs to another cluster."""
-        if self._read(LABEL, str) not in (None, cluster):
+        if self._read(LABEL_OBJECT_NAME, str) not in (None, cluster):
             raise BackupError(
                 f"{self.url} holds the backup of another cluster (a restored cluster counts as a new "
                 "one); choose a different target"
             )
-        self.target.put(LABEL, self.encode(LABEL, cluster))
+        self.target.put(LABEL_OBJECT_NAME, self.encode(LABEL_OBJECT_NAME, cluster))
 
-    def listing(self) -> dict[PackName, int]:
+    def list_packs(self) -> dict[PackName, int]:
         """Return the size in bytes of each backup segment (pack) by name, ordered by backup run and segment
         number. Raise `BackupError` if the target holds no backup.
         """
-        label = self._read(LABEL, str)
+        label = self._read(LABEL_OBJECT_NAME, str)
         found = {name: size for text, size in self.target.sizes().items() if (name := parse_pack_name(text))}
         if label is None and not found:
             raise BackupError(f"no backup found at {self.url}; start one with `comity backup start`")
         return dict(sorted(found.items()))
 
-    def pack(self, name: PackName) -> Pack:
+    def read_pack(self, name: PackName) -> Pack:
         """Fetch and decode one backup segment (pack). Fail if it is missing or has an unsupported format."""
         pack = self._read(str(name), Pack)
         if pack is None:
@@ -134,17 +134,17 @@ class Archive:
             raise BackupError(rejection)
         return pack
 
-    def packs(self, names: Sequence[PackName]) -> Iterator[Pack]:
+    def read_packs(self, names: Sequence[PackName]) -> Iterator[Pack]:
         """Yield the named backup segments (packs) in order, prefetching several in parallel."""
         with ThreadPoolExecutor(PREFETCH_PACKS) as pool:
             coming: deque[Future[Pack]] = deque()
             for name in names:
-                coming.append(pool.submit(self.pack, name))
+                coming.append(pool.submit(self.read_pack, name))
                 if len(coming) >= PREFETCH_PACKS:
                     yield coming.popleft().result()
             yield from (each.result() for each in coming)
 
-    def check(self, names: Sequence[PackName], advance: Callable[[int, int], None]) -> None:
+    def verify_packs(self, names: Sequence[PackName], advance: Callable[[int, int], None]) -> None:
         """Read every listed backup segment (pack), and fail if one is corrupt or their numbering has a gap.
 
         `advance` is called with the number of segments read and the total.
@@ -152,7 +152,7 @@ class Archive:
         for before, name in pairwise(names):
             if before.run == name.run and before.number + 1 != name.number:
                 raise DamageError(f"{self.url}/{name.run}-{before.number + 1:010d}-* is missing")
-        for done, _ in enumerate(self.packs(names), 1):
+        for done, _ in enumerate(self.read_packs(names), 1):
             advance(done, len(names))
 
     def packs_needed(self, names: Iterable[PackName], moment: PackName, first: int) -> list[PackName]:
@@ -171,7 +171,7 @@ class Archive:
         return [*(known[number] for number in range(first, moment.number)), moment]
 
 
-def newest(names: Iterable[PackName], at_ms: int, *kinds: str) -> PackName | None:
+def newest_recovery_point(names: Iterable[PackName], at_ms: int, *kinds: str) -> PackName | None:
     """Return the name of the backup segment with the latest recovery point at or before `at_ms`, or None.
     `kinds` selects complete (`WHOLE`) or incomplete (`PARTIAL`) recovery points.
     """
@@ -190,16 +190,16 @@ def restorable_spans(names: Iterable[PackName]) -> list[tuple[int, int]]:
             unbroken = name.number
         last = name.run, name.number
         if name.kind == WHOLE and name.first >= unbroken:
-            near = found and 0 <= name.at_ms - found[-1][1] < GAP_MS
+            near = found and 0 <= name.at_ms - found[-1][1] < RECOVERY_POINT_GAP_MS
             found.append((found.pop()[0] if near else name.at_ms, name.at_ms))
     return found
 
 
-def expired(names: Sequence[PackName], horizon_ms: int, run: str) -> list[PackName]:
+def expired_packs(names: Sequence[PackName], horizon_ms: int, run: str) -> list[PackName]:
     """Return the backup segments that can be deleted, because a restore to any time from `horizon_ms` on does
     not need them. `run` is the ID of the current run of the backup process.
     """
-    oldest = newest(names, horizon_ms, WHOLE)
+    oldest = newest_recovery_point(names, horizon_ms, WHOLE)
     firsts: dict[str, int] = {}
     for name in names:
         if name == oldest or (name.kind != DATA and (name.at_ms > horizon_ms or oldest is None)):

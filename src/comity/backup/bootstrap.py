@@ -39,8 +39,8 @@ from comity.store import layout
 from comity.store.commands.migration import as_element_commands, copy_commands
 from comity.store.meta import EMPTY, encode_meta
 
-SKIPPED_GROUPS = 1 << 20
-INDEXES_PER_S = 1 << 12
+SKIPPED_GROUP_IDS = 1 << 20
+MAX_LOG_ENTRIES_PER_S = 1 << 12
 """An upper bound on a log's average growth, in entries per second. A restored log starts at this rate times
 the Unix time, so its indexes are above those of every older log.
 """
@@ -58,12 +58,12 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
     placed = {
         name: each
         for name, each in old.shard_maps().items()
-        if image.adopt_external or name not in image.external
+        if image.adopt_external or name not in image.external_keyspaces
     }
     used = {number for shards in placed.values() for number in shards.groups}
     shift = (
         old.numbers
-        + SKIPPED_GROUPS
+        + SKIPPED_GROUP_IDS
         - (min(used - {0}, default=definition.FIRST_GROUP_ID) - definition.FIRST_GROUP_ID)
     )
     groups = {
@@ -81,7 +81,7 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
     }
     catalogue = Catalogue(
         version=version,
-        numbers=old.numbers + (shift if groups else SKIPPED_GROUPS),
+        numbers=old.numbers + (shift if groups else SKIPPED_GROUP_IDS),
         keyspaces=groups,
         cluster_key=secrets.token_hex(32),
         format=SUPPORTED.newest,
@@ -131,9 +131,9 @@ async def _bootstrap(
     try:
         driver = await node.open(listen=False)
         await node.wait_until_ready()
-        counts, total = dict.fromkeys(image.shard_maps, 0), sum(map(image.count, image.shard_maps))
+        counts, total = dict.fromkeys(image.shard_maps, 0), sum(map(image.count_keys, image.shard_maps))
         for name in image.shard_maps:
-            for keys, commands in _batches(image, name):
+            for keys, commands in _restore_batches(image, name):
                 await _load_batch(driver, driver.host.router.route_key(commands[0][1]), commands)
                 counts[name] += keys
                 advance(sum(counts.values()), total)
@@ -146,7 +146,7 @@ async def _bootstrap(
 def _write_initial_state(node: Node, image: Image, record: list[Line]) -> None:
     """Write the metadata group's initial state, the cluster key and the first audit records."""
     host, control = node.open_offline(), image.machines[0]
-    index = max(int(time.time()) * INDEXES_PER_S, control.applied + (1 << 32))
+    index = max(int(time.time()) * MAX_LOG_ENTRIES_PER_S, control.applied + (1 << 32))
     catalogue = with_decision(
         restored_catalogue(image, node.settings.node, index), record[0].at_ms, record[0].what
     )
@@ -168,7 +168,7 @@ def _write_initial_state(node: Node, image: Image, record: list[Line]) -> None:
     audit.close()
 
 
-def _batches(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[bytes]]]]:
+def _restore_batches(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[bytes]]]]:
     """Yield batches of the commands that recreate a keyspace's keys, as (number of keys, commands). All
     commands of a batch go to the same replication group.
     """
@@ -202,7 +202,7 @@ async def _load_batch(driver: AsyncioDriver, group: GroupHandle, commands: list[
 
     refusal = driver.deliver(submit, group, commands, on_replies, new_session(group.context))
     while not (refusal or answered.is_set()):
-        refusal = (driver.fatal or driver.host.disk.reason).encode()
+        refusal = (driver.fatal or driver.host.disk.write_rejection_reason).encode()
         with suppress(TimeoutError):
             await asyncio.wait_for(answered.wait(), 1.0)
     if refusal := refusal or next((reply for reply in replies if reply[:1] == b"-"), b""):

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection
 
 from comity.backup.format import GroupManifest, Packer, RestorePoint
-from comity.backup.gaps import cut_off_replicas, warning_for
+from comity.backup.gaps import cut_off_replicas, missed_writes_warning
 from comity.backup.keyed_copy import RegisterCopy
 from comity.backup.log_copy import LogCopy, barrier_position
 from comity.backup.node_client import Nodes, same_request
@@ -32,14 +32,14 @@ BARRIER_TIMEOUT_S = 0.035
 """How long the backup waits for nodes to confirm that they have paused writes. Slower nodes are left out of
 the recovery point. A paused node resumes by itself after 50 ms.
 """
-PAUSE_S, MAX_PAUSES = 0.01, 50
+COMMIT_POLL_PAUSE_S, MAX_COMMIT_POLL_PAUSES = 0.01, 50
 """The pause between polls for entries that are not committed yet, and the maximum number of pauses."""
 KEYED_COPY_TIMEOUT_S = 2.0
-PARTIAL_AFTER_S = 3.0
+PARTIAL_POINT_AFTER_S = 3.0
 """After this long without a complete recovery point, partial recovery points are stored too. In those, the
 copy of some replication group is missing or out of date.
 """
-MAX_SAMPLES = 4
+MAX_DIGEST_SAMPLES = 4
 
 
 class BackupCapture:
@@ -53,27 +53,27 @@ class BackupCapture:
         self, nodes: Nodes, seeds: Collection[str], packer: Packer, progress: Callable[[], Progress]
     ) -> None:
         self.nodes, self.seeds, self.packer, self.progress = nodes, seeds, packer, progress
-        self.dismissed = False
+        self.run_cancelled = False
         """Whether the nodes that last responded are configured for another backup run, or for none."""
         self.last_error = ""
         """Why the last recovery point was incomplete."""
         self.warning = ""
         """Why the last recovery point may miss acknowledged writes of a leaderless keyspace."""
         self._last_complete_s = nodes.now_s()
-        self._next_version = 0
+        self._next_catalogue_version = 0
         """A node includes its list of replication groups in a reply only if its catalogue has at least this
         version.
         """
         self._addresses: dict[int, str] = {}
         self._node_by_address: dict[str, int] = {}
         self._groups: dict[int, Group] = {}
-        self._logs: dict[int, LogCopy] = {}
-        self._registers: dict[int, RegisterCopy] = {}
+        self._log_copies: dict[int, LogCopy] = {}
+        self._leaderless_copies: dict[int, RegisterCopy] = {}
         self._snapshotting_copy: LogCopy | RegisterCopy | None = None
 
     @property
     def _copies(self) -> dict[int, LogCopy | RegisterCopy]:
-        return {**self._logs, **self._registers}
+        return {**self._log_copies, **self._leaderless_copies}
 
     def poll_nodes(self) -> dict[str, Greeting]:
         """Send the backup's progress to all nodes.
@@ -85,14 +85,14 @@ class BackupCapture:
             *seeded.values(),
             *(at for node, at in self._addresses.items() if at and node not in seeded),
         }
-        fetched = {number: log.position[1] for number, log in self._logs.items()}
-        request = GetCatalogue(self.packer.run, self._next_version, fetched, self.progress())
+        fetched = {number: log.position[1] for number, log in self._log_copies.items()}
+        request = GetCatalogue(self.packer.run, self._next_catalogue_version, fetched, self.progress())
         greetings: dict[str, Greeting] = self.nodes.request(
             same_request(self.nodes.connect_to(addresses), request), Greeting, POLL_TIMEOUT_S
         )
         self._node_by_address |= {at: each.node for at, each in greetings.items()}
         ours = {at: each for at, each in greetings.items() if each.run == self.packer.run}
-        self.dismissed = not ours if greetings else self.dismissed
+        self.run_cancelled = not ours if greetings else self.run_cancelled
         return ours
 
     def _update_groups(self, greetings: Collection[Greeting]) -> None:
@@ -105,14 +105,14 @@ class BackupCapture:
             return
         known = [self._groups, *(each.groups or {} for each in greetings)]  # Not every node has each charter.
         fixed = {number: group for groups in known for number, group in groups.items() if group.fixed}
-        self._next_version, self._groups = newest.version + 1, fixed | newest.groups
-        self._logs = {
-            number: self._logs.get(number) or LogCopy(number, self.nodes, self.packer)
+        self._next_catalogue_version, self._groups = newest.version + 1, fixed | newest.groups
+        self._log_copies = {
+            number: self._log_copies.get(number) or LogCopy(number, self.nodes, self.packer)
             for number, group in self._groups.items()
             if not group.holders
         }
-        self._registers = {
-            number: self._registers.get(number) or RegisterCopy(number, self.nodes, self.packer)
+        self._leaderless_copies = {
+            number: self._leaderless_copies.get(number) or RegisterCopy(number, self.nodes, self.packer)
             for number, group in self._groups.items()
             if group.holders
         }
@@ -122,35 +122,37 @@ class BackupCapture:
         nodes, present = self.nodes, self.poll_nodes()
         if not present:
             self.last_error = f"no node is available ({nodes.last_error})"
-            return nodes.now_s() > self._last_complete_s + PARTIAL_AFTER_S
+            return nodes.now_s() > self._last_complete_s + PARTIAL_POINT_AFTER_S
         self._update_groups(present.values())
         since_ms = nodes.wall_ms()
-        positions = self._barrier(present)
+        positions = self._positions_at_barrier(present)
         cut_ms = nodes.wall_ms() + 1
-        for number, log in self._logs.items():
+        for number, log in self._log_copies.items():
             of_group = {at: positions[number] for at, positions in positions.items() if number in positions}
             by_node = {present[at].node: log_position for at, log_position in of_group.items()}
             log.set_target(
-                barrier_position(self._groups[number], by_node, alone=len(self._logs) == 1), of_group
+                barrier_position(self._groups[number], by_node, alone=len(self._log_copies) == 1), of_group
             )
         until_s = nodes.now_s() + KEYED_COPY_TIMEOUT_S
         places = {each.node: at for at, each in present.items()}
         cut_off: dict[int, tuple[int, ...]] = {}
-        for number, copy in self._registers.items():
+        for number, copy in self._leaderless_copies.items():
             group = self._groups[number]
-            copy.follow(group, [places[node] for node in group.nodes if node in places], until_s)
-            cut_off[number] = cut_off_replicas(group, [present[at] for at in copy.answered])
-        at_ms = nodes.wall_ms() + 1 if self._registers else cut_ms
-        self._fetch()
+            copy.copy_changed_keys(group, [places[node] for node in group.nodes if node in places], until_s)
+            cut_off[number] = cut_off_replicas(group, [present[at] for at in copy.responding_replicas])
+        at_ms = nodes.wall_ms() + 1 if self._leaderless_copies else cut_ms
+        self._fetch_log_entries()
         # A restarted node may have reused an index for another entry, and a new group may have keys.
         after = self.poll_nodes()
         lives = all(at in after and after[at].incarnation == present[at].incarnation for at in positions)
         # A partitioned node may still list groups that were deleted.
         recent = [
-            positions.get(at, {}) for at, each in after.items() if each.version + 1 >= self._next_version
+            positions.get(at, {})
+            for at, each in after.items()
+            if each.version + 1 >= self._next_catalogue_version
         ]
-        if unknown := any(positions.keys() - self._logs.keys() for positions in recent):
-            self._next_version -= 1
+        if unknown := any(positions.keys() - self._log_copies.keys() for positions in recent):
+            self._next_catalogue_version -= 1
         if unknown or not (positions and lives):
             self.last_error = "nodes are responding too slowly, or keyspaces are being created or dropped"
             return False
@@ -164,28 +166,30 @@ class BackupCapture:
         }
         return self._store_recovery_point(RestorePoint(since_ms, cut_ms, at_ms, shares))
 
-    def _barrier(self, present: Collection[str]) -> dict[str, dict[int, LogPosition]]:
+    def _positions_at_barrier(self, present: Collection[str]) -> dict[str, dict[int, LogPosition]]:
         """Briefly pause writes on the nodes, and return the end of each log by node address and group ID.
 
         Nodes that do not confirm the pause in time are left out. A cluster with a single log is not paused.
         """
         held = dict.fromkeys(present, True)
-        if len(self._logs) > 1:
+        if len(self._log_copies) > 1:
             held = self.nodes.request(same_request(present, PauseWrites()), bool, BARRIER_TIMEOUT_S)
         replies = self.nodes.request(
             same_request(present, ResumeWrites()), dict[int, LogPosition], POLL_TIMEOUT_S
         )
         return {at: log_positions for at, log_positions in replies.items() if held.get(at)}
 
-    def _fetch(self) -> None:
+    def _fetch_log_entries(self) -> None:
         """Fetch every log up to its target position, pausing only briefly for uncommitted entries."""
         sampled = pauses = 0
-        for log in self._logs.values():
-            sampled += sampled < MAX_SAMPLES and log.sample()
-        while pauses < MAX_PAUSES and (behind := [log for log in self._logs.values() if log.behind]):
+        for log in self._log_copies.values():
+            sampled += sampled < MAX_DIGEST_SAMPLES and log.sample_digest()
+        while pauses < MAX_COMMIT_POLL_PAUSES and (
+            behind := [log for log in self._log_copies.values() if log.has_entries_to_fetch]
+        ):
             wanted: dict[str, dict[int, tuple[Position, int]]] = defaultdict(dict)
             for log in behind:
-                wanted[log.sources[0]][log.number] = log.position, log.goal[1]
+                wanted[log.sources[0]][log.number] = log.position, log.target_position[1]
             fetched: dict[str, Fetched] = self.nodes.request(
                 {at: Fetch(each) for at, each in wanted.items()}, Fetched
             )
@@ -196,8 +200,8 @@ class BackupCapture:
                 pauses += 1
                 for log in behind:  # Followers learn the commit index late, so try another replica.
                     log.sources.append(log.sources.pop(0))
-                self.nodes.sleep(PAUSE_S)
-        for log in self._logs.values():
+                self.nodes.sleep(COMMIT_POLL_PAUSE_S)
+        for log in self._log_copies.values():
             log.on_fetch_timeout()
 
     def _store_recovery_point(self, moment: RestorePoint) -> bool:
@@ -211,11 +215,15 @@ class BackupCapture:
         copying = any(copy.base is None and copy.snapshot_pending for copy in self._copies.values())
         why = "snapshots are in progress" if copying else "too few nodes respond in time"
         self.last_error = f"{why}: keyspace {', '.join(behind[:10])}" if behind else ""
-        if behind and (now_s < self._last_complete_s + PARTIAL_AFTER_S or moment.groups[0].base is None):
+        if behind and (
+            now_s < self._last_complete_s + PARTIAL_POINT_AFTER_S or moment.groups[0].base is None
+        ):
             return False
-        starts = [copy.base or copy.snapshot for copy in self._copies.values()]
-        self.packer.end_with(moment, min(start.first for start in starts if start is not None))
-        self.warning = warning_for(moment.groups.values())
+        first_packs = [copy.base.first for copy in self._copies.values() if copy.base] + [
+            copy.snapshot.first_pack for copy in self._copies.values() if copy.snapshot and not copy.base
+        ]
+        self.packer.end_with_recovery_point(moment, min(first_packs))
+        self.warning = missed_writes_warning(moment.groups.values())
         if not behind:
             self._last_complete_s = now_s
         return True
@@ -225,7 +233,7 @@ class BackupCapture:
         for copy in self._copies.values():
             copy.request_snapshot()
 
-    def step(self) -> int | None:
+    def fetch_snapshot_piece(self) -> int | None:
         """Fetch the next piece of a snapshot. Return its size in bytes, or None if no snapshot is pending."""
         copy = self._snapshotting_copy
         if copy is None or not copy.snapshot_pending or copy.number not in self._groups:
@@ -235,6 +243,11 @@ class BackupCapture:
             )
         # A node serves one log snapshot at a time, but can scan leaderless keyspaces alongside it.
         copy = next(
-            (each for each in self._registers.values() if each.base is None and each.snapshot_pending), copy
+            (
+                each
+                for each in self._leaderless_copies.values()
+                if each.base is None and each.snapshot_pending
+            ),
+            copy,
         )
         return None if copy is None else copy.step()

@@ -148,29 +148,29 @@ class Packer:
     def __init__(self, run: str, write: Callable[[PackName, Pack], None]) -> None:
         self.run = run
         self._write = write
-        self._number = 1
-        self._size = 0
+        self._pack_number = 1
+        self._pack_bytes = 0
         self.pieces: list[AnyPiece] = []
 
     def add(self, piece: AnyPiece, size: int) -> None:
         """Add a record of about `size` bytes, and finish the pack if it is full."""
         self.pieces.append(piece)
-        self._size += size
-        if self._size >= PACK_BYTES:
+        self._pack_bytes += size
+        if self._pack_bytes >= PACK_BYTES:
             self.start_pack()
 
     def start_pack(self) -> int:
         """Finish the current pack unless it is empty, and return the number of the next."""
         if self.pieces:
-            self._close(PackName(self.run, self._number, 0, 0, DATA), None)
-        return self._number
+            self._finish_pack(PackName(self.run, self._pack_number, 0, 0, DATA), None)
+        return self._pack_number
 
-    def end_with(self, moment: RestorePoint, first: int) -> None:
+    def end_with_recovery_point(self, moment: RestorePoint, first: int) -> None:
         """Finish the current pack with a recovery point. `first` is the oldest pack that is still needed."""
         kind = WHOLE if all(share.exact for share in moment.groups.values()) else PARTIAL
-        self._close(PackName(self.run, self._number, first, moment.at_ms, kind), moment)
+        self._finish_pack(PackName(self.run, self._pack_number, first, moment.at_ms, kind), moment)
 
-    def _close(self, name: PackName, moment: RestorePoint | None) -> None:
+    def _finish_pack(self, name: PackName, moment: RestorePoint | None) -> None:
         self._write(name, Pack(SUPPORTED.newest, self.pieces, moment))
-        self.pieces, self._size = [], 0
-        self._number += 1
+        self.pieces, self._pack_bytes = [], 0
+        self._pack_number += 1

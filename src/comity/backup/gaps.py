@@ -41,7 +41,7 @@ def cut_off_replicas(group: Group, answered: Collection[Greeting]) -> tuple[int,
     return tuple(sorted(absent))
 
 
-def warning_for(shares: Iterable[GroupManifest]) -> str:
+def missed_writes_warning(shares: Iterable[GroupManifest]) -> str:
     """Return a one-line warning about all keyspaces with unreachable replicas, or "" if there are none."""
     nodes: dict[str, set[int]] = {}
     for share in shares:
@@ -56,7 +56,7 @@ def warning_for(shares: Iterable[GroupManifest]) -> str:
 
 def restore_notes(name: str, shares: Collection[GroupManifest]) -> list[str]:
     """Return the notes that `comity restore` prints about writes that a keyspace may miss."""
-    if warning := warning_for(shares):
+    if warning := missed_writes_warning(shares):
         return [warning]
     if any(reads_may_be_stale(share.group) for share in shares):
         return [f"keyspace {name} may miss acknowledged writes that had not reached every replica yet"]

@@ -10,7 +10,7 @@ from functools import cached_property
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, CatalogueDecoder
 from comity.keyspaces.migrations import METADATA_SHARDS
-from comity.node.groups.log.byzantine import contents_of
+from comity.node.groups.log.byzantine import decode_block_contents
 from comity.node.runtime.backup_messages import Group
 from comity.placement import WHOLE, Shards
 from comity.replica import Committed, EntryKind
@@ -32,7 +32,7 @@ def apply(machine: StateMachine, entry: Committed) -> None:
     if entry.kind != EntryKind.COMMAND:
         machine.advance(entry.index, entry.term)
     elif isinstance(machine, ByzantineStateMachine):
-        machine.apply_block(entry.index, entry.term, *contents_of(entry.payload)[:2])
+        machine.apply_block(entry.index, entry.term, *decode_block_contents(entry.payload)[:2])
     else:
         machine.apply(entry.index, entry.term, entry.payload)
 
@@ -61,8 +61,8 @@ class Image:
 
     groups: dict[int, Group]
     machines: dict[int, StateMachine] = field(default_factory=dict)
-    undecided: int = 0
-    samples: int = 0
+    resolved_transactions: int = 0
+    matched_digests: int = 0
     adopt_external: bool = False
     """Whether a cluster restored from this image takes over the old cluster's data in external backends."""
 
@@ -80,12 +80,14 @@ class Image:
             if number and group.fixed
         }
         held = {
-            name: shards for name, shards in self.catalogue.shard_maps().items() if name not in self.external
+            name: shards
+            for name, shards in self.catalogue.shard_maps().items()
+            if name not in self.external_keyspaces
         }
         return {DEFAULT: METADATA_SHARDS, **held, **fixed}
 
     @cached_property
-    def external(self) -> dict[str, str]:
+    def external_keyspaces(self) -> dict[str, str]:
         """The keyspaces stored in external backends, each with its backend URL."""
         groups = (group for name in self.catalogue.shard_maps() for group in self.catalogue.groups_of(name))
         return {group.keyspace: group.options["url"] for group in groups if group.space}
@@ -94,7 +96,7 @@ class Image:
         """Return the name of the keyspace that a key belonged to."""
         prefix, colon, _ = key.partition(b":")
         name = prefix.decode("utf-8", "surrogateescape")
-        return name if colon and (name in self.shard_maps or name in self.external) else DEFAULT
+        return name if colon and (name in self.shard_maps or name in self.external_keyspaces) else DEFAULT
 
     def resolve_transactions(self) -> None:
         """Resolve in-doubt transactions: commit if all participants prepared or one committed, else abort."""
@@ -102,7 +104,7 @@ class Image:
         votes = {
             name: vote.participants for ledger in txn_tables.values() for name, vote in ledger.votes.items()
         }
-        self.undecided = len(votes)
+        self.resolved_transactions = len(votes)
         for name, participants in votes.items():
             known = [number for number in participants if number in txn_tables]
             voted = [number for number in known if name in txn_tables[number].votes]
@@ -119,13 +121,13 @@ class Image:
             if (machine := self.machines.get(number)) is None:
                 continue
             context = machine.context
-            for place, cell in context.live():
+            for place, cell in context.walk_unexpired():
                 if self.keyspace_of(key := place[HASH_BYTES:]) == keyspace:
                     yield machine, key, cell
                 if context.rows.hot_bytes > context.cache_bytes:
                     context.rotate()
 
-    def count(self, keyspace: str) -> int:
+    def count_keys(self, keyspace: str) -> int:
         """Return the approximate number of keys in a keyspace."""
         machines = (self.machines.get(number) for number in self.shard_maps[keyspace].groups)
         return sum(machine.context.keys for machine in machines if machine is not None)

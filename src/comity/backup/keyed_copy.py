@@ -17,7 +17,7 @@ from comity.replica import LINEARIZABLE
 
 MAX_PENDING_KEYS = 1_000_000
 MAX_RECENT_KEYS = MAX_PENDING_KEYS // 4
-RECENT_S = 10.0
+RECENT_CHANGE_WINDOW_S = 10.0
 """How long a changed key is remembered for reading again. A write that one replica has reported may reach its
 quorum this much later: twice the request deadline.
 """
@@ -33,7 +33,7 @@ class FullScan:
     None at the end.
     """
 
-    first: int
+    first_pack: int
     position: bytes | None = bytes(8)
 
 
@@ -56,11 +56,11 @@ class RegisterCopy:
         self._replicas: list[str] = []
         self._required_responses = 1
         """The number of replicas that must respond to include a majority of every key's replicas."""
-        self._lost_changes: set[str] = set()
+        self._replicas_with_lost_changes: set[str] = set()
         """Replicas that have lost their list of changed keys since enough replicas last responded."""
-        self._reader = ""
+        self._read_address = ""
         self._pending_keys: dict[bytes, None] = {}
-        self.answered: set[str] = set()
+        self.responding_replicas: set[str] = set()
         """The replicas that responded to the last poll for changed keys."""
         self._replicas_with_full_changes: set[str] = set()
         """The responding replicas whose list of changed keys was complete."""
@@ -69,7 +69,7 @@ class RegisterCopy:
         self._recent_changed_keys: deque[tuple[float, set[bytes]]] = deque()
         """The time and the changed keys of each recent poll."""
 
-    def follow(self, group: Group, replicas: Sequence[str], until_s: float) -> None:
+    def copy_changed_keys(self, group: Group, replicas: Sequence[str], until_s: float) -> None:
         """Poll the replicas for changed keys, and add their values to the backup until the time `until_s`.
 
         `replicas` has the replicas' addresses, longest-serving first.
@@ -78,29 +78,36 @@ class RegisterCopy:
         changed_keys = self.nodes.request(
             {at: Changed(self.number, self._poll_counts[at]) for at in replicas}, list[bytes] | None
         )
-        self._lost_changes.update(at for at, keys in changed_keys.items() if keys is None)
-        known = changed_keys.keys() - self._lost_changes
-        self.answered = set(changed_keys)
+        self._replicas_with_lost_changes.update(at for at, keys in changed_keys.items() if keys is None)
+        known = changed_keys.keys() - self._replicas_with_lost_changes
+        self.responding_replicas = set(changed_keys)
         self._queue_keys(
             {key for keys in changed_keys.values() for key in keys or ()}, known, len(group.nodes)
         )
         self._required_responses = len(group.nodes) - (min(group.holders, len(group.nodes)) - 1) // 2
         self._replicas = list(changed_keys) if len(changed_keys) >= self._required_responses else []
         if self._replicas:
-            self._lost_changes.clear()
+            self._replicas_with_lost_changes.clear()
         if (self._replicas and len(known) < self._required_responses) or len(
             self._pending_keys
         ) > MAX_PENDING_KEYS:
             self.base, self.snapshot, self._pending_keys = None, FullScan(self.packer.start_pack()), {}
-        if changed_keys and (self._reader not in changed_keys or len(known) < len(changed_keys)):
-            self._reader = self._reader if self._reader in changed_keys else next(iter(changed_keys))
+        if changed_keys and (self._read_address not in changed_keys or len(known) < len(changed_keys)):
+            self._read_address = (
+                self._read_address if self._read_address in changed_keys else next(iter(changed_keys))
+            )
             # Earlier reads may have been stale, or completed by a replica that has lost its list of changes.
             if group.level != LINEARIZABLE or len(known) < len(changed_keys):
                 self.snapshot = FullScan(self.packer.start_pack())
-        while self._replicas and self._pending_keys and self._read() and self.nodes.now_s() < until_s:
+        while (
+            self._replicas
+            and self._pending_keys
+            and self._copy_pending_keys()
+            and self.nodes.now_s() < until_s
+        ):
             pass
         if self.snapshot is not None and self.snapshot.position is None and not self._pending_keys:
-            self.base, self.snapshot = Base(self.snapshot.first), None
+            self.base, self.snapshot = Base(self.snapshot.first_pack), None
         self.exact = self.base is not None and bool(self._replicas) and not self._pending_keys
 
     def _queue_keys(self, reported: set[bytes], known: set[str], replica_count: int) -> None:
@@ -122,19 +129,20 @@ class RegisterCopy:
         if reported:
             recent.append((now_s, reported))
         while recent and (
-            recent[0][0] < now_s - RECENT_S or sum(len(keys) for _, keys in recent) > MAX_RECENT_KEYS
+            recent[0][0] < now_s - RECENT_CHANGE_WINDOW_S
+            or sum(len(keys) for _, keys in recent) > MAX_RECENT_KEYS
         ):
             recent.popleft()
 
-    def _read(self) -> int:
+    def _copy_pending_keys(self) -> int:
         """Read a batch of queued keys through one replica and add their values to the backup. Return the cost
         in bytes for rate limiting, or 0 after a failure, which switches to another replica.
         """
         request = Read(self.number, list(islice(self._pending_keys, MAX_KEYS)))
-        values: Values = self.nodes.request({self._reader: request}, Values).get(self._reader, {})
+        values: Values = self.nodes.request({self._read_address: request}, Values).get(self._read_address, {})
         if not values:
-            others = [at for at in self._replicas if at < self._reader]
-            self._reader, self._replicas = max(others or self._replicas), []
+            others = [at for at in self._replicas if at < self._read_address]
+            self._read_address, self._replicas = max(others or self._replicas), []
             return 0
         size = sum([len(word) for commands in values.values() for args in commands for word in args])
         self.packer.add(KeyedValues(self.number, values), size)
@@ -154,7 +162,7 @@ class RegisterCopy:
     def step(self) -> int:
         """Continue the scan of all keys. Return the cost of this step for rate limiting, in bytes."""
         if self._pending_keys:
-            return self._read()
+            return self._copy_pending_keys()
         assert self.snapshot is not None
         request = ScanKeys(self.number, self.snapshot.position or bytes(8))
         pages: list[KeyPage] = list(

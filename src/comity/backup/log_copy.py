@@ -11,7 +11,7 @@ from comity.node.runtime.backup_messages import Group, LogPosition, Position, Re
 from comity.replica import Committed
 from comity.store.snapshots import SnapshotChunkData
 
-START = (0, 0)
+EMPTY_LOG_POSITION = (0, 0)
 SAMPLE_INTERVAL_S = 10.0
 STALL_TIMEOUT_S = 5.0
 
@@ -41,15 +41,15 @@ class SnapshotInProgress:
     that includes entries which were later lost.
     """
 
-    first: int
+    first_pack: int
     min_index: int
-    ends: dict[int, int]
+    last_index_by_term: dict[int, int]
     source: str = ""
     cursor: bytes = b""
     term: int = 0
     index: int = 0
     done: bool = False
-    stuck_s: float = 0.0
+    stalled_since_s: float = 0.0
 
 
 class LogCopy:
@@ -63,17 +63,17 @@ class LogCopy:
         self.number, self.nodes, self.packer = number, nodes, packer
         self.base: Base | None = Base(packer.start_pack())
         self.snapshot: SnapshotInProgress | None = None
-        self.position: Position = START
-        self.goal: Position = START
+        self.position: Position = EMPTY_LOG_POSITION
+        self.target_position: Position = EMPTY_LOG_POSITION
         self.sources: list[str] = []
         """The replicas that may have the next entries, best first."""
         self._replicas: list[str] = []
-        self._highest_applied: Position = START
+        self._highest_applied: Position = EMPTY_LOG_POSITION
         self._barrier_position: Position | None = None
         self._next_entry_compacted = False
         """Whether a replica has reported that the next entry was compacted."""
-        self._serial = 0
-        self._sampled_s = -SAMPLE_INTERVAL_S
+        self._snapshot_serial = 0
+        self._last_digest_s = -SAMPLE_INTERVAL_S
 
     @property
     def exact(self) -> bool:
@@ -88,16 +88,16 @@ class LogCopy:
         self._next_entry_compacted = False
         self.sources = list(self._replicas)
         self._highest_applied = max((each.applied for each in positions.values()), default=self.position)
-        self._barrier_position, self.goal = end, end or self._highest_applied
+        self._barrier_position, self.target_position = end, end or self._highest_applied
         if end is not None and end[0] > self.position[0] and end[1] <= self.position[1]:
             # An asynchronous primary failed and lost entries that are already packed.
             self._restart_from_snapshot()
         self._finish_snapshot()
 
     @property
-    def behind(self) -> bool:
+    def has_entries_to_fetch(self) -> bool:
         """Whether there are entries to fetch and a replica to fetch them from."""
-        return self.position[1] < self.goal[1] and bool(self.sources)
+        return self.position[1] < self.target_position[1] and bool(self.sources)
 
     def on_entries(self, entries: list[Committed] | None) -> None:
         """Add entries fetched from `sources[0]` to the backup. None means that it no longer has them."""
@@ -111,7 +111,7 @@ class LogCopy:
             self.position = entries[-1].term, entries[-1].index
             self._next_entry_compacted = False
             if self.snapshot is not None:
-                self.snapshot.ends.update({each.term: each.index for each in entries})
+                self.snapshot.last_index_by_term.update({each.term: each.index for each in entries})
             self._finish_snapshot()
 
     def on_fetch_timeout(self) -> None:
@@ -119,16 +119,16 @@ class LogCopy:
         if self._next_entry_compacted and self.position < self._highest_applied:
             self._restart_from_snapshot()
 
-    def sample(self) -> bool:
+    def sample_digest(self) -> bool:
         """Fetch a replica's state digest and add it to the backup, so that a restore can be verified against
         it.
 
         Do nothing unless there are new log entries and `SAMPLE_INTERVAL_S` has passed since the last request.
         Return True if a digest was requested.
         """
-        if not self.behind or self.nodes.now_s() < self._sampled_s + SAMPLE_INTERVAL_S:
+        if not self.has_entries_to_fetch or self.nodes.now_s() < self._last_digest_s + SAMPLE_INTERVAL_S:
             return False
-        self._sampled_s = self.nodes.now_s()
+        self._last_digest_s = self.nodes.now_s()
         for reply in self.nodes.request(
             {self.sources[0]: Sample(self.number)}, tuple[Position, bytes]
         ).values():
@@ -145,7 +145,7 @@ class LogCopy:
 
     def request_snapshot(self) -> None:
         """Schedule a new snapshot."""
-        if self.position == START:
+        if self.position == EMPTY_LOG_POSITION:
             self.base = Base(self.packer.start_pack())
         elif self.snapshot is None:
             self.snapshot = SnapshotInProgress(
@@ -158,10 +158,10 @@ class LogCopy:
         """
         renewal = self.snapshot
         if renewal is not None and renewal.done and renewal.index <= self.position[1]:
-            if renewal.index <= renewal.ends.get(renewal.term, 0):
-                self.base, self.snapshot = Base(renewal.first, self._serial), None
+            if renewal.index <= renewal.last_index_by_term.get(renewal.term, 0):
+                self.base, self.snapshot = Base(renewal.first_pack, self._snapshot_serial), None
             else:  # The snapshot includes entries that were lost with an asynchronous primary.
-                renewal.done, renewal.stuck_s = False, self.nodes.now_s() - STALL_TIMEOUT_S
+                renewal.done, renewal.stalled_since_s = False, self.nodes.now_s() - STALL_TIMEOUT_S
 
     @property
     def snapshot_pending(self) -> bool:
@@ -174,21 +174,21 @@ class LogCopy:
         assert renewal is not None
         replicas = self._replicas
         if not renewal.cursor and renewal.source not in replicas:
-            renewal.source, renewal.stuck_s = replicas[0], 0.0
-        elif renewal.stuck_s and now_s >= renewal.stuck_s + STALL_TIMEOUT_S:
+            renewal.source, renewal.stalled_since_s = replicas[0], 0.0
+        elif renewal.stalled_since_s and now_s >= renewal.stalled_since_s + STALL_TIMEOUT_S:
             renewal.source = min([at for at in replicas if at > renewal.source] or replicas)
-            renewal.cursor, renewal.stuck_s = b"", 0.0
+            renewal.cursor, renewal.stalled_since_s = b"", 0.0
         request = ReadSnapshot(
             self.number, renewal.cursor, renewal.index if renewal.cursor else renewal.min_index
         )
         answers = self.nodes.request({renewal.source: request}, SnapshotChunkData | None)
         chunk = answers.get(renewal.source)
         if chunk is None:
-            renewal.stuck_s = renewal.stuck_s or now_s
+            renewal.stalled_since_s = renewal.stalled_since_s or now_s
             renewal.cursor = b"" if answers else renewal.cursor
             return 0
-        self._serial += not renewal.cursor
-        self.packer.add(Chunk(self.number, self._serial, renewal.cursor, chunk), len(chunk.data))
-        renewal.cursor, renewal.index, renewal.stuck_s = chunk.next_cursor, chunk.index, 0.0
+        self._snapshot_serial += not renewal.cursor
+        self.packer.add(Chunk(self.number, self._snapshot_serial, renewal.cursor, chunk), len(chunk.data))
+        renewal.cursor, renewal.index, renewal.stalled_since_s = chunk.next_cursor, chunk.index, 0.0
         renewal.term, renewal.done = chunk.term, not chunk.next_cursor
         return len(chunk.data)

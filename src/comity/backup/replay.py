@@ -15,7 +15,7 @@ from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, apply_comm
 from comity.node.runtime.backup_messages import Position
 from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.change_feed import UNWATCHED
-from comity.store.digest import sample_of
+from comity.store.digest import sampled_digest_of
 from comity.store.engines import Engine
 from comity.store.errors import SnapshotError, StateError
 from comity.store.limits import StoreLimits
@@ -57,14 +57,14 @@ class Replay:
             return
         if isinstance(piece, Chunk):
             if piece.serial == base.serial:
-                self._stage(piece)
+                self._stage_snapshot_chunk(piece)
         elif self._groups_awaiting_snapshot:
             data = self._cipher.encrypt(msgspec.msgpack.encode(piece))
             self._deferred_file.write(len(data).to_bytes(8, "big") + data)
         else:
             self._apply(piece)
 
-    def _stage(self, piece: Chunk) -> None:
+    def _stage_snapshot_chunk(self, piece: Chunk) -> None:
         machine, chunk = self.image.machines[piece.group], piece.chunk
         machine.stage_chunk(
             chunk.index, chunk.term, chunk.members, piece.cursor, chunk.next_cursor, chunk.data
@@ -98,10 +98,10 @@ class Replay:
 
     def _verify_digest(self, machine: StateMachine) -> None:
         digest = self._expected_digests.pop((machine.group, (machine.applied_term, machine.applied)), None)
-        if digest is not None and digest != sample_of(machine.context, machine.applied):
+        if digest is not None and digest != sampled_digest_of(machine.context, machine.applied):
             name = self.image.groups[machine.group].name
             raise StateError(f"{name} does not match the live replica's digest at entry {machine.applied}")
-        self.image.samples += digest is not None
+        self.image.matched_digests += digest is not None
 
     def _count_dirty_bytes(self, size: int) -> None:
         self._dirty_bytes += size
@@ -113,7 +113,7 @@ class Replay:
 
 def read_restore_point(archive: Archive, name: PackName) -> RestorePoint:
     """Return the recovery point that a backup segment ends with. Raises `DamageError` if it has none."""
-    moment = archive.pack(name).moment
+    moment = archive.read_pack(name).moment
     if moment is None or 0 not in moment.groups or moment.groups[0].base is None:
         raise DamageError(f"{archive.url}/{name} contains no recovery point")
     return moment
@@ -135,7 +135,7 @@ def replay(
     with tempfile.TemporaryFile(dir=scratch) as aside:
         replaying = Replay(moment, engine, aside)
         names = archive.packs_needed(listing, name, min(base.first for base in replaying.bases.values()))
-        for done, (each, pack) in enumerate(zip(names, archive.packs(names), strict=True), 1):
+        for done, (each, pack) in enumerate(zip(names, archive.read_packs(names), strict=True), 1):
             try:
                 for piece in pack.pieces:
                     replaying.feed(each.number, piece)

@@ -12,7 +12,7 @@ from comity.backup.image import Image
 from comity.keyspaces.catalogue import DEFAULT
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
-from comity.store.commands.migration import IMPORT_PART, as_element_commands, parts
+from comity.store.commands.migration import IMPORT_PART, as_element_commands, split_into_parts
 from comity.store.layout import Cell
 from comity.store.state_machine import StateMachine
 from comity.store.types.elements import HASH_BYTES
@@ -70,7 +70,7 @@ def _commands(machine: StateMachine, old: bytes, key: bytes, cell: Cell) -> Iter
     elif value.kind is LIST:
         yield from ([b"RPUSH", key, *values] for _, values in value.trees[0].spans() if values)
     else:
-        for part in parts(value):
+        for part in split_into_parts(value):
             part.trees = [each for each in part.trees if not each[0]]
             yield from as_element_commands([IMPORT_PART, key, b"0", msgspec.msgpack.encode(part)])
         for places, times in value.trees[1].spans() if value.kind is HASH and value.trees[1:] else ():

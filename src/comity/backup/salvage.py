@@ -47,11 +47,11 @@ def open_offline(settings: ServerConfig) -> Iterator[Host]:
     """Open a stopped node and apply all its logs, in memory only. Raises `StartError` and `StoreError`."""
     node = Node(settings, lambda *_, **__: None)
     try:
-        host = node.open_offline(DriverHooks(on_replica_created=_apply_all))
+        host = node.open_offline(DriverHooks(on_replica_created=_apply_whole_log))
         host.set_time(0, time.time_ns() // 1_000_000)
-        _apply_all(host.default)
+        _apply_whole_log(host.default)
         for replica in host.router.replicas.values():
-            _apply_all(replica)
+            _apply_whole_log(replica)
         host.start()
         if reason := next(iter(host.router.unsupported.values()), ""):
             raise BackupError(f"{reason.partition(':')[0]}: pass its source with --protocol")
@@ -60,7 +60,7 @@ def open_offline(settings: ServerConfig) -> Iterator[Host]:
         asyncio.run(node.close())
 
 
-def _apply_all(replica: Replica) -> None:
+def _apply_whole_log(replica: Replica) -> None:
     if not replica.has_log:
         return
     log, machine = getattr(replica.core, "log", None), replica.machine
@@ -87,8 +87,8 @@ def has_uncatalogued_groups(host: Host) -> bool:
     """Return True if the node's WAL has data of replication groups that were not opened because they are not
     in the catalogue: static keyspaces from `--keyspaces`, or Byzantine keyspaces.
     """
-    catalogued = range(FIRST_GROUP_ID, FIRST_GROUP_ID + host.control.catalogue.numbers)
-    return any(number not in catalogued for number in host.wal.unclaimed())
+    catalogued = range(FIRST_GROUP_ID, FIRST_GROUP_ID + host.metadata_group.catalogue.numbers)
+    return any(number not in catalogued for number in host.wal.unclaimed_groups())
 
 
 def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[SalvagedGroup]]:
@@ -97,7 +97,7 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
     The replicas of leaderless keyspaces are merged into `engine`, which must be empty.
     """
     first = most_recent_host(hosts)
-    image = Image(first.backup.groups(), {0: first.default.machine}, adopt_external=True)
+    image = Image(first.backup.describe_groups(), {0: first.default.machine}, adopt_external=True)
     floors = {group.number: max(group.floor, default=b"") for group in image.catalogue.keyspaces.values()}
     remains = []
     for number in dict.fromkeys(

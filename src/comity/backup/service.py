@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-from comity.backup.archive import expired
-from comity.backup.capture import PAUSE_S, BackupCapture
+from comity.backup.archive import expired_packs
+from comity.backup.capture import COMMIT_POLL_PAUSE_S, BackupCapture
 from comity.backup.errors import BackupError
 from comity.backup.format import PACK_BYTES, Packer
 from comity.backup.node_client import Nodes
@@ -22,7 +22,7 @@ CAPTURE_LEAD_MS = 100
 selects it.
 """
 RETRY_S = 0.15
-DISMISSED_S = 2.0
+CANCELLED_EXIT_DELAY_S = 2.0
 FINAL_UPLOAD_TIMEOUT_S = 15.0
 """How long shutdown waits for the remaining backup segments to be uploaded."""
 HOUR_S = 3600
@@ -72,7 +72,7 @@ class Service:
             process=f"{os.getpid()} on {socket.gethostname()}",
             newest_ms=spool.newest_ms,
             age_ms=max(0, self.nodes.wall_ms() - spool.newest_ms),
-            waiting_bytes=spool.size,
+            waiting_bytes=spool.pending_bytes,
             trouble=(full + (spool.last_error or taker.last_error))[:MAX_TEXT_LENGTH],
             warning=taker.warning[:MAX_TEXT_LENGTH],
             verified_ms=self._verified_ms,
@@ -84,25 +84,29 @@ class Service:
         the status to `each_time` after every attempt. Raises `BackupError`.
         """
         spool, taker = self.spool, self.capture
-        for work in (spool.keep_delivering, self._expire_packs, self._verify):
+        for work in (spool.upload_until_closed, self._expire_packs, self._verify):
             threading.Thread(target=work, daemon=True).start()
         wanted_s = time.monotonic()
         try:
-            while not self.stopping and not (taker.dismissed and time.monotonic() > wanted_s + DISMISSED_S):
+            while not self.stopping and not (
+                taker.run_cancelled and time.monotonic() > wanted_s + CANCELLED_EXIT_DELAY_S
+            ):
                 if taker.packer.run in spool.broken_runs:
                     raise BackupError(f"a segment in {spool.path} is corrupt or missing; restart the backup")
                 taken = bool(taker.poll_nodes()) if spool.full else taker.capture()
-                wanted_s = wanted_s if taker.dismissed else time.monotonic()
+                wanted_s = wanted_s if taker.run_cancelled else time.monotonic()
                 pause_s = (-self.nodes.wall_ms() - CAPTURE_LEAD_MS) % 1000 / 1000 if taken else 0.0
                 self._fetch_snapshots(time.monotonic() + max(RETRY_S, pause_s))
                 each_time(self.progress())
             if self.stopping and not spool.full:
                 taker.capture()
             until_s = time.monotonic() + FINAL_UPLOAD_TIMEOUT_S
-            while spool.size and time.monotonic() < until_s:
-                time.sleep(PAUSE_S)
-            if spool.size:
-                self.report(f"{spool.size:,} bytes remain in {spool.path}; the next start uploads them")
+            while spool.pending_bytes and time.monotonic() < until_s:
+                time.sleep(COMMIT_POLL_PAUSE_S)
+            if spool.pending_bytes:
+                self.report(
+                    f"{spool.pending_bytes:,} bytes remain in {spool.path}; the next start uploads them"
+                )
         finally:
             spool.close()
 
@@ -114,9 +118,13 @@ class Service:
         while max(time.monotonic(), self._throttled_until_s) < until_s:
             self.nodes.sleep(self._throttled_until_s - time.monotonic())
             began_s = time.monotonic()
-            if self.spool.size >= PACK_BYTES or self.spool.full or (size := self.capture.step()) is None:
+            if (
+                self.spool.pending_bytes >= PACK_BYTES
+                or self.spool.full
+                or (size := self.capture.fetch_snapshot_piece()) is None
+            ):
                 break
-            self._throttled_until_s = began_s + (size / self.plan.rate or PAUSE_S)
+            self._throttled_until_s = began_s + (size / self.plan.rate or COMMIT_POLL_PAUSE_S)
         self.nodes.sleep(until_s - time.monotonic())
 
     def _expire_packs(self) -> None:
@@ -125,7 +133,7 @@ class Service:
             time.sleep(min(HOUR_S, self.plan.keep_s / 2))
             horizon_ms = self.nodes.wall_ms() - 1000 * self.plan.keep_s
             try:
-                if old := expired(list(archive.listing()), horizon_ms, self.capture.packer.run):
+                if old := expired_packs(list(archive.list_packs()), horizon_ms, self.capture.packer.run):
                     archive.target.delete([str(name) for name in old])
                     self.report(f"removed {len(old):,} expired segments")
             except BackupError as error:

@@ -34,8 +34,8 @@ class Spool:
         except OSError as error:
             raise BackupError(f"{path} cannot be used: {error.strerror}; choose another --spool") from None
         left = {name: file.stat().st_size for file in path.iterdir() if (name := parse_pack_name(file.name))}
-        self._waiting = deque(sorted(left.items()))
-        self._unwritten: dict[PackName, bytes] = {}
+        self._upload_queue = deque(sorted(left.items()))
+        self._packs_in_memory: dict[PackName, bytes] = {}
         """Backup segments held in memory because writing them to the local disk failed."""
         self._added_bytes, self._uploaded_bytes = sum(left.values()), 0
         self._wakeup = threading.Event()
@@ -49,14 +49,14 @@ class Spool:
         """
 
     @property
-    def size(self) -> int:
+    def pending_bytes(self) -> int:
         """The bytes that await upload."""
         return self._added_bytes - self._uploaded_bytes
 
     @property
     def full(self) -> bool:
         """Whether capture should pause until the backlog shrinks."""
-        return self.size >= self.max_bytes or bool(self._unwritten)
+        return self.pending_bytes >= self.max_bytes or bool(self._packs_in_memory)
 
     def add(self, name: PackName, pack: Pack) -> None:
         """Queue a backup segment for upload."""
@@ -64,18 +64,18 @@ class Spool:
         try:
             (self.path / str(name)).write_bytes(data)
         except OSError:
-            self._unwritten[name] = data
+            self._packs_in_memory[name] = data
         self._added_bytes += len(data)
-        self._waiting.append((name, len(data)))
+        self._upload_queue.append((name, len(data)))
         self._wakeup.set()
 
-    def deliver(self) -> bool:
+    def upload_queued(self) -> bool:
         """Upload the queued backup segments in order. Return False if the backup target fails."""
-        while self._waiting and not self._closed.is_set():
-            name, size = self._waiting[0]
+        while self._upload_queue and not self._closed.is_set():
+            name, size = self._upload_queue[0]
             file, data = self.path / str(name), b""
             with suppress(OSError):
-                data = self._unwritten.get(name) or file.read_bytes()
+                data = self._packs_in_memory.get(name) or file.read_bytes()
             if not is_intact(str(name), data):
                 self.broken_runs.add(name.run)
             if name.run not in self.broken_runs:
@@ -87,16 +87,16 @@ class Spool:
                 self.newest_ms, self.last_error = name.at_ms if name.kind == WHOLE else self.newest_ms, ""
             with suppress(OSError):
                 file.unlink()
-            self._unwritten.pop(name, None)
-            self._waiting.popleft()
+            self._packs_in_memory.pop(name, None)
+            self._upload_queue.popleft()
             self._uploaded_bytes += size
         return True
 
-    def keep_delivering(self) -> None:
+    def upload_until_closed(self) -> None:
         """Upload backup segments, retrying after failures, until the spool is closed."""
         while not self._closed.is_set():
             self._wakeup.clear()
-            (self._wakeup if self.deliver() else self._closed).wait(RETRY_S)
+            (self._wakeup if self.upload_queued() else self._closed).wait(RETRY_S)
 
     def close(self) -> None:
         """Stop uploading. Queued backup segments stay on disk for the next process."""

@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 from comity.backup.errors import BackupError, TargetError
 from comity.security.redaction import redact_url
-from comity.server.pki_dir import write
+from comity.server.pki_dir import write_private_file
 from comity.server.replacement import sync_directory
 
 
@@ -60,7 +60,7 @@ class Folder:
             if not self._directory_created:
                 self.path.mkdir(0o700, parents=True, exist_ok=True)
                 self._directory_created = True
-            write(self.path / name, data)
+            write_private_file(self.path / name, data)
             sync_directory(self.path)
 
     def get(self, name: str) -> bytes | None:

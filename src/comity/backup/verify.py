@@ -31,7 +31,7 @@ def _contents(image: Image, keyspace: str, now_ms: int) -> Iterator[tuple[bytes,
                         yield key, msgspec.msgpack.encode((expires_ms, place, held, until_ms))
 
 
-def difference(wanted: Image, found: Image) -> str:
+def first_difference(wanted: Image, found: Image) -> str:
     """Describe the first difference between two images, or return "" if there is none.
 
     Both must have the same shards, so that their keys come in the same order.

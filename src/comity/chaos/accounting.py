@@ -24,11 +24,11 @@ from dataclasses import dataclass
 from comity.chaos.workload_keys import Kind, kind_of
 from comity.checkers.history import History, Operation, Outcome
 
-WRITES = frozenset({"SET", "cas", "INCR", "APPEND"})
+WRITE_OPERATIONS = frozenset({"SET", "cas", "INCR", "APPEND"})
 
 
 @dataclass(frozen=True, slots=True)
-class Account:
+class WriteAccounting:
     """Counts of writes by outcome, and the writes that could not be accounted for."""
 
     acknowledged: int
@@ -40,7 +40,7 @@ class Account:
     """One sentence for each lost or unexplained write; empty when every write is accounted for."""
 
 
-def account_for(history: History, final: Mapping[str, str | None]) -> Account:
+def account_for_writes(history: History, final: Mapping[str, str | None]) -> WriteAccounting:
     """Compare the writes of a history with each key's final value (None if the key is absent).
 
     A written key that is missing from `final` is also a problem, because it was never read back.
@@ -48,7 +48,7 @@ def account_for(history: History, final: Mapping[str, str | None]) -> Account:
     counts: Counter[Outcome] = Counter()
     by_key: dict[str, list[Operation]] = defaultdict(list)
     for operation in history.operations:
-        if operation.f in WRITES:
+        if operation.f in WRITE_OPERATIONS:
             counts[operation.outcome] += 1
             by_key[operation.key].append(operation)
     problems: list[str] = []
@@ -56,16 +56,16 @@ def account_for(history: History, final: Mapping[str, str | None]) -> Account:
         if key not in final:
             problems.append(f"{key} was written but has no final read")
             continue
-        problems.extend(_problems(key, writes, final[key]))
-    return Account(counts[Outcome.OK], counts[Outcome.FAIL], counts[Outcome.INFO], tuple(problems))
+        problems.extend(_key_problems(key, writes, final[key]))
+    return WriteAccounting(counts[Outcome.OK], counts[Outcome.FAIL], counts[Outcome.INFO], tuple(problems))
 
 
-def _problems(key: str, writes: Sequence[Operation], found: str | None) -> Iterator[str]:
+def _key_problems(key: str, writes: Sequence[Operation], found: str | None) -> Iterator[str]:
     kind = kind_of(key)
     if kind is Kind.COUNTER:
         return _counter_problems(key, writes, found)
     if kind is Kind.LOG:
-        return _log(key, writes, found or "")
+        return _log_problems(key, writes, found or "")
     return _register_problems(key, writes, found)
 
 
@@ -107,7 +107,7 @@ def _lost_writes(key: str, acknowledged: Sequence[Operation], found: str) -> Ite
         )
 
 
-def _log(key: str, writes: Sequence[Operation], found: str) -> Iterator[str]:
+def _log_problems(key: str, writes: Sequence[Operation], found: str) -> Iterator[str]:
     words = Counter(f"{word};" for word in found.split(";") if word)
     for write in writes:
         times = words.pop(write.value, 0)
@@ -139,12 +139,14 @@ def _describe_write(write: Operation) -> str:
     return f"{write.f.upper()} {written_value(write)!r} by process {write.process}"
 
 
-def acknowledged_ns(history: History) -> list[int]:
+def write_ack_times_ns(history: History) -> list[int]:
     """Return the sorted times at which writes were acknowledged, in monotonic nanoseconds."""
     return sorted(
         operation.completed_ns
         for operation in history.operations
-        if operation.outcome is Outcome.OK and operation.f in WRITES and operation.completed_ns is not None
+        if operation.outcome is Outcome.OK
+        and operation.f in WRITE_OPERATIONS
+        and operation.completed_ns is not None
     )
 
 
@@ -154,7 +156,7 @@ def longest_outage_ns(history: History, since_ns: int = 0) -> tuple[int, int]:
     Periods that ended before `since_ns` are ignored, as is the time before the first acknowledgement and
     after the last.
     """
-    pairs = itertools.pairwise(acknowledged_ns(history))
+    pairs = itertools.pairwise(write_ack_times_ns(history))
     return max(((later - earlier, earlier) for earlier, later in pairs if later >= since_ns), default=(0, 0))
 
 
@@ -164,7 +166,7 @@ def slowest_recovery_ns(history: History, faults: Sequence[tuple[int, int]]) -> 
     `faults` holds (start, heal) times in monotonic nanoseconds. A fault is ignored if the next one began
     before any write was acknowledged.
     """
-    times = acknowledged_ns(history)
+    times = write_ack_times_ns(history)
     slowest = 0
     for _, healed_ns in faults:
         place = bisect.bisect_left(times, healed_ns)

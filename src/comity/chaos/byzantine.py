@@ -7,16 +7,16 @@ import socket
 from functools import cache
 
 from comity.chaos.cluster import ENTRY_POINT, Cluster
-from comity.client.verifier import Verifier, quorum_of
+from comity.client.verifier import Verifier, load_quorum
 from comity.node import Host, Turn
 from comity.ops.charter import create_charter, double_votes, replica_statuses
 from comity.replica import SeededRng
 from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS, ProtocolAttacker
 
 BYZANTINE_ENTRY_POINT = "comity.cli.byzantine_node"
-VAULT = "vault"
+BYZANTINE_KEYSPACE = "vault"
 """The name of the Byzantine keyspace."""
-SESSIONS = 3
+PROXY_COUNT = 3
 """The number of verifying proxies, each of which is one BFT client session."""
 ATTACK_PERIOD_NS = 2_000_000_000
 """How long the attacker keeps one random set of attacks before it picks another."""
@@ -27,13 +27,13 @@ class ByzantineRun:
 
     def __init__(self, cluster: Cluster) -> None:
         directory = cluster.directory / "charters"
-        path = create_charter(directory, VAULT, cluster.members)
+        path = create_charter(directory, BYZANTINE_KEYSPACE, cluster.members)
         for node in cluster.nodes:
             node.command += ["--charters", str(directory)]
         *self.honest, self.attacker = cluster.nodes
         self.attacker.command[self.attacker.command.index(ENTRY_POINT)] = BYZANTINE_ENTRY_POINT
-        listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(SESSIONS)]
-        quorums = [quorum_of(path, directory / "client-app.key", 5.0) for _ in listeners]
+        listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(PROXY_COUNT)]
+        quorums = [load_quorum(path, directory / "client-app.key", 5.0) for _ in listeners]
         self.charter = quorums[0].charter
         self.addresses: list[tuple[str, int]] = [listener.getsockname() for listener in listeners]
         """The addresses of the local proxies that verify the replicas' replies, like the one that
@@ -76,7 +76,7 @@ def install_attacker() -> None:
 
     def turn(host: Host) -> Turn:
         mood, traitor = SeededRng(host.context.now_ns // ATTACK_PERIOD_NS, "mood"), _attacker(host)
-        traitor.lies = {"answer", *(lie for lie in PROTOCOL_ATTACKS if mood.chance(0.4))} - {"desert"}
+        traitor.misbehaviors = {"answer", *(lie for lie in PROTOCOL_ATTACKS if mood.chance(0.4))} - {"desert"}
         return traitor.tamper(honest(host))
 
     Host.turn = turn  # type: ignore[method-assign, assignment]

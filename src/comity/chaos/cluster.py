@@ -99,7 +99,7 @@ def connect(host: str, port: int, timeout_s: float, login: Login | None = None) 
     )
 
 
-def _members(members: Sequence[Endpoint]) -> str:
+def _format_members(members: Sequence[Endpoint]) -> str:
     return ",".join(f"{member.node}={member.peer_address}/{member.redis_address}" for member in members)
 
 
@@ -115,7 +115,7 @@ def serve_command(
         *("--redis", endpoint.redis_address),
         *("--peer", endpoint.peer_address),
         *("--admin", endpoint.admin_address),
-        *("--members", _members(members)),
+        *("--members", _format_members(members)),
         *(("--keyspaces", ",".join(keyspaces)) if keyspaces else ()),
     ]
 
@@ -153,7 +153,7 @@ class Cluster(Servers):
         ]
         self.login = self._create_secrets() if secure else Login()
         self.options = list(options)
-        if self.network.cuts and not secure:
+        if self.network.can_cut_links and not secure:
             self.options.append("--insecure")  # The nodes listen on non-loopback addresses.
         self.nodes: list[Node] = [self._node(endpoint, engine, keyspaces) for endpoint in self.endpoints]
 
@@ -161,7 +161,7 @@ class Cluster(Servers):
         secrets = self.directory / "secrets"
         hosts = {endpoint.node: [endpoint.host] for endpoint in self.endpoints}
         _, password = pki_dir.create_pki_directory(secrets, "comity", hosts)
-        return Login(True, pki_dir.ADMIN, password, str(secrets / tls.AUTHORITY))
+        return Login(True, pki_dir.ADMIN, password, str(secrets / tls.CA_CERTIFICATE_FILE))
 
     def _node(self, endpoint: Endpoint, engine: str, keyspaces: Sequence[str]) -> Node:
         data = self.directory / f"node-{endpoint.node}"
@@ -186,7 +186,7 @@ class Cluster(Servers):
     @property
     def members(self) -> str:
         """The cluster's member list, formatted for the --members option of `comity serve`."""
-        return _members(self._advertised_endpoints)
+        return _format_members(self._advertised_endpoints)
 
     def start(self, timeout_s: float = 30.0) -> None:
         """Start every node and wait until all are healthy."""

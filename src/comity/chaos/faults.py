@@ -112,7 +112,7 @@ def _restart_leader(cluster: Servers, rng: random.Random) -> str:
     return node.name
 
 
-def _separate(cluster: Servers, one: Sequence[Server], other: Sequence[Server]) -> None:
+def _cut_links_between(cluster: Servers, one: Sequence[Server], other: Sequence[Server]) -> None:
     for left in one:
         for right in other:
             cluster.network.cut(left.number, right.number)
@@ -125,25 +125,25 @@ def _others(cluster: Servers, node: Server) -> list[Server]:
 
 def _isolate_leader(cluster: Servers, rng: random.Random) -> str:
     node = _leader_or_any(cluster, rng)
-    _separate(cluster, [node], _others(cluster, node))
+    _cut_links_between(cluster, [node], _others(cluster, node))
     return f"{node.name} alone"
 
 
-def _split(cluster: Servers, rng: random.Random) -> str:
+def _partition_minority(cluster: Servers, rng: random.Random) -> str:
     minority = rng.sample(cluster.nodes, (len(cluster.nodes) - 1) // 2)
     majority = [node for node in cluster.nodes if node not in minority]
-    _separate(cluster, minority, majority)
+    _cut_links_between(cluster, minority, majority)
     return f"{_names(minority)} | {_names(majority)}"
 
 
-def _mute(cluster: Servers, rng: random.Random) -> str:
+def _drop_outgoing(cluster: Servers, rng: random.Random) -> str:
     node = _leader_or_any(cluster, rng) if rng.random() < 0.5 else rng.choice(cluster.nodes)
     for other in _others(cluster, node):
         cluster.network.cut(node.number, other.number)
     return f"{node.name} can receive but not send"
 
 
-def _deafen(cluster: Servers, rng: random.Random) -> str:
+def _drop_incoming(cluster: Servers, rng: random.Random) -> str:
     node = _leader_or_any(cluster, rng) if rng.random() < 0.5 else rng.choice(cluster.nodes)
     for other in _others(cluster, node):
         cluster.network.cut(other.number, node.number)
@@ -152,7 +152,7 @@ def _deafen(cluster: Servers, rng: random.Random) -> str:
 
 def _partition_pair(cluster: Servers, rng: random.Random) -> str:
     one, other = rng.sample(cluster.nodes, 2)
-    _separate(cluster, [one], [other])
+    _cut_links_between(cluster, [one], [other])
     return f"{one.name} and {other.name} cannot reach each other"
 
 
@@ -168,8 +168,8 @@ def _reshard(cluster: Servers, rng: random.Random) -> str:
     return f"{shards} shards"
 
 
-Families = Mapping[str, Sequence[Fault]]
-FAMILIES: Families = {
+FaultFamilies = Mapping[str, Sequence[Fault]]
+FAULT_FAMILIES: FaultFamilies = {
     "kill": (
         Fault("kill -9 one", _kill_one, (0.0, 4.0), weight=3),
         Fault("kill -9 leader", _kill_leader, (0.0, 4.0), weight=4),
@@ -187,9 +187,9 @@ FAMILIES: Families = {
     ),
     "cut": (
         Fault("cut off leader", _isolate_leader, (1.0, 8.0), weight=3),
-        Fault("split", _split, (1.0, 8.0)),
-        Fault("cut one way: mute", _mute, (1.0, 6.0)),
-        Fault("cut one way: deaf", _deafen, (1.0, 6.0)),
+        Fault("split", _partition_minority, (1.0, 8.0)),
+        Fault("cut one way: mute", _drop_outgoing, (1.0, 6.0)),
+        Fault("cut one way: deaf", _drop_incoming, (1.0, 6.0)),
         Fault("cut partly", _partition_pair, (1.0, 8.0)),
         Fault("cut flapping", _isolate_leader, (2.0, 6.0), flaps=True),
     ),
@@ -198,7 +198,7 @@ FAMILIES: Families = {
 """The groups of related faults that `--faults` can select, by name."""
 
 
-def draw_fault(families: Sequence[str], rng: random.Random, known: Families = FAMILIES) -> Fault:
+def draw_fault(families: Sequence[str], rng: random.Random, known: FaultFamilies = FAULT_FAMILIES) -> Fault:
     """Pick a family uniformly at random, then one of its faults by weight."""
     faults = known[rng.choice(list(families))]
     return rng.choices(faults, [fault.weight for fault in faults])[0]
@@ -222,7 +222,7 @@ class Nemesis(threading.Thread):
         families: Sequence[str],
         seed: int,
         on_event: Callable[[FaultEvent], None] | None = None,
-        known: Families | None = None,
+        known: FaultFamilies | None = None,
     ) -> None:
         super().__init__(name="nemesis", daemon=True)
         self.events: list[FaultEvent] = []
@@ -231,7 +231,7 @@ class Nemesis(threading.Thread):
         self.error: Exception | None = None
         self._cluster = cluster
         self._families = list(families)
-        self._faults_by_family = known or FAMILIES
+        self._faults_by_family = known or FAULT_FAMILIES
         self._rng = random.Random(f"nemesis {seed}")
         self._on_event = on_event or _ignore
         self._stop_requested = threading.Event()

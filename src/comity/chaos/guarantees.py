@@ -22,14 +22,14 @@ from comity.chaos.cluster import Cluster, NotConverged, connect
 from comity.checkers import Analysis, Limits, Status, analyse
 from comity.checkers.history import History, Outcome
 from comity.checkers.inputs import write_history
-from comity.checkers.models import LEVELS
+from comity.checkers.models import MODELS_BY_READ_LEVEL
 from comity.checkers.recorder import Recorder
 from comity.ops.outcomes import outcome_of
 from comity.simulator.sim_profiles import TRIALS
 
-KEYS = 6
+KEY_COUNT = 6
 CLIENTS = 3
-PACE_S = 0.025
+MEAN_PAUSE_S = 0.025
 LEVEL_TIMEOUT_S = 4.0
 KEYSPACE_TIMEOUT_S = 7.0
 CHECK_LIMIT_NS = 60_000_000_000
@@ -65,7 +65,7 @@ class Worker(threading.Thread):
                 host, port = self.rng.choice(self._addresses)
                 with connect(host, port, self._timeout_s) as client:
                     self._one_session(client)
-                self._stop_requested.wait(PACE_S)
+                self._stop_requested.wait(MEAN_PAUSE_S)
         except Exception as error:  # noqa: BLE001  # the caller re-raises it
             self.error = error
 
@@ -76,7 +76,7 @@ class Worker(threading.Thread):
         except redis.RedisError:
             return
         while not self._stop_requested.is_set() and self.run_operation(client):
-            self._stop_requested.wait(self.rng.expovariate(1 / PACE_S))
+            self._stop_requested.wait(self.rng.expovariate(1 / MEAN_PAUSE_S))
 
     def finish(self) -> None:
         """Ask the thread to stop after its current operation."""
@@ -94,7 +94,7 @@ class _RegisterClient(Worker):
         self._write_count = 0
 
     def run_operation(self, client: redis.Redis) -> bool:
-        key = f"{self.prefix}{self.rng.randrange(KEYS)}"
+        key = f"{self.prefix}{self.rng.randrange(KEY_COUNT)}"
         writes = self.rng.random() < 0.4
         if writes:
             self._write_count += 1
@@ -192,7 +192,7 @@ class LevelWorkload(RecordedWorkload):
     """A workload that uses the default keyspace at each weaker consistency level."""
 
     def __init__(self, addresses: Addresses, seed: int) -> None:
-        super().__init__(list(LEVELS))
+        super().__init__(list(MODELS_BY_READ_LEVEL))
         self.clients = [
             _RegisterClient(f"{level}-", number, recorder, addresses, seed, LEVEL_TIMEOUT_S, level)
             for level, recorder in self.recorders.items()
@@ -222,7 +222,7 @@ class KeyspaceWorkload(RecordedWorkload):
 
     def create(self) -> None:
         """Create the keyspaces. Raise `NotConverged` on timeout."""
-        create_keyspaces(self.address, {name: trial.create(name) for name, trial in TRIALS.items()})
+        create_keyspaces(self.address, {name: trial.create_command(name) for name, trial in TRIALS.items()})
 
     def check_convergence(self, cluster: Cluster) -> list[str]:
         """Wait for replicas to converge, and return a message for each keyspace that should converge but does
@@ -239,7 +239,7 @@ class KeyspaceWorkload(RecordedWorkload):
                 time.sleep(0.3)
         return problems
 
-    def losses(self) -> tuple[list[str], dict[str, str]]:
+    def count_lost_writes(self) -> tuple[list[str], dict[str, str]]:
         """Count lost INCRs in the keyspaces that may lose acknowledged writes.
 
         Return the guarantee violations and a summary of the losses per keyspace.
@@ -272,7 +272,10 @@ def check_guarantees(histories: Mapping[str, History]) -> dict[str, Analysis]:
     limits = Limits(time_ns=CHECK_LIMIT_NS)
     return {
         name: analyse(
-            history, DATA_TYPE_BY_HISTORY.get(name, "register"), models=_models(name), limits=limits
+            history,
+            DATA_TYPE_BY_HISTORY.get(name, "register"),
+            models=_guaranteed_models(name),
+            limits=limits,
         )
         for name, history in histories.items()
     }
@@ -282,11 +285,11 @@ DATA_TYPE_BY_HISTORY = {"transactions": "list-append"}
 """The data type of each history that is not a register history."""
 
 
-def _models(name: str) -> Sequence[str]:
+def _guaranteed_models(name: str) -> Sequence[str]:
     if name in DATA_TYPE_BY_HISTORY:
         return ("strict-serializable",)
     level = TRIALS[name].level if name in TRIALS else name
-    return LEVELS.get(level, (level,))
+    return MODELS_BY_READ_LEVEL.get(level, (level,))
 
 
 def violation_messages(what: str, analyses: Mapping[str, Analysis]) -> list[str]:

@@ -58,7 +58,7 @@ class CannotCutLinks(RuntimeError):
 class Network(Protocol):
     """The addresses of a test cluster's nodes, and the links between them."""
 
-    cuts: bool
+    can_cut_links: bool
     """Whether links can be cut."""
 
     def endpoint(self, node: int) -> Endpoint:
@@ -80,7 +80,7 @@ class Network(Protocol):
 class Loopback:
     """A network with all nodes on free ports of 127.0.0.1. Links cannot be cut."""
 
-    cuts = False
+    can_cut_links = False
 
     def __init__(self, nodes: Iterable[int]) -> None:
         numbers = list(nodes)
@@ -127,15 +127,15 @@ def free_ports(count: int) -> list[int]:
 class Namespaces:
     """A network namespace for each node and a bridge between them; needs Linux, root, ip and iptables."""
 
-    cuts = True
+    can_cut_links = True
 
     def __init__(self, nodes: Iterable[int]) -> None:
         """Create the namespaces and the bridge. On failure, clean up and raise `CannotCutLinks`."""
         self._nodes = tuple(nodes)
         _require_tools()
         remove_abandoned()
-        self._label = f"{os.getpid():x}"
-        self._bridge = f"{NAME_PREFIX}{self._label}"
+        self._pid_hex = f"{os.getpid():x}"
+        self._bridge = f"{NAME_PREFIX}{self._pid_hex}"
         self._subnet = _unused_subnet()
         self._cut_links: set[tuple[int, int]] = set()
         try:
@@ -150,7 +150,7 @@ class Namespaces:
         _run("ip", "link", "set", self._bridge, "up")
         for node in self._nodes:
             name = self._namespace(node)
-            outside, inside = f"{NAME_PREFIX}{self._label}v{node}", f"c{self._label}p{node}"
+            outside, inside = f"{NAME_PREFIX}{self._pid_hex}v{node}", f"c{self._pid_hex}p{node}"
             _run("ip", "netns", "add", name)
             _run("ip", "link", "add", outside, "type", "veth", "peer", "name", inside)
             _run("ip", "link", "set", inside, "netns", name)
@@ -161,7 +161,7 @@ class Namespaces:
             self._iptables(node, "-L", "INPUT", "-n")
 
     def _namespace(self, node: int) -> str:
-        return f"{NAME_PREFIX}-{self._label}-{node}"
+        return f"{NAME_PREFIX}-{self._pid_hex}-{node}"
 
     def _iptables(self, node: int, *arguments: str) -> None:
         _run("ip", "netns", "exec", self._namespace(node), "iptables", "-w", *arguments)
@@ -191,7 +191,7 @@ class Namespaces:
 
     def close(self) -> None:
         """Remove the namespaces, veth pairs and bridge, ignoring errors."""
-        _remove(self._label)
+        _remove_namespaces(self._pid_hex)
 
 
 def remove_abandoned() -> None:
@@ -202,10 +202,10 @@ def remove_abandoned() -> None:
     labels |= set(re.findall(rf"^\d+: {NAME_PREFIX}([0-9a-f]+)(?:v\d+)?[@:]", listed, re.MULTILINE))
     for label in sorted(labels):
         if not os.path.exists(f"/proc/{int(label, 16)}"):
-            _remove(label)
+            _remove_namespaces(label)
 
 
-def _remove(label: str) -> None:
+def _remove_namespaces(label: str) -> None:
     for name in re.findall(
         rf"^\d+: ({NAME_PREFIX}{label}v\d+)[@:]", _output_of("ip", "-o", "link"), re.MULTILINE
     ):

@@ -50,7 +50,7 @@ class Run(abc.ABC):
     def execute(self, seconds: float) -> RunVerdict:
         """Run the workload and the nemesis for `seconds`, and return the verdict."""
 
-    def announce(self) -> None:
+    def print_configuration(self) -> None:
         """Print the run's configuration."""
         self.console.print(
             f"{len(self.cluster.nodes)} nodes, {self.clients} clients, "
@@ -62,7 +62,7 @@ class Run(abc.ABC):
         columns = (TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn())
         return Progress(*columns, TextColumn("{task.fields[status]}"), console=self.console, transient=True)
 
-    def settle(self) -> list[str]:
+    def wait_for_recovery(self) -> list[str]:
         """Wait for the cluster to recover from the last fault, and return any problems."""
         try:
             self.cluster.wait_ready(60)

@@ -23,7 +23,7 @@ from typing import BinaryIO
 import redis
 
 from comity.chaos.cluster import NotConverged, connect
-from comity.chaos.workload import Client, plain
+from comity.chaos.workload import Client, to_history_value
 from comity.chaos.workload_keys import Keys
 from comity.checkers.history import History, Outcome
 from comity.checkers.inputs import JsonLinesWriter
@@ -56,7 +56,7 @@ class Workload:
         self.addresses = list(addresses)
         self.history_file = history_file
         self.began_ns = time.monotonic_ns()
-        self.final: dict[str, str | None] = {}
+        self.final_values: dict[str, str | None] = {}
         self.counts: Counter[Outcome] = Counter()
         self._stream: BinaryIO | None = history_file.open("wb") if history_file else None
         self._writer = JsonLinesWriter(self._stream) if self._stream else None
@@ -72,7 +72,7 @@ class Workload:
                 seed=seed,
                 pace_s=clients / rate,
                 timeout_s=timeouts_s[number % len(timeouts_s)],
-                on_outcome=self._count,
+                on_outcome=self._count_outcome,
             )
             for number in range(clients)
         ]
@@ -88,7 +88,7 @@ class Workload:
         if self._stream is not None:
             self._stream.close()
 
-    def _count(self, outcome: Outcome) -> None:
+    def _count_outcome(self, outcome: Outcome) -> None:
         with self._count_lock:
             self.counts[outcome] += 1
 
@@ -117,11 +117,11 @@ class Workload:
         """Return all operations recorded so far, including any final reads."""
         return self._recorder.history()
 
-    def unexpected(self) -> Counter[str]:
+    def unexpected_errors(self) -> Counter[str]:
         """Count the error replies that clients received although a correct server never sends them."""
         total: Counter[str] = Counter()
         for client in self._clients:
-            total += client.unexpected
+            total += client.unexpected_errors
         return total
 
     def errors(self) -> Counter[str]:
@@ -168,5 +168,5 @@ class Workload:
                 raise
             assert isinstance(values, list)
             for process, key, value in zip(processes, keys, values, strict=True):
-                self.final[key] = plain(value)
-                self._recorder.ok(process, plain(value), time_ns=time.monotonic_ns())
+                self.final_values[key] = to_history_value(value)
+                self._recorder.ok(process, to_history_value(value), time_ns=time.monotonic_ns())

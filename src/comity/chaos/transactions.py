@@ -14,20 +14,20 @@ from comity.checkers.history import Outcome
 from comity.checkers.recorder import Recorder
 from comity.ops.outcomes import outcome_of
 
-NAME = "transactions"
+HISTORY_NAME = "transactions"
 CLIENTS = 8
-KINDS = {"bank": ("raft", "SHARDS", "4"), "till": ("chain",), "safe": ("primary-backup",)}
-ACCOUNTS = tuple(f"{name}:account{number}" for name in KINDS for number in range(4))
-LISTS = tuple(f"{name}:list{number}" for name in KINDS for number in range(3))
+REPLICATION_BY_KEYSPACE = {"bank": ("raft", "SHARDS", "4"), "till": ("chain",), "safe": ("primary-backup",)}
+ACCOUNTS = tuple(f"{name}:account{number}" for name in REPLICATION_BY_KEYSPACE for number in range(4))
+LISTS = tuple(f"{name}:list{number}" for name in REPLICATION_BY_KEYSPACE for number in range(3))
 RESOLVED_EVENT = '"event": "transaction left undecided"'
 """The text that a node logs when it resolves a transaction that another node began."""
 
 
-class _Teller(Worker):
+class _BankClient(Worker):
     """A client that transfers money, checks the total balance, and appends to and reads lists."""
 
     def __init__(self, number: int, recorder: Recorder, *session: Any) -> None:
-        super().__init__(f"{NAME} {number}", *session)
+        super().__init__(f"{HISTORY_NAME} {number}", *session)
         self.number = number
         self.violations: list[str] = []
         self._recorder = recorder
@@ -40,7 +40,7 @@ class _Teller(Worker):
             if what < 0.4:
                 self._transfer(client)
             elif what < 0.6:
-                self._count(client)
+                self._check_total_balance(client)
             else:
                 return self._run_list_transaction(client)
         except redis.RedisError as error:
@@ -54,7 +54,7 @@ class _Teller(Worker):
             pipe.incrby(target, 7)
             pipe.execute()
 
-    def _count(self, client: redis.Redis) -> None:
+    def _check_total_balance(self, client: redis.Redis) -> None:
         with client.pipeline(transaction=True) as pipe:
             for account in ACCOUNTS:
                 pipe.get(account)
@@ -95,22 +95,27 @@ class TransactionWorkload(RecordedWorkload):
     """A workload of transactions that span several keyspaces."""
 
     def __init__(self, addresses: Addresses, seed: int) -> None:
-        super().__init__([NAME])
+        super().__init__([HISTORY_NAME])
         self.address = addresses[0]
         session = addresses, seed, KEYSPACE_TIMEOUT_S
-        self.tellers = [_Teller(number, self.recorders[NAME], *session) for number in range(CLIENTS)]
-        self.clients = [*self.tellers]
+        self.bank_clients = [
+            _BankClient(number, self.recorders[HISTORY_NAME], *session) for number in range(CLIENTS)
+        ]
+        self.clients = [*self.bank_clients]
 
     def create(self) -> None:
         """Create the keyspaces. Raise `NotConverged` on timeout."""
         create_keyspaces(
             self.address,
-            {name: ("KEYSPACE", "CREATE", name, "REPLICATION", *words) for name, words in KINDS.items()},
+            {
+                name: ("KEYSPACE", "CREATE", name, "REPLICATION", *words)
+                for name, words in REPLICATION_BY_KEYSPACE.items()
+            },
         )
 
     def balance_violations(self) -> list[str]:
         """Return each client's first report of balances that did not sum to zero."""
-        return [found for teller in self.tellers for found in teller.violations[:1]]
+        return [found for teller in self.bank_clients for found in teller.violations[:1]]
 
     def count_resolved(self, logs: Path) -> int:
         """Count the transactions that a node other than their coordinator resolved, using the node logs."""

@@ -15,7 +15,7 @@ import redis
 
 from comity.chaos.cluster import Cluster, Node
 from comity.chaos.faults import FaultEvent, Nemesis
-from comity.formats.versions import SUPPORTED, WITH_REVISIONS
+from comity.formats.versions import SUPPORTED, WITH_SETTINGS_HISTORY
 
 BUILD_TIMEOUT_S = 300.0
 FINALIZE_TIMEOUT_S = 10.0
@@ -81,7 +81,7 @@ class UpgradeNemesis(Nemesis):
     ) -> None:
         super().__init__(cluster, families, seed, on_event)
         self._earlier_package = cluster.nodes[0].package
-        self._format = max(self._formats())
+        self._initial_format_version = max(self._reported_format_versions())
         self._passes = 0
         self._remaining_nodes: list[Node] = []
         """The nodes that the current upgrade or rollback has not yet restarted on the other release."""
@@ -108,12 +108,12 @@ class UpgradeNemesis(Nemesis):
             self._remaining_nodes = self._rng.sample(self._cluster.nodes, len(self._cluster.nodes))
         node, forth = self._remaining_nodes.pop(), self._passes % 2
         self._record_crashes()
-        event = self._begin("upgrade" if forth else "roll back", node.name)
+        event = self._begin_event("upgrade" if forth else "roll back", node.name)
         if self._families and self._rng.random() < 0.5:
             node.kill()  # Make the other version replay a WAL.
         else:
             # Before cluster format version 6, nodes reject commands during shutdown, so pause the clients.
-            if node.package is not None and self._format < WITH_REVISIONS:
+            if node.package is not None and self._initial_format_version < WITH_SETTINGS_HISTORY:
                 with suppress(redis.RedisError), node.client() as client:
                     client.client_pause(CLIENT_PAUSE_MS)
             node.stop()
@@ -121,15 +121,16 @@ class UpgradeNemesis(Nemesis):
         node.start()
         self._wait_for_recovery([event])
         self._end_event(event)
-        if self._formats() - {self._format}:
+        if self._reported_format_versions() - {self._initial_format_version}:
             self.recoveries_missed.append(
-                f"the cluster format version changed from {self._format} before the upgrade was finalized"
+                f"the cluster format version changed from {self._initial_format_version} before "
+                "the upgrade was finalized"
             )
 
     def _finalize(self) -> None:
-        event, last_error = self._begin("finalize", f"format {SUPPORTED.newest}"), ""
+        event, last_error = self._begin_event("finalize", f"format {SUPPORTED.newest}"), ""
         deadline = time.monotonic() + FINALIZE_TIMEOUT_S
-        while self._formats() != {SUPPORTED.newest}:
+        while self._reported_format_versions() != {SUPPORTED.newest}:
             if time.monotonic() > deadline:
                 self.recoveries_missed.append(f"the upgrade could not be finalized: {last_error}")
                 break
@@ -141,7 +142,7 @@ class UpgradeNemesis(Nemesis):
             time.sleep(RESTART_PAUSE_S)
         self._end_event(event)
 
-    def _begin(self, kind: str, detail: str) -> FaultEvent:
+    def _begin_event(self, kind: str, detail: str) -> FaultEvent:
         self.events.append(FaultEvent(kind, detail, time.monotonic_ns()))
         self._on_event(self.events[-1])
         return self.events[-1]
@@ -150,7 +151,7 @@ class UpgradeNemesis(Nemesis):
         event.healed_ns = time.monotonic_ns()
         self._on_event(event)
 
-    def _formats(self) -> set[int]:
+    def _reported_format_versions(self) -> set[int]:
         return {status["format"] for node in self._cluster.nodes if (status := node.status())}
 
     def verdict(self, errors: Counter[str]) -> tuple[str, list[str]]:
@@ -164,5 +165,8 @@ class UpgradeNemesis(Nemesis):
             for error in errors
             if not error.startswith(TRANSIENT_ERROR)
         ]
-        formats = f"from format {self._format} to {max(self._formats(), default=self._format)}"
+        formats = (
+            f"from format {self._initial_format_version} to "
+            f"{max(self._reported_format_versions(), default=self._initial_format_version)}"
+        )
         return (formats, []) if self._families else (f"{formats}; error replies: {seen or 'none'}", wrong)

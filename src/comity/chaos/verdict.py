@@ -8,7 +8,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from comity.chaos import exit_codes
-from comity.chaos.accounting import Account, account_for, longest_outage_ns, slowest_recovery_ns
+from comity.chaos.accounting import (
+    WriteAccounting,
+    account_for_writes,
+    longest_outage_ns,
+    slowest_recovery_ns,
+)
 from comity.chaos.guarantees import check_guarantees, violation_messages
 from comity.checkers import Analysis, History, Limits, Report, Status, check_history
 
@@ -27,7 +32,7 @@ class RunVerdict:
 
     report: Report
     """The result of the linearizability check."""
-    account: Account
+    account: WriteAccounting
     """The result of comparing each key's final value with the writes to it."""
     digests: Mapping[int, tuple[int, str]]
     """The (applied index, hex state digest) of each node, by node ID; empty if the replicas were not
@@ -116,7 +121,7 @@ class Evidence:
 
 def check_run(evidence: Evidence, limits: Limits | None = None) -> RunVerdict:
     """Run all checks on the evidence and return the verdict."""
-    account = account_for(evidence.history, evidence.final)
+    account = account_for_writes(evidence.history, evidence.final)
     report = check_history(evidence.history, "kv", limits or Limits(time_ns=CHECK_LIMIT_NS))
     problems = list(account.problems)
     if report.status is Status.VIOLATION:

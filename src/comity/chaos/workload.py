@@ -22,10 +22,10 @@ from comity.chaos.workload_keys import Keys, Kind
 from comity.checkers.history import Outcome
 from comity.checkers.recorder import Recorder
 from comity.client.errors import reply_code
-from comity.ops.outcomes import connection_usable, outcome_of, unexpected
+from comity.ops.outcomes import connection_usable, outcome_of, unexpected_error_text
 
-PIPELINE = 6
-KINDS = (Kind.REGISTER, Kind.COUNTER, Kind.LOG, Kind.LEDGER)
+PIPELINE_LENGTH = 6
+KEY_KINDS = (Kind.REGISTER, Kind.COUNTER, Kind.LOG, Kind.LEDGER)
 KIND_WEIGHTS = (45, 15, 15, 25)
 OPERATIONS_PER_CONNECTION = 300
 RECONNECT_PAUSE_S = 0.05
@@ -63,7 +63,7 @@ class Client(threading.Thread):
     ) -> None:
         super().__init__(name=f"client {number}", daemon=True)
         self.number = number
-        self.unexpected: Counter[str] = Counter()
+        self.unexpected_errors: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()
         """Counts of all error replies, by message."""
         self.error: Exception | None = None
@@ -72,7 +72,7 @@ class Client(threading.Thread):
         self._keys = keys
         self._recorder = recorder
         self._rng = random.Random(f"client {number} {seed}")
-        self._pace_s = pace_s
+        self._mean_pause_s = pace_s
         self._timeout_s = timeout_s
         self._on_outcome = on_outcome
         self._stop_requested = threading.Event()
@@ -92,7 +92,7 @@ class Client(threading.Thread):
                 except redis.RedisError:
                     # redis-py failed during cleanup, after the operation was already recorded.
                     self._disconnect()
-                self._stop_requested.wait(self._rng.expovariate(1 / self._pace_s))
+                self._stop_requested.wait(self._rng.expovariate(1 / self._mean_pause_s))
         except Exception as error:  # noqa: BLE001  # the caller re-raises it
             self.error = error
         finally:
@@ -137,13 +137,13 @@ class Client(threading.Thread):
         if roll < 0.15:
             self._compare_and_set(client, self._keys.pick(Kind.REGISTER, self._rng))
         elif roll < 0.25:
-            self._pipeline(client, [self._step() for _ in range(PIPELINE)])
+            self._pipeline(client, [self._random_step() for _ in range(PIPELINE_LENGTH)])
         else:
-            step = self._step()
-            self._record(self._process(), step, lambda: _send(client, step.command))
+            step = self._random_step()
+            self._record(self._history_process(), step, lambda: _send(client, step.command))
 
-    def _step(self) -> Step:
-        kind = self._rng.choices(KINDS, KIND_WEIGHTS)[0]
+    def _random_step(self) -> Step:
+        kind = self._rng.choices(KEY_KINDS, KIND_WEIGHTS)[0]
         key = self._keys.pick(kind, self._rng)
         if kind is not Kind.LEDGER and self._rng.random() < 0.35:
             return Step("GET", key, None, ("GET", key))
@@ -159,7 +159,7 @@ class Client(threading.Thread):
         self._write_count += 1
         return f"{self.number}.{self._write_count}"
 
-    def _process(self, slot: int = 0) -> int:
+    def _history_process(self, slot: int = 0) -> int:
         return self._recorder.process_of((self.number, slot))
 
     def _compare_and_set(self, client: redis.Redis, key: str) -> None:
@@ -171,7 +171,7 @@ class Client(threading.Thread):
                 pipe.watch(key)  # type: ignore[no-untyped-call]
                 return pipe.get(key)
 
-            found, seen = self._record(self._process(), read, watched_get)
+            found, seen = self._record(self._history_process(), read, watched_get)
             if not found:
                 return
             old = seen.decode() if isinstance(seen, bytes) else None
@@ -182,11 +182,11 @@ class Client(threading.Thread):
                 pipe.set(key, new)
                 return pipe.execute()[0]
 
-            self._record(self._process(), Step("cas", key, (old, new), ()), execute)
+            self._record(self._history_process(), Step("cas", key, (old, new), ()), execute)
 
     def _pipeline(self, client: redis.Redis, steps: Sequence[Step]) -> None:
         """Send a pipeline, and record its commands as concurrent operations of separate processes."""
-        processes = [self._process(slot) for slot in range(len(steps))]
+        processes = [self._history_process(slot) for slot in range(len(steps))]
         with client.pipeline(transaction=False) as pipe:
             for process, step in zip(processes, steps, strict=True):
                 self._invoke(process, step)
@@ -214,7 +214,7 @@ class Client(threading.Thread):
     def _complete(self, process: int, answer: Any) -> None:
         now_ns = time.monotonic_ns()
         if not isinstance(answer, Exception):
-            self._recorder.ok(process, plain(answer), time_ns=now_ns)
+            self._recorder.ok(process, to_history_value(answer), time_ns=now_ns)
             self._on_outcome(Outcome.OK)
             return
         outcome = outcome_of(answer)
@@ -227,9 +227,9 @@ class Client(threading.Thread):
             self.errors[
                 f"{code} {str(answer).rpartition('caused error: ')[2].removeprefix(code).strip()}"
             ] += 1
-        strange = unexpected(answer)
+        strange = unexpected_error_text(answer)
         if strange is not None:
-            self.unexpected[strange] += 1
+            self.unexpected_errors[strange] += 1
         if not connection_usable(answer):
             self._disconnect()
 
@@ -238,7 +238,7 @@ def _send(client: redis.Redis, command: Sequence[str]) -> Any:
     return client.execute_command(*command)  # type: ignore[no-untyped-call]
 
 
-def plain(answer: Any) -> Any:
+def to_history_value(answer: Any) -> Any:
     """Convert a redis-py reply to its form in a history: bytes become text, and True becomes "OK"."""
     if answer is True:
         return "OK"

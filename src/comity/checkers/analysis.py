@@ -13,7 +13,7 @@ from comity.checkers.datatypes import DATA_TYPES, TRANSACTION_TYPES, DataType, d
 from comity.checkers.errors import UnsuitableHistory
 from comity.checkers.history import History, Operation, Outcome
 from comity.checkers.linearizability import sequential
-from comity.checkers.models import MODELS, ON_REQUEST, TRANSACTIONAL, strongest, weaker_than
+from comity.checkers.models import MODELS, OPT_IN_MODELS, TRANSACTIONAL, strongest, weaker_than
 from comity.checkers.registers import Staleness
 from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Limits, Report, Status, Verdict
@@ -22,7 +22,7 @@ DEFAULT_SEQUENTIAL_STATES = 1_000
 """The limit on cached states in the sequential-consistency search when the caller named no models."""
 MAX_STALENESS_OPERATIONS = 300_000
 """Longest non-linearizable history for which staleness is measured; measuring costs as much as the check."""
-KNOWN_MODELS = (*MODELS, *ON_REQUEST)
+KNOWN_MODELS = (*MODELS, *OPT_IN_MODELS)
 NOTHING_TESTED = "nothing was tested: no operation in the history received a response"
 MIN_PARALLEL_OPERATIONS = 50_000
 """Minimum history length, in operations, at which starting worker processes pays off."""
@@ -151,9 +151,9 @@ class _Analysis:
         wanted = applying if models is None else tuple(dict.fromkeys(models))
         registers_apply = set(registers.MODELS) <= set(applying)
         for model in wanted:
-            if model not in MODELS and model not in ON_REQUEST:
+            if model not in MODELS and model not in OPT_IN_MODELS:
                 raise UnsuitableHistory(f"unknown model {model!r}: {_model_name_hint(model)}")
-            if model not in applying and not (model in ON_REQUEST and registers_apply):
+            if model not in applying and not (model in OPT_IN_MODELS and registers_apply):
                 raise UnsuitableHistory(
                     f"{model} does not apply to this history; choose from {', '.join(applying)} (the "
                     "causal, session, regular and safe models need plain reads and writes with unique "
@@ -207,7 +207,7 @@ class _Analysis:
             ).items():
                 models[model] = verdict.status
                 verdicts[model] = [verdict]
-        if plain and {"linearizable", *ON_REQUEST} & set(wanted):
+        if plain and {"linearizable", *OPT_IN_MODELS} & set(wanted):
             self._measure_staleness(models)
         if left and not plain:
             # This search is exponential, so keep it short unless the caller asked for the model.

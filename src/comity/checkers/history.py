@@ -210,7 +210,7 @@ class _PendingInvocation(msgspec.Struct, gc=False):
 
     index: int
     event: Event
-    place: int
+    event_index: int
 
 
 class HistoryBuilder:
@@ -227,7 +227,7 @@ class HistoryBuilder:
         self._pending_by_process: dict[Process, _PendingInvocation] = {}
         self._indeterminate: set[Process] = set()
         self._allows_process_reuse = reuse
-        self._count = 0
+        self._event_count = 0
 
     def add(self, event: Event) -> None:
         """Append the next event in real-time order. Raises `HistoryError` and leaves the builder unchanged if
@@ -235,7 +235,7 @@ class HistoryBuilder:
         """
         process = event.process
         if process == NEMESIS:
-            self._faults.append((self._count, event))
+            self._faults.append((self._event_count, event))
         elif event.type is EventType.INVOKE:
             if process in self._pending_by_process:
                 raise HistoryError(
@@ -248,11 +248,13 @@ class HistoryBuilder:
                     f"process {process} invokes {event.f} after an operation of unknown outcome: use a "
                     "new process ID"
                 )
-            self._pending_by_process[process] = _PendingInvocation(self._invocation_count, event, self._count)
+            self._pending_by_process[process] = _PendingInvocation(
+                self._invocation_count, event, self._event_count
+            )
             self._invocation_count += 1
         else:
             self._complete(event)
-        self._count += 1
+        self._event_count += 1
 
     def _complete(self, event: Event) -> None:
         process = event.process
@@ -279,8 +281,8 @@ class HistoryBuilder:
             invocation.value,
             event.value if outcome is Outcome.OK else None,
             outcome,
-            begun.place,
-            self._count,
+            begun.event_index,
+            self._event_count,
             invocation.time,
             event.time,
         )
@@ -304,10 +306,10 @@ class HistoryBuilder:
                 invocation.value,
                 None,
                 Outcome.INFO,
-                begun.place,
+                begun.event_index,
                 None,
                 invocation.time,
             )
             operations.append(operation)
         operations.sort(key=attrgetter("index"))
-        return History(operations, list(self._faults), self._count)
+        return History(operations, list(self._faults), self._event_count)

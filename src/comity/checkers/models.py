@@ -48,7 +48,7 @@ defines which level is stronger than which.
 
 MODELS: Final = (*SINGLE_OBJECT, *TRANSACTIONAL)
 
-ON_REQUEST: Final = ("regular", "safe")
+OPT_IN_MODELS: Final = ("regular", "safe")
 """Register models that are checked only when requested by name."""
 
 IMPLIES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -84,7 +84,7 @@ Only the safety part of `eventual` is implied; agreement of the final reads is c
 """
 
 
-LEVELS: Final[Mapping[str, tuple[str, ...]]] = {
+MODELS_BY_READ_LEVEL: Final[Mapping[str, tuple[str, ...]]] = {
     "sequential": ("sequential",),
     "causal": (
         "causal-convergence",
@@ -120,7 +120,7 @@ def strongest(models: Mapping[str, Status]) -> list[str]:
     """Return the valid models that no other valid model implies, in the order of `MODELS`, followed by
     regular and safe.
     """
-    valid = [name for name in (*MODELS, *ON_REQUEST) if models.get(name) is Status.VALID]
+    valid = [name for name in (*MODELS, *OPT_IN_MODELS) if models.get(name) is Status.VALID]
     implied = {weaker for name in valid for weaker in weaker_than(name) - {name}}
     return [name for name in valid if name not in implied]
 

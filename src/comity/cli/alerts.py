@@ -13,10 +13,10 @@ from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url, complete_from, seconds_of
 from comity.observe.messages import shown_subject
 
-SETTING = "comity-alerts-off"
+SILENCES_SETTING = "comity-alerts-off"
 
 
-def _rules() -> list[str]:
+def _alert_rule_names() -> list[str]:
     from comity.node.runtime.alert_rules import RULES
 
     return [rule.name for rule in RULES]
@@ -26,7 +26,7 @@ def alerts(
     url: Url = "",
     silence: Annotated[
         str,
-        typer.Option(metavar="ALERT", help="Silence this alert.", autocompletion=_rules),
+        typer.Option(metavar="ALERT", help="Silence this alert.", autocompletion=_alert_rule_names),
     ] = "",
     duration: Annotated[
         str,
@@ -43,7 +43,7 @@ def alerts(
             "--unsilence",
             metavar="ALERT",
             help="End the silence of this alert.",
-            autocompletion=_rules,
+            autocompletion=_alert_rule_names,
         ),
     ] = "",
     as_json: AsJson = False,
@@ -66,22 +66,24 @@ def alerts(
         for each in status["alerts"]:
             rule, _, subject = each["name"].partition(" ")
             subject = shown_subject(subject)
-            typer.secho(f"{_time(each['since_ms'] // 1000)}  {rule}, {subject}: {each['text']}", fg="red")
+            typer.secho(
+                f"{_format_time(each['since_ms'] // 1000)}  {rule}, {subject}: {each['text']}", fg="red"
+            )
             # The alert may come from a node that runs another version.
             if remedy := status["remedies"].get(rule):
                 typer.echo(f"    {remedy}")
         if not status["alerts"]:
             typer.echo("no active alerts")
         for rule, until_s in status["silences"].items():
-            typer.echo(f"{rule} is silenced" + (f" until {_time(until_s)}" if until_s else ""))
+            typer.echo(f"{rule} is silenced" + (f" until {_format_time(until_s)}" if until_s else ""))
     raise typer.Exit(1 if status["alerts"] else 0)
 
 
 def _update_silences(url: str, silence: str, duration: str, hear: str) -> None:
     """Add or remove a silence in the cluster's settings."""
     for rule in filter(None, (silence, hear)):
-        if rule not in _rules():
-            fail("alerts", f"unknown alert {rule!r}; choose one of {', '.join(_rules())}", 2)
+        if rule not in _alert_rule_names():
+            fail("alerts", f"unknown alert {rule!r}; choose one of {', '.join(_alert_rule_names())}", 2)
     length_s = seconds_of(duration)
     if length_s is None:
         fail("alerts", f"--for {duration!r} must be a number with s, m, h or d, such as 2h", 2)
@@ -90,8 +92,8 @@ def _update_silences(url: str, silence: str, duration: str, hear: str) -> None:
     if silence:
         silences[silence] = int(time.time()) + length_s
     words = [f"{rule}@{until_s}" if until_s else rule for rule, until_s in silences.items()]
-    execute_or_exit("alerts", url, "CONFIG", "SET", SETTING, " ".join(words))
+    execute_or_exit("alerts", url, "CONFIG", "SET", SILENCES_SETTING, " ".join(words))
 
 
-def _time(seconds: int) -> str:
+def _format_time(seconds: int) -> str:
     return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="minutes").replace("+00:00", "Z")

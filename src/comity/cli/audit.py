@@ -15,7 +15,7 @@ from comity.ops.audit_logs import AuditChecker, read_log
 
 app = typer.Typer(add_completion=False, help="Print audit logs, or check them for tampering.")
 Logs = Annotated[list[Path], typer.Argument(help="Audit log directories, such as DATA/audit.")]
-Key = Annotated[
+EncryptionKeyOption = Annotated[
     str,
     typer.Option(
         "--encryption-key",
@@ -27,7 +27,7 @@ Key = Annotated[
 
 
 @app.command()
-def verify(logs: Logs, encryption_key: Key = "") -> None:
+def verify(logs: Logs, encryption_key: EncryptionKeyOption = "") -> None:
     """Check audit logs for modified or deleted records.
 
     Pass the logs of several nodes to detect truncation too: each node records the latest hash of the other
@@ -50,7 +50,7 @@ def verify(logs: Logs, encryption_key: Key = "") -> None:
 
 
 @app.command()
-def show(logs: Logs, encryption_key: Key = "", as_json: AsJson = False) -> None:
+def show(logs: Logs, encryption_key: EncryptionKeyOption = "", as_json: AsJson = False) -> None:
     """Print audit log records in chronological order.
 
     \b

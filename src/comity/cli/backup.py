@@ -17,13 +17,19 @@ from comity.backup.archive import restorable_spans
 from comity.backup.errors import BackupError, format_time
 from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
-from comity.cli.backup_options import At, BackupUrl, Key, exit_on_backup_error, progress_bar
+from comity.cli.backup_options import (
+    BackupUrl,
+    EncryptionKeyOption,
+    RecoveryTimeOption,
+    exit_on_backup_error,
+    progress_bar,
+)
 from comity.cli.detached import detach
 from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, Url, seconds_of
 from comity.node.runtime.alert_rules import MAX_BACKUP_AGE_S
 from comity.node.runtime.backup_messages import Progress
-from comity.node.runtime.dynamic_config import SettingError, memory
+from comity.node.runtime.dynamic_config import SettingError, parse_memory
 from comity.ops.backup.common import archive_at
 from comity.ops.backup.control import (
     RECOVERY_POINT_TIMEOUT_S,
@@ -39,15 +45,15 @@ MAX_HEALTHY_AGE_MS = 5000
 app = typer.Typer(add_completion=False)
 
 
-def _seconds(option: str, text: str) -> int:
+def _parse_duration_s(option: str, text: str) -> int:
     if not (found := seconds_of(text)):
         raise BackupError(f"{option} {text!r} must be a number above 0 with s, m, h or d, such as 6h")
     return found
 
 
-def _bytes(option: str, text: str) -> int:
+def _parse_size(option: str, text: str) -> int:
     try:
-        if found := int(memory(text)):
+        if found := int(parse_memory(text)):
             return found
     except SettingError:
         pass
@@ -77,7 +83,7 @@ def start(
     context: typer.Context,
     place: BackupUrl,
     url: Url = "",
-    encryption_key: Key = "",
+    encryption_key: EncryptionKeyOption = "",
     keep: Annotated[str, typer.Option(help="Retention period for point-in-time recovery.")] = "7d",
     snapshot_every: Annotated[str, typer.Option(help="Interval between full snapshots.")] = "6h",
     verify_every: Annotated[str, typer.Option(help="Interval between test restores, or 'never'.")] = "1d",
@@ -96,14 +102,14 @@ def start(
     """
     command = f"backup {context.info_name}"
     with exit_on_backup_error(command):
-        verify_s = 0 if verify_every == "never" else _seconds("--verify-every", verify_every)
+        verify_s = 0 if verify_every == "never" else _parse_duration_s("--verify-every", verify_every)
         plan = Plan(
-            _seconds("--keep", keep),
-            _seconds("--snapshot-every", snapshot_every),
+            _parse_duration_s("--keep", keep),
+            _parse_duration_s("--snapshot-every", snapshot_every),
             verify_s,
-            _bytes("--rate", rate),
+            _parse_size("--rate", rate),
         )
-        max_bytes, archive = _bytes("--spool-bytes", spool_bytes), archive_at(place, encryption_key)
+        max_bytes, archive = _parse_size("--spool-bytes", spool_bytes), archive_at(place, encryption_key)
         spool_dir = claim_target(url, archive, spool)
         if context.info_name == "start":
             given = {
@@ -183,7 +189,9 @@ def stop(url: Url = "") -> None:
 
 
 @app.command()
-def status(place: BackupUrl = "", url: Url = "", encryption_key: Key = "", as_json: AsJson = False) -> None:
+def status(
+    place: BackupUrl = "", url: Url = "", encryption_key: EncryptionKeyOption = "", as_json: AsJson = False
+) -> None:
     """Show the state of the backup and its latest recovery point.
 
     With a URL, list the recovery points at that target; this needs no cluster. Exits with status 1 if
@@ -195,7 +203,7 @@ def status(place: BackupUrl = "", url: Url = "", encryption_key: Key = "", as_js
         comity backup status file:///var/backups/comity --encryption-key file:backup.key
     """
     if place:
-        _status_at(place, encryption_key, as_json)
+        _print_target_status(place, encryption_key, as_json)
         return
     progress = _progress("backup status", url)
     if as_json:
@@ -223,9 +231,9 @@ def status(place: BackupUrl = "", url: Url = "", encryption_key: Key = "", as_js
     raise typer.Exit(0 if well else 1)
 
 
-def _status_at(place: str, key: str, as_json: bool) -> None:
+def _print_target_status(place: str, key: str, as_json: bool) -> None:
     with exit_on_backup_error("backup status"):
-        listing = archive_at(place, key).listing()
+        listing = archive_at(place, key).list_packs()
     found, size = restorable_spans(listing), sum(listing.values())
     if as_json:
         typer.echo(json.dumps({"packs": len(listing), "bytes": size, "spans_ms": found}))
@@ -242,8 +250,8 @@ def _status_at(place: str, key: str, as_json: bool) -> None:
 def verify(
     place: BackupUrl = "",
     url: Url = "",
-    encryption_key: Key = "",
-    at: At = "",
+    encryption_key: EncryptionKeyOption = "",
+    at: RecoveryTimeOption = "",
     everything: Annotated[
         bool,
         typer.Option(
@@ -270,15 +278,15 @@ def verify(
             place, encryption_key, at, progress_bar, all_segments=everything
         )
     if as_json:
-        typer.echo(json.dumps({"at_ms": name.at_ms, "keys": keys, "samples": image.samples}))
+        typer.echo(json.dumps({"at_ms": name.at_ms, "keys": keys, "samples": image.matched_digests}))
     else:
         typer.echo(
             f"verified {format_time(name.at_ms)} UTC: {sum(keys.values()):,} keys match in a test restore"
-            + (f", {image.samples:,} samples of live replicas match" if image.samples else "")
+            + (f", {image.matched_digests:,} samples of live replicas match" if image.matched_digests else "")
             + (f", all {segments:,} segments are intact" if everything else "")
             + (
-                f"; NOT backed up (stored in external backends): {', '.join(image.external)}"
-                if image.external
+                f"; NOT backed up (stored in external backends): {', '.join(image.external_keyspaces)}"
+                if image.external_keyspaces
                 else ""
             )
         )

@@ -13,7 +13,7 @@ from rich.progress import Progress
 from comity.backup.errors import BackupError, DamageError, TargetError
 from comity.backup.replay import ProgressCallback
 from comity.cli.errors import exit_on_error, fail
-from comity.server.encryption import SOURCES
+from comity.server.encryption import KEY_SOURCE_SYNTAX
 from comity.server.errors import StartError
 from comity.store.errors import StoreError
 
@@ -23,13 +23,15 @@ BackupUrl = Annotated[
         metavar="URL", help="Backup location: file:///PATH, s3://BUCKET/PREFIX, gs://... or az://..."
     ),
 ]
-Key = Annotated[
+EncryptionKeyOption = Annotated[
     str,
     typer.Option(
-        "--encryption-key", metavar="SOURCE", help=f"Source of the backup's encryption key: {SOURCES}."
+        "--encryption-key",
+        metavar="SOURCE",
+        help=f"Source of the backup's encryption key: {KEY_SOURCE_SYNTAX}.",
     ),
 ]
-At = Annotated[
+RecoveryTimeOption = Annotated[
     str,
     typer.Option(
         metavar="TIME",

@@ -51,7 +51,7 @@ def bench(
     if as_json:
         typer.echo(json.dumps([_to_json(one) for one in measured], indent=2))
     else:
-        _print(measured)
+        _print_results(measured)
     raise typer.Exit(1 if any(one.errors for one in measured) else 0)
 
 
@@ -76,7 +76,7 @@ def _to_json(one: BenchResult) -> dict[str, Any]:
     }
 
 
-def _print(measured: list[BenchResult]) -> None:
+def _print_results(measured: list[BenchResult]) -> None:
     from rich.console import Console
     from rich.table import Table
 

@@ -12,7 +12,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.init import hosts_of
 from comity.cli.options import AsJson
-from comity.observe.tables import aligned
+from comity.observe.tables import format_table
 
 if TYPE_CHECKING:
     from comity.server.pki_dir import PkiDirectory
@@ -111,7 +111,7 @@ def list_(secrets: Directory = DEFAULT_SECRETS, as_json: AsJson = False) -> None
         renewed = "" if last[each.kind, each.name] == each.serial else "renewed; valid until it expires"
         state = "revoked" if each.revoked else "expired" if each.ends_s < time.time() else renewed
         rows.append((f"{each.kind} {each.name}", each.serial, ends, state))
-    for line in aligned(rows):
+    for line in format_table(rows):
         typer.echo(line.rstrip())
 
 

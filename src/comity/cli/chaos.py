@@ -17,9 +17,9 @@ from rich.console import Console
 from rich.progress import Progress
 
 from comity.chaos import exit_codes
-from comity.chaos.byzantine import VAULT, ByzantineRun
+from comity.chaos.byzantine import BYZANTINE_KEYSPACE, ByzantineRun
 from comity.chaos.cluster import Cluster, NotConverged
-from comity.chaos.faults import COOLDOWN_S, FAMILIES, Families, FaultEvent, Nemesis
+from comity.chaos.faults import COOLDOWN_S, FAULT_FAMILIES, FaultEvent, FaultFamilies, Nemesis
 from comity.chaos.guarantees import KeyspaceWorkload, LevelWorkload
 from comity.chaos.network import CannotCutLinks, Loopback, Namespaces, Network
 from comity.chaos.run import Run
@@ -27,7 +27,7 @@ from comity.chaos.scenario import Workload
 from comity.chaos.targets import find_target
 from comity.chaos.targets.scenario import TargetRun
 from comity.chaos.targets.target import Unusable
-from comity.chaos.transactions import NAME, TransactionWorkload
+from comity.chaos.transactions import HISTORY_NAME, TransactionWorkload
 from comity.chaos.upgrade import NoSuchVersion, UpgradeNemesis, unpack_release
 from comity.chaos.verdict import Evidence, RunVerdict, check_run
 from comity.checkers.history import Outcome
@@ -54,7 +54,7 @@ def chaos(
     faults: Annotated[
         str,
         typer.Option(
-            help=f"Comma-separated fault types: {', '.join(FAMILIES)}. With --earlier, none is also "
+            help=f"Comma-separated fault types: {', '.join(FAULT_FAMILIES)}. With --earlier, none is also "
             "accepted. Each --target has its own types.",
             metavar="LIST",
         ),
@@ -144,8 +144,10 @@ def chaos(
     network: Network | None = None
     try:
         kind = find_target(target) if target else None
-        known = kind.faults() if kind else FAMILIES
-        families = [] if earlier and faults == "none" else _families(faults, cut_links, nodes, known)
+        known = kind.faults() if kind else FAULT_FAMILIES
+        families = (
+            [] if earlier and faults == "none" else _selected_fault_types(faults, cut_links, nodes, known)
+        )
         given = (families, seed, clients, rate, history, console)
         network = Namespaces(range(1, nodes + 1)) if cut_links else Loopback(range(1, nodes + 1))
         if kind is not None:
@@ -181,7 +183,7 @@ def _run_and_exit(run: Run, minutes: float, as_json: bool) -> NoReturn:
     raise typer.Exit(judgement.exit_status)
 
 
-def _families(faults: str, cut_links: bool, nodes: int, known: Families) -> list[str]:
+def _selected_fault_types(faults: str, cut_links: bool, nodes: int, known: FaultFamilies) -> list[str]:
     wanted = [name.strip() for name in faults.split(",") if name.strip()]
     for name in wanted:
         if name not in known:
@@ -216,12 +218,12 @@ class _Run(Run):
     def execute(self, seconds: float) -> RunVerdict:
         cluster = self.cluster
         cluster.start()
-        self.announce()
+        self.print_configuration()
         addresses = [(node.endpoint.host, node.endpoint.redis_port) for node in cluster.nodes]
         with (
             Workload(
                 self.byzantine.addresses if self.byzantine else addresses,
-                prefix=f"{VAULT}:" if self.byzantine else "",
+                prefix=f"{BYZANTINE_KEYSPACE}:" if self.byzantine else "",
                 clients=self.clients,
                 rate=self.rate,
                 seed=self.seed,
@@ -257,7 +259,7 @@ class _Run(Run):
             missed = list(nemesis.recoveries_missed)
             if nemesis.error is not None:
                 raise nemesis.error
-            missed += self.settle()
+            missed += self.wait_for_recovery()
             time.sleep(COOLDOWN_S)
             trial.finish()
             levels.finish()
@@ -271,26 +273,28 @@ class _Run(Run):
                 self.level_files |= transactions.save(self.history_file)
                 missed += transactions.balance_violations()
                 left = transactions.count_resolved(cluster.directory)
-                losses[NAME] = f"{left:,} transactions were resolved by a node other than their coordinator"
+                losses[HISTORY_NAME] = (
+                    f"{left:,} transactions were resolved by a node other than their coordinator"
+                )
             if keyspaces is not None:
                 keyspaces.finish()
                 self.level_files |= keyspaces.save(self.history_file)
                 progress.add_task("comparing keyspaces", total=None, status="")
-                too_much, lost = keyspaces.losses()
+                too_much, lost = keyspaces.count_lost_writes()
                 losses |= lost
                 missed += [*keyspaces.check_convergence(cluster), *too_much]
             missed += self._read_final_values(trial, progress)
             if self.byzantine is not None:
-                losses[VAULT], wronged = self.byzantine.finish()
+                losses[BYZANTINE_KEYSPACE], wronged = self.byzantine.finish()
                 missed += wronged
             digests, apart = self._digests(progress)
             progress.add_task("checking linearizability", total=None, status="")
             self.counts = trial.counts
             evidence = Evidence(
                 trial.history(),
-                trial.final,
+                trial.final_values,
                 digests,
-                trial.unexpected(),
+                trial.unexpected_errors(),
                 nemesis.crashes,
                 [*missed, *apart],
                 [(event.began_ns, event.healed_ns) for event in self.events],
@@ -329,7 +333,7 @@ class _Run(Run):
         progress.add_task("comparing replicas", total=None, status="")
         try:
             if self.byzantine is not None:
-                return self.cluster.digests(keyspace=VAULT, nodes=self.byzantine.honest), []
+                return self.cluster.digests(keyspace=BYZANTINE_KEYSPACE, nodes=self.byzantine.honest), []
             return self.cluster.digests(), []
         except NotConverged as apart:
             return {}, [str(apart)]

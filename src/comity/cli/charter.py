@@ -16,7 +16,7 @@ from comity.cli.options import AsJson
 from comity.keyspaces.catalogue import KeyspaceError
 from comity.keyspaces.options import checked_options
 from comity.ops.charter import (
-    MEMBERS,
+    MEMBERS_SYNTAX,
     ReplicaStatus,
     activate,
     amend_charter,
@@ -42,7 +42,7 @@ def create(
     name: Annotated[
         str, typer.Argument(help="The keyspace name. It holds the keys that start with 'NAME:'.")
     ],
-    members: Annotated[str, typer.Option(help=f"The replicas, at least four: {MEMBERS}.")],
+    members: Annotated[str, typer.Option(help=f"The replicas, at least four: {MEMBERS_SYNTAX}.")],
     out: Annotated[Path, typer.Option(help="Output directory for the charter and keys.")] = Path("charters"),
     client: Annotated[
         list[str] | None, typer.Option(help="A client that may write. Repeatable. Default: app.")
@@ -75,7 +75,7 @@ def create(
 @app.command()
 def amend(
     file: File,
-    add: Annotated[str, typer.Option(help=f"Replicas to add, or new addresses: {MEMBERS}.")] = "",
+    add: Annotated[str, typer.Option(help=f"Replicas to add, or new addresses: {MEMBERS_SYNTAX}.")] = "",
     remove: Annotated[list[int] | None, typer.Option(help="The node ID of a replica to remove.")] = None,
     add_client: Annotated[list[str] | None, typer.Option(help="A client to authorize.")] = None,
     remove_client: Annotated[list[str] | None, typer.Option(help="A client to remove.")] = None,
@@ -144,14 +144,14 @@ def show(file: File, as_json: AsJson = False) -> None:
     if as_json:
         typer.echo(msgspec.json.encode({"charter": last, "replicas": statuses, "double_votes": proofs}))
     else:
-        typer.echo("\n".join(_lines(last, statuses, proofs)))
+        typer.echo("\n".join(_charter_report_lines(last, statuses, proofs)))
     answered = sum(not isinstance(each, str) for each in statuses.values())
     raise typer.Exit(
         exit_codes.BROKEN if proofs else exit_codes.HELD if answered >= last.quorum else exit_codes.UNDECIDED
     )
 
 
-def _lines(
+def _charter_report_lines(
     last: Charter, statuses: dict[int, ReplicaStatus | str], proofs: dict[int, DoubleVote]
 ) -> Iterator[str]:
     yield (

@@ -15,7 +15,7 @@ from rich.console import Console
 
 from comity.chaos import exit_codes
 from comity.cli.options import Address, AsJson, Backend, Jobs
-from comity.cli.progress import progress_of
+from comity.cli.progress import progress_with_eta
 
 if TYPE_CHECKING:
     from comity.checkers import Analysis, Limits, Reading
@@ -134,7 +134,7 @@ def _check_file(file: Path, request: _CheckOptions, by_key: bool | None, as_json
     from comity.checkers import CheckerError
 
     try:
-        needed = _size(file) * MEMORY_FACTOR * (GZIP_RATIO if file.suffix == ".gz" else 1)
+        needed = _file_size(file) * MEMORY_FACTOR * (GZIP_RATIO if file.suffix == ".gz" else 1)
         if by_key is None and needed > request.limits.memory_bytes:
             by_key = True
             _warn(f"{file} needs about {needed >> 20:,} MiB, more than --memory: splitting it by key")
@@ -163,7 +163,7 @@ def _check_whole(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis,
         semantics = _semantics(reading, request.options)
         analysis = analyse(
             reading.history,
-            _type_of(reading, request),
+            _data_type_of(reading, request),
             semantics=semantics,
             models=request.models,
             limits=request.limits,
@@ -183,14 +183,14 @@ def _check_whole(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis,
 
 def _check_by_key(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis, dict[str, int] | None]:
     from comity.checkers import UnsuitableHistory
-    from comity.checkers.by_key import WHOLE_HINT, ByKey, no_progress
+    from comity.checkers.by_key import WHOLE_FLAG_HINT, ByKey, no_progress
     from comity.checkers.inputs import stream_history
 
     if request.html or request.svg:
         raise UnsuitableHistory(
-            f"--html and --svg are not available for a history that is split by key: {WHOLE_HINT}"
+            f"--html and --svg are not available for a history that is split by key: {WHOLE_FLAG_HINT}"
         )
-    progress = partial(progress_of, console=Console(stderr=True)) if request.progress else no_progress
+    progress = partial(progress_with_eta, console=Console(stderr=True)) if request.progress else no_progress
     with ExitStack() as bar:
         on_progress = bar.enter_context(_reading_progress(file, request.progress))
         with stream_history(file, request.format_name, on_progress) as (reading, batches):
@@ -200,11 +200,11 @@ def _check_by_key(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis
                     yield from batches
 
             semantics, jobs = _semantics(reading, request.options), request.jobs or os.cpu_count() or 1
-            judge = ByKey(_type_of(reading, request), semantics, request.models, request.limits, jobs)
+            judge = ByKey(_data_type_of(reading, request), semantics, request.models, request.limits, jobs)
             return reading, judge.run(until_read(), request.backend, _warn, progress), judge.outcomes
 
 
-def _type_of(reading: Reading, request: _CheckOptions) -> str:
+def _data_type_of(reading: Reading, request: _CheckOptions) -> str:
     from comity.checkers import UnsuitableHistory
 
     chosen = (
@@ -218,7 +218,7 @@ def _type_of(reading: Reading, request: _CheckOptions) -> str:
     return chosen
 
 
-def _size(file: Path) -> int:
+def _file_size(file: Path) -> int:
     return os.path.getsize(file) if str(file) != "-" and file.exists() else 0
 
 
@@ -257,11 +257,11 @@ def _reading_progress(file: Path, wanted: bool) -> Iterator[Callable[[int], None
     """Show a progress bar for reading a file, and yield a callback that takes the total bytes read so far.
     Yield None if no bar is wanted or the file is under 1 MiB.
     """
-    size, done = _size(file) >> 20, 0
+    size, done = _file_size(file) >> 20, 0
     if not wanted or not size:
         yield None
         return
-    with progress_of(size, Console(stderr=True)) as advance:
+    with progress_with_eta(size, Console(stderr=True)) as advance:
 
         def on_progress(read: int) -> None:
             nonlocal done

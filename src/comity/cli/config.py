@@ -11,10 +11,10 @@ import typer
 
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url
-from comity.observe.tables import aligned
+from comity.observe.tables import format_table
 
 app = typer.Typer(add_completion=False)
-On = Annotated[
+OverrideNodeOption = Annotated[
     int | None, typer.Option(min=1, metavar="NODE", help="Apply to this node only (a per-node override).")
 ]
 
@@ -52,7 +52,7 @@ def get(
         for name, each in found.items()
         for node, value in {"all": each["value"], **each["exceptions"]}.items()
     ]
-    typer.echo("\n".join(aligned([("setting", "node", "value", "default"), *rows])))
+    typer.echo("\n".join(format_table([("setting", "node", "value", "default"), *rows])))
     if pattern in found:
         typer.echo(found[pattern]["summary"])
 
@@ -60,7 +60,7 @@ def get(
 @app.command("set", context_settings={"ignore_unknown_options": True})  # A value may be -1.
 def set_(
     pairs: Annotated[list[str], typer.Argument(help="One or more NAME VALUE pairs.")],
-    on: On = None,
+    on: OverrideNodeOption = None,
     url: Url = "",
 ) -> None:
     """Change one or more settings atomically. Changes are validated, replicated and persisted.
@@ -80,7 +80,9 @@ def set_(
 
 @app.command()
 def reset(
-    names: Annotated[list[str], typer.Argument(help="Setting names.")], on: On = None, url: Url = ""
+    names: Annotated[list[str], typer.Argument(help="Setting names.")],
+    on: OverrideNodeOption = None,
+    url: Url = "",
 ) -> None:
     """Reset settings to their defaults. With --on, remove that node's overrides.
 
@@ -115,7 +117,7 @@ def history(url: Url = "", as_json: AsJson = False) -> None:
         )
         for each in changes
     ]
-    typer.echo("\n".join(aligned([("change", "time", "user", "node", "values"), *rows])))
+    typer.echo("\n".join(format_table([("change", "time", "user", "node", "values"), *rows])))
 
 
 @app.command()

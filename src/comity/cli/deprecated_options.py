@@ -10,7 +10,7 @@ from typing import Final
 
 from comity.ops.admin_http import ADMIN_SCHEME
 
-RENAMED: Final[Mapping[str, Mapping[str, str]]] = {
+RENAMED_OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     "explain": {"--node": "--url", "--level": "--consistency"},
     "measure": {"--node": "--url", "--level": "--consistency"},
     "keyspace": {"--node": "--url"},
@@ -34,7 +34,7 @@ RENAMED_SUBCOMMANDS: Final[Mapping[str, Mapping[str, str]]] = {
 
 def rewrite_arguments(command: str, words: Sequence[str]) -> list[str]:
     """Return a command's arguments with deprecated option and subcommand names replaced."""
-    names = RENAMED.get(command, {})
+    names = RENAMED_OPTIONS.get(command, {})
     options: list[str] = []
     rest = list(words)
     if rest:
@@ -43,7 +43,7 @@ def rewrite_arguments(command: str, words: Sequence[str]) -> list[str]:
     while rest:
         word = rest.pop(0)
         if word == "--":
-            return [*options, *_server(host, port), word, *rest]
+            return [*options, *_url_arguments(host, port), word, *rest]
         name, equals, value = word.partition("=")
         if name not in names:
             options.append(RENAMED_SWITCHES.get(command, {}).get(word, word))
@@ -61,10 +61,10 @@ def rewrite_arguments(command: str, words: Sequence[str]) -> list[str]:
             port = value
         else:
             options += [names[name], ADMIN_SCHEME + value if name == "--admin" else value]
-    return [*options, *_server(host, port)]
+    return [*options, *_url_arguments(host, port)]
 
 
-def _server(host: str, port: str) -> list[str]:
+def _url_arguments(host: str, port: str) -> list[str]:
     return ["--url", f"redis://{host or '127.0.0.1'}:{port or 7001}"] if host or port else []
 
 

@@ -41,7 +41,7 @@ def detach(
         typer.echo(f"comity {words[0]}: cannot write the log {log}: {error.strerror}", err=True)
         return UNUSABLE
     try:
-        return _follow(process, time.monotonic() + timeout_s)
+        return _relay_output_until_ready(process, time.monotonic() + timeout_s)
     except BaseException as error:
         process.terminate()
         process.wait_or_kill(STOP_TIMEOUT_S)
@@ -53,7 +53,7 @@ def detach(
         return 1
 
 
-def _follow(process: ServerProcess, deadline_s: float) -> int:
+def _relay_output_until_ready(process: ServerProcess, deadline_s: float) -> int:
     """Print the process's output until it is ready or exits, and return the exit code for `detach`."""
     while time.monotonic() < deadline_s:
         code = process.exit_code  # Checked first, so that the read includes the final output.

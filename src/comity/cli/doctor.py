@@ -20,7 +20,7 @@ from comity.ops.local.data_dir import addresses_at, node_directories, url_of
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 from comity.ops.redis_connection import DEFAULT_NODES, explain_error, resolve_url
 from comity.server.config import ServerConfig, load
-from comity.server.datadir import first_addresses, identity_of, lock_holder
+from comity.server.datadir import identity_of, initial_redis_addresses, lock_holder
 from comity.server.errors import StartError
 from comity.server.replacement import read_replacement
 
@@ -30,7 +30,7 @@ COLOURS = {FINE: "green", WARNING: "yellow", PROBLEM: "red"}
 class LocalNode(NamedTuple):
     """A node on this machine, with the ID from its configuration, which a rebuild does not change."""
 
-    place: int
+    configured_id: int
     directory: Path
     addresses: list[str]
     """The node's listen addresses, if known."""
@@ -93,7 +93,7 @@ def _discover_nodes(data: Path, elsewhere: bool) -> tuple[list[LocalNode], str]:
     if identity := identity_of(str(data)):
         successor = read_replacement(data)
         place = successor.place if successor else identity.get("node", 1)
-        return [LocalNode(place, data, [])], ",".join(first_addresses(str(data)))
+        return [LocalNode(place, data, [])], ",".join(initial_redis_addresses(str(data)))
     url, places = url_of(data), node_directories(data)
     if not places and not elsewhere:
         places = {place: data / f"node-{place}" for place in (1, 2, 3)}
@@ -105,7 +105,7 @@ def _discover_nodes(data: Path, elsewhere: bool) -> tuple[list[LocalNode], str]:
 
 def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: str) -> Iterator[Finding]:
     data = Path(settings.data)
-    processes = {each.place: lock_holder(str(each.directory)) for each in here}
+    processes = {each.configured_id: lock_holder(str(each.directory)) for each in here}
     seen: list[NodeStatus] = []
     try:
         seen = query_members(url or own_url)
@@ -116,17 +116,29 @@ def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: 
             yield Finding(FINE, "nodes", "no node is reachable; checking only this machine")
     clients = settings.bounds.get("connections", NodeLimits().connections)
     checks = [
-        ("ports", machine.ports([at for each in here if not processes[each.place] for at in each.addresses])),
-        ("limits", machine.limits(max(processes.values(), default=0), clients)),
-        ("disk", machine.disk(data)),
+        (
+            "ports",
+            machine.check_ports(
+                [at for each in here if not processes[each.configured_id] for at in each.addresses]
+            ),
+        ),
+        ("limits", machine.check_limits(max(processes.values(), default=0), clients)),
+        ("disk", machine.check_disk(data)),
         ("leftovers", machine.check_log_sizes(data)),
     ]
     for each in here:
-        rebuild = f"comity rebuild {each.place} --data {data}"
-        checks.append(("data", machine.log(each.directory, rebuild)))
-        checks.append(("leftovers", machine.leftovers(each.directory, rebuild, [one.node for one in seen])))
+        rebuild = f"comity rebuild {each.configured_id} --data {data}"
+        checks.append(("data", machine.check_wal(each.directory, rebuild)))
+        checks.append(
+            ("leftovers", machine.check_leftovers(each.directory, rebuild, [one.node for one in seen]))
+        )
     if any(each.status for each in seen):
-        cluster_checks = (cluster.nodes, cluster.links, cluster.versions, cluster.clocks_and_alerts)
+        cluster_checks = (
+            cluster.check_nodes,
+            cluster.check_links,
+            cluster.check_versions,
+            cluster.check_clocks_and_alerts,
+        )
         checks += [("nodes", check(seen)) for check in cluster_checks]
     for subject, check in checks:
         try:

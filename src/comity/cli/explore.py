@@ -18,7 +18,7 @@ from rich.console import Console
 
 from comity.chaos import exit_codes
 from comity.cli.errors import fail
-from comity.cli.options import AsJson, ProtocolOption, complete_from, ending_in
+from comity.cli.options import AsJson, ProtocolOption, complete_from, diagram_suffix_check
 from comity.cli.progress import pluralize
 from comity.explorer import Model, Result, Unexplorable, counterexample, search
 from comity.explorer.cores import CoreModel
@@ -33,7 +33,7 @@ from comity.simulator.mutants import MUTANTS, Mutant, inserted
 
 app = typer.Typer(add_completion=False)
 
-CODES = {
+EXIT_CODE_BY_VERDICT = {
     search.HELD: exit_codes.HELD,
     search.BROKEN: exit_codes.BROKEN,
     search.UNDECIDED: exit_codes.UNDECIDED,
@@ -43,7 +43,7 @@ INTERRUPT = "Ctrl-C"
 LARGER_BOUNDS_HINT = (
     "A bug may need larger bounds: try --operations 3 --duplicates 1, or more --crashes or --timeouts."
 )
-GUARD_SECONDS = 0.25
+LIMIT_CHECK_INTERVAL_S = 0.25
 
 
 class LimitExceeded(BaseException):
@@ -69,22 +69,26 @@ class SearchMonitor:
 
     def __init__(self, seconds: float, megabytes: int) -> None:
         self.seconds, self.megabytes = seconds, megabytes
-        self.began = self.shown = time.monotonic()
+        self.started_s = self.last_shown_s = time.monotonic()
         self.console = Console(stderr=True)
         self.status = self.console.status("")
         self.result = Result()
 
     def __call__(self, result: Result) -> str:
         self.result, now, megabytes = result, time.monotonic(), resident_bytes() >> 20
-        if now - self.shown > (0.2 if self.console.is_terminal else 10):
-            self.shown = now
+        if now - self.last_shown_s > (0.2 if self.console.is_terminal else 10):
+            self.last_shown_s = now
             show = self.status.update if self.console.is_terminal else self.console.print
             show(f"  depth {result.depth}, {result.states:,} states, {megabytes:,} MB")
         return self._exceeded_limit(now, megabytes)
 
     def _exceeded_limit(self, now: float, megabytes: int) -> str:
         return (
-            "memory" if megabytes > self.megabytes else "seconds" if now - self.began > self.seconds else ""
+            "memory"
+            if megabytes > self.megabytes
+            else "seconds"
+            if now - self.started_s > self.seconds
+            else ""
         )
 
     @contextmanager
@@ -104,7 +108,7 @@ class SearchMonitor:
             limit = self._exceeded_limit(time.monotonic(), resident_bytes() >> 20)
 
         before = signal.signal(signal.SIGPROF, look)
-        signal.setitimer(signal.ITIMER_PROF, GUARD_SECONDS, GUARD_SECONDS)
+        signal.setitimer(signal.ITIMER_PROF, LIMIT_CHECK_INTERVAL_S, LIMIT_CHECK_INTERVAL_S)
         try:
             yield
         finally:
@@ -148,7 +152,9 @@ def explore(
     reduction: Annotated[bool, typer.Option(help="Skip equivalent orders (partial-order reduction).")] = True,
     diagram: Annotated[
         Path | None,
-        typer.Option(help="Write the first counterexample to this SVG file.", callback=ending_in(".svg")),
+        typer.Option(
+            help="Write the first counterexample to this SVG file.", callback=diagram_suffix_check(".svg")
+        ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
@@ -173,9 +179,9 @@ def explore(
     given = {name: size for name, size in sizes.items() if size is not None}
     try:
         known = (
-            _cores(protocol, replication, parse_options(option), given)
+            _protocol_subjects(protocol, replication, parse_options(option), given)
             if protocol or replication
-            else _models(model)
+            else _abstract_model_subjects(model)
         )
     except (plugins.UnusableProtocol, KeyspaceError, Unexplorable, ValueError) as error:
         fail("explore", str(error), exit_codes.UNUSABLE)
@@ -212,7 +218,7 @@ def explore(
             result, watch.result.cut_by = watch.result, str(limit)
         except KeyboardInterrupt:
             result, watch.result.cut_by = watch.result, INTERRUPT
-        took = round(time.monotonic() - watch.began, 1)
+        took = round(time.monotonic() - watch.started_s, 1)
         about = {"model": subject.name, "mutant": subject.mutant, "bounds": bounds._asdict(), "seconds": took}
         rows.append(about | asdict(result))
         if not as_json:
@@ -222,7 +228,7 @@ def explore(
         if result.cut_by == INTERRUPT:
             codes.append(exit_codes.INTERRUPTED)
             break
-        code = CODES[result.verdict]
+        code = EXIT_CODE_BY_VERDICT[result.verdict]
         codes.append(
             {exit_codes.HELD: exit_codes.BROKEN, exit_codes.BROKEN: exit_codes.HELD}.get(code, code)
             if mutants
@@ -235,16 +241,16 @@ def explore(
         if exit_codes.BROKEN in codes:
             typer.echo(LARGER_BOUNDS_HINT)
     if diagram:
-        _write(diagram, picture)
+        _write_diagram(diagram, picture)
     raise typer.Exit(exit_codes.worst(codes))
 
 
-def _models(name: str) -> list[Subject]:
+def _abstract_model_subjects(name: str) -> list[Subject]:
     """Return a built-in model (all of them for an empty name) or the model in a file, with its buggy
     variants.
     """
     if not name:
-        return [subject for each in MODELS for subject in _models(each)]
+        return [subject for each in MODELS for subject in _abstract_model_subjects(each)]
     if name not in MODELS and not plugins.is_path(name):
         raise Unexplorable(
             f"unknown model {name!r}: choose from {', '.join(MODELS)}. For a file, pass ./{name}.py; for "
@@ -262,7 +268,9 @@ def _models(name: str) -> list[Subject]:
     return [Subject(name, each, mutant) for mutant, each in {"": model, **mutants}.items()]
 
 
-def _cores(source: str, name: str, words: Mapping[str, str], sizes: Mapping[str, int]) -> list[Subject]:
+def _protocol_subjects(
+    source: str, name: str, words: Mapping[str, str], sizes: Mapping[str, int]
+) -> list[Subject]:
     """Return a model that runs a real protocol implementation, and one more for each of its
     deliberate bugs.
     """
@@ -301,7 +309,7 @@ def _format_result(result: Result, seconds: float) -> list[str]:
     return [*lines, verdicts[result.verdict]]
 
 
-def _write(file: Path, picture: str) -> None:
+def _write_diagram(file: Path, picture: str) -> None:
     if not picture:
         typer.echo(f"{file} was not written: there is no counterexample to draw.", err=True)
         return

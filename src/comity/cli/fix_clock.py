@@ -50,7 +50,7 @@ def fix_clock(url: Url = "", short_ttl: ShortTtl = 3600) -> None:
     addresses = [each.redis for each in seen if each.status is not None]
     found: dict[str, int] = {}
     deadline_s = time.monotonic() + TIMEOUT_S
-    while ahead := _reset(addresses, short_ttl):
+    while ahead := _reset_log_times(addresses, short_ttl):
         found = ahead | found
         if time.monotonic() > deadline_s:
             fail(COMMAND, f"still ahead: {', '.join(sorted(ahead))}; see `comity doctor`", 1)
@@ -62,7 +62,7 @@ def fix_clock(url: Url = "", short_ttl: ShortTtl = 3600) -> None:
     typer.echo("no log is ahead of the clocks")
 
 
-def _reset(addresses: list[str], short_ttl_s: int) -> dict[str, int]:
+def _reset_log_times(addresses: list[str], short_ttl_s: int) -> dict[str, int]:
     """Ask each node to set back the time, used for key expiration, of the replicated logs that it leads.
     Return how many milliseconds each log's time was ahead of the clocks before that.
     """

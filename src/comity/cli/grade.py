@@ -15,17 +15,17 @@ from comity.chaos.exit_codes import BROKEN, HELD, UNDECIDED, UNUSABLE, worst
 from comity.cli.errors import fail
 from comity.cli.options import AsJson
 from comity.learn.course import grading
-from comity.learn.course.exercises import SHEETS, sheet_named
-from comity.learn.course.picture import draw, tell
+from comity.learn.course.exercises import EXERCISES, exercise_named
+from comity.learn.course.picture import draw, format_steps
 from comity.learn.course.sandboxes import Sandboxes
 
-CODES = {"passed": HELD, "failed": BROKEN, "undecided": UNDECIDED}
-SOURCE_BYTES = 200_000
+EXIT_CODE_BY_VERDICT = {"passed": HELD, "failed": BROKEN, "undecided": UNDECIDED}
+MAX_SOLUTION_BYTES = 200_000
 
 
 def grade(
     sheet: Annotated[
-        str, typer.Argument(metavar="exercise", help=f"Exercise number or name: {', '.join(SHEETS)}.")
+        str, typer.Argument(metavar="exercise", help=f"Exercise number or name: {', '.join(EXERCISES)}.")
     ],
     solution: Annotated[
         Path | None, typer.Argument(help="Solution file. Default: the exercise name plus .py.")
@@ -56,21 +56,21 @@ def grade(
       comity grade paxos submission.py --seed 7 --json
     """
     try:
-        sheet = sheet_named(sheet)
+        sheet = exercise_named(sheet)
     except ValueError as error:
         fail("grade", str(error), UNUSABLE)
-    if not (tasks := [each for each in SHEETS[sheet] if task in ("", each.name)]):
-        names = ", ".join(each.name for each in SHEETS[sheet])
+    if not (tasks := [each for each in EXERCISES[sheet] if task in ("", each.name)]):
+        names = ", ".join(each.name for each in EXERCISES[sheet])
         fail("grade", f"exercise {sheet} has no task {task!r}; choose from {names}", UNUSABLE)
-    source = _read(sheet, solution or Path(f"{sheet}.py"))
+    source = _read_solution(sheet, solution or Path(f"{sheet}.py"))
     results: list[dict[str, Any]] = []
     with closing(Sandboxes(source, timeout)) as seats:
         for each in tasks:
-            result = _result(sheet, grading.grade(each, seats, seed, effort), out)
+            result = _task_report(sheet, grading.grade(each, seats, seed, effort), out)
             if not as_json:
                 _print_result(result, with_steps=not any(earlier["steps"] for earlier in results))
             results.append(result)
-    code = worst(CODES[result["verdict"]] for result in results)
+    code = worst(EXIT_CODE_BY_VERDICT[result["verdict"]] for result in results)
     points = sum(result["verdict"] == "passed" for result in results)
     report = {
         "format": 1,
@@ -79,7 +79,7 @@ def grade(
         "sha256": hashlib.sha256(source).hexdigest(),
         "seed": seed,
         "effort": effort,
-        "verdict": next(verdict for verdict in CODES if CODES[verdict] == code),
+        "verdict": next(verdict for verdict in EXIT_CODE_BY_VERDICT if EXIT_CODE_BY_VERDICT[verdict] == code),
         "points": points,
         "possible": len(tasks),
         "tasks": results,
@@ -88,18 +88,18 @@ def grade(
     raise typer.Exit(code)
 
 
-def _read(sheet: str, path: Path) -> bytes:
+def _read_solution(sheet: str, path: Path) -> bytes:
     try:
         if not path.is_file():
             fail("grade", f"file {path} not found; create it with `comity new exercise {sheet}`", UNUSABLE)
-        if path.stat().st_size > SOURCE_BYTES:
-            fail("grade", f"{path} exceeds the size limit of {SOURCE_BYTES:,} bytes", UNUSABLE)
+        if path.stat().st_size > MAX_SOLUTION_BYTES:
+            fail("grade", f"{path} exceeds the size limit of {MAX_SOLUTION_BYTES:,} bytes", UNUSABLE)
         return path.read_bytes()
     except OSError as error:
         fail("grade", f"cannot read {path}: {error.strerror}", UNUSABLE)
 
 
-def _result(sheet: str, graded: grading.Grade, out: Path) -> dict[str, Any]:
+def _task_report(sheet: str, graded: grading.Grade, out: Path) -> dict[str, Any]:
     """Return one task's report entry. Delete the task's old diagram, and write a new one if the task failed.
     A write error does not affect the grade.
     """
@@ -112,7 +112,7 @@ def _result(sheet: str, graded: grading.Grade, out: Path) -> dict[str, Any]:
             picture = str(path)
     except OSError as error:
         typer.echo(f"comity grade: cannot write {path}: {error.strerror}; choose another --out", err=True)
-    return {**graded._asdict(), "task": graded.task.name, "steps": tell(graded), "picture": picture}
+    return {**graded._asdict(), "task": graded.task.name, "steps": format_steps(graded), "picture": picture}
 
 
 def _print_result(result: dict[str, Any], with_steps: bool) -> None:

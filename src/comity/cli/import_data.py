@@ -75,7 +75,7 @@ def import_(
         else:
             file = RdbImport(Path(source), target, match, database)
             _copy_file(file)
-            keys, different = file.keys, file.differences()
+            keys, different = file.imported_keys, file.differences()
             if file.other_database_keys:
                 typer.echo(
                     f"skipped {file.other_database_keys:,} keys in other databases; "

@@ -19,8 +19,8 @@ from comity.cli.options import (
     Url,
     complete_from,
 )
-from comity.observe.tables import aligned
-from comity.ops.keyspace_status import format_progress, is_interactive, overview, poll_change
+from comity.observe.tables import format_table
+from comity.ops.keyspace_status import format_progress, is_interactive, keyspace_statuses, poll_change
 from comity.ops.redis_connection import parse_options, url_argument
 
 PROGRESS_INTERVAL_S = 10.0
@@ -88,13 +88,13 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
       comity keyspace list
     """
     with exit_on_error("keyspace"):
-        known = overview(url)
+        known = keyspace_statuses(url)
     names = ("name", "replication", "level", "shards", "state")
     rows = [(each.name, each.replication, each.level, each.shard_count, each.state) for each in known]
     if as_json:
         typer.echo(json.dumps([dict(zip(names, row, strict=True)) for row in rows], indent=1))
         return
-    for line in aligned([("name", "replication", "consistency", "shards", "state"), *rows]):
+    for line in format_table([("name", "replication", "consistency", "shards", "state"), *rows]):
         typer.echo(line)
 
 
@@ -184,7 +184,7 @@ def _prompt_delete_keys(name: str, url: str) -> bool:
     terminal.
     """
     with exit_on_error("keyspace"):
-        known = overview(url, name)[0]
+        known = keyspace_statuses(url, name)[0]
     counts = [shard["keys"] for shard in known.shards]
     # A lagging node may report zero keys for a shard that has some.
     keys = f"has {sum(counts):,} keys" if counts and all(counts) else "may have keys"
@@ -210,7 +210,7 @@ def _finish_change(name: str, url: str, wanted: bool | None, *, gone: bool = Fal
         _wait_for(url, name, gone=gone)
         return True
     with exit_on_error("keyspace"):
-        known = overview(url, name)[0]
+        known = keyspace_statuses(url, name)[0]
     if known.state in ("", "active"):
         return True
     typer.echo(

@@ -18,7 +18,7 @@ from rich.progress import Progress
 
 from comity.chaos import exit_codes
 from comity.cli.errors import fail
-from comity.cli.options import AsJson, complete_from, ending_in
+from comity.cli.options import AsJson, complete_from, diagram_suffix_check
 from comity.learn.lab import clocks, flp, generals, hashing, pictures, split_brain
 from comity.learn.lab.adversary import Bivalent
 from comity.learn.lab.system import Event, Refuted, System
@@ -27,14 +27,16 @@ from comity.simulator import two_phase as commitment
 
 app = typer.Typer(add_completion=False)
 
-CONTROL_STEPS = 300
-PROVABLE = [name for name, experiment in flp.EXPERIMENTS.items() if experiment.provable]
+CONTROL_EXPERIMENT_STEPS = 300
+REPLAYABLE_EXPERIMENTS = [name for name, experiment in flp.EXPERIMENTS.items() if experiment.flp_applies]
 
 Seed = Annotated[int, typer.Option(min=0, help="Random seed, or the first seed of several runs.")]
 Seeds = Annotated[int, typer.Option(min=1, help="Number of runs.")]
 Diagram = Annotated[
     Path | None,
-    typer.Option(help="Write a diagram of the --seed run to this SVG file.", callback=ending_in(".svg")),
+    typer.Option(
+        help="Write a diagram of the --seed run to this SVG file.", callback=diagram_suffix_check(".svg")
+    ),
 ]
 
 
@@ -50,7 +52,10 @@ def run_flp(
     steps: Annotated[
         int,
         typer.Option(
-            min=1, help=f"Step limit per run. Controls stop at {CONTROL_STEPS} steps unless you name them."
+            min=1,
+            help=(
+                f"Step limit per run. Controls stop at {CONTROL_EXPERIMENT_STEPS} steps unless you name them."
+            ),
         ),
     ] = 10_000,
     seeds: Annotated[int, typer.Option(min=1, help="Number of runs of coins, detector and raft.")] = 20,
@@ -76,12 +81,12 @@ def run_flp(
       comity lab flp deterministic coins --steps 1000 --seeds 5
     """
     chosen = {name: _find_experiment(name, list(flp.EXPERIMENTS)) for name in experiments or flp.EXPERIMENTS}
-    make: Callable[[], flp.Adversary] = partial(_load, adversary) if adversary else Bivalent
+    make: Callable[[], flp.Adversary] = partial(_load_adversary, adversary) if adversary else Bivalent
     rows, unmet = [], []
     with _experiment_progress(as_json) as bar:
         for name, experiment in chosen.items():
-            most = min(steps, CONTROL_STEPS) if "-" in name and not experiments else steps
-            if experiment.way_out:
+            most = min(steps, CONTROL_EXPERIMENT_STEPS) if "-" in name and not experiments else steps
+            if experiment.expects_decision:
                 numbers = bar.track(range(seed, seed + seeds), description=name)
                 row = flp.tally(name, (flp.Run(experiment, each, make()).play(most) for each in numbers))
                 met = row["decided"] == seeds
@@ -93,7 +98,11 @@ def run_flp(
             if not met:
                 unmet.append(
                     f"{name} "
-                    f"{'did not decide in every run' if experiment.way_out else 'escaped the adversary'}."
+                    + (
+                        "did not decide in every run."
+                        if experiment.expects_decision
+                        else "escaped the adversary."
+                    )
                 )
     notes = [f"{name}: {experiment.summary}" for name, experiment in chosen.items()]
     notes += [
@@ -111,7 +120,11 @@ def run_flp(
 @app.command()
 def replay(
     experiment: Annotated[
-        str, typer.Argument(help=f"One of {', '.join(PROVABLE)}.", autocompletion=complete_from(*PROVABLE))
+        str,
+        typer.Argument(
+            help=f"One of {', '.join(REPLAYABLE_EXPERIMENTS)}.",
+            autocompletion=complete_from(*REPLAYABLE_EXPERIMENTS),
+        ),
     ] = "deterministic",
     step: Annotated[int, typer.Option(min=1, help="Step of `comity lab flp` to examine.")] = 6,
     seed: Seed = 0,
@@ -126,10 +139,10 @@ def replay(
     """
     adversary, witnesses, panels = Bivalent(), [], []
     with _experiment_progress(as_json) as bar:
-        run = flp.Run(_find_experiment(experiment, PROVABLE), seed, adversary)
+        run = flp.Run(_find_experiment(experiment, REPLAYABLE_EXPERIMENTS), seed, adversary)
         run.play(step, partial(bar.advance, bar.add_task(experiment, total=step)))
-    if run.proved != step:
-        fail("lab", f"only {run.proved} of {step} steps have two witnesses", exit_codes.UNDECIDED)
+    if run.bivalent_steps != step:
+        fail("lab", f"only {run.bivalent_steps} of {step} steps have two witnesses", exit_codes.UNDECIDED)
     lines = [f"The inputs are {run.system.inputs}. After step {step:,} no node has decided."]
     for opening, bit in (("Either", 0), ("Or", 1)):
         witness = adversary.witnesses[bit]
@@ -157,7 +170,7 @@ def two_generals(
         "Safe: neither general attacks alone.\nUseful: both attack if all messengers arrive, and the "
         "second never attacks without an order."
     )
-    _report([generals.try_all(most) for most in range(1, messengers + 1)], as_json, note)
+    _report([generals.count_rule_pairs(most) for most in range(1, messengers + 1)], as_json, note)
 
 
 @app.command()
@@ -170,7 +183,7 @@ def two_phase(seeds: Seeds = 200, seed: Seed = 0, as_json: AsJson = False) -> No
     """
     rows, note = [], "Blocked: keys stayed locked until the coordinator restarted."
     with _experiment_progress(as_json) as bar:
-        for kind in commitment.KINDS:
+        for kind in commitment.SCENARIO_BY_PROTOCOL:
             numbers = bar.track(range(seed, seed + seeds), description=kind)
             summary = commitment.summary(kind, commitment.run(kind, numbers))
             if summary["torn"]:
@@ -197,9 +210,9 @@ def three_clocks(
     Example:
       comity lab clocks --seed 2 --diagram clocks.svg
     """
-    talked = clocks.talk(seed, events)
+    talked = clocks.generate_events(seed, events)
     _draw(diagram, "The happened-before relation", [clocks.panel(talked[:12])])
-    rows = [clocks.judge(talked, clock) for clock in ("wall", "lamport", "vector")]
+    rows = [clocks.count_ordering_errors(talked, clock) for clock in ("wall", "lamport", "vector")]
     _report(rows, as_json, "A pair of events is causal if one happened before the other.")
 
 
@@ -217,9 +230,9 @@ def run_split_brain(
     _draw(
         diagram,
         "A paused worker writes after its lease has expired",
-        [split_brain.Play(seed, each).panel for each in both],
+        [split_brain.LeaseRun(seed, each).panel for each in both],
     )
-    rows = [split_brain.count(range(seed, seed + seeds), fencing) for fencing in both]
+    rows = [split_brain.count_increments(range(seed, seed + seeds), fencing) for fencing in both]
     _report(rows, as_json, "Lost: acknowledged increments that are missing from the counter.")
 
 
@@ -254,7 +267,7 @@ def run_hashing(
     Example:
       comity lab hashing --nodes 9
     """
-    rows = [hashing.grow(rule, nodes) for rule in hashing.RULES]
+    rows = [hashing.count_moved_keys(rule, nodes) for rule in hashing.RULES]
     _report(rows, as_json, f"The new node's fair share is {hashing.KEYS // (nodes + 1):,}.")
 
 
@@ -264,7 +277,7 @@ def _find_experiment(name: str, names: list[str]) -> flp.Experiment:
     return flp.EXPERIMENTS[name]
 
 
-def _load(file: Path) -> flp.Adversary:
+def _load_adversary(file: Path) -> flp.Adversary:
     """Load an adversary from a Python file. The file is run again for each seed, so no state carries over."""
 
     def guarded(call: Callable[..., Any], argument: object) -> Any:
@@ -317,14 +330,14 @@ def _report(rows: Sequence[Mapping[str, Any]], as_json: bool, note: str, headers
         typer.echo(json.dumps(rows, indent=2))
         return
     headers = headers or [key.replace("_", " ") for key in rows[0]]
-    lines = [list(headers), *(list(map(_cell, row.values())) for row in rows)]
+    lines = [list(headers), *(list(map(_format_table_cell, row.values())) for row in rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for name, *figures in lines:
         typer.echo("  ".join([name.ljust(widths[0]), *map(str.rjust, figures, widths[1:])]))
     typer.echo(f"\n{note}")
 
 
-def _cell(value: str | int | None) -> str:
+def _format_table_cell(value: str | int | None) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     return f"{value:,}" if isinstance(value, int) else value or "-"

@@ -71,8 +71,8 @@ def logs(
             event = held.pop(0)
             event["message"] = message_of(event["name"], event["fields"])
             chosen = LEVELS[event["level"]] >= LEVELS[log_level] and event["at"] >= 1e9 * first_s
-            if chosen and (not keyspace or keyspace in _keyspaces(event["fields"])):
-                typer.echo(json.dumps(event) if as_json else _line(event))
+            if chosen and (not keyspace or keyspace in _keyspaces_of_event(event["fields"])):
+                typer.echo(json.dumps(event) if as_json else _format_event(event))
         if not follow:
             return
         time.sleep(POLL_S)
@@ -109,7 +109,7 @@ def _fetch_events(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:
     return found
 
 
-def _keyspaces(fields: dict[str, Any]) -> set[str]:
+def _keyspaces_of_event(fields: dict[str, Any]) -> set[str]:
     """Return the shards and keyspaces that an event refers to. A shard is named KEYSPACE:NUMBER."""
     names = {str(fields[name]) for name in ("keyspace", "group") if name in fields}
     return names | {name.rpartition(":")[0] for name in names}
@@ -120,7 +120,7 @@ def _escape(text: str) -> str:
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
-def _line(event: dict[str, Any]) -> str:
+def _format_event(event: dict[str, Any]) -> str:
     when = datetime.fromtimestamp(event["at"] / 1e9, UTC).isoformat(timespec="milliseconds")
     fields = " ".join(
         f"{typer.style(name, dim=True)}={_escape(str(value))}"

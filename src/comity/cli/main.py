@@ -76,10 +76,10 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
 
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
-FUNCTIONS = {"fix-clock": "fix_clock", "import": "import_", "probe": "watch"}
+FUNCTION_NAME_BY_COMMAND = {"fix-clock": "fix_clock", "import": "import_", "probe": "watch"}
 """The function name of each command whose function is not named after it."""
 
-GROUPS = (
+COMMAND_GROUPS = (
     "member",
     "keyspace",
     "charter",
@@ -109,7 +109,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         words = [*words[1:], f"--{words[0]}"]
     if words:
         words[0] = RENAMED_COMMANDS.get(words[0], words[0])
-    if not words or words in ([group] for group in GROUPS):
+    if not words or words in ([group] for group in COMMAND_GROUPS):
         words.append("--help")
     if words[0] in COMMANDS:
         words[1:] = rewrite_arguments(words[0], words[1:])
@@ -176,10 +176,10 @@ def application(wanted: Collection[str]) -> typer.Typer:
             root.command(name, help=text)(_not_imported)
             continue
         module = importlib.import_module(path)
-        if name in GROUPS:
+        if name in COMMAND_GROUPS:
             root.add_typer(module.app, name=name, help=text, cls=_CommandGroup)
         else:
-            root.command(name, short_help=text)(getattr(module, FUNCTIONS.get(name, name)))
+            root.command(name, short_help=text)(getattr(module, FUNCTION_NAME_BY_COMMAND.get(name, name)))
     return root
 
 

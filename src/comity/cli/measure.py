@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.table import Table
 
 from comity.chaos import exit_codes
-from comity.cli.measure_modes import kind_table, kinds_table
+from comity.cli.measure_modes import mode_comparison_table, mode_table
 from comity.cli.options import (
     Address,
     AsJson,
@@ -26,7 +26,7 @@ from comity.cli.options import (
     Replication,
     Url,
 )
-from comity.cli.progress import progress_of
+from comity.cli.progress import progress_with_eta
 from comity.cli.simulate_options import topology_of
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from comity.measure.results import Measurement
     from comity.simulator.runtime.topologies import Topology
 
-WIDTH = 160
+NON_TERMINAL_WIDTH = 160
 
 
 def measure(
@@ -102,7 +102,7 @@ def measure(
             command.usage_error(
                 "--balancing cannot be combined with a keyspace, --replication or another measurement"
             )
-        command.balancing()
+        command.compare_balancers()
     described = bool(keyspace) + bool(replication) + every
     if locality or balance:
         if backend != "loky":
@@ -116,8 +116,8 @@ def measure(
             replication.lower() or "raft", option, consistency.lower(), len(where.nodes)
         )
         if locality:
-            command.locality(kind, where, range(seeds))
-        command.balance(kind, where)
+            command.measure_latency_by_node(kind, where, range(seeds))
+        command.measure_rebalancing(kind, where)
     if described > 1 or (not described and not gap):
         command.usage_error(
             "pass one of: a keyspace of a running cluster, --replication MODE, --all or --gap"
@@ -134,7 +134,7 @@ def measure(
     else:
         if option or consistency:
             command.usage_error("--option and --consistency require --replication")
-        kinds = command.kinds()
+        kinds = command.builtin_modes()
     if gap:
         command.failover_times(kinds, where, range(seeds))
     command.measure(kinds, where, range(seeds))
@@ -159,7 +159,7 @@ class _Command:
         self.svg = svg
         self.console = Console(highlight=False, markup=False, quiet=as_json)
         if not self.console.is_terminal:
-            self.console = Console(highlight=False, markup=False, quiet=as_json, width=WIDTH)
+            self.console = Console(highlight=False, markup=False, quiet=as_json, width=NON_TERMINAL_WIDTH)
         self.progress_console = Console(stderr=True, highlight=False)
 
     def usage_error(self, reason: str) -> NoReturn:
@@ -211,10 +211,10 @@ class _Command:
             self.usage_error(str(error))
         return KeyspaceMode(name=replication, replication=replication, options=checked, level=given)
 
-    def kinds(self) -> list[KeyspaceMode]:
-        from comity.measure.keyspaces import KINDS
+    def builtin_modes(self) -> list[KeyspaceMode]:
+        from comity.measure.keyspaces import KEYSPACE_MODES
 
-        return list(KINDS.values())
+        return list(KEYSPACE_MODES.values())
 
     # -- latency, availability, staleness
 
@@ -256,22 +256,22 @@ class _Command:
             if each.kind in promises
             for line in discrepancies(each, promises[each.kind])
         ]
-        self.console.print(self.head(plans[0], seeds))
+        self.console.print(self.describe_setup(plans[0], seeds))
         self.console.print(
             "latencies: median / p99 of successful requests; RTT: latency in round trips to the nearest "
             "majority"
         )
         for each in measured:
-            self.console.print(kind_table(each, promises.get(each.kind)))
+            self.console.print(mode_table(each, promises.get(each.kind)))
         if len(measured) > 1:
-            self.console.print(kinds_table(measured, promises))
+            self.console.print(mode_comparison_table(measured, promises))
         for line in disagreements:
             self.console.print(f"DISAGREES: {line}", style="red")
-        code, sentences = compared([each.kind for each in measured], promises, disagreements)
+        code, sentences = comparison_result([each.kind for each in measured], promises, disagreements)
         for sentence in sentences:
             self.console.print(sentence)
         if measured:
-            self.write(pacelc(measured, promises, topology.source), measured, disagreements)
+            self.write_results(pacelc(measured, promises, topology.source), measured, disagreements)
         if lost:
             typer.echo(f"comity measure: {lost}", err=True)
             code = exit_codes.CRASHED
@@ -281,9 +281,9 @@ class _Command:
         """Print a warning to standard error."""
         self.progress_console.print(sentence, markup=False)
 
-    def head(self, plan: Plan, seeds: Sequence[int]) -> str:
+    def describe_setup(self, plan: Plan, seeds: Sequence[int]) -> str:
         regions = ", ".join(f"{name} {len(plan.topology.nodes_in(name))}" for name in plan.topology.regions)
-        longest_ms = plan.topology.longest_us() / 1000
+        longest_ms = plan.topology.longest_round_trip_us() / 1000
         return (
             f"topology {plan.topology.name}: nodes in {regions}; longest round trip {longest_ms:g} ms; "
             f"seeds: {len(seeds)}; request deadline {plan.deadline_ms} ms; each minority in turn is "
@@ -336,12 +336,14 @@ class _Command:
                 victims,
             )
         self.console.print(table)
-        self.write(failover(gaps, deadline_ms=deadline_ms, topology=topology.name), gaps, [])
+        self.write_results(failover(gaps, deadline_ms=deadline_ms, topology=topology.name), gaps, [])
         raise typer.Exit(0)
 
     # -- placement and load balancing
 
-    def locality(self, kind: KeyspaceMode, topology: Topology, seeds: Sequence[int]) -> NoReturn:
+    def measure_latency_by_node(
+        self, kind: KeyspaceMode, topology: Topology, seeds: Sequence[int]
+    ) -> NoReturn:
         from comity.cli.measure_placement import locality_table
         from comity.measure.locality import measure_locality
         from comity.simulator.errors import ViolationFound
@@ -352,10 +354,10 @@ class _Command:
             self.exit_with_violation(broken)
         self.console.print(f"topology {topology.name}; latencies are medians; seeds: {len(seeds)}")
         self.console.print(locality_table(kind.name, found))
-        self.write("", found, [])
+        self.write_results("", found, [])
         raise typer.Exit(0)
 
-    def balance(self, kind: KeyspaceMode, topology: Topology) -> NoReturn:
+    def measure_rebalancing(self, kind: KeyspaceMode, topology: Topology) -> NoReturn:
         from comity.cli.measure_placement import balance_table
         from comity.measure.balance import balance
         from comity.simulator.errors import ViolationFound
@@ -368,19 +370,19 @@ class _Command:
         self.console.print(f"balanced {found.took_ms / 1000:g} s after rebalancing was enabled:")
         for decision in found.decisions:
             self.console.print(f"  {decision}")
-        self.write("", [found], [])
+        self.write_results("", [found], [])
         raise typer.Exit(0)
 
-    def balancing(self) -> NoReturn:
+    def compare_balancers(self) -> NoReturn:
         from comity.cli.measure_placement import balancing_table
-        from comity.measure.balancers import SCENARIOS, compare
+        from comity.measure.balancers import SCENARIOS, compare_balancers
         from comity.measure.charts import balancing
         from comity.placement.balancers import BALANCERS
 
         with self.progress(len(BALANCERS) * len(SCENARIOS)) as advance:
-            found, moved = compare(advance, self.jobs, self.backend)
+            found, moved = compare_balancers(advance, self.jobs, self.backend)
         self.console.print(balancing_table(found, moved))
-        self.write(balancing(found, moved), found, [])
+        self.write_results(balancing(found, moved), found, [])
         raise typer.Exit(0)
 
     def exit_with_violation(self, found: Exception) -> NoReturn:
@@ -390,7 +392,7 @@ class _Command:
 
     # -- output
 
-    def write(self, chart: str, figures: Sequence[Any], disagreements: Sequence[str]) -> None:
+    def write_results(self, chart: str, figures: Sequence[Any], disagreements: Sequence[str]) -> None:
         """Print the results as JSON for --json, and write the files requested by --output and --svg."""
         import msgspec
 
@@ -412,13 +414,13 @@ class _Command:
         from comity.workers import BackendMissing
 
         try:
-            with progress_of(total, self.progress_console) as advance:
+            with progress_with_eta(total, self.progress_console) as advance:
                 yield lambda: advance(1, "simulations")
         except BackendMissing as error:
             self.usage_error(str(error))
 
 
-def compared(
+def comparison_result(
     measured: Sequence[str], promised: Collection[str], disagreements: Sequence[str]
 ) -> tuple[int, list[str]]:
     """Return the exit code and summary lines for the comparison of measurements with guarantees.

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from comity.replica.guarantees import Guarantees
 
 
-def kind_table(each: Measurement, promise: Guarantees | None) -> Table:
+def mode_table(each: Measurement, promise: Guarantees | None) -> Table:
     """Return a table of one replication mode's measurements by region and phase, with its guarantees."""
     from comity.measure.results import MAJORITY, MINORITY
 
@@ -25,16 +25,24 @@ def kind_table(each: Measurement, promise: Guarantees | None) -> Table:
     for region, phases in each.regions.items():
         for phase, pair in phases.items():
             name = {MINORITY: "minority", MAJORITY: "majority"}.get(phase, "no fault")
-            table.add_row(f"{region}, {name}", *_cells(pair))
+            table.add_row(f"{region}, {name}", *_stats_columns(pair))
     service = promise.at(each.level) if promise is not None else None
     rows = (
         ("all, no fault", each.steady, _round_trips(each, service)),
-        ("minority, settled", each.minority.settled, _claim(each, promise, majority=False)),
-        ("majority, settled", each.majority.settled, _claim(each, promise, majority=True)),
+        (
+            "minority, settled",
+            each.minority.settled,
+            _format_declared_availability(each, promise, majority=False),
+        ),
+        (
+            "majority, settled",
+            each.majority.settled,
+            _format_declared_availability(each, promise, majority=True),
+        ),
     )
     table.add_section()
     for name, pair, claim in rows:
-        table.add_row(name, *_cells(pair), claim)
+        table.add_row(name, *_stats_columns(pair), claim)
     table.add_section()
     first = each.majority.first_answer_ms
     table.add_row(
@@ -71,7 +79,7 @@ def kind_table(each: Measurement, promise: Guarantees | None) -> Table:
     return table
 
 
-def _cells(pair: ReadWriteStats) -> tuple[str, str, str, str]:
+def _stats_columns(pair: ReadWriteStats) -> tuple[str, str, str, str]:
     served = [f"{100 * figures.available:.0f} %" for figures in (pair.reads, pair.writes)]
     stale = f"{pair.reads.stale:.1%}, {pair.reads.age_ms:,.0f} ms, {pair.reads.behind} behind"
     return (
@@ -104,7 +112,7 @@ def _round_trips(each: Measurement, service: Any) -> str:
     )
 
 
-def _claim(each: Measurement, promise: Guarantees | None, *, majority: bool) -> str:
+def _format_declared_availability(each: Measurement, promise: Guarantees | None, *, majority: bool) -> str:
     if promise is None:
         return ""
     claim = promise.on_majority if majority else promise.on_minority
@@ -112,7 +120,7 @@ def _claim(each: Measurement, promise: Guarantees | None, *, majority: bool) -> 
     return f"reads: {reads}, writes: {writes}"
 
 
-def kinds_table(measured: Sequence[Measurement], promises: dict[str, Guarantees]) -> Table:
+def mode_comparison_table(measured: Sequence[Measurement], promises: dict[str, Guarantees]) -> Table:
     table = Table(title="all replication modes", title_justify="left", title_style="bold")
     for heading in (
         "keyspace",

@@ -10,12 +10,12 @@ import typer
 
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Keyspace, Url
-from comity.observe.tables import aligned
+from comity.observe.tables import format_table
 from comity.ops.admin_http import ask, post_json
 from comity.ops.login import current
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 
-ELECTION_S = 3.0
+ELECTION_WAIT_S = 3.0
 COLUMNS = ("node", "role", "health", "peer", "redis", "admin")
 ROLES = {"learners": "learner", "outgoing": "voter", "voters": "voter"}
 
@@ -44,7 +44,7 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
         typer.echo(json.dumps(members, indent=1))
         return
     rows = [[each[column] or "-" for column in COLUMNS] for each in members]
-    typer.echo("\n".join(aligned([COLUMNS, *rows])))
+    typer.echo("\n".join(format_table([COLUMNS, *rows])))
 
 
 def _members(seen: list[NodeStatus]) -> list[dict[str, Any]]:
@@ -220,10 +220,10 @@ def _send_change(leader: NodeStatus, body: dict[str, Any], success: str) -> None
 
 
 def _leader(url: str, keyspace: str) -> NodeStatus:
-    """Return the status of the keyspace's leader, retrying for `ELECTION_S` in case an election is
+    """Return the status of the keyspace's leader, retrying for `ELECTION_WAIT_S` in case an election is
     running.
     """
-    deadline = time.monotonic() + ELECTION_S
+    deadline = time.monotonic() + ELECTION_WAIT_S
     while True:
         try:
             seen = query_members(url)

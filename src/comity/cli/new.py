@@ -78,10 +78,10 @@ def sheet(
     Example:
       comity new exercise clocks
     """
-    from comity.learn.course.exercises import sheet_named
+    from comity.learn.course.exercises import exercise_named
 
     try:
-        name = sheet_named(name)
+        name = exercise_named(name)
         path = out / f"{name}.py"
         out.mkdir(parents=True, exist_ok=True)
         with path.open("x") as file:

@@ -18,7 +18,7 @@ def complete_from(*words: str) -> Callable[[], list[str]]:
     return lambda: list(words)
 
 
-def ending_in(*suffixes: str) -> Callable[[Path | None], Path | None]:
+def diagram_suffix_check(*suffixes: str) -> Callable[[Path | None], Path | None]:
     """Return the callback of a `--diagram` option. It warns if the name suggests another file format."""
 
     def checked(path: Path | None) -> Path | None:
@@ -41,7 +41,7 @@ def _protocols() -> list[str]:
     return sorted(load())
 
 
-def _levels() -> list[str]:
+def _consistency_levels() -> list[str]:
     from comity.keyspaces.options import LEVELS
 
     return list(LEVELS)
@@ -86,7 +86,7 @@ Consistency = Annotated[
     typer.Option(
         help="Default consistency level: linearizable, sequential, causal, session or eventual. "
         "Defaults to the strongest that the replication mode supports.",
-        autocompletion=_levels,
+        autocompletion=_consistency_levels,
     ),
 ]
 ProtocolOption = Annotated[

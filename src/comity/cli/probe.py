@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     from comity.ops.probe.keyspace import KeyspaceProbe
     from comity.ops.probe.runner import ProbeRunner
 
-RATE = 10.0
+DEFAULT_OPERATIONS_PER_S = 10.0
 
 
 def watch(
     url: Url = "",
     rate: Annotated[
         float, typer.Option(min=0.1, max=1000, help="Total operations per second across all keyspaces.")
-    ] = RATE,
+    ] = DEFAULT_OPERATIONS_PER_S,
     keyspace: Annotated[list[str] | None, typer.Option(help="Probe only this keyspace. Repeatable.")] = None,
     keep: Annotated[
         Path, typer.Option(help="Directory for the histories of violations, for use with `comity check`.")

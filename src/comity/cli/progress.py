@@ -22,7 +22,7 @@ because results arrive in batches.
 
 
 @contextmanager
-def progress_of(total: int, console: Console) -> Iterator[Callable[[int, str], None]]:
+def progress_with_eta(total: int, console: Console) -> Iterator[Callable[[int, str], None]]:
     """Yield a function that advances the progress by a count and sets the text shown after the total."""
     from rich.progress import BarColumn, Progress, TextColumn
 

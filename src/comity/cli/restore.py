@@ -9,7 +9,13 @@ from typing import Annotated
 import typer
 
 from comity.backup.errors import format_time
-from comity.cli.backup_options import At, BackupUrl, Key, exit_on_backup_error, progress_bar
+from comity.cli.backup_options import (
+    BackupUrl,
+    EncryptionKeyOption,
+    RecoveryTimeOption,
+    exit_on_backup_error,
+    progress_bar,
+)
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.ops.backup.restore import RestoreRequest, restore_backup
@@ -17,7 +23,7 @@ from comity.ops.backup.restore import RestoreRequest, restore_backup
 
 def restore(
     place: BackupUrl,
-    at: At = "",
+    at: RecoveryTimeOption = "",
     data: Annotated[Path | None, typer.Option(help="Create a single-node cluster in DATA/node-1.")] = None,
     keyspace: Annotated[
         str, typer.Option(help="Restore only this keyspace, into the running cluster at --url.")
@@ -26,7 +32,7 @@ def restore(
         str, typer.Option("--as", help="Name for the restored keyspace. It must not exist yet.")
     ] = "",
     url: Url = "",
-    encryption_key: Key = "",
+    encryption_key: EncryptionKeyOption = "",
     data_key: Annotated[
         str,
         typer.Option(
@@ -81,7 +87,7 @@ def restore(
         image, point, keys, notes = restore_backup(request, progress_bar)
     if as_json:
         times = {"since_ms": point.since_ms, "cut_ms": point.cut_ms, "at_ms": point.at_ms}
-        during = {"undecided": image.undecided, "moves": list(image.catalogue.migrations)}
+        during = {"undecided": image.resolved_transactions, "moves": list(image.catalogue.migrations)}
         typer.echo(json.dumps({**times, **during, "keys": keys, "notes": notes}))
         return
     typer.echo(f"restored {format_time(point.at_ms)} UTC")

@@ -169,9 +169,9 @@ def serve(
     flags["joining"] = joining or gateway or None
     try:
         if charter or client_key:
-            from comity.cli.verifying_gateway import verify
+            from comity.cli.verifying_gateway import run_verifying_gateway
 
-            verify(config, flags, charter if gateway else "", client_key, stop_with_stdin)
+            run_verifying_gateway(config, flags, charter if gateway else "", client_key, stop_with_stdin)
         else:
             _serve(config, flags, stop_with_stdin, gateway)
     except StartError as error:

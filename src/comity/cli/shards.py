@@ -11,8 +11,8 @@ import typer
 
 from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, KeyspaceName, Url
-from comity.observe.tables import aligned
-from comity.ops.keyspace_status import KeyspaceStatus, format_progress, overview
+from comity.observe.tables import format_table
+from comity.ops.keyspace_status import KeyspaceStatus, format_progress, keyspace_statuses
 
 HEADINGS = ("keyspace", "shard", "starts at", "nodes", "leader", "keys", "state")
 
@@ -29,14 +29,14 @@ def shards(keyspace: KeyspaceName = "", url: Url = "", as_json: AsJson = False) 
       comity shards orders --json
     """
     with exit_on_error("shards"):
-        known = overview(url, keyspace)
+        known = keyspace_statuses(url, keyspace)
     if keyspace and not known[0].state:
         fail("shards", known[0].info["trouble"], 2)
     if as_json:
         typer.echo(json.dumps([_to_json(each) for each in known], indent=1))
         return
     rows = [row for each in known for row in _rows(each)]
-    headings, *lines = aligned([HEADINGS, *rows])
+    headings, *lines = format_table([HEADINGS, *rows])
     typer.secho(headings, dim=True)
     for line in [*lines, *_migration_and_error_lines(known), *_decisions(known)]:
         typer.echo(line)

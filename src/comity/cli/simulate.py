@@ -7,18 +7,18 @@ from typing import Annotated
 
 import typer
 
-from comity.cli.options import Address, AsJson, Backend, Jobs, ending_in
-from comity.cli.simulate_2pc import KINDS, simulate_two_phase
-from comity.cli.simulate_all import simulate_every_kind
+from comity.cli.options import Address, AsJson, Backend, Jobs, diagram_suffix_check
+from comity.cli.simulate_2pc import TWO_PHASE_MODES, simulate_two_phase
+from comity.cli.simulate_all import simulate_every_mode
 from comity.cli.simulate_mutants import hunt_mutants
 from comity.cli.simulate_options import ScenarioOptions
 from comity.cli.simulate_report import Simulations
 
 
-def _kinds() -> list[str]:
+def _mode_names() -> list[str]:
     from comity.simulator.sim_profiles import TRIALS, VARIANTS
 
-    return [*TRIALS, *VARIANTS, *KINDS]
+    return [*TRIALS, *VARIANTS, *TWO_PHASE_MODES]
 
 
 def simulate(
@@ -27,7 +27,7 @@ def simulate(
         typer.Option(
             help="Replication mode or variant to test, such as primary-backup-async (default: raft). "
             "two-phase-classic and two-phase simulate a transaction coordinator crash.",
-            autocompletion=_kinds,
+            autocompletion=_mode_names,
         ),
     ] = "",
     protocol: Annotated[
@@ -89,7 +89,7 @@ def simulate(
         Path | None,
         typer.Option(
             help="Write a space-time diagram (.svg) or an interactive page (.html).",
-            callback=ending_in(".svg", ".html", ".htm"),
+            callback=diagram_suffix_check(".svg", ".html", ".htm"),
         ),
     ] = None,
     window: Annotated[
@@ -117,7 +117,7 @@ def simulate(
       comity simulate --replication raft --seeds 100
       comity simulate --seed 28 --diagram run.html
     """
-    if protocol and not replication and protocol in _kinds():
+    if protocol and not replication and protocol in _mode_names():
         replication, protocol = protocol, ""
     refused = transactions and replication not in ("", "raft")
     if transactions:
@@ -127,19 +127,21 @@ def simulate(
     if refused:
         simulations.usage_error("--transactions uses several replication modes; omit --replication")
     if protocol:
-        if everything or transactions or replication in KINDS:
+        if everything or transactions or replication in TWO_PHASE_MODES:
             simulations.usage_error("--protocol cannot be combined with --all, --transactions or two-phase")
         simulations.source = protocol
         simulations.protocol = replication or simulations.load_custom_protocol().trials[0]
     simulations.scenario = ScenarioOptions(faults, without, topology, schedule)
-    if (chosen := simulations.scenario.words) and (mutants or replay is not None or replication in KINDS):
+    if (chosen := simulations.scenario.arguments) and (
+        mutants or replay is not None or replication in TWO_PHASE_MODES
+    ):
         simulations.usage_error(f"{chosen[0]} cannot be combined with --mutants, --replay or two-phase")
     simulations.mixed = mixed
-    if mixed and (mutants or mutant or replay is not None or replication in (*KINDS, "byzantine")):
+    if mixed and (mutants or mutant or replay is not None or replication in (*TWO_PHASE_MODES, "byzantine")):
         simulations.usage_error(
             "--mixed cannot be combined with --mutants, --mutant, --replay, two-phase or byzantine"
         )
-    if replication in KINDS:
+    if replication in TWO_PHASE_MODES:
         if everything or mutants or mutant or byzantine or replay is not None or history is not None:
             simulations.usage_error(f"{replication} supports only --seeds, --seed, --diagram and --json")
         if diagram is not None and seed is None:
@@ -164,12 +166,12 @@ def simulate(
             simulations.usage_error("--mutants cannot be combined with --seed, --replay or --mutant")
         hunt_mutants(simulations, replication)
     if everything:
-        simulate_every_kind(simulations, nodes or 0, int(seconds * 1000), rate, seeds)
+        simulate_every_mode(simulations, nodes or 0, int(seconds * 1000), rate, seeds)
     plan = simulations.plan(nodes or 0, int(seconds * 1000), rate, mutant)
     plan = simulations.with_byzantine_nodes(plan, byzantine, tuple(filter(None, lies.split(","))))
     if seed is not None:
         simulations.run_one(plan.case(seed), diagram, window, title, history)
     elif replay is not None:
-        simulations.run_one(simulations.read(replay), diagram, window, title, history, replayed=replay)
+        simulations.run_one(simulations.read_case(replay), diagram, window, title, history, replayed=replay)
     else:
         simulations.campaign(plan, seeds)

@@ -12,7 +12,7 @@ from comity.chaos import exit_codes
 from comity.cli.simulate_files import write_diagram
 from comity.cli.simulate_report import Simulations
 
-KINDS = ("two-phase-classic", "two-phase")
+TWO_PHASE_MODES = ("two-phase-classic", "two-phase")
 
 
 def simulate_two_phase(

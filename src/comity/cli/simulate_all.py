@@ -11,10 +11,10 @@ from rich.table import Table
 
 from comity.cli.progress import seed_summary
 from comity.cli.simulate_mutants import TABLE_WIDTH
-from comity.cli.simulate_report import MAX_SHRUNK_FAILURES, Simulations, exit_of
+from comity.cli.simulate_report import MAX_SHRUNK_FAILURES, Simulations, exit_code_of
 
 
-def simulate_every_kind(
+def simulate_every_mode(
     simulations: Simulations, nodes: int, duration_ms: int, rate: int, seeds: int
 ) -> NoReturn:
     """Simulate every built-in replication mode that has a simulation profile in `TRIALS`, print one summary
@@ -42,11 +42,11 @@ def simulate_every_kind(
         plans.append(simulations.plan(nodes, duration_ms, rate, ""))
     summaries = simulations.run(plans, seeds)
     for trial, plan, summary in zip(TRIALS.values(), plans, summaries, strict=True):
-        codes.append(exit_of(summary))
+        codes.append(exit_code_of(summary))
         outcomes[trial.name] = {"level": trial.level, **summary.to_json()}
         for number in list(summary.failures)[:MAX_SHRUNK_FAILURES]:
             violation = summary.failures[number]
-            saved = simulations.save(plan.case(number))
+            saved = simulations.save_failing_case(plan.case(number))
             if not simulations.as_json:
                 simulations.print_violation(number, violation, f"\n{trial.name}: ")
                 simulations.print_paths(saved)
@@ -68,5 +68,5 @@ def simulate_every_kind(
         width = None if simulations.console.is_terminal else TABLE_WIDTH
         Console(highlight=False, markup=False, width=width).print(table)
         simulations.console.print(seed_summary(summaries))
-        simulations.console.print(simulations.meaning(simulations.worst(codes)))
-    raise typer.Exit(simulations.worst(codes))
+        simulations.console.print(simulations.summary_line(simulations.worst_exit_code(codes)))
+    raise typer.Exit(simulations.worst_exit_code(codes))

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from comity.cli.simulate_report import Simulations
     from comity.simulator.campaign import MutantSearch
 
-SEEDS = 300
+MAX_SEEDS_PER_MUTANT = 300
 TABLE_WIDTH = 220
 """The table width when output is not a terminal, wide enough to avoid wrapping rows."""
 
@@ -52,11 +52,11 @@ def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
         jobs=simulations.jobs,
         backend=simulations.backend,
         first=simulations.start_seed,
-        seeds=SEEDS,
+        seeds=MAX_SEEDS_PER_MUTANT,
         source=simulations.source,
         tell=simulations.warn,
     )
-    lost = simulations.gather(running, len(names), take)
+    lost = simulations.collect_results(running, len(names), take)
     seconds = time.perf_counter() - before
     hunted_all = [found[name] for name in names if name in found]
     survivors = [hunted.mutant for hunted in hunted_all if hunted.seed is None]
@@ -71,7 +71,7 @@ def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
         }
         typer.echo(json.dumps(outcome, indent=2))
     else:
-        _show(simulations.console, hunted_all)
+        _print_mutant_table(simulations.console, hunted_all)
         caught = len(hunted_all) - len(survivors)
         rest = len(names) - len(hunted_all)
         unknown = f"; {rest} more did not finish" if rest else ""
@@ -83,10 +83,10 @@ def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
     codes = [exit_codes.HELD] if hunted_all else []
     codes += [exit_codes.BROKEN] if survivors or unsound else []
     codes += [exit_codes.CRASHED] if lost else []
-    raise typer.Exit(simulations.worst(codes))
+    raise typer.Exit(simulations.worst_exit_code(codes))
 
 
-def _show(console: Console, hunted_all: Iterable[MutantSearch]) -> None:
+def _print_mutant_table(console: Console, hunted_all: Iterable[MutantSearch]) -> None:
     from comity.simulator.mutants import mutant_named
 
     table = Table(show_lines=False)

@@ -19,11 +19,11 @@ def topology_of(name: str) -> Topology:
     """Return a built-in topology, or load one from a TOML or JSON file. Raise `TopologyError` or
     `OSError`.
     """
-    from comity.simulator.runtime.topologies import named, parse
+    from comity.simulator.runtime.topologies import parse, topology_named
 
     suffix = Path(name).suffix.lower()
     if suffix not in (".toml", ".json"):
-        return named(name)
+        return topology_named(name)
     return parse(Path(name).read_bytes(), name, json=suffix == ".json")
 
 
@@ -45,11 +45,11 @@ class ScenarioOptions:
     schedule: str = ""
 
     @property
-    def words(self) -> tuple[str, ...]:
+    def arguments(self) -> tuple[str, ...]:
         """The options that were set, as command-line arguments."""
         return tuple(word for name, value in asdict(self).items() if value for word in (f"--{name}", value))
 
-    def applied(self, plan: Plan) -> Plan:
+    def apply_to(self, plan: Plan) -> Plan:
         """Return the plan with these options applied. Raise `ValueError` or `OSError` if they are invalid.
 
         `plan.nodes` is 0 if the user did not pass --nodes.
@@ -58,9 +58,14 @@ class ScenarioOptions:
 
         from comity.simulator import schedule_text
         from comity.simulator.mutants import mutant_named
-        from comity.simulator.scenario import Choice, applicable_kinds, commands_of, kinds_of
+        from comity.simulator.scenario import (
+            Choice,
+            applicable_fault_kinds,
+            parse_fault_kinds,
+            schedule_commands_of,
+        )
 
-        if not self.words:
+        if not self.arguments:
             return replace(plan, nodes=plan.nodes or DEFAULT_NODES)
         fixed = mutant_named(plan.mutant).nodes if plan.mutant else plan.nodes
         topology = topology_of(self.topology) if self.topology else None
@@ -71,7 +76,7 @@ class ScenarioOptions:
                 raise ValueError("--schedule cannot be combined with --faults, --without or --mixed")
             try:
                 schedule = schedule_text.read(
-                    _read_schedule(Path(self.schedule)), nodes, commands_of(plan.trial)
+                    _read_schedule(Path(self.schedule)), nodes, schedule_commands_of(plan.trial)
                 )
             except ValueError as error:
                 raise ValueError(f"{self.schedule}: {error}") from None
@@ -81,10 +86,15 @@ class ScenarioOptions:
                 )
         if topology and len(topology.nodes) != nodes:
             topology = topology.with_nodes(nodes)
-        only, without = kinds_of(self.faults) if self.faults else None, kinds_of(self.without)
-        if only and not (only - without).intersection(applicable_kinds(plan.trial, nodes)):
+        only, without = (
+            parse_fault_kinds(self.faults) if self.faults else None,
+            parse_fault_kinds(self.without),
+        )
+        if only and not (only - without).intersection(applicable_fault_kinds(plan.trial, nodes)):
             why = (
-                " (membership faults apply to raft only)" if (only - without) & kinds_of("membership") else ""
+                " (membership faults apply to raft only)"
+                if (only - without) & parse_fault_kinds("membership")
+                else ""
             )
             raise ValueError(
                 f"no fault in --faults {self.faults} applies to {plan.trial.name}{why}; pass other faults, "
@@ -93,17 +103,19 @@ class ScenarioOptions:
         if plan.mixed and "upgrade" in without:
             raise ValueError("--mixed cannot be combined with --without upgrade")
         if plan.mixed and only is not None:
-            only |= kinds_of("upgrade")
-        choice = Choice(only=only, without=without, topology=topology, story=schedule, words=self.words)
-        return replace(plan, nodes=nodes, choice=choice, mixed=plan.mixed or only == kinds_of("upgrade"))
+            only |= parse_fault_kinds("upgrade")
+        choice = Choice(only=only, without=without, topology=topology, story=schedule, words=self.arguments)
+        return replace(
+            plan, nodes=nodes, choice=choice, mixed=plan.mixed or only == parse_fault_kinds("upgrade")
+        )
 
 
 def confidence_rows(confidence: Confidence) -> list[tuple[str, str]]:
     """Return the report rows on state coverage and statistical confidence."""
     known, share = confidence.yardstick, confidence.failing_share_below
     rows = [
-        ("states covered", _novelty(confidence.states)),
-        ("behaviours", _novelty(confidence.behaviours)),
+        ("states covered", _format_coverage(confidence.states)),
+        ("behaviours", _format_coverage(confidence.behaviours)),
         ("newest behaviour", confidence.newest_behaviour or "none"),
     ]
     if share is None:
@@ -120,7 +132,7 @@ def confidence_rows(confidence: Confidence) -> list[tuple[str, str]]:
     ]
 
 
-def _novelty(of: Novelty) -> str:
+def _format_coverage(of: Novelty) -> str:
     if of.last_new_seed is None:
         return "none"
     return (

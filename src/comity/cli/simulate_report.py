@@ -13,7 +13,7 @@ import typer
 from rich.console import Console
 
 from comity.chaos import exit_codes
-from comity.cli.progress import pluralize, progress_of, seed_summary
+from comity.cli.progress import pluralize, progress_with_eta, seed_summary
 from comity.cli.simulate_files import write_case, write_diagram, write_histories
 from comity.cli.simulate_options import ScenarioOptions, confidence_rows
 
@@ -41,7 +41,7 @@ SUMMARY_BY_EXIT_CODE = {
 """The report's last line for each exit code."""
 
 
-def exit_of(summary: Summary) -> int:
+def exit_code_of(summary: Summary) -> int:
     """Return the exit code for a summary of simulations."""
     codes = [exit_codes.HELD if summary.operations.get("ok") else exit_codes.NOTHING_TESTED]
     if summary.failures:
@@ -72,7 +72,7 @@ class Simulations:
         self.jobs = jobs or campaign.cores()
         self.backend = backend
         self.out = out
-        self.shrinks = shrinks
+        self.shrinking_enabled = shrinks
         self.as_json = as_json
         self.mixed = False
         """Whether --mixed was passed, which runs a rolling upgrade with mixed node versions in every seed."""
@@ -121,7 +121,7 @@ class Simulations:
             self.usage_error(
                 f"{self.source} has no mutant {mutant!r}; it has {', '.join(own.mutants) or 'none'}"
             )
-        known = own.trials or {*load(), *TRIALS, *VARIANTS, *two_phase.KINDS}
+        known = own.trials or {*load(), *TRIALS, *VARIANTS, *two_phase.SCENARIO_BY_PROTOCOL}
         if self.protocol not in known:
             self.usage_error(f"unknown protocol {self.protocol!r}; choose from {', '.join(sorted(known))}")
         if mutant:
@@ -154,7 +154,7 @@ class Simulations:
             mixed=self.mixed,
         )
         try:
-            return self.scenario.applied(plan)
+            return self.scenario.apply_to(plan)
         except OSError as error:
             self.usage_error(f"{error.filename}: {error.strerror}")
         except ValueError as error:
@@ -166,11 +166,11 @@ class Simulations:
 
         from comity.protocols.byzantine.charter import max_faulty_of
         from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS
-        from comity.simulator.byzantine.faulty_node import LIES
+        from comity.simulator.byzantine.faulty_node import MISBEHAVIORS
         from comity.simulator.sim_profiles import trial_of
 
         chartered = trial_of(plan.protocol).chartered
-        known, borne = (PROTOCOL_ATTACKS, max_faulty_of(plan.nodes)) if chartered else (LIES, 0)
+        known, borne = (PROTOCOL_ATTACKS, max_faulty_of(plan.nodes)) if chartered else (MISBEHAVIORS, 0)
         if chartered and not borne:
             self.usage_error(f"{plan.protocol} requires at least 4 nodes; pass --nodes 4")
         if liars >= plan.nodes or (lies and not liars):
@@ -190,7 +190,7 @@ class Simulations:
             )
         return msgspec.structs.replace(plan, liars=liars, lies=lies)
 
-    def read(self, path: Path) -> Case:
+    def read_case(self, path: Path) -> Case:
         """Load a saved simulation case for --replay, and select its protocol."""
         import msgspec
 
@@ -223,7 +223,7 @@ class Simulations:
         from comity.simulator.campaign import Summary
         from comity.simulator.diagrams.recording import record
 
-        span = self.window(window)
+        span = self.parse_window(window)
         self.require_startup(case)
         before = time.perf_counter_ns()
         recording = record(case)
@@ -232,12 +232,12 @@ class Simulations:
         summary = Summary()
         summary.add(result, wall_ns)
         self.check_schedule_matched(case.protocol, summary)
-        code = self.worst([exit_of(summary)])
+        code = self.worst_exit_code([exit_code_of(summary)])
         if diagram is not None:
             write_diagram(recording, diagram, span, title)
         saved: dict[str, str] = {}
         if result.violation is not None and replayed is None:
-            saved = self.save(case)
+            saved = self.save_failing_case(case)
         if history is not None:
             saved |= {
                 f"history of {level}": str(file)
@@ -265,12 +265,12 @@ class Simulations:
                 "sent."
             )
 
-    def meaning(self, code: int) -> str:
+    def summary_line(self, code: int) -> str:
         if self.schedule_unmatched and code == exit_codes.NOTHING_TESTED:
             return "the schedule was not tested: one of its delays or losses matched nothing"
         return SUMMARY_BY_EXIT_CODE[code]
 
-    def window(self, words: str) -> Any:
+    def parse_window(self, words: str) -> Any:
         from comity.simulator.diagrams.space_time import Window
 
         if not words:
@@ -290,7 +290,8 @@ class Simulations:
                 f"  Byzantine nodes: {', '.join(map(str, case.liars))} ({', '.join(case.lies)})"
             )
         self.console.print(
-            f"  {len(case.operations)} operations from {len(case.clients)} clients, {_faults(case)}, "
+            f"  {len(case.operations)} operations from {len(case.clients)} clients, "
+            f"{_format_fault_count(case)}, "
             f"loss {settings.loss:g}, duplicates {settings.duplicate:g}, reordered {settings.reorder:g}, "
             f"{'leases, ' if settings.lease else ''}{settings.groups} keyspace(s)"
         )
@@ -299,12 +300,12 @@ class Simulations:
             f"{result.events:,} events, {result.messages:,} frames, {result.elections} elections, "
             f"{result.restarts} restarts, {result.entries:,} entries applied"
         )
-        self.console.print(f"  outcomes: {_counts(result.operations)}")
-        self.console.print(f"  faults: {_counts(result.faults) or 'none'}")
+        self.console.print(f"  outcomes: {_format_counts(result.operations)}")
+        self.console.print(f"  faults: {_format_counts(result.faults) or 'none'}")
         self.print_schedule(case)
         self.console.print(f"  trace hash: {result.trace_hash}")
         if result.violation is None:
-            self.console.print("no violations found" if code == exit_codes.HELD else self.meaning(code))
+            self.console.print("no violations found" if code == exit_codes.HELD else self.summary_line(code))
         elif case.seed in self.shrunk_violations:
             self.print_violation(case.seed, result.violation)
         else:
@@ -330,9 +331,9 @@ class Simulations:
 
     # -- failures
 
-    def save(self, case: Case) -> dict[str, str]:
+    def save_failing_case(self, case: Case) -> dict[str, str]:
         """Shrink a failing case if enabled, write its files, and return their paths (see `write_case`)."""
-        return write_case(self.shrink_case(case) if self.shrinks else case, self.out)
+        return write_case(self.shrink_case(case) if self.shrinking_enabled else case, self.out)
 
     def shrink_case(self, case: Case) -> Case:
         from rich.progress import BarColumn, Progress, TextColumn
@@ -351,7 +352,7 @@ class Simulations:
             task = bar.add_task("", total=SHRINK_RUNS)
 
             def progress(runs: int, best: Case) -> None:
-                bar.update(task, completed=runs, description=_size(best))
+                bar.update(task, completed=runs, description=_format_case_size(best))
 
             result = shrink(
                 case, runs=SHRINK_RUNS, expired=lambda: time.monotonic() > deadline, progress=progress
@@ -359,7 +360,8 @@ class Simulations:
         if not self.as_json:
             rest = "" if result.complete else " (stopped at the shrinking limit)"
             self.console.print(
-                f"seed {case.seed} shrunk in {result.runs} runs: {_size(case)} -> {_size(result.case)}{rest}"
+                f"seed {case.seed} shrunk in {result.runs} runs: {_format_case_size(case)} -> "
+                f"{_format_case_size(result.case)}{rest}"
             )
             self.print_schedule(result.case)
         self.shrunk_violations[case.seed] = result.violation
@@ -378,7 +380,8 @@ class Simulations:
         self.require_startup(plan.case(self.start_seed))
         [summary] = self.run([plan], seeds)
         saved = {
-            number: self.save(plan.case(number)) for number in list(summary.failures)[:MAX_SHRUNK_FAILURES]
+            number: self.save_failing_case(plan.case(number))
+            for number in list(summary.failures)[:MAX_SHRUNK_FAILURES]
         }
         if self.as_json:
             outcome = summary.to_json()
@@ -387,7 +390,7 @@ class Simulations:
             typer.echo(json.dumps(outcome, indent=2))
         else:
             self.report(plan, summary, saved)
-        raise typer.Exit(self.worst([exit_of(summary)]))
+        raise typer.Exit(self.worst_exit_code([exit_code_of(summary)]))
 
     def run(self, plans: list[Plan], seeds: int) -> list[Summary]:
         """Run the same seeds for each plan. Return one summary per plan, even if some seeds have no
@@ -410,7 +413,7 @@ class Simulations:
             return f"seeds, {sum(len(each.failures) for each in summaries)} with a violation"
 
         running = campaigns(plans, numbers, jobs=cores, backend=self.backend, tell=self.warn)
-        for (place, seed), why in self.gather(running, seeds * len(plans), take).items():
+        for (place, seed), why in self.collect_results(running, seeds * len(plans), take).items():
             summaries[place].lost[seed] = why
         wall_ns, cpu_ns = time.perf_counter_ns() - before, sum(each.cpu_ns for each in summaries) or 1
         for plan, summary, seen in zip(plans, summaries, done, strict=True):
@@ -421,7 +424,9 @@ class Simulations:
             self.check_schedule_matched(plan.protocol, summary)
         return summaries
 
-    def gather(self, running: Iterator[Found], total: int, take: Callable[[Found], str]) -> dict[Any, str]:
+    def collect_results(
+        self, running: Iterator[Found], total: int, take: Callable[[Found], str]
+    ) -> dict[Any, str]:
         """Pass each worker result to `take`, which returns the progress text. For the tasks that produced no
         result, for example because a worker died, return the reasons by task.
 
@@ -430,7 +435,7 @@ class Simulations:
         from comity.workers import BackendMissing, Unfinished
 
         try:
-            with progress_of(total, self.progress_console) as advance:
+            with progress_with_eta(total, self.progress_console) as advance:
                 for found in running:
                     advance(1, take(found))
         except BackendMissing as error:
@@ -439,10 +444,10 @@ class Simulations:
             return dict(error.lost)
         except KeyboardInterrupt:
             self.interrupted = True
-            self.shrinks = False
+            self.shrinking_enabled = False
         return {}
 
-    def worst(self, codes: Iterable[int]) -> int:
+    def worst_exit_code(self, codes: Iterable[int]) -> int:
         """Return the most severe exit code, taking an interrupt or an unmatched schedule into account."""
         codes = [*codes, exit_codes.NOTHING_TESTED] if self.schedule_unmatched else codes
         return exit_codes.worst([*codes, exit_codes.INTERRUPTED] if self.interrupted else codes)
@@ -454,7 +459,7 @@ class Simulations:
     def report(self, plan: Plan, summary: Summary, saved: dict[int, dict[str, str]]) -> None:
         for number, violation in summary.failures.items():
             self.print_violation(number, violation, "\n")
-            self.print_paths(saved.get(number, {"run": f"comity simulate {_options(plan, number)}"}))
+            self.print_paths(saved.get(number, {"run": f"comity simulate {_rerun_arguments(plan, number)}"}))
         rows = [
             ("seeds passed", f"{summary.passed:,} of {summary.seeds:,}"),
             ("virtual time", f"{summary.simulated_ms / 1000:,.0f} s in {summary.wall_ns / 1e9:,.1f} s"),
@@ -464,8 +469,11 @@ class Simulations:
                 f"({pluralize(summary.cores, 'core')}; "
                 f"{summary.simulated_ms * 1e6 / max(1, summary.cpu_ns):.1f} per CPU second)",
             ),
-            ("operations", f"{_counts(summary.operations)} (fail: had no effect; info: outcome unknown)"),
-            ("faults", _counts(summary.faults) or "none"),
+            (
+                "operations",
+                f"{_format_counts(summary.operations)} (fail: had no effect; info: outcome unknown)",
+            ),
+            ("faults", _format_counts(summary.faults) or "none"),
             ("elections", f"{summary.elections:,} (including the metadata group)"),
             ("entries applied", f"{summary.entries:,}"),
             ("frames", f"{summary.messages:,}"),
@@ -485,7 +493,7 @@ class Simulations:
                 f"{len(summary.failures)} of {pluralize(summary.seeds, 'seed')} violated a guarantee"
             )
         else:
-            self.console.print(self.meaning(self.worst([exit_of(summary)])))
+            self.console.print(self.summary_line(self.worst_exit_code([exit_code_of(summary)])))
 
     def print_lost_seeds(self, summary: Summary, kind: str = "") -> None:
         """Print the seeds that have no result, grouped by reason."""
@@ -495,20 +503,20 @@ class Simulations:
             self.console.print(f"{kind}no result for seed {', '.join(seeds[:SHOWN_SEEDS])}{more}: {reason}")
 
 
-def _counts(counts: dict[str, int]) -> str:
+def _format_counts(counts: dict[str, int]) -> str:
     return ", ".join(f"{name} {count:,}" for name, count in sorted(counts.items()))
 
 
-def _faults(case: Case) -> str:
+def _format_fault_count(case: Case) -> str:
     """Format a case's fault count, including its scheduled message delays and losses."""
     of_them = f" ({len(case.delays)} of them delays or losses)" if case.delays else ""
     return f"{pluralize(len(case.faults) + len(case.delays), 'fault')}{of_them}"
 
 
-def _size(case: Case) -> str:
+def _format_case_size(case: Case) -> str:
     clients = pluralize(len(case.clients), "client") + " and the listeners" * case.settings.listeners
     sizes = (
-        _faults(case),
+        _format_fault_count(case),
         pluralize(len(case.operations), "operation"),
         clients,
         pluralize(case.nodes, "node"),
@@ -516,7 +524,7 @@ def _size(case: Case) -> str:
     return f"{', '.join(sizes)}, {case.duration_ms} ms"
 
 
-def _options(plan: Plan, seed: int) -> str:
+def _rerun_arguments(plan: Plan, seed: int) -> str:
     words = ["--replication", plan.protocol, "--nodes", str(plan.nodes), "--seed", str(seed)]
     words += ["--seconds", f"{plan.duration_ms / 1000:g}", "--rate", str(plan.per_second)]
     if plan.source:

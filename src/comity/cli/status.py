@@ -12,7 +12,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Keyspace, Url
-from comity.observe.tables import aligned
+from comity.observe.tables import format_table
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 
 HEADINGS = ("node", "redis", "role", "term", "applied", "behind", "clients")
@@ -77,13 +77,13 @@ def _show(seen: Sequence[NodeStatus], keyspace: str) -> None:
     furthest = max((group.get("commit", 0) for group in groups), default=0)
     rows = [_row(each, group, furthest) for each, group in zip(seen, groups, strict=True)]
     typer.echo(f"keyspace {keyspace}, {known[keyspace]['protocol']}")
-    headings, *lines = aligned([HEADINGS, *rows])
+    headings, *lines = format_table([HEADINGS, *rows])
     typer.secho(headings, dim=True)
     for each, group, line in zip(seen, groups, lines, strict=True):
         leads = group.get("leader") == each.node
         ready = each.status is not None and each.status["ready"]
         typer.secho(line, bold=leads or None, fg=None if ready else "yellow" if each.status else "red")
-    for note in _notes(seen):
+    for note in _health_notes(seen):
         typer.echo(note)
     others = sorted(known.keys() - {keyspace}, key=lambda name: (name != "default", name))
     if others:
@@ -99,7 +99,7 @@ def _row(each: NodeStatus, group: dict[str, Any], furthest: int) -> tuple[object
     return (each.node, each.redis, role, *("-" if figure is None else figure for figure in figures))
 
 
-def _notes(seen: Sequence[NodeStatus]) -> list[str]:
+def _health_notes(seen: Sequence[NodeStatus]) -> list[str]:
     notes = [
         f"node {each.node} is not ready: {each.status['health']}"
         for each in seen

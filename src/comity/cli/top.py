@@ -17,7 +17,7 @@ from comity.cli.options import AsJson, Url
 Cluster = dict[str, Any]
 Row = dict[str, Any]
 
-FIGURES = ("commands/s", "p50", "p99", "log_write_p99", "busy")
+LOAD_COLUMNS = ("commands/s", "p50", "p99", "log_write_p99", "busy")
 BROKEN = "BROKEN"
 HEADINGS = {
     "name": "keyspace",
@@ -27,7 +27,7 @@ HEADINGS = {
     "busy": "CPU",
     "held": "verified for",
 }
-VALUES = {"serves": "healthy", "no answer": "unreachable", "not watched": "not probed"}
+DISPLAY_VALUES = {"serves": "healthy", "no answer": "unreachable", "not watched": "not probed"}
 """The table's text for certain values. The `--json` output keeps the original values, because it is a public
 interface.
 """
@@ -63,13 +63,13 @@ def top(
             while True:
                 time.sleep(every)
                 now = _sample(url)
-                nodes, keyspaces = _nodes(before, now), _keyspaces(before, now)
+                nodes, keyspaces = _node_rows(before, now), _keyspace_rows(before, now)
                 if as_json:
                     typer.echo(json.dumps({"nodes": nodes, "keyspaces": keyspaces}))
                 elif live is not None:
-                    live.update(_page(nodes, keyspaces), refresh=True)
+                    live.update(_render_tables(nodes, keyspaces), refresh=True)
                 else:
-                    console.print(_page(nodes, keyspaces))
+                    console.print(_render_tables(nodes, keyspaces))
                 if once:
                     return
                 before = now
@@ -82,7 +82,7 @@ def _sample(url: str) -> Cluster:
     return found
 
 
-def _page(*tables: Sequence[Row]) -> Any:
+def _render_tables(*tables: Sequence[Row]) -> Any:
     """Render the tables one below the other, with unhealthy rows in red."""
     from rich.console import Group
     from rich.markup import escape
@@ -102,10 +102,12 @@ def _page(*tables: Sequence[Row]) -> Any:
 
 def _format_cell(column: str, value: object) -> str:
     text = str(value)
-    return VALUES.get(text, text).replace(BROKEN, "VIOLATED", 1) if column in ("state", "held") else text
+    return (
+        DISPLAY_VALUES.get(text, text).replace(BROKEN, "VIOLATED", 1) if column in ("state", "held") else text
+    )
 
 
-def _nodes(before: Cluster, now: Cluster) -> list[Row]:
+def _node_rows(before: Cluster, now: Cluster) -> list[Row]:
     """Return one row of load figures per node, computed from two samples."""
     earlier = {each["node"]: each for each in before["nodes"]}
     rows = []
@@ -114,15 +116,15 @@ def _nodes(before: Cluster, now: Cluster) -> list[Row]:
         state = "no answer" if sight is None else "serves" if sight["ready"] else sight["health"]
         passed_s = _elapsed_s(before, earlier.get(each["node"], {}), now, each)
         same = bool(last and sight) and last["incarnation"] == sight["incarnation"]
-        figures = _figures(last, sight, now["edges_ns"], passed_s) if same and passed_s > 0 else {}
+        figures = _load_figures(last, sight, now["edges_ns"], passed_s) if same and passed_s > 0 else {}
         memory = f"{sight['memory_bytes'] >> 20} MiB" if sight is not None else "-"
         clients = sight["clients"] if sight is not None else "-"
-        known = {**dict.fromkeys(FIGURES, "-"), **figures}
+        known = {**dict.fromkeys(LOAD_COLUMNS, "-"), **figures}
         rows.append({"node": each["node"], "state": state, **known, "memory": memory, "clients": clients})
     return rows
 
 
-def _keyspaces(before: Cluster, now: Cluster) -> list[Row]:
+def _keyspace_rows(before: Cluster, now: Cluster) -> list[Row]:
     """Return one row per keyspace, with its command rate and the consistency probe's verdict."""
     earlier = {each["node"]: each for each in before["nodes"]}
     rates: Counter[int] = Counter()
@@ -156,7 +158,7 @@ def _elapsed_s(before: Cluster, earlier: Row, now: Cluster, each: Row) -> float:
     return float(ended_ms - began_ms) / 1000
 
 
-def _figures(last: Row, sight: Row, edges_ns: Sequence[int], passed_s: float) -> dict[str, str]:
+def _load_figures(last: Row, sight: Row, edges_ns: Sequence[int], passed_s: float) -> dict[str, str]:
     """Return a node's command rate, latency percentiles, WAL fsync latency and CPU utilization."""
     changes = [
         _histogram_delta(last["latency"].get(name, ()), counts) for name, counts in sight["latency"].items()
@@ -170,7 +172,7 @@ def _figures(last: Row, sight: Row, edges_ns: Sequence[int], passed_s: float) ->
         _percentile(sync, edges_ns, 0.99),
         f"{busy:.0%}",
     )
-    return dict(zip(FIGURES, found, strict=True))
+    return dict(zip(LOAD_COLUMNS, found, strict=True))
 
 
 def _histogram_delta(before: Sequence[int], now: Sequence[int]) -> list[int]:

@@ -27,7 +27,7 @@ from comity.ops.processes import ProcessFailed
 
 WIDTH = 88
 CONVERGE_TIMEOUT_S = 60.0
-NUMBERS = {name: number for number, name in enumerate(LESSONS, 1)}
+LESSON_NUMBERS = {name: number for number, name in enumerate(LESSONS, 1)}
 HELP = """\
   Enter            run the next command of the tour
   GET city         any Redis command; @2 GET city asks node 2
@@ -66,7 +66,9 @@ def tour(
     wanted = {_lesson_name(word) for word in stops or LESSONS}
     names = [name for name in LESSONS if name in wanted]
     if listing:
-        rows = [{"number": NUMBERS[name], "name": name, "title": LESSONS[name].title} for name in names]
+        rows = [
+            {"number": LESSON_NUMBERS[name], "name": name, "title": LESSONS[name].title} for name in names
+        ]
         lines = "\n".join("{number:2}  {name:13} {title}".format(**row) for row in rows)
         typer.echo(json.dumps(rows, indent=2) if as_json else lines)
         return
@@ -91,7 +93,7 @@ def tour(
 
 
 def _lesson_name(word: str) -> str:
-    for name, number in NUMBERS.items():
+    for name, number in LESSON_NUMBERS.items():
         if word in (name, str(number)):
             return name
     raise typer.BadParameter(
@@ -115,7 +117,7 @@ class TourSession:
         the script.
         """
         self.failed = False
-        self.remaining: list[str] = []
+        self.remaining_lessons: list[str] = []
         """The names of the lessons that are not finished."""
         self.at_terminal = attended and console.is_terminal and sys.stdin.isatty()
 
@@ -137,12 +139,12 @@ class TourSession:
         self._print(f"Dashboard: http://{first.admin_address}  Connect: redis-cli -p {first.redis_port}")
         if self.attended:
             self._print(HELP)
-        self.remaining = list(names)
+        self.remaining_lessons = list(names)
         with suppress(EOFError):
-            while self.remaining:
-                self._run_lesson(self.remaining[0])
-                del self.remaining[0]
-                if not self.remaining:
+            while self.remaining_lessons:
+                self._run_lesson(self.remaining_lessons[0])
+                del self.remaining_lessons[0]
+                if not self.remaining_lessons:
                     self._prompt("end the tour and remove the cluster")
 
     def print_summary(self) -> None:
@@ -151,8 +153,11 @@ class TourSession:
         self._print(
             f"{agreed} of {len(self.steps)} replies were as expected. The cluster was removed.", "bold"
         )
-        if self.remaining:
-            self._print(f"To continue: comity tour {' '.join(str(NUMBERS[name]) for name in self.remaining)}")
+        if self.remaining_lessons:
+            self._print(
+                "To continue: comity tour "
+                + " ".join(str(LESSON_NUMBERS[name]) for name in self.remaining_lessons)
+            )
             if not sys.stdin.isatty():
                 self._print("Pass --unattended to run without waiting for input.")
         else:
@@ -161,7 +166,7 @@ class TourSession:
     def _run_lesson(self, name: str) -> None:
         stop = LESSONS[name]
         self.playground.reset()
-        heading = f"── {NUMBERS[name]} of {len(LESSONS)}: {stop.title} "
+        heading = f"── {LESSON_NUMBERS[name]} of {len(LESSONS)}: {stop.title} "
         self._print(heading.ljust(min(WIDTH, self.console.width), "─"), "bold magenta")
         for part in stop.parts:
             if isinstance(part, str):
@@ -171,7 +176,7 @@ class TourSession:
             else:
                 return
         self._print(f"More: docs/{stop.page}", "dim")
-        if self.remaining[1:]:
+        if self.remaining_lessons[1:]:
             self._prompt("continue to the next step")
 
     def _prompt(self, coming: str) -> bool:

@@ -11,7 +11,7 @@ import typer
 
 from comity.cli import detached
 from comity.cli.options import Config, ConfiguredKeyspaces, Engine, ProtocolSources, StaticKeyspaces
-from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE, LocalCluster, print_status
+from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE_EXIT_CODE, LocalCluster, print_status
 from comity.ops.local.data_dir import DISK_KEY, LOG, current_node_id, node_directories, supervisor_pid
 from comity.ops.login import Login, use
 
@@ -108,12 +108,12 @@ def up(
         shared += ["--config", config]
     if insecure:
         shared += ["--insecure"]
-    numbers = _numbers(data, engine, nodes)
+    numbers = _nodes_to_start(data, engine, nodes)
     if byzantine and not (data / "charters" / f"{byzantine}.charter").exists():
-        _charter(data / "charters", byzantine, numbers, host, base_port)
+        _create_charter(data / "charters", byzantine, numbers, host, base_port)
     if any(data.glob("charters/*.charter")):
         shared += ["--charters", str(data / "charters")]
-    secrets = _secrets(data, numbers, host) if secure else None
+    secrets = _prepare_tls_secrets(data, numbers, host) if secure else None
     if (data / DISK_KEY).exists():  # Encrypted data needs its key even without --secure.
         shared += ["--encryption-key", f"file:{data / DISK_KEY}"]
     # Never restart a memory-engine node: it has lost its votes, and could vote twice in a term.
@@ -130,7 +130,7 @@ def _detach(context: typer.Context, data: Path) -> int:
     """Rerun this command in the background with the same options, and return the exit code."""
     if context.params["stop_with_parent"]:
         print_status("--detach and --stop-with-parent cannot be combined; pass only one")
-        return USAGE
+        return USAGE_EXIT_CODE
     if process := supervisor_pid(data):
         print_status(
             f"the cluster in {data} is already running (process {process}); stop it with `comity "
@@ -149,7 +149,7 @@ def _detach(context: typer.Context, data: Path) -> int:
     return detached.detach(words, data / LOG)
 
 
-def _charter(directory: Path, name: str, numbers: list[int], host: str, base_port: int) -> None:
+def _create_charter(directory: Path, name: str, numbers: list[int], host: str, base_port: int) -> None:
     """Create the charter (signed membership) of a Byzantine keyspace. All signing keys share one directory,
     so this is only for experiments.
     """
@@ -162,10 +162,10 @@ def _charter(directory: Path, name: str, numbers: list[int], host: str, base_por
         print_status(f"signed {path}; clients sign with {directory / 'client-app.key'}")
     except (ValueError, OSError) as error:
         print_status(f"--byzantine, with --nodes {len(numbers)}: {error}")
-        raise typer.Exit(USAGE) from None
+        raise typer.Exit(USAGE_EXIT_CODE) from None
 
 
-def _secrets(data: Path, numbers: list[int], host: str) -> Path:
+def _prepare_tls_secrets(data: Path, numbers: list[int], host: str) -> Path:
     """Create or renew the cluster's TLS secrets, log this process in as admin, and return their directory."""
     from comity.server import pki_dir, tls
     from comity.server.errors import SettingsError
@@ -173,7 +173,7 @@ def _secrets(data: Path, numbers: list[int], host: str) -> Path:
     path, members = data / "secrets", [current_node_id(data, place) for place in numbers]
     hosts = list(dict.fromkeys([host, "localhost", "127.0.0.1"]))
     try:
-        if (path / tls.AUTHORITY).exists():
+        if (path / tls.CA_CERTIFICATE_FILE).exists():
             kept = pki_dir.PkiDirectory(path)
             for node in members:
                 if not (path / f"node-{node}").exists():
@@ -181,21 +181,21 @@ def _secrets(data: Path, numbers: list[int], host: str) -> Path:
             kept.renew()
         else:
             _, password = pki_dir.create_pki_directory(path, "comity", dict.fromkeys(members, hosts))
-            pki_dir.write(path / pki_dir.PASSWORD, password.encode())
+            pki_dir.write_private_file(path / pki_dir.ADMIN_PASSWORD_FILE, password.encode())
             if not any((data / f"node-{node}").exists() for node in numbers):
-                pki_dir.write(data / DISK_KEY, token_hex(32).encode())
+                pki_dir.write_private_file(data / DISK_KEY, token_hex(32).encode())
             else:
                 print_status(
                     "if this cluster already has users, the generated password will not work; write the "
-                    f"admin password to {path / pki_dir.PASSWORD}"
+                    f"admin password to {path / pki_dir.ADMIN_PASSWORD_FILE}"
                 )
         if not (data / DISK_KEY).exists():
             print_status(f"the data in {data} is NOT encrypted at rest, because it was created without a key")
-        password = (path / pki_dir.PASSWORD).read_text(encoding="ascii")
+        password = (path / pki_dir.ADMIN_PASSWORD_FILE).read_text(encoding="ascii")
     except (SettingsError, OSError) as error:
         print_status(str(error))
-        raise typer.Exit(USAGE) from None
-    use(Login(True, pki_dir.ADMIN, password, str(path / tls.AUTHORITY)))
+        raise typer.Exit(USAGE_EXIT_CODE) from None
+    use(Login(True, pki_dir.ADMIN, password, str(path / tls.CA_CERTIFICATE_FILE)))
     return path
 
 
@@ -222,10 +222,10 @@ def _validate_settings(
                 raise SettingsError(f"keyspace {name!r} needs that protocol; fix it, or remove the keyspace")
     except SettingsError as error:
         print_status(str(error).replace(" from the command line", ""))
-        raise typer.Exit(USAGE) from None
+        raise typer.Exit(USAGE_EXIT_CODE) from None
 
 
-def _numbers(data: Path, engine: str, wanted: int | None) -> list[int]:
+def _nodes_to_start(data: Path, engine: str, wanted: int | None) -> list[int]:
     """Return the configured IDs of the nodes to start.
 
     For an existing cluster with persistent storage, --nodes is ignored and every node with a data directory

@@ -9,7 +9,7 @@ import typer
 
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url
-from comity.observe.tables import aligned
+from comity.observe.tables import format_table
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 from comity.ops.redis_connection import url_argument
 
@@ -44,7 +44,7 @@ def status(url: Url = "", as_json: AsJson = False) -> None:
         typer.echo(json.dumps(found))
     else:
         rows = [[cell or "-" for cell in node.values()] for node in found["nodes"]]
-        typer.echo("\n".join([*aligned([list(found["nodes"][0]), *rows]), _advice(found, url)]))
+        typer.echo("\n".join([*format_table([list(found["nodes"][0]), *rows]), _advice(found, url)]))
     raise typer.Exit(1 if found["state"] == "incomplete" else 0)
 
 
@@ -69,7 +69,7 @@ def finalize(url: Url = "") -> None:
 
 def _upgrade_state(url: str) -> dict[str, Any]:
     try:
-        nodes = [_node(each) for each in query_members(url)]
+        nodes = [_node_versions(each) for each in query_members(url)]
     except ValueError as error:
         fail("upgrade", str(error), 2)
     except NoNodeReachableError as error:
@@ -84,7 +84,7 @@ def _upgrade_state(url: str) -> dict[str, Any]:
     return {"state": state, "format": written, "newest": newest, "waits_for": waits_for, "nodes": nodes}
 
 
-def _node(seen: NodeStatus) -> dict[str, Any]:
+def _node_versions(seen: NodeStatus) -> dict[str, Any]:
     reported = seen.status or {}
     return {
         "node": seen.node,

@@ -9,7 +9,7 @@ import typer
 
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Url
-from comity.observe.tables import aligned
+from comity.observe.tables import format_table
 
 app = typer.Typer(add_completion=False, help="Manage users and their passwords.")
 Name = Annotated[str, typer.Argument(help="The user name.")]
@@ -79,7 +79,7 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
     if as_json:
         typer.echo(json.dumps(dict(rows[1:]), indent=1))
         return
-    for text in aligned(rows):
+    for text in format_table(rows):
         typer.echo(text)
 
 

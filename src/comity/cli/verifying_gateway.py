@@ -14,7 +14,7 @@ from typing import Any
 import typer
 import uvloop
 
-from comity.client.verifier import quorum_of, serve
+from comity.client.verifier import load_quorum, serve
 from comity.server.config import is_externally_reachable, load
 from comity.server.errors import SettingsError
 from comity.server.listener import bind
@@ -22,7 +22,9 @@ from comity.server.listener import bind
 CALL_TIMEOUT_S = 5.0
 
 
-def verify(config: str | None, flags: dict[str, Any], charter: str, key: str, stop_with_stdin: bool) -> None:
+def run_verifying_gateway(
+    config: str | None, flags: dict[str, Any], charter: str, key: str, stop_with_stdin: bool
+) -> None:
     """Run the verifying gateway until SIGINT, SIGTERM or, with `stop_with_stdin`, the end of standard input.
     Raise `StartError` if it cannot start.
     """
@@ -35,7 +37,7 @@ def verify(config: str | None, flags: dict[str, Any], charter: str, key: str, st
             "bind --redis to a loopback address",
         )
     try:
-        quorum = quorum_of(charter, key, CALL_TIMEOUT_S, os.environ.get("COMITY_CA", ""))
+        quorum = load_quorum(charter, key, CALL_TIMEOUT_S, os.environ.get("COMITY_CA", ""))
     except (OSError, ValueError) as error:
         raise SettingsError(str(error)) from None
     listeners = bind(settings.redis, "redis", "--redis")

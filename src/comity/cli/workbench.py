@@ -22,7 +22,7 @@ from comity.workbench.topologies import TOPOLOGIES
 
 app = typer.Typer(add_completion=False)
 
-DEFAULT = Settings()
+DEFAULT_SETTINGS = Settings()
 
 
 def _choice(words: str, names: Collection[str]) -> Any:
@@ -37,38 +37,54 @@ def run(
         typer.Argument(help="A .py, .js, .rb or .go file, or any executable. Put its options after --."),
     ],
     workload: Annotated[str, _choice("Workload to run", WORKLOADS)],
-    nodes: Annotated[int, typer.Option(help="Number of nodes (processes).")] = DEFAULT.nodes,
-    clients: Annotated[int, typer.Option(help="Number of clients; 0 means two per node.")] = DEFAULT.clients,
-    seconds: Annotated[float, typer.Option(help="How long clients send requests.")] = DEFAULT.seconds,
-    rate: Annotated[float, typer.Option(help="Requests per second, across all clients.")] = DEFAULT.rate,
-    seed: Annotated[int, typer.Option(help="Seed for faults, delays, losses and requests.")] = DEFAULT.seed,
+    nodes: Annotated[int, typer.Option(help="Number of nodes (processes).")] = DEFAULT_SETTINGS.nodes,
+    clients: Annotated[
+        int, typer.Option(help="Number of clients; 0 means two per node.")
+    ] = DEFAULT_SETTINGS.clients,
+    seconds: Annotated[
+        float, typer.Option(help="How long clients send requests.")
+    ] = DEFAULT_SETTINGS.seconds,
+    rate: Annotated[
+        float, typer.Option(help="Requests per second, across all clients.")
+    ] = DEFAULT_SETTINGS.rate,
+    seed: Annotated[
+        int, typer.Option(help="Seed for faults, delays, losses and requests.")
+    ] = DEFAULT_SETTINGS.seed,
     clock: Annotated[
         str,
         _choice("Clock (virtual is deterministic, but the program must reply to ticks)", CLOCKS),
-    ] = DEFAULT.clock,
-    topology: Annotated[str, _choice("Topology for the broadcast workload", TOPOLOGIES)] = DEFAULT.topology,
+    ] = DEFAULT_SETTINGS.clock,
+    topology: Annotated[
+        str, _choice("Topology for the broadcast workload", TOPOLOGIES)
+    ] = DEFAULT_SETTINGS.topology,
     latency_ms: Annotated[
         float, typer.Option(help="Mean latency of messages to other nodes and services.")
-    ] = DEFAULT.latency_ms,
-    distribution: Annotated[str, _choice("Latency distribution", DISTRIBUTIONS)] = DEFAULT.distribution,
-    loss: Annotated[float, typer.Option(help="Fraction of messages between nodes to drop.")] = DEFAULT.loss,
+    ] = DEFAULT_SETTINGS.latency_ms,
+    distribution: Annotated[
+        str, _choice("Latency distribution", DISTRIBUTIONS)
+    ] = DEFAULT_SETTINGS.distribution,
+    loss: Annotated[
+        float, typer.Option(help="Fraction of messages between nodes to drop.")
+    ] = DEFAULT_SETTINGS.loss,
     faults: Annotated[str, _choice("Comma-separated faults to inject", FAULTS)] = "none",
     fault_seconds: Annotated[
         float, typer.Option(help="Approximate duration of each fault and of the interval before it.")
-    ] = DEFAULT.fault_seconds,
-    timeout_seconds: Annotated[float, typer.Option(help="Client request timeout.")] = DEFAULT.timeout_seconds,
+    ] = DEFAULT_SETTINGS.fault_seconds,
+    timeout_seconds: Annotated[
+        float, typer.Option(help="Client request timeout.")
+    ] = DEFAULT_SETTINGS.timeout_seconds,
     settle_seconds: Annotated[
         float, typer.Option(help="Time for nodes to converge before the final reads.")
-    ] = DEFAULT.settle_seconds,
+    ] = DEFAULT_SETTINGS.settle_seconds,
     start_seconds: Annotated[
         float, typer.Option(help="Timeout for a node's reply to init or to a tick.")
-    ] = DEFAULT.start_seconds,
+    ] = DEFAULT_SETTINGS.start_seconds,
     model: Annotated[
         str, typer.Option(help="Check a weaker consistency model (lin-kv and txn workloads only).")
     ] = "",
     availability: Annotated[
         float, typer.Option(help="Fraction of requests that must succeed.")
-    ] = DEFAULT.availability,
+    ] = DEFAULT_SETTINGS.availability,
     folder: Annotated[
         Path | None, typer.Option(help="Report directory (default: a new one in results/workbench).")
     ] = None,

@@ -25,9 +25,9 @@ import redis.asyncio
 from redis import exceptions
 from redis.backoff import EqualJitterBackoff, NoBackoff
 
-from comity.client.blocking import finish
+from comity.client.blocking import run_blocking
 
-OLDEST, FIRST_UNSUPPORTED = (5, 2), (9, 0)
+OLDEST_SUPPORTED, FIRST_UNSUPPORTED = (5, 2), (9, 0)
 """The oldest supported redis-py version and the first unsupported one. pyproject.toml has the same range."""
 
 
@@ -168,7 +168,7 @@ _ERROR_CLASSES: dict[str, type[redis.ResponseError]] = {
 }
 
 
-def classified(error: redis.RedisError) -> redis.RedisError:
+def with_specific_error_class(error: redis.RedisError) -> redis.RedisError:
     """Return an error reply as the specific exception class that redis-py 8 uses for its code. Older versions
     use those classes only in `RedisCluster`.
     """
@@ -183,20 +183,20 @@ def _unused_connection(kind: type) -> Any:
     return kind()
 
 
-class Replay:
+class ReplayConnection:
     """Stands in for a connection while redis-py's `parse_response` converts a reply that has been read.
 
     Any other attribute comes from a real connection that is never opened, so redis-py finds whatever state
     its version keeps there.
     """
 
-    _kind: type = redis.Connection
+    _connection_class: type = redis.Connection
 
     def __init__(self, reply: Any) -> None:
         self._reply = reply
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(_unused_connection(self._kind), name)
+        return getattr(_unused_connection(self._connection_class), name)
 
     def read_response(self, *args: Any, **options: Any) -> Any:
         """Return the reply, or raise it if it is an error."""
@@ -205,10 +205,10 @@ class Replay:
         return self._reply
 
 
-class AsyncReplay(Replay):
+class AsyncReplayConnection(ReplayConnection):
     """A stand-in connection that returns an already-read reply to redis-py's asyncio client."""
 
-    _kind = redis.asyncio.Connection
+    _connection_class = redis.asyncio.Connection
 
     async def read_response(self, *args: Any, **options: Any) -> Any:
         """Return the reply, or raise it if it is an error."""
@@ -217,8 +217,8 @@ class AsyncReplay(Replay):
 
 # -- the self-check
 
-_CONNECTION = ("_connect", "_parser", "connect", "health_check_interval", "pack_commands", "retry")
-_PIPELINE = (
+_CONNECTION_ATTRIBUTES = ("_connect", "_parser", "connect", "health_check_interval", "pack_commands", "retry")
+_PIPELINE_ATTRIBUTES = (
     *("annotate_exception", "command_stack", "explicit_transaction", "immediate_execute_command"),
     *("load_scripts", "raise_first_error", "response_callbacks", "scripts", "watching"),
 )
@@ -228,11 +228,11 @@ _PIPELINE = (
 def check() -> None:
     """Raise `IncompatibleRedisError` unless redis-py works as the client expects. Opens no socket."""
     try:
-        if not OLDEST <= version() < FIRST_UNSUPPORTED:
+        if not OLDEST_SUPPORTED <= version() < FIRST_UNSUPPORTED:
             raise ValueError("this version is not supported")
         _check_interfaces()
     except Exception as error:
-        wanted = "redis>={}.{},<{}".format(*OLDEST, FIRST_UNSUPPORTED[0])
+        wanted = "redis>={}.{},<{}".format(*OLDEST_SUPPORTED, FIRST_UNSUPPORTED[0])
         raise IncompatibleRedisError(
             f"comity's client cannot use redis-py {redis.__version__}: {error}. Nothing was sent. "
             f"Upgrade comity, or install another version in the range '{wanted}'."
@@ -244,8 +244,8 @@ def _check_interfaces() -> None:
     async_client: Any = redis.asyncio.Redis()
     connection: Any = redis.Connection()  # type: ignore[no-untyped-call]
     async_connection: Any = redis.asyncio.Connection()
-    _require(connection, *_CONNECTION, "_sock", "can_read")
-    _require(async_connection, *_CONNECTION, "_reader", "_writer")
+    _require(connection, *_CONNECTION_ATTRIBUTES, "_sock", "can_read")
+    _require(async_connection, *_CONNECTION_ATTRIBUTES, "_reader", "_writer")
     _require(async_connection._parser, "on_disconnect")  # noqa: SLF001
     for each in (connection, async_connection):
         inspect.signature(each.read_response).bind(True, disconnect_on_error=False, push_request=True)
@@ -253,12 +253,12 @@ def _check_interfaces() -> None:
             retries_of(each.retry)
     for each in (client, async_client):
         _require(each.connection_pool, "_available_connections", "_in_use_connections")
-    _require(client.pipeline(), *_PIPELINE, "transaction")
-    _require(async_client.pipeline(), *_PIPELINE, "is_transaction")
+    _require(client.pipeline(), *_PIPELINE_ATTRIBUTES, "transaction")
+    _require(async_client.pipeline(), *_PIPELINE_ATTRIBUTES, "is_transaction")
     results = []
     for threaded, awaited in ((client, async_client), (client.pipeline(), async_client.pipeline())):
-        results.append(threaded.parse_response(Replay(b"OK"), "SET"))
-        results.append(finish(awaited.parse_response(AsyncReplay(b"OK"), "SET")))
+        results.append(threaded.parse_response(ReplayConnection(b"OK"), "SET"))
+        results.append(run_blocking(awaited.parse_response(AsyncReplayConnection(b"OK"), "SET")))
     if results != [True] * 4:
         raise ValueError(f"parse_response turned OK into {results}")
 

@@ -14,7 +14,7 @@ from redis.asyncio.retry import Retry
 from comity.client import adapter
 from comity.client.async_connections import FAILOVER_CLASSES, AsyncConnectionPool
 from comity.client.executor import ExecutorMixin
-from comity.client.near_cache import MISSING, PLAIN
+from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
 from comity.client.options import Options, options_from_url
 from comity.client.pipeline import PipelineMixin
 from comity.client.verified import apply_trust_options
@@ -37,7 +37,7 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         else:
             options.require_defaults()
         self._has_executor = isinstance(self.connection_pool, AsyncConnectionPool)
-        self._exclusive = asyncio.Lock()
+        self._connection_lock = asyncio.Lock()
         """Serializes commands on the dedicated connection of a client with `single_connection_client`."""
 
     @classmethod
@@ -56,16 +56,20 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         Continue the session in another client with `other.session = await client.session`. Reading the
         token takes one round trip to each node.
         """
-        return self.caller.token()
+        return self.caller.session_token()
 
     @session.setter
     def session(self, token: str | bytes) -> None:
-        self.caller.session.join(token)
+        self.caller.session.import_token(token)
 
     async def get(self, name: Any) -> Any:
         """Return the value of a key, or None if it does not exist. Uses the near cache if enabled."""
         near = self.near
-        if near is not None and type(name) in PLAIN and (known := near.lookup(("GET", name))) is not MISSING:
+        if (
+            near is not None
+            and type(name) in CACHEABLE_ARGUMENT_TYPES
+            and (known := near.lookup(("GET", name))) is not MISSING
+        ):
             return known
         return await super().get(name)
 
@@ -88,19 +92,19 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
             return await super().execute_command(*args, **options)  # type: ignore[no-untyped-call]
 
         def parse(reply: Any) -> Awaitable[Any]:
-            replay: Any = adapter.AsyncReplay(reply)
+            replay: Any = adapter.AsyncReplayConnection(reply)
             return self.parse_response(replay, args[0], **options)
 
         if not self.single_connection_client:
             return await self.caller.command(args, options, parse, None)
         await self.initialize()
-        async with self._exclusive:
+        async with self._connection_lock:
             return await self.caller.command(args, options, parse, self.connection)
 
 
 class _Pipeline(PipelineMixin, Pipeline):  # type: ignore[misc]
-    async def convert(self, reply: Any, name: Any, options: Mapping[str, Any]) -> Any:
-        replay: Any = adapter.AsyncReplay(reply)
+    async def convert_reply(self, reply: Any, name: Any, options: Mapping[str, Any]) -> Any:
+        replay: Any = adapter.AsyncReplayConnection(reply)
         return await self.parse_response(replay, name, **options)
 
     async def immediate_execute_command(self, *args: Any, **options: Any) -> Any:

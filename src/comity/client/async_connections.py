@@ -30,7 +30,7 @@ class _Waiter:
                 await self._woken.wait()
 
 
-class _Plain(FailoverMixin, adapter.AsyncConnection):
+class _TcpConnection(FailoverMixin, adapter.AsyncConnection):
     secure = False
 
     def is_open(self) -> bool:
@@ -100,11 +100,14 @@ class _Plain(FailoverMixin, adapter.AsyncConnection):
             raise
 
 
-class _Secure(_Plain, redis.asyncio.SSLConnection):
+class _TlsConnection(_TcpConnection, redis.asyncio.SSLConnection):
     secure = True
 
 
-FAILOVER_CLASSES: dict[Any, Any] = {redis.asyncio.Connection: _Plain, redis.asyncio.SSLConnection: _Secure}
+FAILOVER_CLASSES: dict[Any, Any] = {
+    redis.asyncio.Connection: _TcpConnection,
+    redis.asyncio.SSLConnection: _TlsConnection,
+}
 
 
 class AsyncConnectionPool(redis.asyncio.ConnectionPool):

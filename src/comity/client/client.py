@@ -12,10 +12,10 @@ from redis.connection import parse_url
 from redis.retry import Retry
 
 from comity.client import adapter
-from comity.client.blocking import finish
+from comity.client.blocking import run_blocking
 from comity.client.connections import FAILOVER_CLASSES, ConnectionPool
 from comity.client.executor import ExecutorMixin
-from comity.client.near_cache import MISSING, PLAIN
+from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
 from comity.client.options import Options, options_from_url
 from comity.client.pipeline import PipelineMixin
 from comity.client.verified import apply_trust_options
@@ -56,7 +56,7 @@ class Client(ExecutorMixin, redis.Redis):
         else:
             options.require_defaults()
         self._has_executor = isinstance(self.connection_pool, ConnectionPool)
-        self._exclusive = threading.RLock()
+        self._connection_lock = threading.RLock()
         """Serializes commands on the dedicated connection of a client with `single_connection_client`."""
         if single_connection_client:
             self.connection = adapter.get_connection(self.connection_pool)
@@ -77,16 +77,20 @@ class Client(ExecutorMixin, redis.Redis):
         Continue the session in another client with `other.session = client.session`. Reading the token
         takes one round trip to each node.
         """
-        return finish(self.caller.token())
+        return run_blocking(self.caller.session_token())
 
     @session.setter
     def session(self, token: str | bytes) -> None:
-        self.caller.session.join(token)
+        self.caller.session.import_token(token)
 
     def get(self, name: Any) -> Any:
         """Return the value of a key, or None if it does not exist. Uses the near cache if enabled."""
         near = self.near
-        if near is not None and type(name) in PLAIN and (known := near.lookup(("GET", name))) is not MISSING:
+        if (
+            near is not None
+            and type(name) in CACHEABLE_ARGUMENT_TYPES
+            and (known := near.lookup(("GET", name))) is not MISSING
+        ):
             return known
         return super().get(name)
 
@@ -107,7 +111,7 @@ class Client(ExecutorMixin, redis.Redis):
         """
         if self.connection is None:
             return self._run_command(args, options)
-        with self._exclusive:
+        with self._connection_lock:
             return self._run_command(args, options)
 
     def _run_command(self, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
@@ -115,9 +119,9 @@ class Client(ExecutorMixin, redis.Redis):
             return super().execute_command(*args, **options)  # type: ignore[no-untyped-call]
 
         async def parse(reply: Any) -> Any:
-            return self.parse_response(adapter.Replay(reply), args[0], **options)  # type: ignore[no-untyped-call]
+            return self.parse_response(adapter.ReplayConnection(reply), args[0], **options)  # type: ignore[no-untyped-call]
 
-        return finish(self.caller.command(args, options, parse, self.connection))
+        return run_blocking(self.caller.command(args, options, parse, self.connection))
 
 
 def _with_defaults(args: tuple[Any, ...], given: dict[str, Any]) -> dict[str, Any]:
@@ -130,11 +134,11 @@ def _with_defaults(args: tuple[Any, ...], given: dict[str, Any]) -> dict[str, An
 class _Pipeline(PipelineMixin, redis.client.Pipeline):
     transaction: Any
 
-    async def convert(self, reply: Any, name: Any, options: Mapping[str, Any]) -> Any:
-        return self.parse_response(adapter.Replay(reply), name, **options)  # type: ignore[no-untyped-call]
+    async def convert_reply(self, reply: Any, name: Any, options: Mapping[str, Any]) -> Any:
+        return self.parse_response(adapter.ReplayConnection(reply), name, **options)  # type: ignore[no-untyped-call]
 
     def immediate_execute_command(self, *args: Any, **options: Any) -> Any:
-        return finish(self.run_now(args, options))
+        return run_blocking(self.run_now(args, options))
 
     def execute(self, raise_on_error: bool = True) -> Any:
         commands, transaction = self.command_stack, self.transaction or self.explicit_transaction
@@ -143,10 +147,12 @@ class _Pipeline(PipelineMixin, redis.client.Pipeline):
         try:
             if self.scripts:
                 self.load_scripts()  # type: ignore[no-untyped-call]
-            return finish(self.run_all(commands, transaction=transaction, raise_on_error=raise_on_error))
+            return run_blocking(
+                self.run_all(commands, transaction=transaction, raise_on_error=raise_on_error)
+            )
         finally:
             self.reset()
 
     def reset(self) -> Any:
-        finish(self.stop_watching())
+        run_blocking(self.stop_watching())
         super().reset()

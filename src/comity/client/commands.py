@@ -36,7 +36,7 @@ class CommandInfo(NamedTuple):
     """The positions of the keys among the arguments; empty if they are not at fixed positions."""
 
 
-UNKNOWN = CommandInfo()
+UNKNOWN_COMMAND = CommandInfo()
 
 
 class Request(NamedTuple):
@@ -67,7 +67,7 @@ class CommandRouter:
             IDEMPOTENT_COMMANDS, CommandInfo(idempotent=True, accesses_data=False)
         )
 
-    def learn(self, entries: Iterable[Sequence[Any]]) -> None:
+    def load_command_table(self, entries: Iterable[Sequence[Any]]) -> None:
         """Load each command's flags and key positions from the server's reply to COMMAND."""
         for name, _, flags, first, last, step, *_ in entries:
             flag_names, title = set(map(str_if_bytes, flags)), str_if_bytes(name).upper()
@@ -90,7 +90,7 @@ class CommandRouter:
         if facts is None:
             title = str_if_bytes(args[0])
             args = (*title.split(), *args[1:])  # redis-py gives a sub-command in the first word.
-            facts = self._info_by_name.get(title.partition(" ")[0].upper(), UNKNOWN)
+            facts = self._info_by_name.get(title.partition(" ")[0].upper(), UNKNOWN_COMMAND)
         members = self.members
         keys = [bytes(self._encode(key)) for key in args[facts.keys]]
         if not keys:

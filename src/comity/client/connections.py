@@ -14,7 +14,7 @@ from typing import Any
 import redis
 
 from comity.client import adapter
-from comity.client.blocking import finish
+from comity.client.blocking import run_blocking
 from comity.client.executor import CommandExecutor
 from comity.client.failover import MIN_TIMEOUT_S, FailoverMixin
 from comity.client.options import Options
@@ -33,7 +33,7 @@ class _Waiter:
         self._wakeup_lock.acquire(timeout=min(seconds, threading.TIMEOUT_MAX))
 
 
-class _Plain(FailoverMixin, adapter.Connection):
+class _TcpConnection(FailoverMixin, adapter.Connection):
     secure = False
 
     def is_open(self) -> bool:
@@ -88,7 +88,7 @@ class _Plain(FailoverMixin, adapter.Connection):
 
     def read_response(self, *args: Any, **options: Any) -> Any:
         if self.current_call is not None and not options:  # redis-py logs in, within the deadline of a call.
-            return finish(self.receive(raw=False))
+            return run_blocking(self.receive(raw=False))
         return super().read_response(*args, **options)
 
     def open_socket(self, connect: Callable[[], socket.socket]) -> socket.socket:
@@ -107,11 +107,11 @@ class _Plain(FailoverMixin, adapter.Connection):
             self.socket_timeout = usual
 
 
-class _Secure(_Plain, redis.SSLConnection):
+class _TlsConnection(_TcpConnection, redis.SSLConnection):
     secure = True
 
 
-FAILOVER_CLASSES: dict[Any, Any] = {redis.Connection: _Plain, redis.SSLConnection: _Secure}
+FAILOVER_CLASSES: dict[Any, Any] = {redis.Connection: _TcpConnection, redis.SSLConnection: _TlsConnection}
 
 
 class ConnectionPool(redis.ConnectionPool):
@@ -135,7 +135,7 @@ class ConnectionPool(redis.ConnectionPool):
 
     def get_connection(self, command_name: Any = None, *keys: Any, **options: Any) -> Any:
         """Borrow an open connection."""
-        return finish(self.caller.borrow_open_connection())
+        return run_blocking(self.caller.borrow_open_connection())
 
     def release(self, connection: Any) -> None:
         """Return a connection to the pool."""

@@ -78,10 +78,10 @@ class TopologyRefresher:
 
         A partitioned node reports all others as down, so a node that sees a majority is preferred.
         """
-        members, hints = self.members, self.members.hints
+        members, hints = self.members, self.members.change_hints
         max_up, settled = -1, False
         for member in sorted(members.all_nodes(), key=lambda member: (member.unavailable, member.suspected)):
-            suspect = member.suspected or (member.unreachable and member.name in members.known)
+            suspect = member.suspected or (member.unreachable and member.name in members.member_by_address)
             if settled and (member.down or not (suspect or self._polls_latency)):
                 continue
             routes = self._fetch_routes(member, connections)
@@ -102,7 +102,9 @@ class TopologyRefresher:
             each.logged and len(each.leaders) < len(each.replicas) for each in members.keyspaces.values()
         )
         alert = (
-            self._polls_latency or leaderless or any(member.unavailable for member in members.known.values())
+            self._polls_latency
+            or leaderless
+            or any(member.unavailable for member in members.member_by_address.values())
         )
         return FAST_REFRESH_INTERVAL_S if alert else REFRESH_INTERVAL_S
 
@@ -117,7 +119,7 @@ class TopologyRefresher:
         try:
             routes = _query(connection, "COMITY.ROUTES")
             if not self.commands.table_loaded:
-                self._learn_commands(connection)
+                self._load_command_table(connection)
         except NoPermissionError:
             routes = None
         except (redis.RedisError, OSError):
@@ -131,11 +133,11 @@ class TopologyRefresher:
         member.record_report(count, took_us)
         return nodes, keyspaces
 
-    def _learn_commands(self, connection: Any) -> None:
+    def _load_command_table(self, connection: Any) -> None:
         try:
-            self.commands.learn(_query(connection, "COMMAND") or ())
+            self.commands.load_command_table(_query(connection, "COMMAND") or ())
         except NoPermissionError:
-            self.commands.learn(())
+            self.commands.load_command_table(())
 
 
 def _refresh_loop(reference: weakref.ref[TopologyRefresher], closed: threading.Event) -> None:

@@ -30,7 +30,7 @@ TRANSIENT_ERRORS = frozenset({"CLUSTERDOWN", "LOADING", "TRYAGAIN"})
 INDETERMINATE = "INDETERMINATE"
 """The error code for a command that may or may not have been executed."""
 
-_CODES: dict[type[Exception], str] = {
+_CODE_BY_EXCEPTION: dict[type[Exception], str] = {
     exceptions.BusyLoadingError: "LOADING",
     exceptions.ClusterDownError: "CLUSTERDOWN",
     exceptions.ExecAbortError: "EXECABORT",
@@ -51,7 +51,7 @@ _CODES_WITHOUT_STATUS: dict[type[Exception], str] = {
 """More exception classes and their error codes, for redis-py versions whose exceptions have no
 `status_code`.
 """
-_IN_PIPELINE = " of pipeline caused error: "
+_PIPELINE_ERROR_PREFIX = " of pipeline caused error: "
 """redis-py puts the command and these words before the error reply of a command in a pipeline."""
 
 
@@ -68,7 +68,7 @@ class UnknownOutcomeError(redis.ConnectionError, redis.TimeoutError):
 
 def reply_code(error: BaseException) -> str | None:
     """Return the error code of the reply behind an exception, or None if there was no reply."""
-    for kind, code in _CODES.items():
+    for kind, code in _CODE_BY_EXCEPTION.items():
         if isinstance(error, kind):
             return code
     status_code = getattr(error, "status_code", None)
@@ -78,6 +78,6 @@ def reply_code(error: BaseException) -> str | None:
         if isinstance(error, kind):
             return code
     if isinstance(error, redis.ResponseError):
-        word = str(error).rpartition(_IN_PIPELINE)[2].lstrip("('\"").partition(" ")[0]
+        word = str(error).rpartition(_PIPELINE_ERROR_PREFIX)[2].lstrip("('\"").partition(" ")[0]
         return word if word.isupper() else "ERR"  # redis-py removes ERR from the message.
     return None

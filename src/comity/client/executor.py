@@ -20,7 +20,7 @@ from comity.client.near_cache import MISSING, NearCache
 from comity.client.options import Options
 from comity.client.pool import Pool, PoolWaiter
 from comity.client.retry import RetryBudget, RetryState
-from comity.client.sessions import SESSION, TOKENLESS_LEVELS, Session, Tokens
+from comity.client.sessions import SESSION_COMMAND, TOKENLESS_LEVELS, Session, Tokens
 from comity.client.topology import ClusterTopology, Member, parse_address
 
 POLL_INTERVAL_S = 0.002
@@ -63,7 +63,7 @@ class CommandExecutor:
         self.pool = Pool(members, like.max_connections, make, waiter_class)
         self._near_pool = Pool(members, 1, partial(make, near=near, protocol=3), waiter_class)
         self._waiter_class = waiter_class
-        self._budget = RetryBudget()
+        self._retry_budget = RetryBudget()
 
     def close(self, in_use: bool) -> None:
         """Stop the topology refresher and close the idle connections, or all connections with `in_use`.
@@ -74,14 +74,14 @@ class CommandExecutor:
         self.pool.close(in_use)
         self._near_pool.close(in_use)
 
-    async def begin(self) -> RetryState:
+    async def begin_call(self) -> RetryState:
         """Return the retry state of a new call, whose deadline starts now. Wait for the first topology
         refresh if it has not finished.
         """
-        retry_state = RetryState(self.options, self._budget)
+        retry_state = RetryState(self.options, self._retry_budget)
         while not self.refresher.ready:
             self.refresher.start()
-            if retry_state.left_s() <= 0:
+            if retry_state.remaining_s() <= 0:
                 raise NotDoneError(
                     f"no node responded within {self.options.call_s:g} s, so the command was not sent; "
                     "check the addresses and that the cluster is running"
@@ -91,7 +91,7 @@ class CommandExecutor:
 
     def acquire(self, member: Member, retry_state: RetryState) -> Awaitable[FailoverMixin]:
         """Acquire a pooled connection, which the caller must release."""
-        return self.pool.acquire(member, min(self.options.wait_s, retry_state.left_s()))
+        return self.pool.acquire(member, min(self.options.wait_s, retry_state.remaining_s()))
 
     # -- entry points
 
@@ -99,7 +99,7 @@ class CommandExecutor:
         self, args: CommandArgs, options: Mapping[str, Any], parse: Parse, own: FailoverMixin | None
     ) -> Any:
         """Execute one command, on the dedicated connection `own` if given and otherwise on a pooled one."""
-        retry_state = await self.begin()
+        retry_state = await self.begin_call()
         request = self.commands.request(args, NEVER_DECODE in options)
         if own is not None:
             return await parse(await self._execute_on_dedicated(request, own, retry_state))
@@ -122,16 +122,16 @@ class CommandExecutor:
     ) -> Any:
         """Execute a command on a dedicated connection, and track whether a WATCH or MULTI is open on it."""
         name = str_if_bytes(request.args[0]).upper()
-        tied = connection.queuing or connection.watching
+        tied = connection.in_multi or connection.watching
         try:
             (reply,) = await self.execute(Call((request,), pinned=tied), connection, retry_state)
         except BaseException:
-            connection.queuing = connection.watching = False
+            connection.in_multi = connection.watching = False
             raise
-        if name in ("EXEC", "DISCARD", "RESET") or (name == "UNWATCH" and not connection.queuing):
-            connection.queuing = connection.watching = False
+        if name in ("EXEC", "DISCARD", "RESET") or (name == "UNWATCH" and not connection.in_multi):
+            connection.in_multi = connection.watching = False
         elif not isinstance(reply, Exception):
-            connection.queuing |= name == "MULTI"
+            connection.in_multi |= name == "MULTI"
             connection.watching |= name == "WATCH"
         return reply
 
@@ -142,7 +142,7 @@ class CommandExecutor:
         if (answer := near.lookup(request.args)) is not MISSING:
             return answer
         connection = await self._near_pool.acquire(
-            self.commands.choose_node(request), retry_state.left_s(), moves=False
+            self.commands.choose_node(request), retry_state.remaining_s(), moves=False
         )
         try:
             if connection.is_open() and not await connection.has_pending_input():
@@ -159,7 +159,7 @@ class CommandExecutor:
 
     async def borrow_open_connection(self) -> FailoverMixin:
         """Return an open connection that redis-py uses directly, such as for a subscription."""
-        retry_state = await self.begin()
+        retry_state = await self.begin_call()
         connection = await self.acquire(
             self.commands.choose_node(self.commands.request(("PING",))), retry_state
         )
@@ -170,21 +170,21 @@ class CommandExecutor:
             raise
         return connection
 
-    async def token(self) -> str:
+    async def session_token(self) -> str:
         """Return one session token that covers everything this client has seen.
 
         Linearizable commands leave no token in the session, so every available node is asked for a current
         one.
         """
-        retry_state, token = await self.begin(), b""
-        members = [member for member in self.members.known.values() if not member.unavailable]
+        retry_state, token = await self.begin_call(), b""
+        members = [member for member in self.members.member_by_address.values() if not member.unavailable]
         for member in members or [self.members.choose()]:
             connection = await self.acquire(member, retry_state)
             try:
                 if connection.member is not member:
                     connection.switch_to(member)
                 await self.execute(Call(()), connection, retry_state, bound=True)
-                (token,) = connection.seen
+                (token,) = connection.tokens_on_node
             finally:
                 self.pool.release(connection)
         return token.decode()
@@ -202,7 +202,7 @@ class CommandExecutor:
         connection.current_call = call, retry_state
         try:
             while (error := await self._attempt(call, connection, retry_state, bound)) is not None:
-                pause_s = retry_state.pause_s()
+                pause_s = retry_state.next_backoff_s()
                 if pause_s is None:
                     raise call.failure(error)
                 await self._waiter_class().wait(pause_s)
@@ -223,11 +223,11 @@ class CommandExecutor:
         try:
             if not self._is_usable(connection, call):
                 await self._open(connection, call, retry_state)
-            if bound or (self._needs_tokens(call.requests) and not connection.queuing):
+            if bound or (self._needs_session_tokens(call.requests) and not connection.in_multi):
                 replies = await self._exchange_in_session(call, connection, retry_state)
             else:
                 await self._send(call, connection, retry_state)
-                replies = await self._replies(call, connection)
+                replies = await self._read_replies(call, connection)
         except redis.RedisError as error:
             code = reply_code(error)
             lost = code is None and isinstance(error, NO_REPLY_ERRORS)
@@ -256,7 +256,7 @@ class CommandExecutor:
             return False
         if (call.writes or not call.requests) and connection.is_broken():
             return False
-        return call.pinned or not self.members.should_leave(connection.member)
+        return call.pinned or not self.members.should_fail_over(connection.member)
 
     async def _open(self, connection: FailoverMixin, call: Call, retry_state: RetryState) -> None:
         if call.pinned:
@@ -272,7 +272,7 @@ class CommandExecutor:
             permits = connection.member.connect_permits
             if permits.acquire(blocking=False):
                 break
-            if retry_state.left_s() <= 0:
+            if retry_state.remaining_s() <= 0:
                 raise redis.TimeoutError(f"Timeout connecting to {connection.member.name}")
             await self._waiter_class().wait(POLL_INTERVAL_S)
         try:
@@ -286,12 +286,12 @@ class CommandExecutor:
         """Send a call. With `tokens`, send them first and request a new session token afterwards."""
         commands = call.commands_to_send(connection.request_ids)
         if tokens is not None:
-            commands = [*((SESSION, token) for token in tokens), *commands, (SESSION,)]
+            commands = [*((SESSION_COMMAND, token) for token in tokens), *commands, (SESSION_COMMAND,)]
         packed = connection.pack_commands(commands)
         call.sent = True
-        await connection.send(packed, max(MIN_TIMEOUT_S, retry_state.left_s()))
+        await connection.send(packed, max(MIN_TIMEOUT_S, retry_state.remaining_s()))
 
-    async def _replies(self, call: Call, connection: FailoverMixin) -> list[Any]:
+    async def _read_replies(self, call: Call, connection: FailoverMixin) -> list[Any]:
         if call.transaction:
             return [await connection.reply(False) for _ in range(len(call.requests) + 2)]
         replies = [await connection.reply(request.raw) for request in call.requests]
@@ -301,7 +301,7 @@ class CommandExecutor:
 
     # -- the session
 
-    def _needs_tokens(self, requests: Sequence[Request]) -> bool:
+    def _needs_session_tokens(self, requests: Sequence[Request]) -> bool:
         members, level = self.members, self.options.level
         if level:
             return level not in TOKENLESS_LEVELS and any(request.info.accesses_data for request in requests)
@@ -319,8 +319,12 @@ class CommandExecutor:
     ) -> list[Any]:
         """Execute a call after making the node catch up with everything this session has seen."""
         session = self.session
-        missing = session.tokens - connection.seen
-        may_be_refused = not session.tokens or session.unverified or (missing and not self.members.all_logged)
+        missing = session.tokens - connection.tokens_on_node
+        may_be_refused = (
+            not session.tokens
+            or session.unverified_tokens
+            or (missing and not self.members.all_log_replicated)
+        )
         if call.writes and may_be_refused:  # A rejected token must be detected before the write is sent.
             await self._exchange_in_session(Call(()), connection, retry_state)
             missing = frozenset()
@@ -330,10 +334,10 @@ class CommandExecutor:
                 if "session token" in str(refusal):
                     session.on_token_rejected(token)
                 raise refusal
-        replies = await self._replies(call, connection)
+        replies = await self._read_replies(call, connection)
         token = await connection.receive(True)
-        session.merge_token(missing | connection.seen, token)
-        connection.seen = frozenset({token})
+        session.merge_token(missing | connection.tokens_on_node, token)
+        connection.tokens_on_node = frozenset({token})
         return replies
 
 

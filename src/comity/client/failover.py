@@ -45,12 +45,12 @@ class FailoverMixin:
         """The near cache (the client-side cache of replies) that reads through this connection, if any."""
         self.member = members.seeds[0]
         self.request_ids = RequestIds()
-        self.seen: Tokens = frozenset()
+        self.tokens_on_node: Tokens = frozenset()
         """The client's session tokens that the node has already received or issued on this connection."""
         self.opened_s = 0.0
         self.handshake_done = False
         """Whether the consistency level and client tracking have been set up on the current socket."""
-        self.queuing = self.watching = False
+        self.in_multi = self.watching = False
         """Whether the application itself has an open MULTI, and an open WATCH, on this connection."""
         self.current_call: tuple[Call, RetryState] | None = None
         """The call that is using this connection, with its retry state."""
@@ -99,15 +99,15 @@ class FailoverMixin:
         if self.member.unavailable:
             self.switch_to(self.members.choose())
         self.host, self.port = self.member.host, self.member.port
-        self.seen = frozenset()
-        self.handshake_done = self.queuing = self.watching = False
+        self.tokens_on_node = frozenset()
+        self.handshake_done = self.in_multi = self.watching = False
         self.opened_s = time.monotonic()
 
     async def open(self, retry_state: RetryState) -> None:
         """Connect, set the consistency level, and enable client tracking for a near cache."""
         usual = self.socket_connect_timeout
         within_s = max(
-            MIN_TIMEOUT_S, min(CONNECT_TIMEOUT_S, retry_state.left_s(), usual or CONNECT_TIMEOUT_S)
+            MIN_TIMEOUT_S, min(CONNECT_TIMEOUT_S, retry_state.remaining_s(), usual or CONNECT_TIMEOUT_S)
         )
         self.socket_connect_timeout = within_s
         try:
@@ -142,7 +142,7 @@ class FailoverMixin:
         except redis.RedisError as error:
             if reply_code(error) is None:
                 raise
-            return adapter.classified(error)
+            return adapter.with_specific_error_class(error)
 
     async def receive(self, raw: bool) -> Any:
         """Wait for the next reply, applying any near cache invalidations that precede it.
@@ -154,7 +154,7 @@ class FailoverMixin:
         call, retry_state = self.current_call
         silence_s, suspect_after_s = retry_state.options.socket_timeout or float("inf"), SUSPECT_AFTER_S
         while True:
-            within_s = max(MIN_TIMEOUT_S, min(suspect_after_s, silence_s, retry_state.left_s()))
+            within_s = max(MIN_TIMEOUT_S, min(suspect_after_s, silence_s, retry_state.remaining_s()))
             try:
                 reply = await self.read(raw, within_s)
             except redis.TimeoutError:
@@ -163,8 +163,8 @@ class FailoverMixin:
                     retry_state.reset_deadline()
                     suspect_after_s = BLOCKED_SUSPECT_AFTER_S
                 self.members.suspect(self.member)
-                leaves = (call.retryable or not call.sent) and self.members.should_leave(self.member)
-                if leaves or silence_s <= 0 or retry_state.left_s() <= 0:
+                leaves = (call.retryable or not call.sent) and self.members.should_fail_over(self.member)
+                if leaves or silence_s <= 0 or retry_state.remaining_s() <= 0:
                     raise
             else:
                 if not self.apply_invalidation(reply):

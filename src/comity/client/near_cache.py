@@ -27,7 +27,7 @@ CACHEABLE_COMMANDS = frozenset(
     | {"LINDEX", "LLEN", "SCARD", "SISMEMBER", "STRLEN", "TYPE", "ZCARD"}
 )
 """Commands whose reply is a single immutable value."""
-PLAIN = frozenset({str, bytes, int})
+CACHEABLE_ARGUMENT_TYPES = frozenset({str, bytes, int})
 """Argument types that compare equal only if they encode identically; 1 and 1.0 do not."""
 POLL_INTERVAL_S = 0.001
 """How long the cache serves hits without polling the socket for invalidations."""
@@ -52,11 +52,11 @@ class NearCache:
         """The memory that the cached requests and replies use, in bytes."""
         self._options, self._members, self._session, self._encoder = options, members, session, encoder
         self._entries: OrderedDict[CommandArgs, _Entry] = OrderedDict()
-        self._requests: dict[bytes, set[CommandArgs]] = {}
+        self._commands_by_key: dict[bytes, set[CommandArgs]] = {}
         """For each Redis key, the cached commands that read it."""
         self._session_version_by_group: dict[int | None, int] = {}
         """For each replication group, the `Session.version` that the node is known to have caught up with."""
-        self._layout = members.layout_version
+        self._layout_version = members.layout_version
         self._last_reply_s = self._fresh_until_s = 0.0
         self._arriving_key: bytes | None = None
         """The key of the reply that was just read; None if it has been invalidated since."""
@@ -76,7 +76,7 @@ class NearCache:
             recognised = self._encoder.encode(self._encoder.decode(key)) == key
         except UnicodeError:
             return False
-        return recognised and PLAIN.issuperset(map(type, request.args))
+        return recognised and CACHEABLE_ARGUMENT_TYPES.issuperset(map(type, request.args))
 
     def lookup(self, args: CommandArgs) -> Any:
         """Return the cached reply to a command, or `MISSING` if there is none or it may be stale and the node
@@ -99,7 +99,7 @@ class NearCache:
 
     def mark_fresh(self) -> None:
         """Record that no invalidations are pending, so that hits can be served briefly without polling."""
-        if self._layout != self._members.layout_version:
+        if self._layout_version != self._members.layout_version:
             self.clear()
         self._fresh_until_s = min(elapsed_s() + POLL_INTERVAL_S, self._last_reply_s + MAX_SILENCE_S)
 
@@ -126,7 +126,7 @@ class NearCache:
         ):
             return
         self._entries[args] = _Entry(answer, key, request.group, size)
-        self._requests.setdefault(key, set()).add(args)
+        self._commands_by_key.setdefault(key, set()).add(args)
         self.size += size
         while len(self._entries) > self._options.near_cache or self.size > self._options.near_cache_bytes:
             self._remove(next(iter(self._entries)))
@@ -142,17 +142,17 @@ class NearCache:
         for key in map(self._encoder.encode, keys):
             if key == self._arriving_key:
                 self._arriving_key = None
-            for args in list(self._requests.get(key, ())):
+            for args in list(self._commands_by_key.get(key, ())):
                 self._remove(args)
 
     def clear(self) -> None:
-        self._entries, self._requests, self._session_version_by_group = OrderedDict(), {}, {}
-        self.size, self._arriving_key, self._layout = 0, None, self._members.layout_version
+        self._entries, self._commands_by_key, self._session_version_by_group = OrderedDict(), {}, {}
+        self.size, self._arriving_key, self._layout_version = 0, None, self._members.layout_version
 
     def _remove(self, args: CommandArgs) -> None:
         kept = self._entries.pop(args, None)
         if kept is not None:
             self.size -= kept.size
-            self._requests[kept.key].remove(args)
-            if not self._requests[kept.key]:
-                del self._requests[kept.key]
+            self._commands_by_key[kept.key].remove(args)
+            if not self._commands_by_key[kept.key]:
+                del self._commands_by_key[kept.key]

@@ -17,7 +17,7 @@ from comity.client.commands import CommandArgs
 from comity.client.errors import UnknownOutcomeError
 from comity.client.executor import NO_REPLY_ERRORS, CommandExecutor
 
-Queued = Sequence[tuple[CommandArgs, Mapping[str, Any]]]
+QueuedCommands = Sequence[tuple[CommandArgs, Mapping[str, Any]]]
 """The commands of a pipeline, each with redis-py's options for its reply."""
 
 
@@ -33,23 +33,25 @@ class PipelineMixin:
     """The threaded version, used for both clients: in redis-py 6.4 the asyncio one drops the error text."""
 
     @abstractmethod
-    async def convert(self, reply: Any, name: Any, options: Mapping[str, Any]) -> Any:
+    async def convert_reply(self, reply: Any, name: Any, options: Mapping[str, Any]) -> Any:
         """Convert a command's reply to the result that redis-py returns, or raise it if it is an error."""
 
     async def run_now(self, args: CommandArgs, options: Mapping[str, Any]) -> Any:
         """Run one command without queuing it, as between WATCH and MULTI."""
-        (reply,) = await self.fetch([(args, options)], transaction=False)
-        return await self.convert(reply, args[0], options)
+        (reply,) = await self.fetch_replies([(args, options)], transaction=False)
+        return await self.convert_reply(reply, args[0], options)
 
-    async def run_all(self, commands: Queued, *, transaction: bool, raise_on_error: bool) -> list[Any]:
+    async def run_all(
+        self, commands: QueuedCommands, *, transaction: bool, raise_on_error: bool
+    ) -> list[Any]:
         """Run the queued commands. The results and errors are those of redis-py's `Pipeline.execute`."""
-        replies = await self.fetch(commands, transaction=transaction)
+        replies = await self.fetch_replies(commands, transaction=transaction)
         if transaction:
             return await self._transaction_results(commands, replies, raise_on_error)
         results = []
         for (args, options), reply in zip(commands, replies, strict=True):
             try:
-                results.append(await self.convert(reply, args[0], options))
+                results.append(await self.convert_reply(reply, args[0], options))
             except redis.ResponseError as error:
                 results.append(error)
         if raise_on_error:
@@ -57,7 +59,7 @@ class PipelineMixin:
         return results
 
     async def _transaction_results(
-        self, commands: Queued, replies: list[Any], raise_on_error: bool
+        self, commands: QueuedCommands, replies: list[Any], raise_on_error: bool
     ) -> list[Any]:
         """Convert the replies to MULTI, the queued commands and EXEC into the transaction's results."""
         for reply in replies:
@@ -92,10 +94,10 @@ class PipelineMixin:
                 results[at] = await result if inspect.isawaitable(result) else result
         return results
 
-    async def fetch(self, commands: Queued, *, transaction: bool) -> list[Any]:
+    async def fetch_replies(self, commands: QueuedCommands, *, transaction: bool) -> list[Any]:
         """Execute the commands and return the raw replies, including those to MULTI and EXEC."""
         caller: CommandExecutor = self.connection_pool.caller
-        retry_state = await caller.begin()
+        retry_state = await caller.begin_call()
         requests = [
             caller.commands.request(words, NEVER_DECODE in options)
             for words, options in commands
@@ -127,5 +129,5 @@ class PipelineMixin:
         """Send UNWATCH. If that fails, the connection is closed, which also ends the watch."""
         if self.watching and self.connection is not None:
             with suppress(redis.RedisError):
-                await self.fetch([(("UNWATCH",), {})], transaction=False)
+                await self.fetch_replies([(("UNWATCH",), {})], transaction=False)
         self.watching = False

@@ -132,7 +132,7 @@ class Pool:
         with self._lock:
             if connection not in self.in_use:
                 return  # It was acquired in the parent process, before a fork.
-            if connection.queuing or connection.watching:
+            if connection.in_multi or connection.watching:
                 connection.drop()
             if self._waiting:
                 waiter, _ = self._waiting.popitem(last=False)

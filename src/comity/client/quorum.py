@@ -21,7 +21,7 @@ ARGUMENT_OVERHEAD, REQUEST_OVERHEAD = 5, 1024
 MAX_REPLY_BYTES = 256 << 20
 """No honest replica sends a larger reply."""
 RETRY_S = 0.1
-FRESH_S = 5.0
+LOG_POSITION_MAX_AGE_S = 5.0
 """After this long without a verified reply, the client first sends an empty request to learn the current log
 position. Replicas reject a request that names too old a position.
 """
@@ -49,12 +49,12 @@ class Quorum:
         self.max_bytes = charter.options.block_bytes - REQUEST_OVERHEAD
         self.last_errors: dict[int, str] = {}
         """The last error from each replica. These are unsigned, and so are used only in messages."""
-        self._waiting: deque[QueuedCommand] = deque()
+        self._queued_commands: deque[QueuedCommand] = deque()
         self._submitted = asyncio.Event()
         self._request = b""
         self._send_due_by_node = {node: asyncio.Event() for node in charter.replicas}
         self._verified_reply: asyncio.Future[SignedReply] | None = None
-        self._fresh_until_s = 0.0
+        self._log_position_expires_s = 0.0
 
     def submit(self, args: list[bytes], protocol: Literal[2, 3]) -> asyncio.Future[bytes]:
         """Queue a command and return a future of its reply. Commands execute in submission order."""
@@ -65,7 +65,9 @@ class Quorum:
                 resp.error(f"ERR command exceeds the limit of {self.max_bytes} bytes: nothing was done")
             )
         else:
-            self._waiting.append(QueuedCommand(args, protocol, size, time.monotonic() + self.call_s, reply))
+            self._queued_commands.append(
+                QueuedCommand(args, protocol, size, time.monotonic() + self.call_s, reply)
+            )
             self._submitted.set()
         return reply
 
@@ -75,9 +77,9 @@ class Quorum:
 
     async def _send_batches(self) -> None:
         while await self._submitted.wait():
-            while self._waiting:
-                until_s = self._waiting[0].until_s
-                fresh = time.monotonic() < min(self._fresh_until_s, until_s)
+            while self._queued_commands:
+                until_s = self._queued_commands[0].until_s
+                fresh = time.monotonic() < min(self._log_position_expires_s, until_s)
                 if fresh or await self._execute([], 2, until_s) is not None:
                     taken = self._next_batch()
                     replies = await self._execute([each.args for each in taken], taken[0].protocol, until_s)
@@ -86,7 +88,7 @@ class Quorum:
                     ] * len(taken)
                 else:
                     taken, replies = (
-                        [self._waiting.popleft()],
+                        [self._queued_commands.popleft()],
                         [self._error("CLUSTERDOWN", "nothing was done")],
                     )
                 for each, reply in zip(taken, replies, strict=True):
@@ -95,7 +97,7 @@ class Quorum:
             self._submitted.clear()
 
     def _next_batch(self) -> list[QueuedCommand]:
-        waiting, room, protocol = self._waiting, self.max_bytes, self._waiting[0].protocol
+        waiting, room, protocol = self._queued_commands, self.max_bytes, self._queued_commands[0].protocol
         taken: list[QueuedCommand] = []
         while (
             waiting
@@ -111,7 +113,7 @@ class Quorum:
         self, commands: list[list[bytes]], protocol: Literal[2, 3], until_s: float
     ) -> list[bytes] | None:
         """Send a signed request. Return the replies that enough replicas agree on, or None at `until_s`."""
-        self._fresh_until_s = 0.0
+        self._log_position_expires_s = 0.0
         if time.monotonic() >= until_s:
             return None
         self._request = _packed(self.bft_client.order(commands, protocol))
@@ -122,7 +124,7 @@ class Quorum:
         self._request = b""
         if not self._verified_reply.done():
             return None
-        self._fresh_until_s = time.monotonic() + FRESH_S
+        self._log_position_expires_s = time.monotonic() + LOG_POSITION_MAX_AGE_S
         return self._verified_reply.result().replies
 
     def _error(self, code: str, outcome: str) -> bytes:

@@ -54,7 +54,7 @@ class RetryState:
         self._pause_s = INITIAL_BACKOFF_S
         budget.earn()
 
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         """Return the seconds until the deadline, negative once it has passed."""
         return self._deadline_s - time.monotonic()
 
@@ -62,7 +62,7 @@ class RetryState:
         """Restart the deadline, so that the time that a command such as BLPOP blocks does not count."""
         self._deadline_s = time.monotonic() + self.options.call_s
 
-    def pause_s(self) -> float | None:
+    def next_backoff_s(self) -> float | None:
         """Count a retry and return its backoff, or None if time or retries have run out."""
         if self.options.retry is not None and self._retries == retries_of(self.options.retry):
             return None
@@ -71,4 +71,4 @@ class RetryState:
         pause_s = random.uniform(0.5, 1.0) * (self._pause_s if quick else EXHAUSTED_BACKOFF_S)
         self._pause_s = min(2 * self._pause_s, MAX_BACKOFF_S)
         # An attempt with no time left would only hide the real error behind a timeout.
-        return pause_s if 2 * pause_s < self.left_s() else None
+        return pause_s if 2 * pause_s < self.remaining_s() else None

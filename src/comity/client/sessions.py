@@ -10,7 +10,7 @@ import threading
 
 from comity.client.topology import LINEARIZABLE
 
-SESSION = "COMITY.SESSION"
+SESSION_COMMAND = "COMITY.SESSION"
 TOKENLESS_LEVELS = frozenset({LINEARIZABLE, "eventual"})
 """Levels that need no tokens: linearizable is already stronger, and eventual guarantees nothing."""
 
@@ -22,7 +22,7 @@ class Session:
 
     def __init__(self, tokens: Tokens = frozenset()) -> None:
         self.tokens = tokens
-        self.unverified = tokens
+        self.unverified_tokens = tokens
         """Tokens that were imported from another client and that no node has accepted yet."""
         self.version = 0
         """Incremented whenever the client may have seen a state that is newer than the near cache."""
@@ -32,7 +32,7 @@ class Session:
         """Replace the tokens in `given` with the one that a node returned, which covers them."""
         with self._lock:
             self.tokens = self.tokens - given | {token}
-            self.unverified -= given
+            self.unverified_tokens -= given
 
     def advance(self) -> None:
         """Increment `version` after a write, or a read that bypassed the near cache, so that cached replies
@@ -41,11 +41,11 @@ class Session:
         with self._lock:
             self.version += 1
 
-    def join(self, token: bytes | str) -> None:
+    def import_token(self, token: bytes | str) -> None:
         """Import a token from another client's session."""
         more = {token.encode() if isinstance(token, str) else bytes(token)}
         with self._lock:
-            self.unverified |= more
+            self.unverified_tokens |= more
             self.tokens |= more
             self.version += 1
 
@@ -54,5 +54,5 @@ class Session:
         calls work.
         """
         with self._lock:
-            self.tokens -= self.unverified & {token}
-            self.unverified -= {token}
+            self.tokens -= self.unverified_tokens & {token}
+            self.unverified_tokens -= {token}

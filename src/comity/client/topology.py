@@ -15,7 +15,7 @@ from redis.utils import str_if_bytes
 from comity.placement import WHOLE, Shards
 from comity.placement.balancers import BALANCERS
 
-PORT = 6379
+DEFAULT_PORT = 6379
 LATENCY_EWMA_WEIGHT = 0.1
 """The weight of the latest request in a node's moving average of latency."""
 MAX_CONCURRENT_CONNECTS = 8
@@ -89,7 +89,7 @@ class Keyspace(NamedTuple):
     """The replicas of each replication group, by group ID."""
 
 
-UNKNOWN = Keyspace()
+UNKNOWN_KEYSPACE = Keyspace()
 
 
 class ClusterTopology:
@@ -102,16 +102,16 @@ class ClusterTopology:
         self.balancer = BALANCERS[balancer](random.random)
         self.seeds = [Member(host, port) for host, port in seeds]
         """The configured addresses. They are the fallback when the advertised addresses are unreachable."""
-        self.known = {member.name: member for member in self.seeds}
+        self.member_by_address = {member.name: member for member in self.seeds}
         self.keyspaces: dict[bytes, Keyspace] = {}
-        self.default = UNKNOWN
+        self.default = UNKNOWN_KEYSPACE
         self.levels: set[str] = set()
         """The default consistency levels of all keyspaces."""
-        self.all_logged = True
+        self.all_log_replicated = True
         """Whether every keyspace is log-replicated."""
         self.layout_version = 0
         """Incremented when a keyspace is created or dropped, or changes its level or shards."""
-        self.hints = 0
+        self.change_hints = 0
         """The number of times that the client has had reason to think that a keyspace's definition
         changed.
         """
@@ -152,10 +152,12 @@ class ClusterTopology:
                 },
             )
         changed = _layout(found) != _layout(self.keyspaces)
-        self.known = {member.name: member for member in by_number.values()} or self.known
-        self.keyspaces, self.default = found, found.get(b"default", UNKNOWN)
+        self.member_by_address = {
+            member.name: member for member in by_number.values()
+        } or self.member_by_address
+        self.keyspaces, self.default = found, found.get(b"default", UNKNOWN_KEYSPACE)
         self.levels = {keyspace.level for keyspace in found.values()}
-        self.all_logged = all(keyspace.logged for keyspace in found.values())
+        self.all_log_replicated = all(keyspace.logged for keyspace in found.values())
         self.layout_version += changed
 
     def keyspace_of(self, key: bytes) -> Keyspace:
@@ -177,21 +179,21 @@ class ClusterTopology:
 
     def mark_outdated(self) -> None:
         """Request a refresh because a keyspace may have changed."""
-        self.hints += 1
+        self.change_hints += 1
         self.refresh_requested.set()
 
     @property
     def outdated(self) -> bool:
         """Whether a keyspace's definition may have changed since the routing table was fetched."""
-        return self.hints != self.change_hints_handled
+        return self.change_hints != self.change_hints_handled
 
     # -- node selection
 
     def all_nodes(self) -> list[Member]:
         """Return the known nodes, followed by any other seed addresses."""
-        return list(dict.fromkeys([*self.known.values(), *self.seeds]))
+        return list(dict.fromkeys([*self.member_by_address.values(), *self.seeds]))
 
-    def should_leave(self, member: Member) -> bool:
+    def should_fail_over(self, member: Member) -> bool:
         """Return True if this node is unavailable and another one is available."""
         return member.unavailable and not all(other.unavailable for other in self.all_nodes())
 
@@ -200,7 +202,7 @@ class ClusterTopology:
 
         The node `but` is chosen only if no other is available.
         """
-        for some in (among, self.known.values(), self.seeds):
+        for some in (among, self.member_by_address.values(), self.seeds):
             if there := [member for member in some if member is not but and not member.unavailable]:
                 break
         else:
@@ -235,7 +237,7 @@ def parse_address(node: str) -> tuple[str, int]:
     """Split `host:port`, using the default Redis port if there is none. Raises `ValueError`."""
     host, colon, port = node.rpartition(":")
     if not colon or "]" in port:
-        host, port = node, str(PORT)
+        host, port = node, str(DEFAULT_PORT)
     if not port.isdigit():
         raise ValueError(f"invalid node address {node!r}; use host:port")
     return host.strip("[]"), int(port)

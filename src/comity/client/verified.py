@@ -40,10 +40,10 @@ def apply_trust_options(client: Any, given: dict[str, Any], retry: Any) -> Itera
             "ssl=True requires ssl_ca_certs, the CA certificate that signed the replicas' certificates"
         )
     # Imported late, because loading the command table is slow.
-    from comity.client.verifier import Verifier, quorum_of
+    from comity.client.verifier import Verifier, load_quorum
 
     call_s, ca = given.pop("call_s", Options.call_s), given.pop("ssl_ca_certs", "")
-    verifier = Verifier(quorum_of(charter, key, call_s, ca))
+    verifier = Verifier(load_quorum(charter, key, call_s, ca))
     # Only the verifier may retry: a retry by redis-py would execute the command twice.
     given.update(unix_socket_path=verifier.path, retry=retry(NoBackoff(), 0), socket_timeout=None)
     try:

@@ -22,7 +22,7 @@ import msgspec
 from comity.client.quorum import Quorum
 from comity.formats import resp
 from comity.protocols.byzantine.charter import CharterError, read_charters, read_secret
-from comity.protocols.byzantine.signatures import key_of
+from comity.protocols.byzantine.signatures import public_key_of
 from comity.store.command import Command
 from comity.store.command_table import TABLE, arity_fits, keys_of, unknown_command, wrong_arity
 from comity.store.commands.transactions import encode_exec
@@ -48,7 +48,7 @@ class ProxyConnection:
     def _reset(self) -> None:
         self.watches: dict[bytes, tuple[int, int]] = {}
         self.queued: list[list[bytes]] | None = None
-        self.size = 0
+        self.transaction_bytes = 0
         self.aborted = False
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -58,7 +58,9 @@ class ProxyConnection:
             while parser.error is None and (data := await reader.read(READ_BYTES)):
                 commands = parser.feed(data)
                 for start in range(0, len(commands), MAX_PIPELINED):
-                    begun = [await self._begin(args) for args in commands[start : start + MAX_PIPELINED]]
+                    begun = [
+                        await self._start_command(args) for args in commands[start : start + MAX_PIPELINED]
+                    ]
                     replies = [each if isinstance(each, bytes) else await each for each in begun]
                     if not writer.is_closing():
                         writer.write(b"".join(replies))
@@ -66,7 +68,7 @@ class ProxyConnection:
             if parser.error is not None:
                 writer.write(resp.error(f"ERR {parser.error}"))
 
-    async def _begin(self, args: list[bytes]) -> bytes | asyncio.Future[bytes]:
+    async def _start_command(self, args: list[bytes]) -> bytes | asyncio.Future[bytes]:
         """Start a command, and return its reply or a future of it."""
         command = TABLE.get(name := args[0].upper())
         if command is None or not arity_fits(command, len(args)):
@@ -83,8 +85,8 @@ class ProxyConnection:
             return self._reject(refusal)
         if self.queued is None:
             return self.quorum.submit(args, self.protocol)
-        self.size += sum(map(len, args)) + len(args)
-        if self.size > self.quorum.max_bytes:
+        self.transaction_bytes += sum(map(len, args)) + len(args)
+        if self.transaction_bytes > self.quorum.max_bytes:
             return self._reject(
                 resp.error(f"ERR transaction exceeds the limit of {self.quorum.max_bytes} bytes")
             )
@@ -131,14 +133,14 @@ class ProxyConnection:
         return resp.OK
 
     async def _watch(self, args: list[bytes]) -> bytes:
-        size = self.size + sum(map(len, args))
+        size = self.transaction_bytes + sum(map(len, args))
         if len(self.watches) + len(args) > MAX_WATCHED_KEYS or size > self.quorum.max_bytes:
             return resp.error("ERR too many watched keys")
         reply = await self.quorum.submit(args, 2)
         if reply[:1] == b"-":
             return reply
         versions = msgspec.msgpack.decode(reply.partition(b"\n")[2][:-2], type=list[tuple[int, int]])
-        self.watches, self.size = dict(zip(args[1:], versions, strict=True)) | self.watches, size
+        self.watches, self.transaction_bytes = dict(zip(args[1:], versions, strict=True)) | self.watches, size
         return resp.OK
 
 
@@ -151,13 +153,13 @@ def _unsupported_error(command: Command) -> bytes | None:
     )
 
 
-def quorum_of(charter: str | Path, key: str | Path, call_s: float, ca: str = "") -> Quorum:
+def load_quorum(charter: str | Path, key: str | Path, call_s: float, ca: str = "") -> Quorum:
     """Create a `Quorum` from a charter file and a client key file. `ca` is the CA certificate file for TLS.
 
     Raises `OSError` and `CharterError`.
     """
     newest, secret = read_charters(Path(charter).read_bytes())[-1], read_secret(Path(key).read_bytes())
-    if key_of(secret) not in newest.clients.values():
+    if public_key_of(secret) not in newest.clients.values():
         raise CharterError(
             f"{charter} does not list the client key {key}; add it with comity charter amend --add-client"
         )
@@ -183,7 +185,7 @@ class Verifier:
 
     def __init__(self, quorum: Quorum, listener: socket.socket | None = None) -> None:
         self.path = "" if listener else os.path.join(tempfile.mkdtemp(prefix="comity-"), "quorum")
-        self._process = os.getpid()
+        self._owner_pid = os.getpid()
         self._loop = asyncio.new_event_loop()
         listener = listener or socket.create_server(self.path, family=socket.AF_UNIX)
         self._serving = self._loop.create_task(serve(quorum, listener))
@@ -195,7 +197,7 @@ class Verifier:
 
     def close(self) -> None:
         """Stop the proxy. This does nothing in a forked child, which shares the parent's proxy."""
-        if os.getpid() == self._process and not self._loop.is_closed():
+        if os.getpid() == self._owner_pid and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._serving.cancel)
             if self.path:
                 shutil.rmtree(os.path.dirname(self.path), ignore_errors=True)

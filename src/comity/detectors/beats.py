@@ -66,10 +66,10 @@ class BeatDetector(Detector):
     def timeouts(self, node: NodeId) -> tuple[int, int]:
         """Return the nanoseconds of silence after which a member is suspect, and after which it is dead."""
 
-    def sample(self, node: NodeId, interval_ns: int) -> None:
+    def record_interval(self, node: NodeId, interval_ns: int) -> None:
         """Record the interval between two consecutive heartbeats of a member."""
 
-    def forget(self, node: NodeId) -> None:
+    def reset_intervals(self, node: NodeId) -> None:
         """Discard a member's recorded heartbeat intervals."""
 
     # -- lifecycle
@@ -97,7 +97,7 @@ class BeatDetector(Detector):
         )
         self._sequence += 1
         message = Heartbeat(self.incarnation, self._sequence)
-        self._send.extend(Send(node, message) for node in self._members)
+        self._outgoing.extend(Send(node, message) for node in self._members)
 
     def _on_timeout(self, now_ns: int, node: NodeId, peer: Peer) -> None:
         """Update a member's status at its deadline, and schedule the next check unless it is dead."""
@@ -141,11 +141,11 @@ class BeatDetector(Detector):
         if message.incarnation > peer.incarnation:
             peer.incarnation = message.incarnation
             peer.beat_ns = NEVER
-            self.forget(sender)
+            self.reset_intervals(sender)
         peer.sequence = message.sequence
         # An outage is not a sample of the heartbeat interval, and would inflate the timeouts.
         if peer.beat_ns != NEVER and peer.status is not Status.DEAD:
-            self.sample(sender, now_ns - peer.beat_ns)
+            self.record_interval(sender, now_ns - peer.beat_ns)
         peer.beat_ns = now_ns
         self.on_contact(now_ns, sender)
 
@@ -169,7 +169,7 @@ class BeatDetector(Detector):
             raise ValueError(f"node {node} would be member {len(self._peers) + 1}: raise max_members")
         self._peers[node] = Peer(now_ns)
         self._members = tuple(sorted(self._peers))
-        self.forget(node)
+        self.reset_intervals(node)
         self._set_timeout(node, self._peers[node])
         self._schedule()
 

@@ -58,7 +58,7 @@ class Detector(abc.ABC):
         self.node = node
         self.log_event = note
         self.dropped = 0
-        self._send: list[Send] = []
+        self._outgoing: list[Send] = []
         self._transitions: list[Transition] = []
 
     # -- lifecycle
@@ -73,14 +73,14 @@ class Detector(abc.ABC):
 
     def drain(self, now_ns: int) -> DetectorOutput:
         """Return and clear the pending output."""
-        taken = DetectorOutput(self._send, self._transitions)
-        self._send, self._transitions = [], []
+        taken = DetectorOutput(self._outgoing, self._transitions)
+        self._outgoing, self._transitions = [], []
         return taken
 
     @property
     def has_output(self) -> bool:
         """Whether `drain` has anything to return."""
-        return bool(self._send or self._transitions)
+        return bool(self._outgoing or self._transitions)
 
     # -- evidence
 

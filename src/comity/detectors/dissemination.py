@@ -27,14 +27,14 @@ def times_to_send(retransmit: int, members: int) -> int:
     return max(1, math.ceil(round(retransmit * math.log(members + 1), 6)))
 
 
-class Item:
+class BufferedUpdate:
     """A buffered update, with its encoded size and the number of times it was sent."""
 
     __slots__ = ("sent", "size", "update")
 
     def __init__(self, update: Update) -> None:
         self.update = update
-        self.size = size(update)
+        self.size = encoded_size(update)
         self.sent = 0
 
 
@@ -46,9 +46,9 @@ class UpdateBuffer:
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
-        self._items_by_send_count: list[dict[_Key, Item]] = [{}]
+        self._items_by_send_count: list[dict[_Key, BufferedUpdate]] = [{}]
         """The updates that were sent 0, 1, 2, ... times, each in FIFO order."""
-        self._items_by_member: dict[NodeId, dict[NodeId, Item]] = {}
+        self._items_by_member: dict[NodeId, dict[NodeId, BufferedUpdate]] = {}
 
     def __len__(self) -> int:
         return sum(len(row) for row in self._items_by_send_count)
@@ -63,7 +63,7 @@ class UpdateBuffer:
             same = held.status == update.status == Status.SUSPECT
             if not same or held.incarnation != update.incarnation or source == update.source:
                 self._discard(update.node, source)
-        item = Item(update)
+        item = BufferedUpdate(update)
         self._items_by_send_count[0][update.node, update.source] = item
         self._items_by_member.setdefault(update.node, {})[update.source] = item
 
@@ -80,7 +80,7 @@ class UpdateBuffer:
         if not first and not self._items_by_member:
             return ()
         chosen = list(first)
-        room = self.max_bytes - sum(size(update) for update in first)
+        room = self.max_bytes - sum(encoded_size(update) for update in first)
         included = [(update.node, update.source) for update in first]
         moved: list[_Key] = []
         for row in self._items_by_send_count:
@@ -94,10 +94,10 @@ class UpdateBuffer:
                     if room < MIN_UPDATE_BYTES or len(chosen) >= MAX_UPDATES:
                         break
         for key in moved:
-            self._sent(key, times)
+            self._count_send(key, times)
         return tuple(chosen)
 
-    def _sent(self, key: _Key, times: int) -> None:
+    def _count_send(self, key: _Key, times: int) -> None:
         item = self._items_by_member[key[0]][key[1]]
         del self._items_by_send_count[item.sent][key]
         item.sent += 1
@@ -123,6 +123,6 @@ class UpdateBuffer:
         return tuple(item.update for row in self._items_by_send_count for item in row.values())
 
 
-def size(update: Update) -> int:
+def encoded_size(update: Update) -> int:
     """Return the encoded size of an update."""
     return len(_encode(update))

@@ -133,7 +133,7 @@ class GrayFailures:
             )
         )
 
-    def avoid(self, now_ns: int) -> tuple[NodeId, ...]:
+    def nodes_to_avoid(self, now_ns: int) -> tuple[NodeId, ...]:
         """Return the nodes that should be avoided, sorted."""
         return tuple(sorted({finding.node for finding in self.findings(now_ns) if finding.blames_node}))
 

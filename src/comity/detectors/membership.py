@@ -37,9 +37,9 @@ class MemberTable:
     def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
         self.rows: dict[NodeId, MemberState] = {}
-        self.dead = 0
+        self.dead_count = 0
         self._probe_order: list[NodeId] = []
-        self._next = 0
+        self._next_probe_index = 0
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -50,31 +50,31 @@ class MemberTable:
         self._probe_order.append(node)
 
     def remove(self, node: NodeId) -> None:
-        self.dead -= self.rows.pop(node).status is Status.DEAD
+        self.dead_count -= self.rows.pop(node).status is Status.DEAD
         place = self._probe_order.index(node)
         del self._probe_order[place]
-        if place < self._next:
-            self._next -= 1
+        if place < self._next_probe_index:
+            self._next_probe_index -= 1
 
     def apply(self, node: NodeId, status: Status, incarnation: int) -> bool:
         """Apply an update about a member if it is newer, and return whether it was."""
         row = self.rows[node]
         if not overrides(status, incarnation, row.status, row.incarnation):
             return False
-        self.dead += (status is Status.DEAD) - (row.status is Status.DEAD)
+        self.dead_count += (status is Status.DEAD) - (row.status is Status.DEAD)
         row.status, row.incarnation = status, incarnation
         return True
 
     def next_probe_target(self) -> NodeId | None:
         """Return the next member to probe that is not dead, or None if there is none."""
         for _ in range(2 * len(self._probe_order)):
-            if self._next >= len(self._probe_order):
-                self._next = 0
-            order, place = self._probe_order, self._next
+            if self._next_probe_index >= len(self._probe_order):
+                self._next_probe_index = 0
+            order, place = self._probe_order, self._next_probe_index
             drawn = self.stream.between(place, len(order) - 1)
             order[place], order[drawn] = order[drawn], order[place]
             node = order[place]
-            self._next += 1
+            self._next_probe_index += 1
             if self.rows[node].status is not Status.DEAD:
                 return node
         return None
@@ -91,6 +91,6 @@ class MemberTable:
 
     def random_dead(self) -> NodeId | None:
         """Return a random dead member, or None if there is none."""
-        if not self.dead:
+        if not self.dead_count:
             return None
         return self.stream.pick([node for node in self._probe_order if self.rows[node].status is Status.DEAD])

@@ -147,11 +147,11 @@ class PhiDetector(BeatDetector):
             self._cached_timeouts[node] = limits
         return limits
 
-    def sample(self, node: NodeId, interval_ns: int) -> None:
+    def record_interval(self, node: NodeId, interval_ns: int) -> None:
         self._windows[node].add(interval_ns)
         self._cached_timeouts.pop(node, None)
 
-    def forget(self, node: NodeId) -> None:
+    def reset_intervals(self, node: NodeId) -> None:
         self._windows[node] = Window(self.options.window, self.options.interval_ns)
         self._cached_timeouts.pop(node, None)
 

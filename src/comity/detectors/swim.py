@@ -45,13 +45,13 @@ class Swim(Detector):
         self.table = MemberTable(stream)
         self.updates = UpdateBuffer(self.options.max_piggyback_bytes)
         self.health = LocalHealth(self.options.health_max if self.options.local_health else 0)
-        self.left = False
+        self.has_left = False
         self.probe: Probe | None = None
         self._initial_members = sorted({*members} - {node})
         self._suspicions: dict[NodeId, Suspicion] = {}
         self._suspicion_deadlines: list[tuple[int, NodeId]] = []
         self._relays: dict[int, Relay] = {}
-        self._number = 0
+        self._last_probe_number = 0
         self._period = 0
         self._period_ends_ns = NEVER
 
@@ -83,7 +83,7 @@ class Swim(Detector):
 
     def leave(self, now_ns: int) -> None:
         """Leave the group (SWIM 3.2): queue gossip that this node is dead, and stop refuting."""
-        self.left = True
+        self.has_left = True
         self.updates.add(Update(self.node, Status.DEAD, self.incarnation, self.node))
 
     def _schedule(self) -> None:
@@ -103,16 +103,16 @@ class Swim(Detector):
         self._period_ends_ns = now_ns + self.options.interval_ns * self.health.multiplier
         target = self.table.next_probe_target()
         if target is not None:
-            self._number += 1
+            self._last_probe_number += 1
             help_ns = now_ns + self.options.timeout_ns * self.health.multiplier
-            self.probe = Probe(self._number, target, help_ns)
-            self._send_with_updates(target, Ping(self._number))
+            self.probe = Probe(self._last_probe_number, target, help_ns)
+            self._send_with_updates(target, Ping(self._last_probe_number))
         every = self.options.reconnect_periods
         if every and self._period % every == 0:
             dead = self.table.random_dead()
             if dead is not None:
-                self._number += 1
-                self._send_with_updates(dead, Ping(self._number))
+                self._last_probe_number += 1
+                self._send_with_updates(dead, Ping(self._last_probe_number))
 
     def _probe_indirectly(self, now_ns: int, probe: Probe) -> None:
         probe.indirect_at_ns = NEVER
@@ -197,16 +197,16 @@ class Swim(Detector):
         if len(self._relays) >= self.options.max_relays:
             self.drop("too many pings for others", sender)
             return
-        self._number += 1
+        self._last_probe_number += 1
         nack_ns = now_ns + self.options.timeout_ns * self.options.nack_percent // 100
-        self._relays[self._number] = Relay(
+        self._relays[self._last_probe_number] = Relay(
             sender,
             message.number,
             message.target,
             nack_ns if message.nack else NEVER,
             now_ns + self.options.interval_ns,
         )
-        self._send_with_updates(message.target, Ping(self._number))
+        self._send_with_updates(message.target, Ping(self._last_probe_number))
 
     def _expire_relays(self, now_ns: int) -> None:
         for number, relay in list(self._relays.items()):
@@ -232,7 +232,7 @@ class Swim(Detector):
                 message = PingRequest(message.number, message.target, message.nack, updates)
             else:
                 message = type(message)(message.number, updates)
-        self._send.append(Send(peer, message))
+        self._outgoing.append(Send(peer, message))
 
     def _priority_updates(self, peer: NodeId) -> tuple[Update, ...]:
         """Return the update that tells a peer it is suspect or dead, so that it can refute quickly.
@@ -271,7 +271,7 @@ class Swim(Detector):
         if update.status == Status.ALIVE:
             # Others may remember a higher incarnation from before this node restarted.
             self.incarnation = max(self.incarnation, update.incarnation)
-        elif update.incarnation >= self.incarnation and not self.left:
+        elif update.incarnation >= self.incarnation and not self.has_left:
             self._refute(update)
 
     def _refute(self, update: Update) -> None:
@@ -292,7 +292,7 @@ class Swim(Detector):
             return
         self._suspicions.pop(node, None)
         if status is Status.SUSPECT:
-            living = len(self.table) + 1 - self.table.dead
+            living = len(self.table) + 1 - self.table.dead_count
             suspicion = Suspicion(self.options, now_ns, update.incarnation, update.source, living)
             self._suspicions[node] = suspicion
             heapq.heappush(self._suspicion_deadlines, (suspicion.expires_ns, node))
@@ -387,8 +387,8 @@ class Swim(Detector):
                 )
             if suspicion is not None and (suspicion.expires_ns, node) not in self._suspicion_deadlines:
                 raise self._invariant_error(f"the suspicion of node {node} would never expire")
-        if self.table.dead != sum(row.status is Status.DEAD for row in rows.values()):
-            raise self._invariant_error(f"the count of dead members ({self.table.dead}) is wrong")
+        if self.table.dead_count != sum(row.status is Status.DEAD for row in rows.values()):
+            raise self._invariant_error(f"the count of dead members ({self.table.dead_count}) is wrong")
         for update in self.updates.updates():
             held = rows.get(update.node)
             known = update.node == self.node and update.incarnation <= self.incarnation

@@ -18,7 +18,13 @@ from xxhash import xxh3_64_intdigest
 from comity.explorer.checker import REFUSED, WRITE, Call, Operation, Violation
 from comity.explorer.fingerprint import Fingerprints
 from comity.explorer.model import Bounds, Model, Node, Turn, Unexplorable
-from comity.keyspaces.options import AnyProtocol, has_managed_membership, is_chartered, is_lattice, is_log
+from comity.keyspaces.options import (
+    AnyProtocol,
+    has_managed_membership,
+    is_chartered,
+    is_lattice,
+    is_log_replicated,
+)
 from comity.replica import (
     LINEARIZABLE,
     NEVER,
@@ -39,7 +45,7 @@ from comity.replica import (
     View,
 )
 
-DEADLINE = "deadline"
+DEADLINE_TIMER = "deadline"
 WALL_MS = 1_700_000_000_000
 
 
@@ -118,17 +124,17 @@ class Host(abc.ABC):
         self.model, self.turn = model, turn
         self.node = turn.node.number
         self.now_ns = self.incarnation = 0
-        self.durable: Any = ()
+        self.durable_state: Any = ()
 
     def start(self) -> None:
         """Start or restart the core from its durable state."""
         self.incarnation += 1
-        self.writes: list[tuple[Any, int, list[tuple[Node, Frame]]]] = []
+        self.pending_writes: list[tuple[Any, int, list[tuple[Node, Frame]]]] = []
         """In-flight disk writes: (resulting durable state, argument for `persisted`, messages waiting for the
         write).
         """
-        self.written = self.requests = 0
-        self.waiting: dict[int, Operation] = {}
+        self.write_count = self.requests = 0
+        self.pending_operations: dict[int, Operation] = {}
         nodes = tuple(each.number for each in self.turn.nodes)
         context = CoreContext(
             node=self.node,
@@ -150,7 +156,7 @@ class Host(abc.ABC):
         new request.
         """
         self.requests += 1
-        self.waiting[self.requests] = operation
+        self.pending_operations[self.requests] = operation
         return self.requests
 
     @abc.abstractmethod
@@ -163,7 +169,7 @@ class Host(abc.ABC):
 
     def timers(self) -> tuple[str, ...]:
         """Return the names of the timers that can fire now."""
-        return () if self.core.deadline_ns == NEVER else (DEADLINE,)
+        return () if self.core.deadline_ns == NEVER else (DEADLINE_TIMER,)
 
     def timeout(self, timer: str) -> None:
         """Advance the clock to the core's deadline and wake the core."""
@@ -176,7 +182,7 @@ class Host(abc.ABC):
 
     def sync(self) -> None:
         """Complete the oldest disk write, and send the messages that waited for it."""
-        self.durable, count, gated = self.writes.pop(0)
+        self.durable_state, count, gated = self.pending_writes.pop(0)
         for target, frame in gated:
             self.turn.send(target, frame)
         self.core.persisted(self.now_ns, count)
@@ -185,13 +191,13 @@ class Host(abc.ABC):
         """Drain the core's effects and execute them."""
         effects = self.core.take(self.now_ns)
         self.handle_effects(effects)
-        for send in effects.send if self.writes else effects.send + effects.send_durable:
+        for send in effects.send if self.pending_writes else effects.send + effects.send_durable:
             self.turn.send(*self.encode(send))
-        if self.writes:
-            self.writes[-1][2].extend(map(self.encode, effects.send_durable))
+        if self.pending_writes:
+            self.pending_writes[-1][2].extend(map(self.encode, effects.send_durable))
         for reply in effects.reply:
             self.reply(reply.request, reply.outcome)
-        if self.writes and not self.model.slow_disks:
+        if self.pending_writes and not self.model.slow_disks:
             self.sync()
             self.end_turn()
 
@@ -202,13 +208,13 @@ class Host(abc.ABC):
 
     def reply(self, request: int, outcome: object) -> None:
         """Complete the client's operation if it is still pending and `outcome` is final."""
-        match outcome if request in self.waiting else None:
+        match outcome if request in self.pending_operations else None:
             case Answered(reply):
-                self.turn.answer(self.waiting.pop(request), int(reply))
+                self.turn.answer(self.pending_operations.pop(request), int(reply))
             case Refused():
-                self.turn.refuse(self.waiting.pop(request))
+                self.turn.refuse(self.pending_operations.pop(request))
             case Unknown():
-                self.turn.give_up(self.waiting.pop(request))
+                self.turn.give_up(self.pending_operations.pop(request))
 
 
 class LogHost(Host):
@@ -220,8 +226,8 @@ class LogHost(Host):
     def build(self, context: CoreContext) -> Any:
         """Construct the core from the durable log records."""
         self.applied, self.value = 0, b"0"
-        self.reads: dict[int, int] = {}
-        return self.model.build(context, self.model.options, Recovered(records=self.durable))
+        self.read_index_by_request: dict[int, int] = {}
+        return self.model.build_core(context, self.model.options, Recovered(records=self.durable_state))
 
     def request(self, operation: Operation) -> None:
         """Submit a client's read or write to the core."""
@@ -240,17 +246,17 @@ class LogHost(Host):
                 "simulate`"
             )
         if effects.write:
-            self.written += len(effects.write)
-            before = self.writes[-1][0] if self.writes else self.durable
-            self.writes.append(((*before, *effects.write), self.written, []))
+            self.write_count += len(effects.write)
+            before = self.pending_writes[-1][0] if self.pending_writes else self.durable_state
+            self.pending_writes.append(((*before, *effects.write), self.write_count, []))
         for entry in effects.apply:
             self.apply(entry)
-        self.reads |= {
+        self.read_index_by_request |= {
             each.request: each.outcome.index for each in effects.reply if isinstance(each.outcome, ReadAt)
         }
-        for request, index in list(self.reads.items()):
+        for request, index in list(self.read_index_by_request.items()):
             if index <= self.applied:
-                del self.reads[request]
+                del self.read_index_by_request[request]
                 self.reply(request, Answered(self.value))
 
     def apply(self, entry: Committed) -> None:
@@ -262,7 +268,9 @@ class LogHost(Host):
             self.value = entry.payload
             write = Operation(WRITE, int(self.value))
             self.turn.decide(f"entry {entry.index}", write)
-            for request in [request for request, pending in self.waiting.items() if pending == write]:
+            for request in [
+                request for request, pending in self.pending_operations.items() if pending == write
+            ]:
                 self.reply(request, Answered(self.value))
         else:
             self.turn.decide(f"entry {entry.index}", "no command")
@@ -273,8 +281,8 @@ class RegisterHost(Host):
 
     def build(self, context: CoreContext) -> Any:
         """Construct the core on the durable key-value records."""
-        self.memory = MemoryCells(dict(self.durable))
-        return self.model.build(context, self.model.options, self.memory, NumberSemantics())
+        self.memory = MemoryCells(dict(self.durable_state))
+        return self.model.build_core(context, self.model.options, self.memory, NumberSemantics())
 
     def request(self, operation: Operation) -> None:
         """Submit a client's read or write to the core."""
@@ -284,11 +292,11 @@ class RegisterHost(Host):
 
     def timers(self) -> tuple[str, ...]:
         """Return the core's timer, if it is set, and one client timeout per pending operation."""
-        return (*super().timers(), *map(str, self.waiting.values()))
+        return (*super().timers(), *map(str, self.pending_operations.values()))
 
     def timeout(self, timer: str) -> None:
         """Abandon the operation named by `timer`, or else wake the core."""
-        for request, operation in self.waiting.items():
+        for request, operation in self.pending_operations.items():
             if timer == str(operation):
                 return self.reply(request, self.core.abandon(self.now_ns, request))
         return super().timeout(timer)
@@ -297,8 +305,8 @@ class RegisterHost(Host):
         """Start one disk write for all the changes made in this step."""
         if self.memory.changed:
             self.memory.changed = False
-            self.written += 1
-            self.writes.append((tuple(self.memory.cells.items()), self.written, []))
+            self.write_count += 1
+            self.pending_writes.append((tuple(self.memory.cells.items()), self.write_count, []))
 
 
 class CoreModel(Model[HostState]):
@@ -313,13 +321,13 @@ class CoreModel(Model[HostState]):
                 f"{protocol.name} does not replicate a plain register or log: use `comity simulate`"
             )
         self.protocol, self.options, self.slow_disks = protocol, options, slow_disks
-        self.build: Any = protocol.build
+        self.build_core: Any = protocol.build
         # Unless the view names the leader, electing one takes a timeout.
         self.bounds = Bounds(clients=1, timeouts=0 if has_managed_membership(protocol) else 1)
         self.fingerprints = Fingerprints()
 
     def _replay(self, turn: Turn, *calls: tuple[Any, ...]) -> HostState:
-        host = (LogHost if is_log(self.protocol) else RegisterHost)(self, turn)
+        host = (LogHost if is_log_replicated(self.protocol) else RegisterHost)(self, turn)
         try:
             for method, *arguments in calls:
                 turn.sent, turn.facts = [], []
@@ -328,7 +336,9 @@ class CoreModel(Model[HostState]):
             host.core.check()
         except InvariantBroken as error:
             raise Violation(error.what) from error
-        return HostState(self.fingerprints.of(host), host.requests, calls, host.timers(), bool(host.writes))
+        return HostState(
+            self.fingerprints.digest_of(host), host.requests, calls, host.timers(), bool(host.pending_writes)
+        )
 
     def start(self, turn: Turn) -> HostState:
         return self._replay(turn, ("start",))

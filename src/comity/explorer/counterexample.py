@@ -23,7 +23,7 @@ from comity.lanes import (
 from comity.svg import circle, document, text
 
 ORANGE = "#f08c00"
-KINDS = {
+STYLE_BY_EVENT = {
     RECEIVE: ("receives from {}: {!r}", GREY),
     REQUEST: ("starts {}", BLUE),
     TIMEOUT: ("times out: {}", ORANGE),
@@ -55,7 +55,7 @@ def trace_lines(steps: Sequence[Step]) -> list[Line]:
     sent: dict[InputEvent, list[int]] = defaultdict(list)
     for number, step in enumerate(steps, 1):
         cause = step.event
-        description = f"{cause.node} {KINDS[cause.method][0].format(*cause.arguments)}"
+        description = f"{cause.node} {STYLE_BY_EVENT[cause.method][0].format(*cause.arguments)}"
         facts = [
             fact for fact in step.reaction.facts if not (isinstance(fact, Call) and fact.stage == INVOKED)
         ]
@@ -82,7 +82,7 @@ def draw(title: str, nodes: int, lines: Sequence[Line], violation: str) -> str:
         if line.sender:
             start = across[line.sender], heights[line.sent_in]
             parts.append(message_arrow(start, (across[line.node], heights[-1]), stroke=GREY, fill="none"))
-        colour = BLUE if line.facts and line.kind != CRASH else KINDS[line.kind][1]
+        colour = BLUE if line.facts and line.kind != CRASH else STYLE_BY_EVENT[line.kind][1]
         parts.append(circle(across[line.node], heights[-1], 5, line.words, fill=colour))
         parts.append(step_number(left, y + ROW, number))
         for label, kind in ((line.words, ""), ("; ".join(line.facts), "fact")):

@@ -25,15 +25,15 @@ class Fingerprints:
     """Computes state fingerprints. Only fingerprints from the same instance are comparable."""
 
     def __init__(self) -> None:
-        self.names: dict[object, int] = {}
+        self.object_ids: dict[object, int] = {}
         """IDs assigned to classes, functions, modules and enum members."""
 
-    def of(self, root: object) -> bytes:
+    def digest_of(self, root: object) -> bytes:
         """Return a 128-bit digest of everything reachable from `root`.
 
         The digest depends on dict and set iteration order, and on aliasing between mutable objects.
         """
-        names, met = self.names, dict[int, tuple[int, object]]()
+        names, met = self.object_ids, dict[int, tuple[int, object]]()
 
         def plain(value: Any) -> object:
             kind = type(value)
@@ -52,13 +52,13 @@ class Fingerprints:
                 return [-1, met[id(value)][0]]
             else:
                 met[id(value)] = (len(met), value)  # Keep a reference, so that the object's id is not reused.
-                parts = self._parts(value)
+                parts = self._referenced_values(value)
             number = names.setdefault(kind, len(names))
             return [number, *[each if type(each) in ATOMIC_TYPES else plain(each) for each in parts]]
 
         return blake2b(repr(plain(root)).encode(), digest_size=16).digest()
 
-    def _parts(self, value: Any) -> Iterable[Any]:
+    def _referenced_values(self, value: Any) -> Iterable[Any]:
         kind = type(value)
         if kind is dict:
             return (*value, *value.values())
@@ -66,7 +66,7 @@ class Fingerprints:
             return tuple(value)
         if kind is FunctionType:
             cells = [cell.cell_contents for cell in value.__closure__ or ()]
-            code = self.names.setdefault(value.__code__, len(self.names))
+            code = self.object_ids.setdefault(value.__code__, len(self.object_ids))
             return (code, value.__defaults__, value.__kwdefaults__, *cells)
         try:
             recipe = value.__reduce_ex__(4)

@@ -89,32 +89,32 @@ class Reaction(NamedTuple):
     violation: str = ""
 
 
-def renamed(value: Any, names: Renaming) -> Any:
+def with_nodes_permuted(value: Any, names: Renaming) -> Any:
     """Return `value` with its node IDs permuted according to `names`."""
     kind = type(value)
     if kind is Node:
         return names.get(value, value)
     if isinstance(value, tuple):
-        return tuple.__new__(kind, [renamed(each, names) for each in value])
-    return frozenset([renamed(each, names) for each in value]) if kind is frozenset else value
+        return tuple.__new__(kind, [with_nodes_permuted(each, names) for each in value])
+    return frozenset([with_nodes_permuted(each, names) for each in value]) if kind is frozenset else value
 
 
-def typed(value: Any) -> Any:
+def typed_key(value: Any) -> Any:
     """Return a hash key for `value` that includes tuple types, because `Prepare(1)` and `Accepted(1)` compare
     equal.
     """
     if isinstance(value, tuple):
-        return (type(value), *map(typed, value))
+        return (type(value), *map(typed_key, value))
     if type(value) is frozenset:
-        return frozenset(map(typed, value))
-    if _can_change(value):
+        return frozenset(map(typed_key, value))
+    if _is_mutable(value):
         raise Unexplorable(
             f"{value!r} is mutable: build states, messages and facts from (named) tuples and frozensets"
         )
     return (bool, value) if type(value) is bool else value
 
 
-def _can_change(value: Any) -> bool:
+def _is_mutable(value: Any) -> bool:
     """Return True if `value` is unhashable or hashed by identity, in which case a mutation would go
     unnoticed.
     """
@@ -146,15 +146,17 @@ class Reactions:
     def __init__(self, model: Model[Any], nodes: int, symmetry: bool) -> None:
         self.model = model
         self.nodes = tuple(Node(number + 1) for number in range(nodes))
-        self.locals: dict[Hashable, LocalState] = {}
+        self.local_states: dict[Hashable, LocalState] = {}
         self.events: dict[Hashable, InputEvent] = {}
         self.computed_count = 0
-        self.first = [self._start(Turn(node, self.nodes)) for node in self.nodes]
+        self.initial_reactions = [self._start(Turn(node, self.nodes)) for node in self.nodes]
         swapped = self.nodes[-MAX_SYMMETRIC_NODES:] if symmetry else ()
         orders = (dict(zip(swapped, order, strict=True)) for order in permutations(swapped))
-        node_states = frozenset(each.after.node_state for each in self.first)
+        node_states = frozenset(each.after.node_state for each in self.initial_reactions)
         self.renamings = [
-            names for names in orders if typed(renamed(node_states, names)) == typed(node_states)
+            names
+            for names in orders
+            if typed_key(with_nodes_permuted(node_states, names)) == typed_key(node_states)
         ]
         """The node permutations that preserve the initial states. They form a group, listed with the identity
         first.
@@ -167,26 +169,31 @@ class Reactions:
             raise Unexplorable(f"{turn.node} failed to start: {violation_message(error)}") from error
         return self._reaction(turn, NodeState(turn.node, state))
 
-    def _local(self, node_state: NodeState) -> LocalState:
-        return self.locals.setdefault(typed(node_state), LocalState(len(self.locals), node_state))
+    def _intern_local_state(self, node_state: NodeState) -> LocalState:
+        return self.local_states.setdefault(
+            typed_key(node_state), LocalState(len(self.local_states), node_state)
+        )
 
     def event(self, node: Node, method: str, *arguments: Any) -> InputEvent:
         """Return the interned event with these fields."""
-        key = (node, method, typed(arguments))
+        key = (node, method, typed_key(arguments))
         return self.events.setdefault(key, InputEvent(len(self.events), node, method, arguments))
 
     def local_images(self, local: LocalState) -> tuple[LocalState, ...]:
         """Return `local` with its node IDs permuted, once for each permutation used in symmetry reduction."""
         if not local.images:
-            others = (self._local(renamed(local.node_state, names)) for names in self.renamings[1:])
+            others = (
+                self._intern_local_state(with_nodes_permuted(local.node_state, names))
+                for names in self.renamings[1:]
+            )
             local.images = (local, *others)
         return local.images
 
-    def images(self, event: InputEvent) -> tuple[InputEvent, ...]:
+    def event_images(self, event: InputEvent) -> tuple[InputEvent, ...]:
         """Return `event` with its node IDs permuted, once for each permutation used in symmetry reduction."""
         if not event.images:
             parts = (event.node, event.method, *event.arguments)
-            event.images = tuple(self.event(*renamed(parts, names)) for names in self.renamings)
+            event.images = tuple(self.event(*with_nodes_permuted(parts, names)) for names in self.renamings)
         return event.images
 
     def timers(self, local: LocalState) -> list[str]:
@@ -213,17 +220,17 @@ class Reactions:
                 "data outside the node's state"
             )
         for place in range(1, len(self.renamings)):
-            symmetric, cause = self.local_images(local)[place], self.images(event)[place]
+            symmetric, cause = self.local_images(local)[place], self.event_images(event)[place]
             other = symmetric.reactions.setdefault(cause, self._compute(symmetric, cause))
-            if self._image(own, place) != self._image(other, 0):
+            if self._permuted_reaction(own, place) != self._permuted_reaction(other, 0):
                 raise Asymmetric
         return own
 
-    def _image(self, reaction: Reaction | None, place: int) -> object:
+    def _permuted_reaction(self, reaction: Reaction | None, place: int) -> object:
         return reaction and (
             self.local_images(reaction.after)[place],
-            Counter(self.images(each)[place] for each in reaction.sent),
-            typed(renamed(reaction.facts, self.renamings[place])),
+            Counter(self.event_images(each)[place] for each in reaction.sent),
+            typed_key(with_nodes_permuted(reaction.facts, self.renamings[place])),
             bool(reaction.violation),
         )
 
@@ -239,7 +246,7 @@ class Reactions:
             raise Unexplorable(f"`{event.method}` returned None in state {before!r}: return the next state")
         if event.method == CRASH:
             turn.facts[:0] = [Call(operation, UNKNOWN) for operation in sorted(waiting)]
-        if not turn.sent and not turn.facts and (state is before or typed(state) == typed(before)):
+        if not turn.sent and not turn.facts and (state is before or typed_key(state) == typed_key(before)):
             return None
         if event.method == REQUEST:
             turn.facts.insert(0, Call(event.arguments[0], INVOKED))
@@ -255,7 +262,7 @@ class Reactions:
                 waiting ^= {fact.operation}
             facts.append(fact)
         sent = tuple(self.event(target, RECEIVE, turn.node, message) for target, message in turn.sent)
-        return Reaction(self._local(node_state._replace(waiting=waiting)), sent, tuple(facts))
+        return Reaction(self._intern_local_state(node_state._replace(waiting=waiting)), sent, tuple(facts))
 
     def record_step(self, local: LocalState, after: LocalState) -> None:
         """Record that the search moved a node from `local` to `after`. Raises `NotIgnorable`."""
@@ -276,9 +283,9 @@ class Reactions:
                     raise NotIgnorable(self.model.kind(message.arguments[1]))
                 local.dropped[message] = None
                 due += [(after, message) for after in local.successors]
-                due += zip(self.local_images(local), self.images(message), strict=True)
+                due += zip(self.local_images(local), self.event_images(message), strict=True)
 
     def reset_search(self) -> None:
         """Forget the dropped messages and recorded steps for a new search, keeping the cached transitions."""
-        for local in self.locals.values():
+        for local in self.local_states.values():
             local.successors, local.dropped = {}, {}

@@ -21,7 +21,7 @@ MAX_SUBSUMPTION_CHECKS = 256
 """Maximum number of visited states against which a new state is tested for subsumption. Only states that
 differ from it in in-flight messages alone are candidates.
 """
-WATCHED_EVERY = 64
+PROGRESS_EVERY_STATES = 64
 """Number of states expanded between two calls of the progress callback."""
 
 Trail = tuple["Trail", Step] | None
@@ -53,9 +53,9 @@ class VisitedStates:
     """The set of visited states. Keys are exact encodings and not hashes, so there are no collisions."""
 
     def __init__(self, compared: int) -> None:
-        self.compared = compared
-        self.inboxes: dict[int, tuple[int, ...]] = {}
-        self.others: set[tuple[int, int]] = set()
+        self.max_subsumption_checks = compared
+        self.inbox_masks_by_key: dict[int, tuple[int, ...]] = {}
+        self.overflow_states: set[tuple[int, int]] = set()
 
     def add(self, components: Sequence[Component], shared: SharedState) -> bool:
         """Add a global state, and return True if it is new.
@@ -72,16 +72,16 @@ class VisitedStates:
             keys = map(sum, zip(shared.keys, *[seat.keys for seat in components], strict=True))
             masks = map(sum, zip(*[seat.masks for seat in components], strict=True))
             key, mask = min(zip(keys, masks, strict=True))
-        known = self.inboxes.get(key, ())
+        known = self.inbox_masks_by_key.get(key, ())
         for other in known:
             if mask & other == mask:
                 return False
-        if len(known) < self.compared:
-            self.inboxes[key] = (*known, mask)
-        elif (key, mask) in self.others:
+        if len(known) < self.max_subsumption_checks:
+            self.inbox_masks_by_key[key] = (*known, mask)
+        elif (key, mask) in self.overflow_states:
             return False
         else:
-            self.others.add((key, mask))
+            self.overflow_states.add((key, mask))
         return True
 
 
@@ -128,7 +128,7 @@ def _search(
     reduction: bool,
     watch: Callable[[Result], str],
 ) -> None:
-    components, shared = space.first()
+    components, shared = space.initial_state()
     if violation := shared.violation or space.check_invariant(components):
         _record_violation(result, violation, None)
         return
@@ -140,7 +140,7 @@ def _search(
     while queue:
         # `tried` is Godefroid's sleep set: steps explored earlier that commute with every step since.
         result.depth, before, shared_before, tried, trail = queue.popleft()
-        if (result.states - len(queue)) % WATCHED_EVERY == 0 and (reason := watch(result)):
+        if (result.states - len(queue)) % PROGRESS_EVERY_STATES == 0 and (reason := watch(result)):
             result.cut_by = reason
             return
         for step in space.steps(before, shared_before):
@@ -159,7 +159,10 @@ def _search(
                     _record_violation(result, violation, (trail, step))
                     return
                 asleep = [
-                    each for each in tried if each.place != step.place and not (each.entry and step.entry)
+                    each
+                    for each in tried
+                    if each.node_index != step.node_index
+                    and not (each.shared_effect_id and step.shared_effect_id)
                 ]
                 queue.append((result.depth + 1, components, shared, asleep, (trail, step)))
             if reduction:

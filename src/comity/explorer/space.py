@@ -24,13 +24,13 @@ from comity.explorer.reactions import (
     LocalState,
     Reaction,
     Reactions,
-    renamed,
-    typed,
+    typed_key,
     violation_message,
+    with_nodes_permuted,
 )
 
-NUMBER_BITS = 32
-COSTS = OPERATIONS, CRASHES, TIMEOUTS, DUPLICATES = "operations", "crashes", "timeouts", "duplicates"
+STATE_ID_BITS = 32
+BOUND_NAMES = OPERATIONS, CRASHES, TIMEOUTS, DUPLICATES = "operations", "crashes", "timeouts", "duplicates"
 
 Offer = tuple[str, int]
 """A class of enabled steps, as (name of the `Bounds` field that they consume or "", number of the next client
@@ -42,13 +42,13 @@ operation or 0).
 class Step:
     """A transition: one event delivered to a node in a given local state, with the node's reaction."""
 
-    place: int
+    node_index: int
     """The node's 0-based index."""
     event: InputEvent
     reaction: Reaction
     cost: str
     """The name of the bound that the step consumes one unit of, or ""."""
-    entry: int
+    shared_effect_id: int
     """The ID of the step's effect on the `SharedState` (the bound consumed and the facts emitted); 0 for
     none.
     """
@@ -76,7 +76,7 @@ class SharedState:
     """
 
     observed: Any
-    left: Bounds
+    remaining_bounds: Bounds
     keys: tuple[int, ...]
     """For each node permutation, the ID of this state under that permutation."""
     offers: list[Offer]
@@ -98,16 +98,16 @@ class StateSpace:
         self.components: dict[Hashable, Component] = {}
         self.shared_states: dict[Hashable, SharedState] = {}
         self.known_steps: dict[Hashable, Step] = {}
-        self.numbers: dict[Hashable, int] = {typed(("", ())): 0}
-        self.checks = type(self.model).check is not Model.check
-        self.has_checked = self.checks
+        self.ids_by_value: dict[Hashable, int] = {typed_key(("", ())): 0}
+        self.has_invariant = type(self.model).check is not Model.check
+        self.has_checked = self.has_invariant
         """True once the search has tested something: the model has an invariant, or a step has emitted a
         successful response or another fact that is not a `Call`.
         """
 
-    def first(self) -> tuple[list[Component], SharedState]:
+    def initial_state(self) -> tuple[list[Component], SharedState]:
         """Return the initial global state, after all nodes have started."""
-        starts = self.reactions.first
+        starts = self.reactions.initial_reactions
         sent = [message for each in starts for message in each.sent]
         components = [
             self._component(
@@ -138,30 +138,34 @@ class StateSpace:
         self, before: list[Component], shared: SharedState, step: Step
     ) -> tuple[list[Component], SharedState]:
         """Return the global state after `step`."""
-        components, component = before[:], before[step.place]
+        components, component = before[:], before[step.node_index]
         if step not in component.after:
             self.reactions.record_step(component.local, step.reaction.after)
             inbox = list(component.inbox)
             if step.cost != DUPLICATES and step.event in inbox:
                 inbox.remove(step.event)
             component.after[step] = self._component(step.reaction.after, inbox)
-        components[step.place] = component.after[step]
+        components[step.node_index] = component.after[step]
         for message in step.reaction.sent:
             place = message.node.number - 1
             component = components[place]
             if message not in component.after:
                 component.after[message] = self._component(component.local, (*component.inbox, message))
             components[place] = component.after[message]
-        if not step.entry:
+        if not step.shared_effect_id:
             return components, shared
-        if step.entry not in shared.after:
-            left = Bounds(*(count - (name == step.cost) for name, count in shared.left._asdict().items()))
-            shared.after[step.entry] = self._shared_state(shared.observed, step.reaction.facts, left)
-        return components, shared.after[step.entry]
+        if step.shared_effect_id not in shared.after:
+            left = Bounds(
+                *(count - (name == step.cost) for name, count in shared.remaining_bounds._asdict().items())
+            )
+            shared.after[step.shared_effect_id] = self._shared_state(
+                shared.observed, step.reaction.facts, left
+            )
+        return components, shared.after[step.shared_effect_id]
 
     def check_invariant(self, components: Sequence[Component]) -> str:
         """Run `Model.check` on a global state, and return the violation message or ""."""
-        for place in range(len(self.reactions.renamings) if self.checks else 0):
+        for place in range(len(self.reactions.renamings) if self.has_invariant else 0):
             node_states = sorted(component.local.images[place].node_state for component in components)
             try:
                 self.model.check({each.node: each.state for each in node_states})
@@ -185,13 +189,13 @@ class StateSpace:
         for event in events:
             if reaction := self.reactions.reaction_to(local, event):
                 if (key := (local, event, cost)) not in self.known_steps:
-                    entry = self._number((cost, reaction.facts))
+                    entry = self._id_of((cost, reaction.facts))
                     self.known_steps[key] = Step(node.number - 1, event, reaction, cost, entry)
                 steps.append(self.known_steps[key])
         return steps
 
-    def _number(self, value: Hashable) -> int:
-        return self.numbers.setdefault(typed(value), len(self.numbers))
+    def _id_of(self, value: Hashable) -> int:
+        return self.ids_by_value.setdefault(typed_key(value), len(self.ids_by_value))
 
     def _component(self, local: LocalState, messages: Iterable[InputEvent]) -> Component:
         reactions, kept = self.reactions, []
@@ -205,11 +209,11 @@ class StateSpace:
         inbox = tuple(sorted(kept, key=attrgetter("number")))
         if (local, inbox) not in self.components:
             keys, masks = [], []
-            copies = [(reactions.images(each), at - inbox.index(each)) for at, each in enumerate(inbox)]
+            copies = [(reactions.event_images(each), at - inbox.index(each)) for at, each in enumerate(inbox)]
             for place, image in enumerate(reactions.local_images(local)):
                 node = image.node_state.node.number
                 bits = [image.bits.setdefault((each[place], copy), len(image.bits)) for each, copy in copies]
-                keys.append(image.number << NUMBER_BITS * node)
+                keys.append(image.number << STATE_ID_BITS * node)
                 masks.append(sum([1 << bit * self.bounds.nodes + node for bit in bits]))
             self.components[local, inbox] = Component(local, inbox, tuple(keys), tuple(masks))
         return self.components[local, inbox]
@@ -228,14 +232,14 @@ class StateSpace:
         observed, violation = self._observe(before, facts)
         if violation:
             return SharedState(None, left, (), [], violation)
-        keys = [self._number((observed, left))]
+        keys = [self._id_of((observed, left))]
         for names in self.reactions.renamings[1:]:
-            image = renamed(observed, names)
-            if self._observe(*renamed((before, facts), names)) != (image, ""):
+            image = with_nodes_permuted(observed, names)
+            if self._observe(*with_nodes_permuted((before, facts), names)) != (image, ""):
                 raise Asymmetric
-            keys.append(self._number((image, left)))
+            keys.append(self._id_of((image, left)))
         number = self.bounds.operations - left.operations + 1
-        offers = [(cost, number if cost == OPERATIONS else 0) for cost in COSTS if getattr(left, cost)]
+        offers = [(cost, number if cost == OPERATIONS else 0) for cost in BOUND_NAMES if getattr(left, cost)]
         return self.shared_states.setdefault(
             keys[0], SharedState(observed, left, tuple(keys), [("", 0), *offers], "")
         )

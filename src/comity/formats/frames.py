@@ -60,7 +60,7 @@ def encode_frame(messages: Sequence[Message]) -> bytes:
     return _HEADER.pack(len(body), crc32c(body)) + body
 
 
-def frame_pieces(messages: Sequence[Message]) -> Sequence[bytes | memoryview]:
+def encode_frame_buffers(messages: Sequence[Message]) -> Sequence[bytes | memoryview]:
     """Encode a frame as buffers for a vectored write, without copying the last message if it is large."""
     last = messages[-1][2]
     if len(last) < ZERO_COPY_BYTES:

@@ -23,7 +23,7 @@ from comity.formats.frames import Message, encode_frame
 from comity.formats.versions import UNANNOUNCED, Formats
 
 PROTOCOL_VERSION = 2
-HANDSHAKE_BYTES = 1 << 10
+MAX_HANDSHAKE_BYTES = 1 << 10
 """The frame size limit until a connection is authenticated."""
 NONCE_BYTES = 16
 
@@ -85,10 +85,10 @@ Part = TypeVar("Part")
 
 _encode = msgspec.msgpack.Encoder().encode
 _hello = msgspec.msgpack.Decoder(Hello)
-_opening = msgspec.msgpack.Decoder(_HelloPrefix)
+_hello_prefix_decoder = msgspec.msgpack.Decoder(_HelloPrefix)
 _challenge = msgspec.msgpack.Decoder(Challenge)
 _proof = msgspec.msgpack.Decoder(bytes)
-_refusal = msgspec.msgpack.Decoder(str)
+_rejection_decoder = msgspec.msgpack.Decoder(str)
 
 
 def encode_hello(hello: Hello) -> bytes:
@@ -108,7 +108,7 @@ def encode_proof(proof: bytes) -> bytes:
 
 def encode_rejection(reason: str) -> bytes:
     """Encode the frame with which the listener rejects a connection."""
-    return encode_frame([(0, REJECTION_KIND, _encode(reason[: HANDSHAKE_BYTES // 4]))])
+    return encode_frame([(0, REJECTION_KIND, _encode(reason[: MAX_HANDSHAKE_BYTES // 4]))])
 
 
 def prove(key: bytes, role: bytes, hello: Hello, challenge: Challenge) -> bytes:
@@ -126,7 +126,7 @@ def decode_hello(frame: Sequence[Message]) -> Hello:
     body = _single_message_body(
         frame, HELLO_KIND, "the peer did not start with a handshake; is this a comity peer port?"
     )
-    version = _read(_opening, body, "hello").version
+    version = _read(_hello_prefix_decoder, body, "hello").version
     if version != PROTOCOL_VERSION:
         raise FrameError(
             f"the peer uses protocol version {version} and this node uses {PROTOCOL_VERSION}; "
@@ -156,7 +156,7 @@ def decode_rejection(frame: Sequence[Message]) -> str:
     """Return the reason in a rejection frame, or an empty string for any other frame."""
     if len(frame) != 1 or frame[0][:2] != (0, REJECTION_KIND):
         return ""
-    return _read(_refusal, frame[0][2], "refusal")
+    return _read(_rejection_decoder, frame[0][2], "refusal")
 
 
 def _single_message_body(frame: Sequence[Message], kind: int, error_text: str) -> bytes | memoryview:

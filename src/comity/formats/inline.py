@@ -9,9 +9,9 @@ from comity.formats.errors import ProtocolError
 _BLANK = b" \t\n\v\f\r"
 _WORD_ENDS = b" \t\n\r"
 _ESCAPES = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
-_SPECIAL = re.compile(rb"[\"'\v\f]")
+_QUOTE_OR_RARE_BLANK = re.compile(rb"[\"'\v\f]")
 _HEXADECIMAL = re.compile(rb"\\x([0-9a-fA-F]{2})")
-_UNBALANCED = "Protocol error: unbalanced quotes in request"
+_UNBALANCED_QUOTES_ERROR = "Protocol error: unbalanced quotes in request"
 
 
 def split_inline(line: bytes) -> list[bytes]:
@@ -21,7 +21,7 @@ def split_inline(line: bytes) -> list[bytes]:
     Raises `ProtocolError` for unbalanced quotes.
     """
     line = line.partition(b"\0")[0]
-    if _SPECIAL.search(line) is None:
+    if _QUOTE_OR_RARE_BLANK.search(line) is None:
         return line.split()
     args: list[bytes] = []
     position = 0
@@ -30,11 +30,11 @@ def split_inline(line: bytes) -> list[bytes]:
             position += 1
         if position == len(line):
             return args
-        word, position = _word(line, position)
+        word, position = _parse_argument(line, position)
         args.append(word)
 
 
-def _word(line: bytes, position: int) -> tuple[bytes, int]:
+def _parse_argument(line: bytes, position: int) -> tuple[bytes, int]:
     """Return the argument at `position`, and the position after it.
 
     A quote may open in the middle of an argument, but the closing quote must end the argument.
@@ -46,15 +46,15 @@ def _word(line: bytes, position: int) -> tuple[bytes, int]:
             break
         position += 1
         if byte in b"\"'":
-            position = _quoted(line, position, byte, word)
+            position = _parse_quoted(line, position, byte, word)
             if position < len(line) and line[position] not in _BLANK:
-                raise ProtocolError(_UNBALANCED)
+                raise ProtocolError(_UNBALANCED_QUOTES_ERROR)
             break
         word.append(byte)
     return bytes(word), position
 
 
-def _quoted(line: bytes, position: int, quote: int, word: bytearray) -> int:
+def _parse_quoted(line: bytes, position: int, quote: int, word: bytearray) -> int:
     """Append the unescaped content of a quoted string to `word`, and return the position after its closing
     quote.
     """
@@ -77,4 +77,4 @@ def _quoted(line: bytes, position: int, quote: int, word: bytearray) -> int:
             byte = quote
         word.append(byte)
         position += 1
-    raise ProtocolError(_UNBALANCED)
+    raise ProtocolError(_UNBALANCED_QUOTES_ERROR)

@@ -20,7 +20,7 @@ from comity.formats.inline import split_inline
 
 MAX_BULK_BYTES = 512 << 20
 """Redis's limit on a bulk string. Only longer strings are rejected with Redis's own error text."""
-LINE_BYTES = 64 << 10
+MAX_LINE_BYTES = 64 << 10
 """The longest header or inline command (Redis: PROTO_INLINE_MAX_SIZE)."""
 
 _ARRAY, _NEWLINE = b"*\n"
@@ -29,8 +29,8 @@ _LENGTH = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r.", re.DOTALL).match
 _MIN_COUNT = -(2**63)
 _MIN_ARGUMENT_BYTES = len(b"$0\r\n\r\n")
 # Type markers that hiredis reads as strings or arrays at a line start, but that are invalid in a request.
-_FOREIGN = re.compile(rb"\n[+=(>~|%]").search
-_FOREIGN_COUNT = re.compile(rb"\n[>~|%]\d\d").search
+_INVALID_TYPE_MARKER = re.compile(rb"\n[+=(>~|%]").search
+_INVALID_AGGREGATE_HEADER = re.compile(rb"\n[>~|%]\d\d").search
 _PLUS, _EQUALS, _PARENTHESIS, _GREATER, _TILDE, _BAR, _PERCENT = b"+=(>~|%"
 # hiredis preallocates 8 bytes per declared element, and arrays can nest without limit. So counts of two or
 # more digits are summed and checked against the size of the chunk.
@@ -40,9 +40,9 @@ _join = b"".join
 _CHEAP_TO_JOIN = 64 << 10
 _LONG_BYTES = 4 << 10
 _SHORT_BYTES = 512
-_SHORT = {6: b"*2", 8: b"*3"}
+_ARRAY_HEADER_BY_LINE_COUNT = {6: b"*2", 8: b"*3"}
 """Maps the line count of a request with two or three arguments to its expected array header."""
-_LENGTHS = [b"$%d" % size for size in range(_SHORT_BYTES)]
+_BULK_HEADERS = [b"$%d" % size for size in range(_SHORT_BYTES)]
 
 
 class RequestParser:
@@ -54,13 +54,13 @@ class RequestParser:
 
     __slots__ = (
         "_buffer",
-        "_large_count",
-        "_large_counts",
-        "_missing",
+        "_find_large_counts",
+        "_missing_arguments",
         "_needed_bytes",
         "_position",
         "_reader",
-        "_searched",
+        "_search_large_count",
+        "_searched_offset",
         "_short_bytes",
         "error",
         "max_arguments",
@@ -78,16 +78,16 @@ class RequestParser:
         self._reader = hiredis.Reader()
         # Every count over the limit has as many digits as the limit, or more.
         digits = min(_COUNT_DIGITS, len(str(max_arguments)))
-        self._large_count = re.compile(rb"\*" + rb"\d" * digits).search
-        self._large_counts = re.compile(rb"\*(\d{%d,19})" % digits).findall
+        self._search_large_count = re.compile(rb"\*" + rb"\d" * digits).search
+        self._find_large_counts = re.compile(rb"\*(\d{%d,19})" % digits).findall
         # The bytes of the incomplete command, and the parser's progress in it.
         self._buffer = bytearray()
         self._needed_bytes = 0  # Parsing cannot continue until the buffer has this many bytes.
         self._position = 0  # The offset of the next header, or 0 at the start of the command.
-        self._searched = 0  # The offset up to which that header was searched for its line end.
-        self._missing = 0  # The number of arguments still to read.
+        self._searched_offset = 0  # The offset up to which that header was searched for its line end.
+        self._missing_arguments = 0  # The number of arguments still to read.
 
-    def limit(self, max_request_bytes: int, max_arguments: int, *, unauthenticated: bool) -> None:
+    def set_limits(self, max_request_bytes: int, max_arguments: int, *, unauthenticated: bool) -> None:
         """Change the request limits. Both must be at least 10."""
         self.max_request_bytes, self.max_arguments, self.unauthenticated = (
             max_request_bytes,
@@ -104,9 +104,9 @@ class RequestParser:
         """Return the commands that `data` completes. Malformed input sets `error` instead of raising."""
         if len(data) < self._short_bytes and not self._buffer and self.error is None:
             lines = data.split(b"\r\n")
-            if lines[0] == _SHORT.get(len(lines)) and not lines[-1]:
+            if lines[0] == _ARRAY_HEADER_BY_LINE_COUNT.get(len(lines)) and not lines[-1]:
                 args = lines[2::2]
-                if lines[1:-1:2] == [_LENGTHS[len(word)] for word in args]:
+                if lines[1:-1:2] == [_BULK_HEADERS[len(word)] for word in args]:
                     return [args]  # The common case.
         commands: list[list[bytes]] = []
         easy = data and data[-1] == _NEWLINE and not self._buffer and not _first_command_is_long(data)
@@ -131,7 +131,7 @@ class RequestParser:
         """
         if data[0] != _ARRAY or len(data) > self.max_request_bytes or self.error is not None:
             return False
-        if self._large_count(data) is not None and not self._counts_are_plausible(data):
+        if self._search_large_count(data) is not None and not self._counts_are_plausible(data):
             return False
         # Testing for single bytes as integers is nearly free, so do that before the regular expression.
         foreign = (
@@ -142,8 +142,8 @@ class RequestParser:
             or _TILDE in data
             or _BAR in data
             or _PERCENT in data
-        ) and _FOREIGN(data) is not None
-        if foreign and _FOREIGN_COUNT(data) is not None:
+        ) and _INVALID_TYPE_MARKER(data) is not None
+        if foreign and _INVALID_AGGREGATE_HEADER(data) is not None:
             return False
         reader = self._reader
         gets = reader.gets
@@ -171,7 +171,7 @@ class RequestParser:
         """Return True if the large element counts declared in `data` are each at most `max_arguments`, and
         that many elements can fit in `data`. This bounds the memory that hiredis preallocates.
         """
-        counts = [int(count) for count in self._large_counts(data)]
+        counts = [int(count) for count in self._find_large_counts(data)]
         return max(counts) <= self.max_arguments and sum(counts) * _MIN_ARGUMENT_BYTES <= len(data)
 
     # -- slow path: any input, parsed in Python
@@ -212,11 +212,11 @@ class RequestParser:
     def _parse_command(self, buffer: bytes | bytearray, start: int, commands: list[list[bytes]]) -> int:
         """Parse the command at `start`, and return its end offset, or -1 if it is incomplete."""
         if buffer[start] == _ARRAY:
-            return self._array(buffer, start, commands)
+            return self._parse_array(buffer, start, commands)
         end = self._line_end(buffer, start, start, b"\n", "too big inline request")
         if end < 0:
             return -1
-        self._searched = 0
+        self._searched_offset = 0
         args = split_inline(bytes(buffer[start:end]).removesuffix(b"\r"))
         if len(args) > self.max_arguments:
             raise _error("too big inline request")
@@ -228,16 +228,16 @@ class RequestParser:
             commands.append(args)
         return end + 1
 
-    def _array(self, buffer: bytes | bytearray, start: int, commands: list[list[bytes]]) -> int:
+    def _parse_array(self, buffer: bytes | bytearray, start: int, commands: list[list[bytes]]) -> int:
         limit = self.max_request_bytes
         position = start + self._position
-        missing = self._missing
+        missing = self._missing_arguments
         command: list[bytes] | None = None
         if position == start:
             command = []
             header = _COUNT(buffer, start)
             if header is None:
-                return self._no_header(buffer, start, start)
+                return self._on_unmatched_header(buffer, start, start)
             position = header.end()
             count = int(header[1])
             min_bytes = position - start + count * _MIN_ARGUMENT_BYTES
@@ -249,8 +249,8 @@ class RequestParser:
         while missing:
             header = _LENGTH(buffer, position)
             if header is None:
-                self._missing = missing
-                return self._no_header(buffer, start, position)
+                self._missing_arguments = missing
+                return self._on_unmatched_header(buffer, start, position)
             length = int(header[1])
             begin = header.end()
             after = begin + length + 2
@@ -262,8 +262,8 @@ class RequestParser:
                     "invalid bulk length" if length > longest else f"request larger than {limit} bytes"
                 )
             if after > len(buffer):
-                self._missing = missing
-                self._position = self._searched = position - start
+                self._missing_arguments = missing
+                self._position = self._searched_offset = position - start
                 self._needed_bytes = after - start
                 return -1
             if command is not None:
@@ -274,16 +274,16 @@ class RequestParser:
             command = _arguments(buffer)
         if command:
             commands.append(command)
-        self._position = self._searched = self._missing = 0
+        self._position = self._searched_offset = self._missing_arguments = 0
         return position
 
-    def _no_header(self, buffer: bytes | bytearray, start: int, position: int) -> int:
+    def _on_unmatched_header(self, buffer: bytes | bytearray, start: int, position: int) -> int:
         """Handle an array or bulk string header at `position` that did not parse. Return -1 if it is merely
         incomplete, and otherwise raise the protocol error that Redis would.
         """
         first = position == start
         if position - start != self._position:
-            self._position = self._searched = position - start
+            self._position = self._searched_offset = position - start
         error_text = "too big mbulk count string" if first else "too big bulk count string"
         end = self._line_end(buffer, start, position, b"\r", error_text)
         if end < 0:
@@ -301,12 +301,12 @@ class RequestParser:
         """Return the offset of the line terminator, or -1 if it has not arrived. Raise if the line is too
         long.
         """
-        end = buffer.find(stop, start + self._searched)
+        end = buffer.find(stop, start + self._searched_offset)
         until = len(buffer) if end < 0 else end
-        if until - line > LINE_BYTES:
+        if until - line > MAX_LINE_BYTES:
             raise _error(error_text)
         if end < 0 or (stop == b"\r" and end + 1 == len(buffer)):
-            self._searched = until - start
+            self._searched_offset = until - start
             self._needed_bytes = len(buffer) - start + 1
             return -1
         return end

@@ -35,10 +35,10 @@ This distinguishes such a cluster from a new one. Both are at format 1, but only
 without `comity upgrade finalize`.
 """
 FIRST = 1
-WITH_ELEMENTS = 3
+WITH_COLLECTIONS = 3
 WITH_SHARDS = 4
 WITH_TRANSACTIONS = 5
-WITH_REVISIONS = 6
+WITH_SETTINGS_HISTORY = 6
 WITH_ENGINES = 7
 WITH_ENTRY_FORMATS = 8
 

@@ -48,7 +48,7 @@ _HEADER = struct.Struct(">4sIQI")
 _CRC = struct.Struct(">I")
 _TRAILER_BASE = 0xF0
 _MASKS = [bytes(byte ^ mask * 0x11 for byte in range(256)) for mask in range(16)]
-_RUNS = [bytes([mask * 0x11]) * BLOCK_BYTES for mask in range(16)]
+_BLOCKS_MASKED_TO_ZERO = [bytes([mask * 0x11]) * BLOCK_BYTES for mask in range(16)]
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[int, int, bytes]]).decode
 
@@ -104,8 +104,8 @@ def encode_frame(sequence: int, records: Sequence[LogRecord], encrypt: CipherFun
     if encrypt is not None:
         body = encrypt(body, _associated_data(sequence))
     mask = 0
-    if _RUNS[0] in body:
-        mask = next((mask for mask, run in enumerate(_RUNS) if run not in body), 0)
+    if _BLOCKS_MASKED_TO_ZERO[0] in body:
+        mask = next((mask for mask, run in enumerate(_BLOCKS_MASKED_TO_ZERO) if run not in body), 0)
         body = body.translate(_MASKS[mask])
     end = bytes((_TRAILER_BASE + mask,))
     size = len(body) + 1
@@ -156,7 +156,7 @@ def scan(
             torn = cut or _has_unwritten_block(data, offset + HEADER_BYTES, end)
             _check_torn_tail(name, data, offset, sequence, end, reason, torn, is_last)
             return Scan(frames, offset, len(data) - offset)
-        frames.append(LogFrame(sequence, offset, _records(name, offset, sequence, body, decrypt)))
+        frames.append(LogFrame(sequence, offset, _decode_records(name, offset, sequence, body, decrypt)))
         sequence += 1
         offset = end
     return Scan(frames, offset, 0)
@@ -171,7 +171,7 @@ def _header_at(data: bytes, offset: int) -> tuple[int, int, int] | None:
     return (length, sequence, checksum) if magic == MAGIC else None
 
 
-def _records(
+def _decode_records(
     name: str, offset: int, sequence: int, body: bytes, decrypt: CipherFunction | None
 ) -> list[LogRecord]:
     try:

@@ -211,7 +211,7 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     directories: dict[int, str] = msgspec.field(name="directories", default={})
     """The name of the data directory of each node that is or was a member. Empty before format 8."""
 
-    def names_group(self, number: int) -> bool:
+    def refers_to_group(self, number: int) -> bool:
         """Return True if a group definition, shard map or migration refers to this group ID."""
         maps = [*self.shards.values(), *(move.after for move in self.migrations.values() if move.after)]
         return (
@@ -222,7 +222,7 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
             )
         )
 
-    def has(self, name: str) -> bool:
+    def has_keyspace(self, name: str) -> bool:
         """Return True if a keyspace with this name exists."""
         return name in self.shard_maps() and name not in self.dropped_with_keys
 
@@ -251,13 +251,13 @@ EMPTY = Catalogue()
 encode = msgspec.msgpack.Encoder().encode
 
 
-class _Encoded(Catalogue, frozen=True, kw_only=True):
+class _PartlyDecodedCatalogue(Catalogue, frozen=True, kw_only=True):
     """A catalogue whose group definitions are still encoded."""
 
     keyspaces: dict[str, msgspec.Raw] = msgspec.field(name="keyspaces", default={})  # type: ignore[assignment]
 
 
-_decode = msgspec.msgpack.Decoder(_Encoded).decode
+_decode = msgspec.msgpack.Decoder(_PartlyDecodedCatalogue).decode
 _decode_keyspace = msgspec.msgpack.Decoder(GroupSpec).decode
 
 
@@ -273,7 +273,7 @@ class CatalogueDecoder:
 
         Raises `msgspec.MsgspecError` for malformed data.
         """
-        found = _decode(data) if data else _Encoded()
+        found = _decode(data) if data else _PartlyDecodedCatalogue()
         before, encoded = self._encoded, found.keyspaces
         fresh = {name: _decode_keyspace(each) for name, each in encoded.items() if before.get(name) != each}
         known = self._keyspaces
@@ -331,8 +331,10 @@ def find(catalogue: Catalogue, name: str) -> GroupSpec:
 
     Raises `KeyspaceError` if the keyspace does not exist.
     """
-    if not catalogue.has(name):
-        others = [other for other in catalogue.shard_maps() if catalogue.has(other) and other != DEFAULT]
+    if not catalogue.has_keyspace(name):
+        others = [
+            other for other in catalogue.shard_maps() if catalogue.has_keyspace(other) and other != DEFAULT
+        ]
         known = ", ".join([DEFAULT, *others])
         raise KeyspaceError(f"there is no keyspace {name!r}; existing keyspaces: {known}")
     return catalogue.groups_of(name)[0]
@@ -368,7 +370,7 @@ def without_groups(catalogue: Catalogue, numbers: Collection[int]) -> Catalogue:
     return msgspec.structs.replace(catalogue, keyspaces=kept, leftovers=dict(left[-MAX_GROUPS:]))
 
 
-def with_spaces(catalogue: Catalogue, random_bytes: Callable[[int], bytes]) -> Catalogue:
+def with_backend_namespaces(catalogue: Catalogue, random_bytes: Callable[[int], bytes]) -> Catalogue:
     """Return the catalogue with a random namespace for each group in an external backend that has none yet,
     so that clusters that share a backend never collide.
     """
@@ -457,7 +459,7 @@ def with_join_tokens(catalogue: Catalogue, invited: dict[int, str]) -> Catalogue
     return msgspec.structs.replace(catalogue, join_tokens=invited)
 
 
-def with_users_known(catalogue: Catalogue) -> Catalogue:
+def with_acl_change_confirmed(catalogue: Catalogue) -> Catalogue:
     """Record that every node has applied the latest ACL change."""
     return msgspec.structs.replace(catalogue, users_changed=0, acl_enforced=bool(catalogue.users))
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
-from comity.formats.versions import WITH_REVISIONS
+from comity.formats.versions import WITH_SETTINGS_HISTORY
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, Revision, encode
 
 ALL_NODES = 0
@@ -60,7 +60,7 @@ def with_revision(catalogue: Catalogue, wanted: Revision, unrecorded: Collection
     if len(after.settings) + sum(map(len, after.node_overrides.values())) > MAX_SETTINGS:
         raise KeyspaceError(f"the limit of {MAX_SETTINGS} changed settings is reached; reset some first")
     recorded = [name for name in changed if name not in unrecorded]
-    if not recorded or catalogue.format < WITH_REVISIONS:
+    if not recorded or catalogue.format < WITH_SETTINGS_HISTORY:
         return after
     newest = replace(
         wanted,

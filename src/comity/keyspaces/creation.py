@@ -15,7 +15,7 @@ from comity.keyspaces.options import (
     checked_options,
     chosen_level,
     find_catalogue_protocol,
-    is_log,
+    is_log_replicated,
 )
 from comity.placement import HASH, PARTITIONS, RANGE, WHOLE
 
@@ -25,7 +25,7 @@ Workers = dict[int, tuple[int, int]]
 
 MAX_SHARDS = 1024
 
-REPLICAS_TRIED = range(1, 10)
+CANDIDATE_REPLICA_COUNTS = range(1, 10)
 """The replica counts that `check` tries when a spec does not give one."""
 
 
@@ -73,7 +73,7 @@ def checked_partition(protocol: AnyProtocol, partition: str, shards: int, ranges
     if partition not in ("", *PARTITIONS):
         raise KeyspaceError(f"unknown partitioning {partition!r}; choose one of: {', '.join(PARTITIONS)}")
     partition = partition or (HASH if shards > 1 else WHOLE)
-    if partition == RANGE and not is_log(protocol):
+    if partition == RANGE and not is_log_replicated(protocol):
         raise KeyspaceError(
             f"{protocol.name} does not support range partitioning, because it replicates each key "
             "independently; use PARTITION hash, or a log-replicated mode such as raft or chain"
@@ -110,7 +110,7 @@ def creation_edit(
         name = spec.name
         if (
             name == DEFAULT
-            or catalogue.has(name)
+            or catalogue.has_keyspace(name)
             or name in catalogue.desired
             or name in catalogue.migrations
         ):
@@ -142,7 +142,7 @@ def check(protocols: Mapping[str, AnyProtocol], spec: KeyspaceSpec) -> None:
         raise KeyspaceError(f"the number of replicas must be 1 or more, not {spec.replicas}")
     first_error: KeyspaceError | None = None
     # Try three replicas first, so that the error that is reported is the one for the usual size.
-    for replicas in (spec.replicas,) if spec.replicas else (3, *REPLICAS_TRIED):
+    for replicas in (spec.replicas,) if spec.replicas else (3, *CANDIDATE_REPLICA_COUNTS):
         try:
             chosen_level(protocol, options, replicas, spec.level or None)
         except KeyspaceError as error:

@@ -165,49 +165,53 @@ def as_text(explained: Mapping[str, Any]) -> str:
         *_summary(explained, here),
         "",
         "details",
-        *_row("mode", explained["summary"]),
+        *_format_row("mode", explained["summary"]),
     ]
     if explained["options"]:
         options_text = ", ".join(
             f"{name} = {_format_option_value(value)}" for name, value in explained["options"].items()
         )
-        lines += _row("options", options_text)
-    lines += _row("PACELC", _pacelc_text(explained, here))
+        lines += _format_row("options", options_text)
+    lines += _format_row("PACELC", _pacelc_text(explained, here))
     if foreign:
         lines += _backend_rows(explained["engine"]) if "engine" in explained else []
-        lines += _row("round trips", "to the backend: 1 per read, 1 per plain SET, 2 per other write")
-        lines += _row("copies", "only in the external backend; the nodes and `comity backup` hold no copy")
+        lines += _format_row("round trips", "to the backend: 1 per read, 1 per plain SET, 2 per other write")
+        lines += _format_row(
+            "copies", "only in the external backend; the nodes and `comity backup` hold no copy"
+        )
     else:
-        lines += _row("quorums", _quorums(explained, here))
-        lines += _row("round trips", _round_trips_text(here))
-        lines += _row("tolerates", _faults(explained))
-    lines += _row("data loss", _loss(explained))
-    lines += _row("stale reads", explained["staleness"])
-    lines += _row("during a network partition", "")
+        lines += _format_row("quorums", _quorums_text(explained, here))
+        lines += _format_row("round trips", _round_trips_text(here))
+        lines += _format_row("tolerates", _fault_tolerance_text(explained))
+    lines += _format_row("data loss", _data_loss_text(explained))
+    lines += _format_row("stale reads", explained["staleness"])
+    lines += _format_row("during a network partition", "")
     for side in ("minority", "majority"):
         text = explained[side]
-        lines += _row("  " + side, f"{_availability_text(here[side])}. {text[0].upper()}{text[1:]}")
+        lines += _format_row("  " + side, f"{_availability_text(here[side])}. {text[0].upper()}{text[1:]}")
     if explained["failover_ns"]:
-        lines += _row("failover time", _failover_time(explained))
+        lines += _format_row("failover time", _failover_time(explained))
     if explained["clocks"]:
-        lines += _row("clocks", f"{explained['clocks']}")
+        lines += _format_row("clocks", f"{explained['clocks']}")
     if explained.get("trust"):
-        lines += _row("trust", explained["trust"])
-    lines += _row("ACLs", ACL_BEHAVIOUR[explained["cap"]])
+        lines += _format_row("trust", explained["trust"])
+    lines += _format_row("ACLs", ACL_BEHAVIOUR[explained["cap"]])
     for sentence in explained.get("ineffective_settings", ()):
-        lines += _row("warning", sentence)
+        lines += _format_row("warning", sentence)
     lines += [
         "",
-        *_row("levels", f"the default is {level}; a connection can select another with COMITY.CONSISTENCY"),
+        *_format_row(
+            "levels", f"the default is {level}; a connection can select another with COMITY.CONSISTENCY"
+        ),
     ]
     for each in LEVELS:
         if each in explained["at"]:
-            lines += _row("  " + each, _level(explained["at"][each]))
+            lines += _format_row("  " + each, _level_text(explained["at"][each]))
         else:
-            lines += _row(
+            lines += _format_row(
                 "  " + each, f"not supported: {explained['refusals'].get(each, 'the mode lacks this level')}"
             )
-    lines += ["", "commands", *_commands(explained)]
+    lines += ["", "commands", *_command_lines(explained)]
     return "\n".join(lines) + "\n"
 
 
@@ -215,26 +219,26 @@ def _summary(explained: Mapping[str, Any], here: Mapping[str, Any]) -> list[str]
     """Format the main guarantees, one line each."""
     foreign = explained["replication"] == ENGINE
     stale = here["stale"] and explained["replicas"] > 1
-    lines = _row("reads", "may be stale" if stale else "always see the latest acknowledged write")
+    lines = _format_row("reads", "may be stale" if stale else "always see the latest acknowledged write")
     if foreign:
-        lines += _row("durability", "depends on the external backend")
-        lines += _row("availability", "any node that can reach the backend serves requests")
+        lines += _format_row("durability", "depends on the external backend")
+        lines += _format_row("availability", "any node that can reach the backend serves requests")
     else:
         faults = counted(explained["crash_faults"], "crashed replica")
         if explained["byzantine_faults"]:
             faults += f" or {counted(explained['byzantine_faults'], 'Byzantine replica')}"
-        lines += _row(
+        lines += _format_row(
             "durability",
             "acknowledged writes can be lost or overwritten"
             if explained["loss"]["possible"]
             else "acknowledged writes survive crashes and partitions",
         )
-        lines += _row("availability", f"tolerates {faults}")
+        lines += _format_row("availability", f"tolerates {faults}")
         if explained["replicas"] > 1:
-            lines += _row("partition", f"minority side: {_availability_text(here['minority'])}")
-    lines += _row("commands", _command_counts(explained["commands"]))
+            lines += _format_row("partition", f"minority side: {_availability_text(here['minority'])}")
+    lines += _format_row("commands", _command_counts(explained["commands"]))
     if warnings := explained.get("ineffective_settings"):
-        lines += _row("warnings", f"{len(warnings)} about settings that have no effect; see below")
+        lines += _format_row("warnings", f"{len(warnings)} about settings that have no effect; see below")
     return lines
 
 
@@ -252,14 +256,16 @@ def _backend_rows(found: Mapping[str, Any]) -> list[str]:
     settings = ", ".join(f"{name} = {value or 'none'}" for name, value in found["settings"].items())
     caches = "receive invalidations" if can["watch"] else "cache nothing: the backend cannot report changes"
     return [
-        *_row("backend", f"{found['version']}: {settings}"),
-        *_row("  limits", f"{can['key_bytes']:,} bytes per key, {can['value_bytes']:,} bytes per value"),
-        *_row("  caches", f"clients with CLIENT TRACKING {caches}"),
-        *(line for remark in found["remarks"] for line in _row("  note", remark)),
+        *_format_row("backend", f"{found['version']}: {settings}"),
+        *_format_row(
+            "  limits", f"{can['key_bytes']:,} bytes per key, {can['value_bytes']:,} bytes per value"
+        ),
+        *_format_row("  caches", f"clients with CLIENT TRACKING {caches}"),
+        *(line for remark in found["remarks"] for line in _format_row("  note", remark)),
     ]
 
 
-def _row(label: str, text: str) -> list[str]:
+def _format_row(label: str, text: str) -> list[str]:
     if not text:
         return [label]
     return textwrap.wrap(
@@ -296,7 +302,7 @@ def _pacelc_text(explained: Mapping[str, Any], here: Mapping[str, Any]) -> str:
     return f"{text}. However, {' and '.join(weaker)}" if weaker else text
 
 
-def _quorums(explained: Mapping[str, Any], here: Mapping[str, Any]) -> str:
+def _quorums_text(explained: Mapping[str, Any], here: Mapping[str, Any]) -> str:
     held = explained["holders"]
     of = counted(held, "replica")
     text = f"a read waits for {here['read_quorum']}, a write for {here['write_quorum']} of {of}"
@@ -319,7 +325,7 @@ def format_range(round_trips: RoundTrips | list[float]) -> str:
     return f"{low:g}" if low == high else f"{low:g} to {high:g}"
 
 
-def _faults(explained: Mapping[str, Any]) -> str:
+def _fault_tolerance_text(explained: Mapping[str, Any]) -> str:
     crashes = explained["crash_faults"]
     text = (
         f"{counted(crashes, 'crashed replica')}, "
@@ -334,7 +340,7 @@ def _faults(explained: Mapping[str, Any]) -> str:
     return text
 
 
-def _loss(explained: Mapping[str, Any]) -> str:
+def _data_loss_text(explained: Mapping[str, Any]) -> str:
     loss: str = explained["loss"]["text"]
     return loss
 
@@ -353,13 +359,13 @@ def _failover_time(explained: Mapping[str, Any]) -> str:
     return text
 
 
-def _level(here: Mapping[str, Any]) -> str:
+def _level_text(here: Mapping[str, Any]) -> str:
     reads, writes = (format_range(here[f"{what}_round_trips"]) for what in ("read", "write"))
     stale = ", may be stale" if here["stale"] else ""
     return f"reads {here['reads']}, round trips {reads}{stale}; writes {here['writes']}, round trips {writes}"
 
 
-def _commands(explained: Mapping[str, Any]) -> list[str]:
+def _command_lines(explained: Mapping[str, Any]) -> list[str]:
     commands = explained["commands"]
     lines = _wrapped("supported: " + " ".join(commands["possible"]), "  ")
     for what, label in (("limited", "limited"), ("refused", "not supported")):

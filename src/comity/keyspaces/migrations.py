@@ -47,7 +47,7 @@ COPYING = "copying"
 FROZEN = "sealed"
 CLEARING = "clearing"
 
-MAX_CONCURRENT = 8
+MAX_CONCURRENT_MIGRATIONS = 8
 METADATA_SHARDS = Shards(WHOLE, (b"",), (0,))
 """The shard map of `default` while the metadata group stores all of its keys."""
 
@@ -99,7 +99,7 @@ def abort(catalogue: Catalogue, name: str, error: str) -> Catalogue:
     )
 
 
-def sources_of(catalogue: Catalogue, name: str) -> Shards:
+def source_shards_of(catalogue: Catalogue, name: str) -> Shards:
     """Return the shard map that now stores a keyspace's keys; that of `default` if it does not exist yet."""
     placed = catalogue.shard_maps()
     return placed.get(name) or placed.get(DEFAULT) or METADATA_SHARDS
@@ -133,7 +133,7 @@ def may_begin(catalogue: Catalogue, name: str) -> bool:
     on concurrent migrations has not been reached.
     """
     moves = catalogue.migrations
-    if name not in catalogue.desired or name in moves or len(moves) >= MAX_CONCURRENT:
+    if name not in catalogue.desired or name in moves or len(moves) >= MAX_CONCURRENT_MIGRATIONS:
         return False
     # Migrating keys out of `default` and replacing the groups of `default` exclude each other.
     own = name in catalogue.shard_maps()
@@ -166,18 +166,18 @@ def begin(
     them, according to its desired state. Raises `KeyspaceError`.
     """
     wanted = catalogue.desired[name]
-    before, part = sources_of(catalogue, name), wanted.part
+    before, part = source_shards_of(catalogue, name), wanted.part
     sources = before.groups if part is None else part.groups
     after = None
     targets: tuple[int, ...] = ()
     if not wanted.drop:
         if not set(sources) <= set(before.groups):
             raise KeyspaceError(f"the shards of keyspace {name!r} have changed; try again")
-        catalogue, targets = _with_groups(catalogue, name, wanted, members)
+        catalogue, targets = _with_target_groups(catalogue, name, wanted, members)
         if part is None:
             after = initial_shards(wanted.partition, targets, wanted.starts)
         else:
-            after = before.replaced(part.groups, part.starts, targets)
+            after = before.with_shards_replaced(part.groups, part.starts, targets)
     return with_migration(
         catalogue,
         name,
@@ -197,7 +197,7 @@ def begin(
     )
 
 
-def _with_groups(
+def _with_target_groups(
     catalogue: Catalogue, name: str, wanted: DesiredState, members: Members
 ) -> tuple[Catalogue, tuple[int, ...]]:
     """Place and add a migration's target groups. Return the new catalogue and their IDs."""

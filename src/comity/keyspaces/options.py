@@ -29,7 +29,7 @@ MAX_OPTION_VALUE = 1 << 48
 AnyProtocol = Protocol | KeyedProtocol
 
 
-def is_log(protocol: AnyProtocol) -> bool:
+def is_log_replicated(protocol: AnyProtocol) -> bool:
     """Return True if the protocol orders all writes in one log, rather than replicating each key
     separately.
     """
@@ -63,7 +63,7 @@ def default_replicas(protocol: AnyProtocol) -> int:
     return 4 if is_chartered(protocol) else 3
 
 
-def can_move(protocol: AnyProtocol) -> bool:
+def can_change_replicas(protocol: AnyProtocol) -> bool:
     """Return True if the protocol can change its replica set while serving requests."""
     return protocol.members or (isinstance(protocol, Protocol) and protocol.views)
 
@@ -92,7 +92,7 @@ def is_settled(protocol: AnyProtocol, keyspace: GroupSpec) -> bool:
         keyspace.state == ACTIVE
         and not (keyspace.altered or view.joining or view.outgoing)
         and set(view.nodes) == set(keyspace.nodes)
-        and not (is_log(protocol) and has_managed_membership(protocol))
+        and not (is_log_replicated(protocol) and has_managed_membership(protocol))
     )
 
 

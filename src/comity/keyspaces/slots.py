@@ -29,7 +29,7 @@ def primary_shard_map(catalogue: Catalogue) -> Shards | None:
     placed = catalogue.shard_maps()
     for name in sorted(placed, key=lambda name: (name != DEFAULT, name)):
         shards = placed[name]
-        if shards.partition == HASH and len(shards.groups) > 1 and catalogue.has(name):
+        if shards.partition == HASH and len(shards.groups) > 1 and catalogue.has_keyspace(name):
             return shards
     return None
 

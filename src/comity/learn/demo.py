@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.text import Text
 
 from comity.chaos import exit_codes
-from comity.chaos.accounting import acknowledged_ns, longest_outage_ns
+from comity.chaos.accounting import longest_outage_ns, write_ack_times_ns
 from comity.chaos.cluster import Cluster, Node, NotConverged, connect
 from comity.chaos.scenario import Workload
 from comity.chaos.verdict import Evidence, RunVerdict, check_run
@@ -55,9 +55,9 @@ class Demo:
         self.cluster = cluster
         self.console = console
         self.history_file = history
-        self.plant = plant
+        self.plant_violation = plant
         self.began_ns = time.monotonic_ns()
-        self.marks: list[tuple[int, str]] = []
+        self.chart_marks: list[tuple[int, str]] = []
         self.timeouts: list[str] = []
 
     def run(self) -> RunVerdict:
@@ -81,11 +81,11 @@ class Demo:
             trial.finish()
             self._narrate("clients stopped; reading every key and checking the history")
             worked = trial.history()
-            if self.plant:
-                self._sabotage(worked)
+            if self.plant_violation:
+                self._delete_acknowledged_key(worked)
             judgement = self._check(trial)
         self._chart(worked, clients_began_ns)
-        self._conclude(trial, judgement)
+        self._print_verdict(trial, judgement)
         return judgement
 
     def _narrate(self, text: str, style: str = "") -> None:
@@ -100,7 +100,7 @@ class Demo:
 
     def _mark(self, sign: str) -> int:
         now_ns = time.monotonic_ns()
-        self.marks.append((now_ns, sign))
+        self.chart_marks.append((now_ns, sign))
         return now_ns
 
     # -- faults
@@ -146,7 +146,7 @@ class Demo:
         else:
             self._narrate(f"{node.name} {how} and caught up")
 
-    def _sabotage(self, history: History) -> None:
+    def _delete_acknowledged_key(self, history: History) -> None:
         """Plant a violation: delete an acknowledged key without recording that in the history."""
         written = [
             operation.key
@@ -174,13 +174,15 @@ class Demo:
         crashes = [
             f"{node.name} exited unexpectedly\n{node.tail()}" for node in self.cluster.nodes if node.crashed()
         ]
-        evidence = Evidence(trial.history(), trial.final, digests, trial.unexpected(), crashes, self.timeouts)
+        evidence = Evidence(
+            trial.history(), trial.final_values, digests, trial.unexpected_errors(), crashes, self.timeouts
+        )
         return check_run(evidence)
 
     def _chart(self, history: History, since_ns: int) -> None:
         """Print a bar chart of acknowledged writes over time, with a letter under each fault and recovery."""
         width_ns = 1_000_000_000 // BUCKETS_PER_SECOND
-        times = [at_ns for at_ns in acknowledged_ns(history) if at_ns >= since_ns]
+        times = [at_ns for at_ns in write_ack_times_ns(history) if at_ns >= since_ns]
         if not times:
             return
         counts = [0] * ((times[-1] - since_ns) // width_ns + 1)
@@ -189,7 +191,7 @@ class Demo:
         most = max(counts)
         bars = "".join(BARS[-(-count * (len(BARS) - 1) // most)] for count in counts)
         signs = [" "] * len(counts)
-        for at_ns, sign in self.marks:
+        for at_ns, sign in self.chart_marks:
             place = (at_ns - since_ns) // width_ns
             if 0 <= place < len(signs):
                 signs[place] = sign
@@ -199,7 +201,7 @@ class Demo:
         self.console.print(f"  {bars}", style="cyan")
         self.console.print(f"  {''.join(signs).rstrip()}\n", style=FAULT_STYLE)
 
-    def _conclude(self, trial: Workload, judgement: RunVerdict) -> None:
+    def _print_verdict(self, trial: Workload, judgement: RunVerdict) -> None:
         account, report = judgement.account, judgement.report
         yes, no = "[green]✓[/green]", "[red]✗[/red]"
         say = self.console.print

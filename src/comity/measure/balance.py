@@ -14,9 +14,9 @@ from comity.measure.keyspaces import MILLISECOND_NS, KeyspaceMode, MeasuredClust
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.topologies import Topology
 from comity.simulator.sim_profiles import NAME
-from comity.simulator.workloads.clients import encode
+from comity.simulator.workloads.clients import encode_command
 
-SLOW = 1 / 3
+SLOW_NODE_SPEED = 1 / 3
 """Relative CPU speed of the last node. The others have speed 1."""
 SHARDS = 16
 REPLICAS = 3
@@ -62,17 +62,17 @@ class _LoadedCluster(MeasuredCluster):
             topology,
             2_500,
             zones=topology.nodes,
-            speeds=(*[1.0] * (nodes - 1), SLOW),
+            speeds=(*[1.0] * (nodes - 1), SLOW_NODE_SPEED),
             replicas=min(REPLICAS, nodes),
         )
         super().__init__(kind, topology, seed, settings)
-        self.written = 0
+        self.write_count = 0
         self.connections: dict[int, list[ProbeConnection]] = {node: [] for node in self.processes}
 
     def execute(self, *args: str | int) -> None:
         """Run a command on node 1 and wait for it. Raises `ViolationFound` if it fails or times out."""
         sample = Sample(kind=WRITE, node=1, key="", sent_ns=self.world.now_ns)
-        ProbeConnection(self, 1, "").send(sample, encode(*args), _ignore)
+        ProbeConnection(self, 1, "").send(sample, encode_command(*args), _ignore)
         for _ in range(600):
             if sample.ended_ns >= 0:
                 break
@@ -84,14 +84,14 @@ class _LoadedCluster(MeasuredCluster):
     def write(self, node: int) -> None:
         """Write the next key through `node`, and schedule the following write."""
         self.world.after(PERIOD_MS * MILLISECOND_NS, self.write, node)
-        line = next((line for line in self.connections[node] if line.free), None)
+        line = next((line for line in self.connections[node] if line.is_idle), None)
         if line is None:
             line = ProbeConnection(self, node, "")
             self.connections[node].append(line)
-        self.written += 1
-        key = f"{NAME}:{self.written % KEYS}"
+        self.write_count += 1
+        key = f"{NAME}:{self.write_count % KEYS}"
         sample = Sample(kind=WRITE, node=node, key=key, sent_ns=self.world.now_ns)
-        line.send(sample, encode("SET", key, self.written), _ignore)
+        line.send(sample, encode_command("SET", key, self.write_count), _ignore)
 
     def measure_load(self) -> dict[int, tuple[float, float]]:
         """Run for `SAMPLE_MS`, and return each node's (share of the total work, CPU utilization)."""
@@ -109,9 +109,9 @@ class _LoadedCluster(MeasuredCluster):
 def balance(kind: KeyspaceMode, topology: Topology, seed: int) -> BalanceResult:
     """Measure the load before and after rebalancing for one seed. Raises `ViolationFound`."""
     cluster = _LoadedCluster(kind, topology, seed)
-    cluster.settle()
+    cluster.boot_and_discover_zones()
     cluster.execute("CONFIG", "SET", "comity-balance", "no")
-    cluster.begin()
+    cluster.boot_and_create_keyspace()
     cluster.execute("KEYSPACE", "ALTER", NAME, "SHARDS", SHARDS)
     for node in cluster.processes:
         cluster.world.after(PERIOD_MS * MILLISECOND_NS * node // len(cluster.processes), cluster.write, node)

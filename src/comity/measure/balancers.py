@@ -23,7 +23,7 @@ LOAD_FACTOR = 0.4
 """Offered load as a fraction of the nodes' full capacity."""
 SERVICE_NS = 1 * MS
 """Mean service time of a request at speed 1."""
-SLOW = 1 / 3
+SLOW_NODE_SPEED = 1 / 3
 DURATION_NS = 30_000 * MS
 WARMUP_NS = 2_000 * MS
 EWMA_WEIGHT = 0.1
@@ -37,8 +37,12 @@ Speeds = Callable[[int], tuple[float, ...]]
 
 SCENARIOS: dict[str, Speeds] = {
     "equal": lambda _: (1, 1, 1),
-    "one slow": lambda _: (1, 1, SLOW),
-    "slowing down": lambda now_ns: (1, 1, max(SLOW, 1 - (1 - SLOW) * 2 * now_ns / DURATION_NS)),
+    "one slow": lambda _: (1, 1, SLOW_NODE_SPEED),
+    "slowing down": lambda now_ns: (
+        1,
+        1,
+        max(SLOW_NODE_SPEED, 1 - (1 - SLOW_NODE_SPEED) * 2 * now_ns / DURATION_NS),
+    ),
     "one dies": lambda now_ns: (1, 1, 1 if now_ns < DURATION_NS // 2 else 0),
 }
 
@@ -62,8 +66,8 @@ class _Node:
 
     def __init__(self, world: EventLoop, number: int, speeds: Speeds) -> None:
         self.world, self.number, self.speeds = world, number, speeds
-        self.answered = 0
-        self.takes = 0.0
+        self.answered_count = 0
+        self.average_latency_ns = 0.0
         self._busy_until_ns = 0
 
     @property
@@ -74,13 +78,13 @@ class _Node:
         """Queue a request, and call `answer` with the node's average latency when it has been served."""
         began_ns = max(self.world.now_ns, self._busy_until_ns)
         self._busy_until_ns = began_ns + int(cost * SERVICE_NS / self.speed)
-        self.world.at(self._busy_until_ns, self._done, self.world.now_ns, answer)
+        self.world.at(self._busy_until_ns, self._on_served, self.world.now_ns, answer)
 
-    def _done(self, since_ns: int, answer: Callable[[float], None]) -> None:
+    def _on_served(self, since_ns: int, answer: Callable[[float], None]) -> None:
         now_ns = self.world.now_ns
-        self.takes = ewma(self.takes, now_ns - since_ns)
-        self.answered += now_ns > WARMUP_NS
-        answer(self.takes)
+        self.average_latency_ns = ewma(self.average_latency_ns, now_ns - since_ns)
+        self.answered_count += now_ns > WARMUP_NS
+        answer(self.average_latency_ns)
 
 
 def ewma(average: float, last: float) -> float:
@@ -102,12 +106,12 @@ class _NodeView:
 class _Client:
     def __init__(self, world: EventLoop, nodes: list[_Node], balancer: Balancer, took: list[int]) -> None:
         self.world, self.balancer, self.latencies_ns = world, balancer, took
-        self.seen = [_NodeView(node) for node in nodes]
+        self.node_views = [_NodeView(node) for node in nodes]
 
     def send(self, key: bytes, cost: float, since_ns: int) -> None:
         """Send a request to the node that the balancer chooses, retrying on another if it is dead."""
         now_ns = self.world.now_ns
-        there = [each for each in self.seen if each.avoid_until_ns <= now_ns]
+        there = [each for each in self.node_views if each.avoid_until_ns <= now_ns]
         chosen = self.balancer.choose(there, key)
         if not chosen.node.speed:
             chosen.avoid_until_ns = now_ns + BACKOFF_NS
@@ -127,7 +131,7 @@ class _Client:
         chosen.node.enqueue(cost, answered)
 
 
-def serve(balancer: str, scene: str, seed: int = 0) -> BalancerResult:
+def simulate_balancer(balancer: str, scene: str, seed: int = 0) -> BalancerResult:
     """Simulate one balancer in one scenario, deterministically."""
     world = EventLoop()
     nodes = [_Node(world, number, SCENARIOS[scene]) for number in range(NODES)]
@@ -148,18 +152,18 @@ def serve(balancer: str, scene: str, seed: int = 0) -> BalancerResult:
     come()
     world.run_until(DURATION_NS)
     took.sort()
-    answered = sum(node.answered for node in nodes)
+    answered = sum(node.answered_count for node in nodes)
     return BalancerResult(
         balancer=balancer,
         scene=scene,
         per_second=len(took) / (DURATION_NS - WARMUP_NS) * 1e9,
         median_ms=took[len(took) // 2] / MS,
         p99_ms=took[99 * len(took) // 100] / MS,
-        shares=tuple(node.answered / answered for node in nodes),
+        shares=tuple(node.answered_count / answered for node in nodes),
     )
 
 
-def compare(
+def compare_balancers(
     on_progress: Callable[[], None], jobs: int, backend: str = "loky"
 ) -> tuple[list[BalancerResult], dict[str, float]]:
     """Run every balancer in every scenario, calling `on_progress` after each run.
@@ -175,7 +179,7 @@ def compare(
 
 
 def _serve(run: tuple[str, str]) -> BalancerResult:
-    return serve(*run)
+    return simulate_balancer(*run)
 
 
 def remapped_share(balancer: str, seed: int = 0) -> float:

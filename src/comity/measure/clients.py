@@ -14,7 +14,7 @@ import hiredis
 import msgspec
 
 from comity.simulator.runtime.cluster import Cluster
-from comity.simulator.workloads.clients import encode
+from comity.simulator.workloads.clients import encode_command
 from comity.simulator.workloads.connection import RespConnection
 
 OK = "ok"
@@ -59,10 +59,10 @@ class ProbeConnection(RespConnection):
         self.level = level
         self.sample: Sample | None = None
         self._replies_to_skip = 0
-        self._done: Callable[[Sample], None] = _ignore
+        self._on_done: Callable[[Sample], None] = _ignore
 
     @property
-    def free(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no request is in flight."""
         return self.sample is None
 
@@ -75,13 +75,13 @@ class ProbeConnection(RespConnection):
             done(sample)
             return
         self.sample = sample
-        self._done = done
+        self._on_done = done
         greeting = b""
         if not self.connection or self.generation != self.cluster.processes[self.node].generation:
             self.open(f"probe{self.node}")
             self._replies_to_skip = 0
             if self.level:
-                greeting = encode("COMITY.CONSISTENCY", self.level)
+                greeting = encode_command("COMITY.CONSISTENCY", self.level)
                 self._replies_to_skip = 1
         self.write(greeting + command)
 
@@ -107,7 +107,7 @@ class ProbeConnection(RespConnection):
             sample.outcome = OK
             if sample.kind == READ:
                 sample.version = int(reply or 0)
-        self._done(sample)
+        self._on_done(sample)
 
     def disconnected(self) -> None:
         """Complete the request in flight, if any, with an unknown outcome."""
@@ -117,18 +117,18 @@ class ProbeConnection(RespConnection):
             sample.ended_ns = self.cluster.world.now_ns
             sample.outcome = UNKNOWN
             sample.answer = "connection lost"
-            self._done(sample)
+            self._on_done(sample)
 
 
 class Key:
     """A single-writer key and the history of its acknowledged versions."""
 
-    __slots__ = ("acknowledged", "name", "version", "writing")
+    __slots__ = ("acknowledged", "name", "version", "write_in_flight")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.version = 0
-        self.writing = False
+        self.write_in_flight = False
         self.acknowledged: list[tuple[int, int]] = []
         """(acknowledgement time, version) pairs, increasing in both."""
 
@@ -179,7 +179,7 @@ class Probes:
         elif kind == WRITE and self.writing:
             self.write(node)
 
-    def _next(self, kind: str, node: int, count: int) -> int:
+    def _next_round_robin_index(self, kind: str, node: int, count: int) -> int:
         turn = self._round_robin_counts.get((kind, node), 0)
         self._round_robin_counts[kind, node] = turn + 1
         return turn % count
@@ -187,9 +187,9 @@ class Probes:
     def read(self, node: int) -> Sample:
         """Read the next key through `node`, cycling over the keys of all writers."""
         keys = [key for keys in self.keys.values() for key in keys]
-        key = keys[self._next(READ, node, len(keys))]
+        key = keys[self._next_round_robin_index(READ, node, len(keys))]
         sample = Sample(kind=READ, node=node, key=key.name, sent_ns=self.world.now_ns)
-        self._send(sample, encode("GET", key.name), _ignore)
+        self._send(sample, encode_command("GET", key.name), _ignore)
         return sample
 
     def write(self, node: int) -> Sample:
@@ -199,27 +199,27 @@ class Probes:
         flight, and on every second call if `writes_one_time_keys`.
         """
         keys = self.keys[node]
-        turn = self._next(WRITE, node, 2 * len(keys))
-        free = [key for key in keys[turn // 2 % len(keys) :] + keys if not key.writing]
+        turn = self._next_round_robin_index(WRITE, node, 2 * len(keys))
+        free = [key for key in keys[turn // 2 % len(keys) :] + keys if not key.write_in_flight]
         if not free or (self.writes_one_time_keys and turn % 2):
             return self._write_one_time_key(node)
         key = free[0]
         key.version += 1
-        key.writing = True
+        key.write_in_flight = True
         sample = Sample(kind=WRITE, node=node, key=key.name, sent_ns=self.world.now_ns, version=key.version)
-        self._send(sample, encode("SET", key.name, key.version), self._on_write_finished)
+        self._send(sample, encode_command("SET", key.name, key.version), self._on_write_finished)
         return sample
 
     def _write_one_time_key(self, node: int) -> Sample:
         name = f"{self.prefix}m{len(self.one_time_writes)}"
         sample = Sample(kind=WRITE, node=node, key=name, sent_ns=self.world.now_ns, version=1)
         self.one_time_writes[name] = sample
-        self._send(sample, encode("SET", name, 1), _ignore)
+        self._send(sample, encode_command("SET", name, 1), _ignore)
         return sample
 
     def _on_write_finished(self, sample: Sample) -> None:
         key = self.keys_by_name[sample.key]
-        key.writing = False
+        key.write_in_flight = False
         if sample.outcome == OK:
             key.acknowledged.append((sample.ended_ns, sample.version))
         elif sample.outcome != REFUSED:
@@ -230,22 +230,22 @@ class Probes:
     def _send(self, sample: Sample, command: bytes, done: Callable[[Sample], None]) -> None:
         self.samples.append(sample)
         lines = self._connections[sample.node]
-        line = next((line for line in lines if line.free), None)
+        line = next((line for line in lines if line.is_idle), None)
         if line is None:
             line = ProbeConnection(self.cluster, sample.node, self.level)
             lines.append(line)
         line.send(sample, command, done)
 
     @property
-    def waiting(self) -> int:
+    def in_flight_count(self) -> int:
         """Number of requests in flight."""
-        return sum(not line.free for lines in self._connections.values() for line in lines)
+        return sum(not line.is_idle for lines in self._connections.values() for line in lines)
 
     def read_once(self, node: int, key: str) -> Sample:
         """Send one read of `key` that is not included in `samples`."""
         sample = Sample(kind=READ, node=node, key=key, sent_ns=self.world.now_ns)
         line = ProbeConnection(self.cluster, node, self.level)
-        line.send(sample, encode("GET", key), _ignore)
+        line.send(sample, encode_command("GET", key), _ignore)
         return sample
 
 

@@ -16,7 +16,7 @@ from comity.measure.keyspaces import MILLISECOND_NS, KeyspaceMode, MeasuredClust
 from comity.replica import SeededRng
 from comity.simulator.runtime.topologies import Topology
 from comity.simulator.sim_profiles import NAME
-from comity.simulator.workloads.clients import encode
+from comity.simulator.workloads.clients import encode_command
 
 PROCESS = "process"
 """Failure mode in which the process is killed, and its kernel resets the connections."""
@@ -75,7 +75,7 @@ class _Writer:
         self.count += 1
         key = f"{NAME}:all" if self.count % 2 else f"{NAME}:own{self.node}"
         sample = Sample(kind=WRITE, node=self.node, key=key, sent_ns=self.cluster.world.now_ns)
-        self.connection.send(sample, encode("SET", key, self.count), self._on_write_finished)
+        self.connection.send(sample, encode_command("SET", key, self.count), self._on_write_finished)
 
     def _on_write_finished(self, sample: Sample) -> None:
         if sample.outcome == OK:
@@ -97,7 +97,7 @@ def run_failover_trial(
 ) -> FailoverTrial:
     """Kill node `victim` in the failure mode `way`, and measure the write outage on the other nodes."""
     cluster = MeasuredCluster(kind, topology, seed, settings_for(topology, deadline_ms))
-    cluster.begin()
+    cluster.boot_and_create_keyspace()
     writers = [_Writer(cluster, node) for node in cluster.processes if node != victim]
     for writer in writers:
         writer.write()

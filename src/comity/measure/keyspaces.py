@@ -65,7 +65,7 @@ class KeyspaceMode(msgspec.Struct, frozen=True, kw_only=True):
         return self.level or (promise.levels[0] if promise is not None else "linearizable")
 
 
-KINDS = {
+KEYSPACE_MODES = {
     name: KeyspaceMode(name=name, replication=trial.replication, options=trial.options, level=trial.level)
     for name, trial in TRIALS.items()
 }
@@ -98,7 +98,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """The number of replicas, one on every node."""
         return len(self.topology.nodes)
 
-    def cut(self, seed: int) -> tuple[int, ...]:
+    def minority_for_seed(self, seed: int) -> tuple[int, ...]:
         """Return the nodes to partition off. Successive seeds cycle through the topology's minorities."""
         candidates = self.topology.minorities()
         return candidates[seed % len(candidates)]
@@ -169,7 +169,7 @@ class MeasuredCluster(Cluster):
             loses=True,
         )
 
-    def settle(self, milliseconds: int = 3_000) -> None:
+    def boot_and_discover_zones(self, milliseconds: int = 3_000) -> None:
         """Boot the nodes, and let them learn each other's zones before any keyspace is created."""
         for process in self.processes.values():
             process.boot()
@@ -178,9 +178,9 @@ class MeasuredCluster(Cluster):
     def catalogue(self) -> Catalogue:
         """Return the newest catalogue that any running node has."""
         hosts = [process.host for process in self.processes.values() if process.host is not None]
-        return max((host.control.catalogue for host in hosts), key=lambda found: found.version)
+        return max((host.metadata_group.catalogue for host in hosts), key=lambda found: found.version)
 
-    def begin(self) -> None:
+    def boot_and_create_keyspace(self) -> None:
         """Boot the nodes, create the keyspace and let it settle. Raises `ViolationFound` if the creation
         fails.
         """
@@ -213,7 +213,7 @@ def run(plan: Plan, seed: int) -> Run:
     """Measure one seed. Raises `ViolationFound` if an invariant is violated."""
     settings = settings_for(plan.topology, plan.deadline_ms)
     cluster = MeasuredCluster(plan.kind, plan.topology, seed, settings)
-    cluster.begin()
+    cluster.boot_and_create_keyspace()
     probes = Probes(cluster, prefix=f"{NAME}:", level="", keys=plan.keys)
     probes.writes_one_time_keys = False
     probes.start(plan.period_ms * MILLISECOND_NS)
@@ -222,7 +222,7 @@ def run(plan: Plan, seed: int) -> Run:
     cluster.pass_time(plan.steady_ms - 1_000)
     probes.writes_one_time_keys = True
     cluster.pass_time(1_000)
-    side = plan.cut(seed)
+    side = plan.minority_for_seed(seed)
     heal = cluster.network.partition(side)
     starts[PARTITION] = cluster.world.now_ns
     cluster.pass_time(plan.partition_ms)
@@ -334,7 +334,7 @@ def _matches_final(read: Sample, final: dict[str, set[int]]) -> bool:
 def _count_lost(cluster: MeasuredCluster, probes: Probes, plan: Plan) -> tuple[int, int]:
     """Return the number of acknowledged writes that no node returns, and of keys that no node can read."""
     probes.reading = False
-    _wait(cluster, plan, lambda: not probes.waiting)
+    _wait(cluster, plan, lambda: not probes.in_flight_count)
     wanted = [name for name, sample in probes.one_time_writes.items() if sample.outcome == OK]
     wanted += [key.name for key in probes.keys_by_name.values() if key.acknowledged]
     shown: dict[str, int] = {}
@@ -374,7 +374,7 @@ def count_round_trips(kind: KeyspaceMode, replicas: int) -> RoundTripCounts:
         drift_ppm=0,
     )
     cluster = MeasuredCluster(kind, topology, 1, settings)
-    cluster.begin()
+    cluster.boot_and_create_keyspace()
     cluster.pass_time(1_000)
     probes = Probes(cluster, prefix=f"{NAME}:", level="", keys=1)
     probes.writes_one_time_keys = False

@@ -60,8 +60,8 @@ def measure_locality(kind: KeyspaceMode, topology: Topology, seeds: Sequence[int
 def _cluster(kind: KeyspaceMode, topology: Topology, seed: int) -> MeasuredCluster:
     settings = settings_for(topology, 2_500, zones=topology.nodes, replicas=len(topology.regions))
     cluster = MeasuredCluster(kind, topology, seed, settings)
-    cluster.settle()
-    cluster.begin()
+    cluster.boot_and_discover_zones()
+    cluster.boot_and_create_keyspace()
     return cluster
 
 

@@ -110,7 +110,7 @@ def summarise(plan: Plan, ruler: RoundTripCounts, runs: Sequence[Run]) -> Measur
     topology = plan.topology
     ordered = sorted(runs, key=lambda run: run.seed)
     everything = [each for run in ordered for each in run.observations]
-    unit_us = {node: topology.to_majority_us(node) for node in range(1, plan.replicas + 1)}
+    unit_us = {node: topology.majority_round_trip_us(node) for node in range(1, plan.replicas + 1)}
 
     def pair(chosen: Callable[[Observation], bool]) -> ReadWriteStats:
         found = [each for each in everything if chosen(each)]
@@ -143,7 +143,7 @@ def summarise(plan: Plan, ruler: RoundTripCounts, runs: Sequence[Run]) -> Measur
             whole=pair(cut),
             settled=pair(lambda each: cut(each) and each.since_us >= settled_us),
             runs=tuple(
-                _share(
+                _outcome_share(
                     [
                         each
                         for each in run.observations
@@ -153,7 +153,7 @@ def summarise(plan: Plan, ruler: RoundTripCounts, runs: Sequence[Run]) -> Measur
                 )
                 for run in ordered
             ),
-            first_answer_ms=_first_answer(ordered, cut),
+            first_answer_ms=_first_success_ms(ordered, cut),
             first_refusal_ms=min((each.since_us + each.took_us for each in refusals), default=-1000) / 1000,
             slowest_refusal_ms=max((each.took_us for each in refusals), default=-1000) / 1000,
         )
@@ -167,7 +167,7 @@ def summarise(plan: Plan, ruler: RoundTripCounts, runs: Sequence[Run]) -> Measur
         replicas=plan.replicas,
         seeds=len(ordered),
         deadline_ms=plan.deadline_ms,
-        longest_round_trip_ms=topology.longest_us() / 1000,
+        longest_round_trip_ms=topology.longest_round_trip_us() / 1000,
         ruler=ruler,
         steady=pair(lambda each: each.phase == STEADY),
         regions=regions,
@@ -181,14 +181,14 @@ def summarise(plan: Plan, ruler: RoundTripCounts, runs: Sequence[Run]) -> Measur
     )
 
 
-def _share(observations: Sequence[Observation], *outcomes: str) -> float:
+def _outcome_share(observations: Sequence[Observation], *outcomes: str) -> float:
     return sum(each.outcome in outcomes for each in observations) / len(observations) if observations else 0.0
 
 
 def _request_stats(observations: Sequence[Observation], unit_us: dict[int, int]) -> RequestStats:
     good = sorted((each for each in observations if each.outcome == OK), key=lambda each: each.took_us)
-    silent = _share(observations, SILENT)
-    available = _share(observations, OK)
+    silent = _outcome_share(observations, SILENT)
+    available = _outcome_share(observations, OK)
     stale = [each for each in good if each.behind]
     units = sorted(each.took_us / unit_us[each.node] for each in good if unit_us[each.node])
     return RequestStats(
@@ -210,7 +210,7 @@ def _percentile_ms(ordered: Sequence[Observation], percent: int) -> float:
     return ordered[-(-len(ordered) * percent // 100) - 1].took_us / 1000 if ordered else -1.0
 
 
-def _first_answer(runs: Iterable[Run], cut: Callable[[Observation], bool]) -> float:
+def _first_success_ms(runs: Iterable[Run], cut: Callable[[Observation], bool]) -> float:
     worst = 0
     for run in runs:
         first: dict[tuple[int, str], int] = {}

@@ -60,7 +60,7 @@ from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.local import Replica
-from comity.node.groups.peer_input import PeerHandler, PeerInput, decoding, ignore
+from comity.node.groups.peer_input import PeerHandler, PeerInput, decoding_handler, ignore
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.groups.scheduler import GroupScheduler
@@ -141,13 +141,13 @@ class Components:
         self.disk = DiskHealth(context, self.wal, router.transfer_leaderships)
         self.jobs = StorageJobs(context, self.disk, self.wal, engine, router.replicas, upcalls.on_flush_begin)
         self.reclaimer = SpaceReclaimer(self.jobs)
-        self.control = MetadataGroup(context, router, config.users, upcalls.refresh_catalogue)
-        join_tokens = JoinTokens(self.control)
+        self.metadata_group = MetadataGroup(context, router, config.users, upcalls.refresh_catalogue)
+        join_tokens = JoinTokens(self.metadata_group)
         self.peers = Peers(
             context, config, router, self.jobs, self.scheduler, join_tokens.rejection_reason, upcalls
         )
         self.clock = ClusterClock(context, self.peers)
-        self.slots = SlotMap(context, config, self.control, self.peers)
+        self.slots = SlotMap(context, config, self.metadata_group, self.peers)
 
     def _build_clients(self, upcalls: _Upcalls) -> None:
         context, config, router = self.context, self.config, self.router
@@ -156,7 +156,7 @@ class Components:
         self.clients = clients = ClientManager(
             context, self.audit, command_index, router.key_size, upcalls.on_tracked_reply
         )
-        self.drain = ClientDrain(context, clients)
+        self.client_drain = ClientDrain(context, clients)
         acl_log = AclLog(context, upcalls.describe_client)
         self.access = AccessControl(context, clients, router, config.users, self.slots.denial, acl_log)
         self.admission = Admission(context, clients, self.disk, self.access, command_index)
@@ -185,12 +185,12 @@ class Components:
         """The local replica of the metadata group, which is also the initial home of the `default`
         keyspace.
         """
-        self.chartered = [self.factory.create_chartered(charter) for charter in config.charters]
+        self.byzantine_replicas = [self.factory.create_chartered(charter) for charter in config.charters]
 
     def _build_executors(self, upcalls: _Upcalls) -> None:
-        common, control = self._common_arguments, self.control
+        common, control = self._common_arguments, self.metadata_group
         self.scatter_gather = ScatterGather(*common, upcalls.dispatch)
-        self.blocked = BlockedClients(*common)
+        self.blocked_clients = BlockedClients(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
         self.coordinator = TxnCoordinator(*common, control.was_dropped)
         read_only = ReadOnlyTxns(*common, self.coordinator)
@@ -210,8 +210,8 @@ class Components:
         self.pubsub = PubSub(*common, self.peers, upcalls.run_local)
 
     def _build_control_and_status(self, seed: int, hooks: DriverHooks) -> None:
-        context, config, control, peers = self.context, self.config, self.control, self.peers
-        self.keyspaces = CatalogueReconciler(
+        context, config, control, peers = self.context, self.config, self.metadata_group, self.peers
+        self.reconciler = CatalogueReconciler(
             context,
             config,
             self.protocols,
@@ -235,7 +235,7 @@ class Components:
             self.disk,
             self.access,
             self.audit,
-            self.keyspaces,
+            self.reconciler,
         )
         self.health, self.status = local.health, local.status
         self.backup = BackupCommands(*self._common_arguments, control, self.jobs, peers)
@@ -255,12 +255,12 @@ class Components:
 
     def _build_commands(self, upcalls: _Upcalls) -> None:
         """Build the table of the commands that the node answers itself."""
-        common, config, control, peers = self._common_arguments, self.config, self.control, self.peers
+        common, config, control, peers = self._common_arguments, self.config, self.metadata_group, self.peers
         locator = NodeLocator(self.context, self.router, peers, control)
         updates = CatalogueUpdates(*common, control)
         self.sentinel = SentinelCommands(*common, locator, self.slots, self.pubsub)
         self.authenticator = Authenticator(self.context, self.clients, self.admission, self.access, control)
-        self.client_commands = ClientCommands(*common, self.blocked)
+        self.client_commands = ClientCommands(*common, self.blocked_clients)
         users = UserCommands(*common, updates, self.authenticator)
         handlers: dict[str, Handler] = {}
         for commands in (
@@ -272,21 +272,21 @@ class Components:
             CachingCommands(*common, self.tracking),
             DiagnosticCommands(*common),
             ConfigCommands(*common, updates, users.set_default_password),
-            UpgradeCommands(*common, updates, self.keyspaces.cluster_version),
+            UpgradeCommands(*common, updates, self.reconciler.cluster_version),
             FunctionCommands(*common, updates, self.scripts),
             ClockCommands(*common, self.clock),
             SessionCommands(*common, upcalls.dispatch),
             self.pubsub,
             self.scripts,
             KeyspaceCommands(
-                *common, peers, control, updates, self.keyspaces, self.protocols, config.keyspaces
+                *common, peers, control, updates, self.reconciler, self.protocols, config.keyspaces
             ),
             InfoCommand(
                 *common,
                 config,
                 peers,
                 self.disk,
-                self.blocked,
+                self.blocked_clients,
                 self.tracking,
                 self.pubsub,
                 self.scripts,
@@ -298,7 +298,7 @@ class Components:
             ClusterCommands(*common, self.slots),
             self.sentinel,
             RouteCommands(*common, locator),
-            SignedCommands(*common, self.chartered),
+            SignedCommands(*common, self.byzantine_replicas),
         ):
             handlers.update(commands.handlers)
         self.local_commands = LocalCommands(self.clients, handlers)
@@ -312,7 +312,7 @@ class Components:
             multi=self.multi,
             subscribed=self.pubsub,
             scripts=self.scripts,
-            blocking=self.blocked,
+            blocking=self.blocked_clients,
             cross_shard=self.cross_shard,
             can_commit_across_shards=lambda: self.coordinator.is_enabled,
             scatter_gather=self.scatter_gather,
@@ -327,30 +327,36 @@ class Components:
 
         All other kinds are addressed to one group, see `PeerInput.frame`.
         """
-        keyspaces, clock = self.keyspaces, self.clock
+        keyspaces, clock = self.reconciler, self.clock
         return {
             messages.KIND_ALIVE: ignore,
-            messages.KIND_NOT_A_MEMBER: decoding(messages.NotAMember, self.peers.on_not_a_member),
-            messages.KIND_RELAY: decoding(messages.Relay, proxy_server.on_relay),
-            messages.KIND_REPORT: decoding(messages.NodeReport, keyspaces.controller.on_report),
-            messages.KIND_DIRTY_KEYS_REQUEST: decoding(
+            messages.KIND_NOT_A_MEMBER: decoding_handler(messages.NotAMember, self.peers.on_not_a_member),
+            messages.KIND_RELAY: decoding_handler(messages.Relay, proxy_server.on_relay),
+            messages.KIND_REPORT: decoding_handler(messages.NodeReport, keyspaces.controller.on_report),
+            messages.KIND_DIRTY_KEYS_REQUEST: decoding_handler(
                 messages.DirtyKeysRequest, keyspaces.dirty_key_feeds.on_request
             ),
-            messages.KIND_DIRTY_KEYS_RESPONSE: decoding(
+            messages.KIND_DIRTY_KEYS_RESPONSE: decoding_handler(
                 messages.DirtyKeysResponse, keyspaces.migration_workers.on_dirty_keys
             ),
-            messages.KIND_SCRIPT: decoding(messages.Script, self.scripts.on_script),
-            messages.KIND_PUBLICATION: decoding(messages.Publication, self.pubsub.on_publication),
-            messages.KIND_AUDIT: decoding(messages.AuditHead, self.audit.on_head),
-            messages.KIND_TIME: decoding(messages.EventTime, self.context.events.on_time),
-            messages.KIND_STATUS_REQUEST: decoding(
+            messages.KIND_SCRIPT: decoding_handler(messages.Script, self.scripts.on_script),
+            messages.KIND_PUBLICATION: decoding_handler(messages.Publication, self.pubsub.on_publication),
+            messages.KIND_AUDIT: decoding_handler(messages.AuditHead, self.audit.on_peer_chain_head),
+            messages.KIND_TIME: decoding_handler(messages.EventTime, self.context.events.on_time),
+            messages.KIND_STATUS_REQUEST: decoding_handler(
                 messages.StatusRequest, self.cluster_status.on_status_request
             ),
-            messages.KIND_STATUS: decoding(messages.NodeStatus, self.cluster_status.on_status),
-            messages.KIND_SPANS_REQUEST: decoding(messages.SpansRequest, self.trace_collector.on_request),
-            messages.KIND_SPANS_RESPONSE: decoding(messages.SpansResponse, self.trace_collector.on_response),
-            messages.KIND_SYSTEM_CLOCK_REQUEST: decoding(messages.SystemClockRequest, clock.on_request),
-            messages.KIND_SYSTEM_CLOCK_REPLY: decoding(messages.SystemClockReply, clock.on_reply),
+            messages.KIND_STATUS: decoding_handler(messages.NodeStatus, self.cluster_status.on_status),
+            messages.KIND_SPANS_REQUEST: decoding_handler(
+                messages.SpansRequest, self.trace_collector.on_request
+            ),
+            messages.KIND_SPANS_RESPONSE: decoding_handler(
+                messages.SpansResponse, self.trace_collector.on_response
+            ),
+            messages.KIND_SYSTEM_CLOCK_REQUEST: decoding_handler(
+                messages.SystemClockRequest, clock.on_request
+            ),
+            messages.KIND_SYSTEM_CLOCK_REPLY: decoding_handler(messages.SystemClockReply, clock.on_reply),
         }
 
 
@@ -368,19 +374,19 @@ class _Upcalls:
         self._node.reclaimer.on_flush_begin()
 
     def refresh_catalogue(self) -> None:
-        self._node.keyspaces.adopt()
+        self._node.reconciler.adopt_catalogue()
 
     def on_link_up(self, peer: NodeId) -> None:
         self._node.clock.on_peer_connected(peer)
 
     def on_members_changed(self) -> None:
-        self._node.keyspaces.on_members_changed()
+        self._node.reconciler.on_members_changed()
 
     def on_first_release_data(self) -> None:
-        self._node.keyspaces.cluster_version.keep_format_1()
+        self._node.reconciler.cluster_version.keep_format_1()
 
     def on_directory_recorded(self) -> None:
-        self._node.keyspaces.identities.update_pending()
+        self._node.reconciler.identities.check_unrecorded_names()
 
     def on_tracked_reply(self, connection: Connection, commands: list[list[bytes]], writes: int) -> None:
         self._node.tracking.on_reply(connection, commands, writes)

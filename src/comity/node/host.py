@@ -52,7 +52,7 @@ class Host(Components):
     ) -> None:
         if reason := config.formats.unsupported_reason(wal.format or config.formats.oldest, "the log"):
             raise StateError(reason)
-        wal.begin(config.formats.oldest)
+        wal.begin_incarnation(config.formats.oldest)
         context = NodeContext(config, wal.incarnation, wal.format, log_event or (lambda *_, **__: None))
         super().__init__(
             context, config, wal, engine, protocols, seed, limits or StoreLimits(), hooks or DriverHooks()
@@ -70,7 +70,7 @@ class Host(Components):
     @property
     def fatal(self) -> str | None:
         """Why this node must stop at once, or None."""
-        return self.context.fatal
+        return self.context.fatal_error
 
     # -- time
 
@@ -101,18 +101,18 @@ class Host(Components):
         """Return whether there is work for a turn. If there is none, also update `deadline_ns`."""
         context = self.context
         if (
-            context.dirty
+            context.dirty_groups
             or self.coordinator.has_pending_work
             or context.frames
             or self.peers.links_changed
             or context.stopping
             or self.clients.has_work
-            or self.jobs.waiting
-            or context.offloaded
+            or self.jobs.has_ready_job
+            or context.offloaded_tasks
             or context.engine_calls
             or self.audit.lines
             or (self.wal.write_due and not self.disk.engine_stalled_reason)
-            or context.fatal is not None
+            or context.fatal_error is not None
         ):
             return True
         self.deadline_ns = self._next_deadline()
@@ -123,14 +123,14 @@ class Host(Components):
     def start(self) -> None:
         """Start all components. Clients are served once the WAL record of the new incarnation is durable."""
         self.context.started_ns = self.context.now_ns
-        self.audit.begin()
+        self.audit.record_start()
         if self.config.charters_only:
-            self.router.keep_only_chartered()
-            self.wal.pinned = bool(self.wal.unclaimed())
+            self.router.keep_only_byzantine()
+            self.wal.pinned = bool(self.wal.unclaimed_groups())
         for group in self.router.replicas.values():
             group.core.start(self.context.now_ns)
-            self.context.dirty[group.key] = None
-        self.keyspaces.start()
+            self.context.dirty_groups[group.key] = None
+        self.reconciler.start()
         if self.config.alerts and not self.config.charters_only:
             self.alerts.start()
         self.peers.members_changed()
@@ -152,7 +152,7 @@ class Host(Components):
         if self.context.stopping:
             return
         self.context.stopping = True
-        self.drain.begin()
+        self.client_drain.begin()
         self._stop_deadline_ns = self.context.now_ns + STOP_GRACE_NS
         self.router.transfer_leaderships()
         self.context.log_event("host stopping")
@@ -161,13 +161,13 @@ class Host(Components):
         """Sync the state and set `stopped` once clients are drained and the groups are idle and led by other
         nodes, or once the grace period is over.
         """
-        self.drain.tick()
+        self.client_drain.tick()
         group = self.router.active_groups()
-        waiting = any(log.is_leader and log.can_transfer_leadership for log in self.router.logs())
+        waiting = any(log.is_leader and log.can_transfer_leadership for log in self.router.log_replicas())
         busy = not self.context.drained or not all(each.idle for each in group)
         if (waiting or busy) and self.context.now_ns < self._stop_deadline_ns:
             return
-        if self.jobs.finish():
+        if self.jobs.sync_for_shutdown():
             self.stopped = True
 
     # -- disk
@@ -185,7 +185,7 @@ class Host(Components):
             context.serving = True
             context.admission_epoch += 1
         self.disk.on_wal_written()
-        if context.tracer.writing:
+        if context.tracer.in_wal_write:
             context.tracer.on_wal_written()
         for peer, (number, kind, body) in written.released:
             context.send(peer, number, kind, body)
@@ -194,7 +194,7 @@ class Host(Components):
             if group is not None:
                 group.core.persisted(context.now_ns, count)
                 self.scheduler.on_input(group)
-        self.jobs.logged()
+        self.jobs.on_wal_written()
 
     def on_wal_failed(self, sequence: int, reason: str) -> None:
         """Handle a failed WAL write. The I/O driver retries it, and client writes are rejected meanwhile."""
@@ -211,7 +211,7 @@ class Host(Components):
 
     def on_job_done(self, number: int, error: str | None = None) -> None:
         """Handle the completion of a storage job. `error` is None if the job succeeded."""
-        self.jobs.done(number, error)
+        self.jobs.on_job_done(number, error)
 
     def on_task_done(self, number: int) -> None:
         """Handle the completion, successful or not, of a task from `Turn.tasks`."""
@@ -223,8 +223,8 @@ class Host(Components):
         """Start a membership change or a leadership transfer in a group, and call `done` with its outcome."""
         handle = self.router.by_name[group.encode()]
         transfer = isinstance(operation, TransferLeadership)
-        reason = self.keyspaces.membership_rejection(operation) if handle is self.default else ""
-        if handle.uses_views or (group in self.control.catalogue.keyspaces and not transfer):
+        reason = self.reconciler.membership_rejection(operation) if handle is self.default else ""
+        if handle.uses_views or (group in self.metadata_group.catalogue.keyspaces and not transfer):
             reason = MANAGED_BY_METADATA_GROUP
         if not reason and isinstance(handle, LogReplicaBase):
             handle.administer(operation, done)
@@ -246,7 +246,7 @@ class Host(Components):
                 self.client_input.resume()
             if coordinator.has_pending_work:
                 coordinator.tick()
-            dirty, context.dirty = context.dirty, {}
+            dirty, context.dirty_groups = context.dirty_groups, {}
             if not dirty:
                 break
             for key in dirty:
@@ -256,7 +256,11 @@ class Host(Components):
                 if isinstance(group, LocalReplica):
                     group.send_pending(now)
                     self._apply_effects(group, now)
-                    if group.committed and (context.frames or self.wal.write_due) and group.defer_apply():
+                    if (
+                        group.committed_entries
+                        and (context.frames or self.wal.write_due)
+                        and group.defer_apply()
+                    ):
                         # Send messages and write the WAL first: the leader waits for those, but not for this
                         # apply.
                         backlogged[key] = None
@@ -264,41 +268,41 @@ class Host(Components):
                         backlogged[key] = None
                 self.scheduler.schedule(group)
             self.jobs.tick()
-            self.keyspaces.tick()
+            self.reconciler.tick()
             if self.scripts.has_pending_work:
                 self.scripts.tick()
-            if self.blocked.waiters:
-                self.blocked.tick()
+            if self.blocked_clients.waiters:
+                self.blocked_clients.tick()
         self._backlogged_groups = len(backlogged)
         if context.stopping and not self.stopped:
             self._continue_stop()
         turn = Turn()
-        clients.collect(turn)
+        clients.collect_output(turn)
         if self.wal.write_due and not self.disk.engine_stalled_reason:
             turn.wal_write = self.wal.write(
                 context.bounds.segment_bytes, self._checkpoint, self._compaction_index
             )
             self.disk.on_wal_write_started()
-        if context.tracer.unwritten and (turn.wal_write is not None or not self.wal.write_in_flight):
+        if context.tracer.awaiting_wal_write and (turn.wal_write is not None or not self.wal.write_in_flight):
             context.tracer.on_wal_write_started(due=turn.wal_write is not None)
         if context.frames:
             frames, context.frames = context.frames, {}
             if context.events.unannounced:
-                context.events.announce(frames, self.peers.up)
+                context.events.announce_time(frames, self.peers.up)
             turn.frames = self._pack_frames(frames)
-        turn.jobs = self.jobs.take()
+        turn.jobs = self.jobs.start_next_job()
         if self.audit.lines:
             turn.audit = self.audit.drain()
-        if context.offloaded:
-            turn.tasks, context.offloaded = context.offloaded, []
+        if context.offloaded_tasks:
+            turn.tasks, context.offloaded_tasks = context.offloaded_tasks, []
         if context.engine_calls:
             turn.engine_calls, context.engine_calls = context.engine_calls, []
         if self.peers.links_changed:
             turn.links = self.peers.drain_links()
-        turn.cluster_key = self.keyspaces.cluster_key.poll_new_key()
+        turn.cluster_key = self.reconciler.cluster_key.poll_new_key()
         # If work is left over, ask for another turn immediately.
-        if backlogged or clients.resumable or context.dirty or coordinator.has_pending_work:
-            context.dirty.update(backlogged)
+        if backlogged or clients.resumable or context.dirty_groups or coordinator.has_pending_work:
+            context.dirty_groups.update(backlogged)
             self.deadline_ns = now
         else:
             self.deadline_ns = self._next_deadline()
@@ -308,7 +312,7 @@ class Host(Components):
         deadline = min(self.jobs.deadline_ns(), self.context.timers.deadline_ns())
         if self.context.stopping and self.context.now_ns < self._stop_deadline_ns:
             # After the grace period only storage jobs remain, and an expired deadline would spin the loop.
-            deadline = min(deadline, self._stop_deadline_ns, self.drain.deadline_ns)
+            deadline = min(deadline, self._stop_deadline_ns, self.client_drain.deadline_ns)
         heap = self.scheduler.heap
         return min(deadline, heap[0][0]) if heap else deadline
 
@@ -319,7 +323,7 @@ class Host(Components):
         before them are durable.
         """
         effects = group.core.take(now)
-        records = group.records()
+        records = group.drain_wal_records()
         if records:
             self.wal.add(group.number, records)
         if not effects:
@@ -376,7 +380,7 @@ class Host(Components):
         bounds = self.config.bounds
         groups = self.router.replicas.values()
         records = [(group.number, record) for group in groups for record in group.checkpoint()]
-        limit, self.reclaimer.copy_bytes = self.reclaimer.copy_bytes, 0
+        limit, self.reclaimer.max_copied_log_bytes = self.reclaimer.max_copied_log_bytes, 0
         if self.wal.size > bounds.log_bytes:
             # An idle group keeps its last entries. Copying them forward lets their old segment be deleted.
             limit = max(limit, bounds.segment_bytes // COPY_FORWARD_DIVISOR)
@@ -397,7 +401,7 @@ class Host(Components):
         """
         for group in self.router.replicas.values():
             group.check()
-        self.clients.check()
+        self.clients.check_invariants()
         assert not self.context.metrics.defects, "a command has shown a defect"
-        self.blocked.check()
+        self.blocked_clients.check()
         self.context.timers.check()

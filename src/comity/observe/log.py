@@ -41,7 +41,7 @@ WARNINGS = frozenset(
 )
 """Events that are logged at the warning level."""
 
-_BURST = 20
+_MAX_EVENTS_PER_WINDOW = 20
 _WINDOW_NS = 10_000_000_000
 
 
@@ -67,10 +67,10 @@ class EventRateLimiter:
         began_ns, count = self._counts.get(event, (now_ns, 0))
         missed = 0
         if now_ns - began_ns > _WINDOW_NS:
-            missed = max(0, count - _BURST)
+            missed = max(0, count - _MAX_EVENTS_PER_WINDOW)
             began_ns, count = now_ns, 0
         self._counts[event] = (began_ns, count + 1)
-        return count < _BURST, missed
+        return count < _MAX_EVENTS_PER_WINDOW, missed
 
 
 class EventLog:

@@ -123,7 +123,7 @@ MESSAGES = {
     "view": "Changing the replica configuration",
 }
 
-PLANNED = {
+PLANNED_EVENT_MESSAGES = {
     "keyspace has no leader": "Leadership transfer in progress",
     "peer link refused": "A new node is waiting to be added to the cluster",
     "peer refused the link": "Waiting for a peer to learn of this node",
@@ -135,8 +135,8 @@ _SHARD = re.compile(r"([^\s:]+):(\d+)")
 
 def message_of(event: str, fields: Mapping[str, Any]) -> str:
     """Return the message for an event, or its name if it has no message, as with a plugin's events."""
-    if fields.get("planned") and event in PLANNED:
-        return PLANNED[event]
+    if fields.get("planned") and event in PLANNED_EVENT_MESSAGES:
+        return PLANNED_EVENT_MESSAGES[event]
     if event.endswith(".dropped"):
         return "Dropped a stale or invalid replication message"
     return MESSAGES.get(event, event)

@@ -52,12 +52,12 @@ class _Collector:
 
     def collect(self) -> Iterable[Metric]:
         """Yield the current value of every metric."""
-        yield from self._requests()
-        yield from self._journal()
-        yield from self._groups()
-        yield from self._process()
+        yield from self._request_metrics()
+        yield from self._wal_metrics()
+        yield from self._replica_metrics()
+        yield from self._node_metrics()
 
-    def _requests(self) -> Iterable[Metric]:
+    def _request_metrics(self) -> Iterable[Metric]:
         metrics = self.host.metrics
         latency = HistogramMetricFamily(
             "comity_request_duration_seconds",
@@ -68,7 +68,7 @@ class _Collector:
             buckets, total = _buckets(histogram)
             latency.add_metric([command], buckets, total)
         yield latency
-        yield from self._by_keyspace()
+        yield from self._keyspace_metrics()
         calls = CounterMetricFamily("comity_commands", "Commands received.", labels=["command"])
         for route in self.host.admission.command_index.by_name.values():
             if route.calls:
@@ -99,7 +99,7 @@ class _Collector:
         ):
             yield CounterMetricFamily(f"comity_{name}", text, value=value)
 
-    def _by_keyspace(self) -> Iterable[Metric]:
+    def _keyspace_metrics(self) -> Iterable[Metric]:
         metrics = self.host.metrics
         by_keyspace = HistogramMetricFamily(
             "comity_keyspace_duration_seconds",
@@ -119,7 +119,7 @@ class _Collector:
         yield by_keyspace
         yield failures
 
-    def _journal(self) -> Iterable[Metric]:
+    def _wal_metrics(self) -> Iterable[Metric]:
         host = self.host
         buckets, total = _buckets(host.metrics.sync)
         yield HistogramMetricFamily(
@@ -134,9 +134,11 @@ class _Collector:
         yield CounterMetricFamily(
             "comity_journal_bytes", "Bytes written to the WAL.", value=host.wal.bytes_written
         )
-        yield GaugeMetricFamily("comity_journal_segments", "WAL segments on disk.", value=host.wal.segments)
+        yield GaugeMetricFamily(
+            "comity_journal_segments", "WAL segments on disk.", value=host.wal.segment_count
+        )
 
-    def _groups(self) -> Iterable[Metric]:
+    def _replica_metrics(self) -> Iterable[Metric]:
         names = {
             "comity_raft_term": ("The current term.", "term"),
             "comity_raft_commit": ("The commit index.", "commit"),
@@ -148,7 +150,7 @@ class _Collector:
             "comity_durable": ("The applied index that is durable in the storage engine.", "durable"),
             "comity_waiting_commands": ("Commands queued for batching.", "waiting_commands"),
         }
-        statuses = {name: group.status() for name, group in self._by_name()}
+        statuses = {name: group.status() for name, group in self._named_replicas()}
         for metric, (text, field) in names.items():
             family = GaugeMetricFamily(metric, text, labels=["keyspace"])
             for name, status in statuses.items():
@@ -157,12 +159,12 @@ class _Collector:
         served = GaugeMetricFamily(
             "comity_served", "1 if this node can serve the keyspace.", labels=["keyspace"]
         )
-        for name, group in self._by_name():
+        for name, group in self._named_replicas():
             served.add_metric([name], float(not group.health()))
         yield served
         text = "How far the log clock is ahead of this node's clock; 0 if at most 5 seconds."
         ahead = GaugeMetricFamily("comity_log_ahead_seconds", text, labels=["keyspace"])
-        for name, group in self._by_name():
+        for name, group in self._named_replicas():
             ahead.add_metric([name], group.clock_lead_ms() / 1000)
         yield ahead
         leads = GaugeMetricFamily("comity_leads", "1 if this node is the leader.", labels=["keyspace"])
@@ -176,16 +178,16 @@ class _Collector:
             "(quorum).",
             labels=["keyspace", "protocol", "what"],
         )
-        for name, group in self._by_name():
+        for name, group in self._named_replicas():
             if group.uses_views:
-                for what, value in _numbers(statuses[name]):
+                for what, value in _numeric_fields(statuses[name]):
                     statistics.add_metric([name, group.protocol.name, what], value)
         yield statistics
 
-    def _by_name(self) -> Iterable[tuple[str, Any]]:
+    def _named_replicas(self) -> Iterable[tuple[str, Any]]:
         return [(group.name, group) for group in self.host.router.replicas.values()]
 
-    def _process(self) -> Iterable[Metric]:
+    def _node_metrics(self) -> Iterable[Metric]:
         host = self.host
         yield GaugeMetricFamily(
             "comity_connected_clients", "Open client connections.", value=len(host.clients.connections)
@@ -194,7 +196,7 @@ class _Collector:
         yield GaugeMetricFamily(
             "comity_quorum",
             "1 if this node can reach a majority of the metadata group's voters.",
-            value=float(host.peers.quorum),
+            value=float(host.peers.has_quorum),
         )
         yield GaugeMetricFamily(
             "comity_ready", "1 if this node can serve every keyspace.", value=float(host.health()[0])
@@ -247,7 +249,7 @@ class _Collector:
         yield GaugeMetricFamily(
             "comity_hottest_key_share",
             "Fraction of this node's commands that access its hottest key; 0 if no key is hot.",
-            value=max((key.share for key in host.clients.sampler.keys.report()), default=0.0),
+            value=max((key.share for key in host.clients.sampler.hot_keys.report()), default=0.0),
         )
         yield CounterMetricFamily(
             "comity_processor_lacked_seconds",
@@ -264,13 +266,13 @@ class _Collector:
         )
 
 
-def _numbers(status: dict[str, Any], prefix: str = "") -> Iterable[tuple[str, float]]:
+def _numeric_fields(status: dict[str, Any], prefix: str = "") -> Iterable[tuple[str, float]]:
     """Yield the numeric fields of a status, flattening one level of nested dicts."""
     for name, value in status.items():
         if isinstance(value, (int, float)):
             yield f"{prefix}{name}", float(value)
         elif isinstance(value, dict) and not prefix:
-            yield from _numbers(value, f"{name}_")
+            yield from _numeric_fields(value, f"{name}_")
 
 
 def _buckets(histogram: _Histogram) -> tuple[list[tuple[str, float]], float]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
-def aligned(rows: Sequence[Sequence[object]]) -> list[str]:
+def format_table(rows: Sequence[Sequence[object]]) -> list[str]:
     """Format rows as lines, with numbers right-aligned and text left-aligned. The first row is the header."""
     columns = list(zip(*([str(cell) for cell in row] for row in rows), strict=True))
     cells = []

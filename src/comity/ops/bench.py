@@ -143,7 +143,7 @@ class _Connection(asyncio.Protocol):
         self.errors = 0
         self.done = done
         self._encoded_pipelines = prepared
-        self._next = start
+        self._next_pipeline = start
         self._pipelines_left = rounds
         self._pipeline = pipeline
         self._pending_replies = 0
@@ -176,8 +176,8 @@ class _Connection(asyncio.Protocol):
         assert self._transport is not None
         self._pending_replies = self._pipeline
         self._sent_at = time.perf_counter()
-        self._transport.write(self._encoded_pipelines[self._next % len(self._encoded_pipelines)])
-        self._next += 1
+        self._transport.write(self._encoded_pipelines[self._next_pipeline % len(self._encoded_pipelines)])
+        self._next_pipeline += 1
 
     def data_received(self, data: bytes) -> None:
         reader = self._reader

@@ -23,13 +23,13 @@ from comity.ops import login
 from comity.protocols.byzantine import ByzantineOptions
 from comity.protocols.byzantine.charter import Charter, CharterError, Replica, write_charters
 from comity.protocols.byzantine.messages import DoubleVote
-from comity.protocols.byzantine.signatures import KEY_BYTES, key_of
+from comity.protocols.byzantine.signatures import KEY_BYTES, public_key_of
 from comity.server.charters import read_charter_file, read_signing_key_file
 from comity.server.config import ServerConfig
-from comity.server.pki_dir import write
+from comity.server.pki_dir import write_private_file
 
 ACTIVATE_TIMEOUT_S = 20.0
-MEMBERS = "1=PEER/REDIS,2=PEER/REDIS,... as for comity serve"
+MEMBERS_SYNTAX = "1=PEER/REDIS,2=PEER/REDIS,... as for comity serve"
 
 
 class ReplicaStatus(msgspec.Struct):
@@ -158,7 +158,7 @@ def _query_replica(charter: Charter, replica: Replica, *amendment: bytes) -> Rep
 def _parse_replicas(directory: Path, members: str, open_: bool) -> dict[int, Replica]:
     given = ServerConfig(members=members, joining=True).membership()
     if not all(each.node and each.peer and each.redis for each in given):
-        raise CharterError(f"each replica needs a node ID and both addresses: {MEMBERS}")
+        raise CharterError(f"each replica needs a node ID and both addresses: {MEMBERS_SYNTAX}")
     return {
         each.node: Replica(_public_key(directory, f"node-{each.node}"), each.peer, each.redis, open_)
         for each in given
@@ -182,12 +182,12 @@ def _public_key(directory: Path, owner: str) -> bytes:
     """Return the owner's public key. Generate the private key file if it is missing."""
     path = directory / f"{_safe_file_name(owner)}.key"
     if not path.exists():
-        write(path, secrets.token_hex(KEY_BYTES).encode() + b"\n")
-    return key_of(read_signing_key_file(path))
+        write_private_file(path, secrets.token_hex(KEY_BYTES).encode() + b"\n")
+    return public_key_of(read_signing_key_file(path))
 
 
 def _sign(path: Path, before: list[Charter], charter: Charter) -> None:
     signed = charter.signed(read_signing_key_file(path.parent / "operator.key"))
     if error := signed.invalid_reason(before[-1] if before else None):
         raise CharterError(f"invalid charter: {error}")
-    write(path, write_charters([*before, signed]))
+    write_private_file(path, write_charters([*before, signed]))

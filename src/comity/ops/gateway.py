@@ -38,7 +38,7 @@ def join(settings: ServerConfig, note: Callable[..., None]) -> None:
 def _join(url: str, settings: ServerConfig, note: Callable[..., None]) -> None:
     pause_s, last = RETRY_S, ""
     while True:
-        error = _add(url, settings)
+        error = _request_membership(url, settings)
         if not error:
             return
         if error != last:
@@ -48,7 +48,7 @@ def _join(url: str, settings: ServerConfig, note: Callable[..., None]) -> None:
         pause_s = min(2 * pause_s, MAX_RETRY_S)
 
 
-def _add(url: str, settings: ServerConfig) -> str:
+def _request_membership(url: str, settings: ServerConfig) -> str:
     """Ask the leader to add this node. Return "" if the node is now a member, or else an error message."""
     try:
         seen = query_members(url)

@@ -103,7 +103,7 @@ def addresses(url: str) -> dict[int, str]:
     return {each.node: each.redis for each in sorted(seen, key=lambda each: each.node not in leaders)}
 
 
-def overview(url: str, name: str = "") -> list[KeyspaceStatus]:
+def keyspace_statuses(url: str, name: str = "") -> list[KeyspaceStatus]:
     """Return the status of all keyspaces, or of the named one, with their shards.
 
     Raise `CommandError` if the URL is invalid or no node responds.

@@ -12,7 +12,7 @@ from redis import exceptions
 from comity.checkers.history import Outcome
 from comity.client.errors import DEFINITE_FAILURES, INDETERMINATE, reply_code
 
-CONFLICT = "Watched variable changed."
+WATCH_CONFLICT_MESSAGE = "Watched variable changed."
 """The message of `WatchError` when EXEC returned null because a watched key changed.
 
 redis-py also raises `WatchError` when the connection is lost while keys are watched. EXEC may then have run.
@@ -24,11 +24,11 @@ def outcome_of(error: BaseException) -> Outcome:
     is unknown.
     """
     if isinstance(error, exceptions.WatchError):
-        return Outcome.FAIL if str(error) == CONFLICT else Outcome.INFO
+        return Outcome.FAIL if str(error) == WATCH_CONFLICT_MESSAGE else Outcome.INFO
     return Outcome.FAIL if reply_code(error) in DEFINITE_FAILURES else Outcome.INFO
 
 
-def unexpected(error: BaseException) -> str | None:
+def unexpected_error_text(error: BaseException) -> str | None:
     """Return the error's text if it is an error reply that a correct server never sends to a test workload,
     otherwise None.
     """
@@ -45,5 +45,5 @@ def connection_usable(error: BaseException) -> bool:
     a timeout or disconnect.
     """
     if isinstance(error, exceptions.WatchError):
-        return str(error) == CONFLICT
+        return str(error) == WATCH_CONFLICT_MESSAGE
     return isinstance(error, redis.ResponseError)

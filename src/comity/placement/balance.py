@@ -53,7 +53,7 @@ class GroupLoad(NamedTuple):
     commands: float
     has_leader: bool = True
 
-    def work(self, node: int) -> float:
+    def weighted_command_rate(self, node: int) -> float:
         """Return the group's command rate on one node, counted twice on the leader."""
         return self.commands * (2 if self.has_leader and node == self.nodes[0] else 1)
 
@@ -87,7 +87,9 @@ def plan(
     between two nodes exceeds `threshold`.
     """
     costs = _Costs(groups, busy)
-    load = {node: hypot(part, costs.idle * costs.counts[node]) for node, part in busy.items()}
+    load = {
+        node: hypot(part, costs.idle_replica_cost * costs.replica_counts[node]) for node, part in busy.items()
+    }
     steps: list[Step] = []
     # Busiest groups first, so that the search can prune early.
     left = sorted(groups, key=lambda group: -group.commands)
@@ -106,23 +108,25 @@ class _Costs:
     """Estimates the CPU utilization that a command rate, or an idle replica, causes on each node."""
 
     def __init__(self, groups: Sequence[GroupLoad], busy: Mapping[int, float]) -> None:
-        self.counts = Counter(node for group in groups for node in group.nodes)
-        self.idle = IDLE_REPLICAS_LOAD * len(busy) / max(1, self.counts.total())
+        self.replica_counts = Counter(node for group in groups for node in group.nodes)
+        self.idle_replica_cost = IDLE_REPLICAS_LOAD * len(busy) / max(1, self.replica_counts.total())
         work = dict.fromkeys(busy, 0.0)
         for group in groups:
             for node in group.nodes:
-                work[node] = work.get(node, 0.0) + group.work(node)
+                work[node] = work.get(node, 0.0) + group.weighted_command_rate(node)
         min_work = MIN_SAMPLE_SHARE * max(work.values(), default=0.0)
-        self._command = {node: part / work[node] for node, part in busy.items() if work[node] > min_work}
-        known = sorted(self._command.values())
+        self._command_cost_by_node = {
+            node: part / work[node] for node, part in busy.items() if work[node] > min_work
+        }
+        known = sorted(self._command_cost_by_node.values())
         self._median_command_cost = known[len(known) // 2] if known else 0.0
 
-    def of(self, commands: float, node: int) -> float:
+    def utilization(self, commands: float, node: int) -> float:
         """Return the CPU utilization that a command rate causes on a node.
 
         A node whose cost per command was not measured gets the median cost.
         """
-        return commands * self._command.get(node, self._median_command_cost)
+        return commands * self._command_cost_by_node.get(node, self._median_command_cost)
 
 
 def _best_step(
@@ -135,9 +139,13 @@ def _best_step(
     """Return the best step for the busiest node that can be relieved, or None if there is none."""
     for node in sorted(load, key=lambda each: (-load[each], each)):
         takers = {taker for taker, part in load.items() if load[node] - part > threshold * load[node]}
-        best, best_gain = None, MIN_GAIN * load[node] / max(1, costs.counts[node])
+        best, best_gain = None, MIN_GAIN * load[node] / max(1, costs.replica_counts[node])
         for group in groups if takers else ():
-            if node not in group.nodes or costs.of(group.work(node), node) + costs.idle <= best_gain:
+            if (
+                node not in group.nodes
+                or costs.utilization(group.weighted_command_rate(node), node) + costs.idle_replica_cost
+                <= best_gain
+            ):
                 continue  # Even removing the whole group would not beat the best step so far.
             for step in _candidate_steps(group, node, takers, costs):
                 gain = min(step.source_relief, load[node] - load[step.target] - step.target_cost)
@@ -159,14 +167,17 @@ def _candidate_steps(group: GroupLoad, node: int, takers: Collection[int], costs
             if other in takers:
                 nodes = (other, *(each for each in group.nodes if each != other))
                 reason = f"moved the leader from node {node} to the less loaded node {other}"
-                less, more = costs.of(group.commands, node), costs.of(group.commands, other)
+                less, more = costs.utilization(group.commands, node), costs.utilization(group.commands, other)
                 yield Step(group.name, group.nodes, nodes, reason, node, less, other, more)
-    work = group.work(node)
+    work = group.weighted_command_rate(node)
     for other in group.allowed_nodes:
         if other in takers and other not in group.nodes:
             nodes = tuple(other if each == node else each for each in group.nodes)
             reason = f"moved a replica from node {node} to the less loaded node {other}"
-            less, more = costs.of(work, node) + costs.idle, costs.of(work, other) + costs.idle
+            less, more = (
+                costs.utilization(work, node) + costs.idle_replica_cost,
+                costs.utilization(work, other) + costs.idle_replica_cost,
+            )
             yield Step(group.name, group.nodes, nodes, reason, node, less, other, more)
 
 

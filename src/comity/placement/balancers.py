@@ -67,12 +67,12 @@ class LeastConnections:
     """Chooses the node with the fewest requests in flight, breaking ties at random."""
 
     def __init__(self, draw: RandomSource) -> None:
-        self._draw = draw
+        self._random = draw
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
         min_in_flight = min(node.in_flight for node in nodes)
         idle = [node for node in nodes if node.in_flight == min_in_flight]
-        return idle[int(self._draw() * len(idle))]
+        return idle[int(self._random() * len(idle))]
 
 
 class TwoChoices:
@@ -83,10 +83,10 @@ class TwoChoices:
     """
 
     def __init__(self, draw: RandomSource) -> None:
-        self._draw = draw
+        self._random = draw
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        one, other = pick_two(nodes, self._draw)
+        one, other = pick_two(nodes, self._random)
         return (
             other
             if (1 + other.in_flight) * other.observed_latency < (1 + one.in_flight) * one.observed_latency
@@ -98,10 +98,10 @@ class ResourceBased:
     """Like `TwoChoices`, but uses the latency that nodes report, which reflects the load from all clients."""
 
     def __init__(self, draw: RandomSource) -> None:
-        self._draw = draw
+        self._random = draw
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        one, other = pick_two(nodes, self._draw)
+        one, other = pick_two(nodes, self._random)
         return (
             other
             if (1 + other.in_flight) * other.reported_latency < (1 + one.in_flight) * one.reported_latency

@@ -22,7 +22,7 @@ class Machine(msgspec.Struct, frozen=True):
 
 
 UNLABELLED = Machine()
-NONE: Mapping[int, Machine] = MappingProxyType({})
+NO_MACHINES: Mapping[int, Machine] = MappingProxyType({})
 
 
 def shared_labels(one: Machine, other: Machine) -> int:
@@ -33,9 +33,11 @@ def shared_labels(one: Machine, other: Machine) -> int:
 class Layout:
     """The current placement of groups on nodes, used to place further groups."""
 
-    def __init__(self, machines: Mapping[int, Machine] = NONE, groups: Iterable[Sequence[int]] = ()) -> None:
+    def __init__(
+        self, machines: Mapping[int, Machine] = NO_MACHINES, groups: Iterable[Sequence[int]] = ()
+    ) -> None:
         self.machines = machines
-        self._groups: Counter[int] = Counter()
+        self._group_counts: Counter[int] = Counter()
         self._leader_counts: Counter[int] = Counter()
         self._shared_group_counts: Counter[tuple[int, int]] = Counter()
         for nodes in groups:
@@ -43,7 +45,7 @@ class Layout:
 
     def add(self, nodes: Sequence[int]) -> None:
         """Record a group on these nodes, of which the first is its preferred leader."""
-        self._groups.update(nodes)
+        self._group_counts.update(nodes)
         self._leader_counts[nodes[0]] += 1
         self._shared_group_counts.update(permutations(nodes, 2))
 
@@ -60,7 +62,11 @@ class Layout:
         def rank(node: int) -> tuple[int, int, int]:
             here, others = self.machines.get(node, UNLABELLED), (*beside, *chosen)
             near = sum(shared_labels(here, self.machines.get(other, UNLABELLED)) for other in others)
-            return near, self._groups[node], -sum(self._shared_group_counts[node, other] for other in others)
+            return (
+                near,
+                self._group_counts[node],
+                -sum(self._shared_group_counts[node, other] for other in others),
+            )
 
         while left and len(chosen) < count:
             best = min(left, key=rank)

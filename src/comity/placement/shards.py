@@ -51,7 +51,7 @@ class Shards(msgspec.Struct, frozen=True, array_like=True):
         """Return the ID of the group that owns a key."""
         return self.groups[bisect_right(self.starts, PARTITIONS[self.partition](key)) - 1]
 
-    def between(self, start: bytes, end: bytes) -> list[tuple[int, bytes, bytes]]:
+    def split_key_range(self, start: bytes, end: bytes) -> list[tuple[int, bytes, bytes]]:
         """Split the key range [start, end) into (group, start, end) per shard. Only for range partitioning.
 
         The result has at least one element.
@@ -67,7 +67,7 @@ class Shards(msgspec.Struct, frozen=True, array_like=True):
         lasts = [first - 1 for first in firsts[1:]] + [SLOTS - 1]
         return list(zip(firsts, lasts, self.groups, strict=True))
 
-    def replaced(self, old: Sequence[int], starts: Sequence[bytes], new: Sequence[int]) -> Shards:
+    def with_shards_replaced(self, old: Sequence[int], starts: Sequence[bytes], new: Sequence[int]) -> Shards:
         """Return the map with the adjacent shards of the groups `old` replaced by those of `new`. `starts`
         has the lower bound of each new shard after the first.
         """
@@ -81,7 +81,7 @@ class Shards(msgspec.Struct, frozen=True, array_like=True):
             (*self.groups[:first], *new, *self.groups[last:]),
         )
 
-    def middle_of(self, group: int) -> bytes | None:
+    def middle_slot_of(self, group: int) -> bytes | None:
         """Return the middle slot of a group's hash shard, encoded as a shard boundary, or None if the shard
         has only one slot.
         """

@@ -16,7 +16,7 @@ ALWAYS_PLAUSIBLE_STEP = 1000
 set back still follow its peers.
 """
 
-EARLIEST_MS = 1 << 40
+MIN_PLAUSIBLE_WALL_MS = 1 << 40
 """November 2004. A clock that shows an earlier time is assumed to be unset."""
 
 
@@ -26,4 +26,4 @@ def within_reach(told: int, own: int, wall_ms: int, per_ms: int = 1) -> bool:
     `own` is this replica's value, `wall_ms` its Unix time in milliseconds, and `per_ms` the maximum rate at
     which such a value can grow per millisecond.
     """
-    return told <= own + ALWAYS_PLAUSIBLE_STEP or told <= max(wall_ms, EARLIEST_MS) * per_ms
+    return told <= own + ALWAYS_PLAUSIBLE_STEP or told <= max(wall_ms, MIN_PLAUSIBLE_WALL_MS) * per_ms

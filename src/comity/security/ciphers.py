@@ -35,8 +35,8 @@ class Cipher:
 
     def __init__(self, keys: Mapping[int, bytes], names: bytes, start: bytes) -> None:
         self._name_cipher = AESSIV(names)
-        self._start = start
-        self._count = count()
+        self._first_nonce_prefix = start
+        self._nonce_counter = count()
         self.set_keys(keys)
 
     def set_keys(self, keys: Mapping[int, bytes]) -> None:
@@ -46,8 +46,8 @@ class Cipher:
 
     def encrypt(self, data: bytes, place: bytes = b"") -> bytes:
         """Encrypt `data`, bound to the location `place` as associated data."""
-        rounds, number = divmod(next(self._count), 1 << 8 * COUNTER_BYTES)
-        nonce = (self._nonce_prefix(rounds) if rounds else self._start) + number.to_bytes(
+        rounds, number = divmod(next(self._nonce_counter), 1 << 8 * COUNTER_BYTES)
+        nonce = (self._nonce_prefix(rounds) if rounds else self._first_nonce_prefix) + number.to_bytes(
             COUNTER_BYTES, "big"
         )
         newest = self._newest_key_id  # Read once, because another thread may rotate the keys.
@@ -55,7 +55,9 @@ class Cipher:
 
     def _nonce_prefix(self, rounds: int) -> bytes:
         """Derive a new nonce prefix after the counter has wrapped `rounds` times."""
-        return blake2b(self._start + rounds.to_bytes(8, "big"), digest_size=NONCE_PREFIX_BYTES).digest()
+        return blake2b(
+            self._first_nonce_prefix + rounds.to_bytes(8, "big"), digest_size=NONCE_PREFIX_BYTES
+        ).digest()
 
     def decrypt(self, data: bytes, place: bytes = b"") -> bytes:
         """Decrypt and authenticate data that was encrypted for `place`. Raises `WrongKeyError`."""

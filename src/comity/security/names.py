@@ -21,7 +21,7 @@ UNIMPLEMENTED = frozenset(_UNIMPLEMENTED.split())
 """Redis commands that comity lacks. Rules copied from Redis may name them, without effect."""
 
 
-def _parts() -> dict[str, frozenset[str]]:
+def _subcommand_names() -> dict[str, frozenset[str]]:
     found = {
         name: frozenset(f"{name}|{part}" for part in parts.split())
         for name, parts in _ACL_ONLY_SUBCOMMANDS.items()
@@ -34,11 +34,11 @@ def _parts() -> dict[str, frozenset[str]]:
     return found
 
 
-SUBCOMMANDS = _parts()
+SUBCOMMANDS = _subcommand_names()
 """The full ACL names of each container command's subcommands."""
 
 COMMANDS = frozenset(entry.name.decode().lower() for entry in TABLE.values() if "internal" not in entry.flags)
-ALL = COMMANDS.union(*SUBCOMMANDS.values())
+ALL_ACL_NAMES = COMMANDS.union(*SUBCOMMANDS.values())
 """Every command and subcommand name that a rule can allow."""
 
 
@@ -57,14 +57,14 @@ def with_subcommands(name: str) -> frozenset[str]:
     return SUBCOMMANDS.get(name, frozenset()) | {name}
 
 
-def named_by(word: str) -> frozenset[str]:
+def commands_named_by(word: str) -> frozenset[str]:
     """Expand a word such as `get`, `client` or `@write` to command names; empty if it is unknown."""
     if word.startswith("@"):
-        return of_category(word[1:]) or (ALL if word == "@all" else frozenset())
-    return with_subcommands(word) if word in ALL else frozenset()
+        return commands_in_category(word[1:]) or (ALL_ACL_NAMES if word == "@all" else frozenset())
+    return with_subcommands(word) if word in ALL_ACL_NAMES else frozenset()
 
 
-def of_category(category: str) -> frozenset[str] | None:
+def commands_in_category(category: str) -> frozenset[str] | None:
     """Return the command names in an ACL category, or None if the category does not exist."""
     if category not in CATEGORIES:
         return None

@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from comity.security.names import name_of
-from comity.security.users import ANYTHING, READS, WRITES, Selector, User
+from comity.security.users import READ_WRITE, READS, WRITES, Selector, User
 from comity.store.command import Command
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
 from comity.store.glob import matcher
@@ -17,7 +17,7 @@ COMMAND, KEY, CHANNEL = "command", "key", "channel"
 
 _SUBSCRIBE_COMMANDS = {b"SUBSCRIBE": False, b"SSUBSCRIBE": False, b"PSUBSCRIBE": True}
 """Commands that name channels, and whether they name patterns."""
-_EVERY_KEY = {b"FLUSHALL": WRITES, b"FLUSHDB": WRITES, b"RANDOMKEY": 0, b"COMITY.BACKUP": READS}
+_ALL_KEY_COMMANDS = {b"FLUSHALL": WRITES, b"FLUSHDB": WRITES, b"RANDOMKEY": 0, b"COMITY.BACKUP": READS}
 """Commands that implicitly access all keys, with the key permission that they need (0 if any suffices)."""
 _LISTS_KEYS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."
@@ -39,7 +39,7 @@ class Denial(NamedTuple):
     """An error message that replaces the default one."""
 
 
-Touched = list[tuple[bytes, int]]
+KeyAccesses = list[tuple[bytes, int]]
 """A command's keys, each with its access: READS, WRITES, both, or 0 for an existence check."""
 
 
@@ -47,8 +47,8 @@ class _CompiledSelector:
     """An ACL selector with its patterns compiled."""
 
     def __init__(self, selector: Selector) -> None:
-        self.names = selector.allowed()
-        self.arguments = selector.with_arguments()
+        self.allowed_commands = selector.allowed_commands()
+        self.allowed_first_arguments = selector.allowed_first_arguments()
         self.all_keys = selector.all_keys
         self.all_channels = selector.all_channels
         self.channels = selector.channels
@@ -58,11 +58,11 @@ class _CompiledSelector:
             (may, matcher(pattern)) for may, pattern in selector.keys
         ]
 
-    def denial(self, command: Command, name: str, args: list[bytes], touched: Touched) -> Denial | None:
+    def denial(self, command: Command, name: str, args: list[bytes], touched: KeyAccesses) -> Denial | None:
         """Return why this selector denies a command, or None if it allows it."""
-        if name not in self.names and "no_auth" not in command.flags:
+        if name not in self.allowed_commands and "no_auth" not in command.flags:
             argument = args[1].decode("latin-1").lower() if len(args) > 1 else ""
-            if f"{name}|{argument}" not in self.arguments:
+            if f"{name}|{argument}" not in self.allowed_first_arguments:
                 return Denial(COMMAND, name.encode())
         if not self.all_keys:
             for key, does in touched:
@@ -83,7 +83,7 @@ class _CompiledSelector:
     def _implicit_key_denial(self, command: Command, args: list[bytes]) -> Denial | None:
         """Return the denial, if any, for a command that reads or changes keys without naming them."""
         name = command.name
-        if name in _EVERY_KEY and not self._allows_all_keys(_EVERY_KEY[name]):
+        if name in _ALL_KEY_COMMANDS and not self._allows_all_keys(_ALL_KEY_COMMANDS[name]):
             return Denial(KEY, b"*")
         if name == b"KEYSPACE" and len(args) > 2 and args[1].upper() == b"DROP":
             dropped = args[2] + b":*"
@@ -145,18 +145,18 @@ class _CompiledSelector:
 class Permissions:
     """The compiled permissions of one ACL user."""
 
-    __slots__ = ("_always_allowed", "_prefixes", "_scopes", "name", "unrestricted", "user")
+    __slots__ = ("_allowed_prefixes", "_always_allowed", "_selectors", "name", "unrestricted", "user")
 
     def __init__(self, name: bytes, user: User) -> None:
         self.name = name
         self.user = user
-        self._scopes = [_CompiledSelector(selector) for selector in (user.root, *user.selectors)]
+        self._selectors = [_CompiledSelector(selector) for selector in (user.root, *user.selectors)]
         root = user.root
         self.unrestricted = root.everything and not root.commands and root.all_keys and root.all_channels
         """Whether the user may do everything, so that checks can be skipped."""
         self._always_allowed: set[bytes] = set()
         """A cache of the commands that the user may run with any arguments."""
-        self._prefixes: dict[bytes, tuple[bytes, ...]] = {}
+        self._allowed_prefixes: dict[bytes, tuple[bytes, ...]] = {}
         """A cache of the key prefixes for which each single-key command is allowed."""
 
     def denial(self, command: Command, args: list[bytes]) -> Denial | None:
@@ -164,7 +164,7 @@ class Permissions:
         name = command.name
         if name in self._always_allowed:
             return None
-        prefixes = self._prefixes.get(name)
+        prefixes = self._allowed_prefixes.get(name)
         if prefixes is not None and args[1].startswith(prefixes):
             return None
         return self._evaluate(command, args)
@@ -179,9 +179,9 @@ class Permissions:
         name = name_of(command, args)
         if command.subcommands and len(args) > 1 and "|" not in name:
             return None  # An unknown subcommand executes nothing and gets its own error.
-        touched = touched_by(command, args)
+        touched = key_accesses_of(command, args)
         worst: Denial | None = None
-        for scope in self._scopes:
+        for scope in self._selectors:
             denied = scope.denial(command, name, args, touched)
             if denied is None:
                 self._cache_decision(command, scope)
@@ -194,7 +194,7 @@ class Permissions:
         """After a selector has allowed a command, cache whether it does so for any arguments or for certain
         key prefixes, so that later checks can be skipped.
         """
-        whole = command.name.decode().lower() in scope.names and not command.subcommands
+        whole = command.name.decode().lower() in scope.allowed_commands and not command.subcommands
         # These two commands wrap another command, which must be checked every time.
         if not whole or command.name in (b"CLIENT", b"COMITY.AT"):
             return
@@ -203,20 +203,20 @@ class Permissions:
         elif (command.first_key, command.last_key, command.numkeys_at) == (1, 1, 0) and not (
             command.flags & {"streams", "stores"}
         ):
-            full = [pattern for may, pattern in scope.keys if may == ANYTHING]
+            full = [pattern for may, pattern in scope.keys if may == READ_WRITE]
             prefixes = [
                 _literal_prefix(pattern) for pattern in full if pattern == _literal_prefix(pattern) + b"*"
             ]
             if prefixes and command.name not in (b"SORT", b"SORT_RO", b"COMITY.RANGE"):
-                self._prefixes[command.name] = tuple(prefixes)
+                self._allowed_prefixes[command.name] = tuple(prefixes)
 
     def allows_channel(self, channel: bytes, as_written: bool) -> bool:
         """Return True if the user may subscribe to `channel`, which is a pattern if `as_written` is set."""
-        return any(scope.allows_channel(channel, as_written) for scope in self._scopes)
+        return any(scope.allows_channel(channel, as_written) for scope in self._selectors)
 
     def allows_key(self, key: bytes) -> bool:
         """Return True if the user may learn that a key exists."""
-        return any(scope.all_keys or scope.allows_key(key, 0) for scope in self._scopes)
+        return any(scope.all_keys or scope.allows_key(key, 0) for scope in self._selectors)
 
 
 def _denial_rank(denied: Denial, args: list[bytes]) -> tuple[int, int]:
@@ -225,14 +225,14 @@ def _denial_rank(denied: Denial, args: list[bytes]) -> tuple[int, int]:
     return (COMMAND, KEY, CHANNEL).index(denied.missing), place
 
 
-def touched_by(command: Command, args: list[bytes]) -> Touched:
+def key_accesses_of(command: Command, args: list[bytes]) -> KeyAccesses:
     """Return the keys that a command names, each with the access that it needs."""
     keys = keys_of(command, args) if len(args) >= abs(command.arity) else []
     if not keys:
         return []
     if "variable_flags" in command.key_access[0]:
         return [(keys[0], _variable_access(command.name, args))]
-    does = [_access_mask(access) for access in command.key_access] or [ANYTHING]
+    does = [_access_mask(access) for access in command.key_access] or [READ_WRITE]
     if "stores" in command.flags and len(does) == 1:
         does.append(WRITES)
     return [(key, does[min(place, len(does) - 1)]) for place, key in enumerate(keys)]

@@ -11,14 +11,14 @@ import re
 
 import msgspec
 
-from comity.security.names import ALL, COMMANDS, SUBCOMMANDS, UNIMPLEMENTED, of_category
+from comity.security.names import ALL_ACL_NAMES, COMMANDS, SUBCOMMANDS, UNIMPLEMENTED, commands_in_category
 
 READS, WRITES = 1, 2
 """The bits of a key permission."""
-ANYTHING = READS | WRITES
+READ_WRITE = READS | WRITES
 
-UNKNOWN = "Unknown command or category name in ACL"
-SYNTAX = "Syntax error"
+UNKNOWN_COMMAND_ERROR = "Unknown command or category name in ACL"
+SYNTAX_ERROR = "Syntax error"
 INVALID_HASH_ERROR = (
     "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
 )
@@ -56,9 +56,9 @@ class Selector(msgspec.Struct, frozen=True, kw_only=True):
     all_channels: bool = False
     channels: tuple[bytes, ...] = ()
 
-    def allowed(self) -> frozenset[str]:
+    def allowed_commands(self) -> frozenset[str]:
         """Return the names of the commands that are allowed with any arguments."""
-        found = ALL if self.everything else frozenset()
+        found = ALL_ACL_NAMES if self.everything else frozenset()
         for rule in self.commands:
             names = _commands_named_by(rule[1:])
             if rule == "-config|set":
@@ -66,14 +66,14 @@ class Selector(msgspec.Struct, frozen=True, kw_only=True):
             found = found | names if rule[0] == "+" else found - names
         return found
 
-    def with_arguments(self) -> frozenset[str]:
+    def allowed_first_arguments(self) -> frozenset[str]:
         """Return the commands that are allowed only with a specific first argument, such as `select|0`."""
         found: set[str] = set()
         for rule in self.commands:
             name = rule[1:]
             if rule[0] == "-":
                 found -= {each for each in found if each.partition("|")[0] in _commands_named_by(name)}
-            elif "|" in name and name not in ALL:
+            elif "|" in name and name not in ALL_ACL_NAMES:
                 found.add(name)
         return frozenset(found)
 
@@ -195,7 +195,7 @@ def _apply_selector_rule(selector: Selector, rule: bytes) -> Selector:
     if word in _SELECTOR_FLAG_RULES:
         return replace(selector, **_SELECTOR_FLAG_RULES[word])
     if rule[:1] in b"~%" and rule:
-        return _with_key(selector, rule)
+        return _with_key_rule(selector, rule)
     if rule[:1] == b"&":
         if selector.all_channels:
             raise RuleError(
@@ -211,7 +211,7 @@ def _apply_selector_rule(selector: Selector, rule: bytes) -> Selector:
             each for each in selector.commands if each[1:] != name and not each[1:].startswith(f"{name}|")
         ]
         return replace(selector, commands=(*kept, rule[:1].decode() + name))
-    raise RuleError(SYNTAX)
+    raise RuleError(SYNTAX_ERROR)
 
 
 _SELECTOR_FLAG_RULES: dict[bytes, dict[str, object]] = {
@@ -227,7 +227,7 @@ _SELECTOR_FLAG_RULES: dict[bytes, dict[str, object]] = {
 _ALIASES = {b"~*": b"allkeys", b"&*": b"allchannels", b"+@all": b"allcommands", b"-@all": b"nocommands"}
 
 
-def _with_key(selector: Selector, rule: bytes) -> Selector:
+def _with_key_rule(selector: Selector, rule: bytes) -> Selector:
     if selector.all_keys:
         raise RuleError(
             "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any "
@@ -236,9 +236,9 @@ def _with_key(selector: Selector, rule: bytes) -> Selector:
     what, tilde, pattern = rule.partition(b"~")
     letters = what[1:].upper()
     if not tilde or (what and (letters not in (b"R", b"W", b"RW", b"WR"))):
-        raise RuleError(SYNTAX)
+        raise RuleError(SYNTAX_ERROR)
     _check_spaces(pattern)
-    may = READS * (b"R" in letters) | WRITES * (b"W" in letters) if what else ANYTHING
+    may = READS * (b"R" in letters) | WRITES * (b"W" in letters) if what else READ_WRITE
     keys = {known: held for held, known in selector.keys}
     keys[pattern] = keys.get(pattern, 0) | may
     return msgspec.structs.replace(selector, keys=tuple([(held, known) for known, held in keys.items()]))
@@ -246,31 +246,31 @@ def _with_key(selector: Selector, rule: bytes) -> Selector:
 
 def _check_spaces(pattern: bytes) -> None:
     if any(byte in b" \t\n\v\f\r\0" for byte in pattern):
-        raise RuleError(SYNTAX)
+        raise RuleError(SYNTAX_ERROR)
 
 
 def _check_name(sign: str, name: str) -> None:
     """Raise `RuleError` unless a rule names a known command or category."""
     if name.startswith("@"):
-        if of_category(name[1:]) is None:
-            raise RuleError(UNKNOWN)
+        if commands_in_category(name[1:]) is None:
+            raise RuleError(UNKNOWN_COMMAND_ERROR)
         return
-    if name in ALL or name in UNIMPLEMENTED:
+    if name in ALL_ACL_NAMES or name in UNIMPLEMENTED:
         return
     before, bar, argument = name.rpartition("|")
-    if before in ALL and "|" in before and sign == "+":
+    if before in ALL_ACL_NAMES and "|" in before and sign == "+":
         raise RuleError("Allowing first-arg of a subcommand is not supported")
     if sign == "+" and bar and not argument:
-        raise RuleError(SYNTAX)
+        raise RuleError(SYNTAX_ERROR)
     if sign == "-" or not bar or before in SUBCOMMANDS or before not in COMMANDS | UNIMPLEMENTED:
-        raise RuleError(UNKNOWN)
+        raise RuleError(UNKNOWN_COMMAND_ERROR)
 
 
 def _commands_named_by(name: str) -> frozenset[str]:
     """Return the commands that a command name or `@category` covers."""
     if name.startswith("@"):
-        return of_category(name[1:]) or frozenset()
-    return SUBCOMMANDS.get(name, frozenset()) | ({name} & ALL)
+        return commands_in_category(name[1:]) or frozenset()
+    return SUBCOMMANDS.get(name, frozenset()) | ({name} & ALL_ACL_NAMES)
 
 
 def redact_rule(rule: bytes) -> bytes:
@@ -288,7 +288,7 @@ def redact_rule(rule: bytes) -> bytes:
 # -- as text
 
 
-def described(user: User) -> bytes:
+def format_user(user: User) -> bytes:
     """Return the rules that define a user, in the order of ACL LIST."""
     parts = [word.encode() for word in flags_of(user)]
     parts += [(password if password[0] == "$" else f"#{password}").encode() for password in user.passwords]
@@ -304,7 +304,7 @@ def read(text: bytes) -> User:
 
 def serialize(user: User) -> bytes:
     """Return a user's rules as text. Raises `RuleError` if parsing them would not yield the same user."""
-    text = described(user)
+    text = format_user(user)
     if read(text) != user:
         raise RuleError("A rule cannot contain spaces or parentheses")
     return text
@@ -332,7 +332,7 @@ def keys_of(selector: Selector) -> bytes:
     """Format a selector's key rules."""
     if selector.all_keys:
         return b"~*"
-    signs = {READS: b"%R~", WRITES: b"%W~", ANYTHING: b"~"}
+    signs = {READS: b"%R~", WRITES: b"%W~", READ_WRITE: b"~"}
     return b" ".join([signs[may] + pattern for may, pattern in selector.keys])
 
 

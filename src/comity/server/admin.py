@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import hiredis
 import msgspec
 
-from comity.node.auth.acl import DEFAULT
+from comity.node.auth.acl import DEFAULT_USER_NAME
 from comity.node.clients.audit import ADMINISTRATION, DENIED, LOGIN
 from comity.node.runtime.spans import is_trace_id
 from comity.observe.metrics import render
@@ -48,7 +48,7 @@ MAX_AUDITED_BODY_BYTES = 256
 """How much of a POST body is recorded in the audit log."""
 MAX_ARGON2_CHECKS = 8
 """The limit on concurrent Argon2 password checks."""
-MAX_DIGITS = 20
+MAX_CURSOR_DIGITS = 20
 REPLY_TIMEOUT_S = 15.0
 JSON = "application/json"
 PROBE_PATHS = frozenset({"/health", "/metrics"})
@@ -73,7 +73,7 @@ class AdminRoute(NamedTuple):
     required_command: tuple[bytes, ...] = (b"PING",)
 
 
-PAGE = AdminRoute(None, required_command=(b"COMITY.CLUSTER",))
+DASHBOARD_ROUTE = AdminRoute(None, required_command=(b"COMITY.CLUSTER",))
 
 
 class AdminPort:
@@ -107,14 +107,14 @@ class AdminPort:
 
     async def respond(self, request: Request) -> Response:
         """Authenticate, authorize and dispatch one request."""
-        if not self.driver.host.clients.limits.allows(request.remote):
+        if not self.driver.host.clients.rate_limiter.allows(request.remote):
             return error_response(403, "your address is not in the comity-allow list")
         rights, audit = await self._authenticate(request), self.driver.host.clients.audit
         address = f"{request.remote}:admin"
         if rights is None:
             self.driver.enter(lambda: audit.record(LOGIN, b"", address, request.path, allowed=False))
             return error_response(401, "Authentication required (Basic or Bearer).")
-        route = self.routes.get(request.path) or (PAGE if request.path in pages() else None)
+        route = self.routes.get(request.path) or (DASHBOARD_ROUTE if request.path in pages() else None)
         command, *arguments = route.required_command if route is not None else (b"PING",)
         entry = find(command)
         assert entry is not None
@@ -142,9 +142,9 @@ class AdminPort:
         host = self.driver.host
         kind, _, credentials = request.headers.get("authorization", "").partition(" ")
         if not kind:
-            default = host.access.users[DEFAULT]
+            default = host.access.users[DEFAULT_USER_NAME]
             return default if default.user.enabled and default.user.nopass else None
-        name, password = DEFAULT, credentials.strip().encode("latin-1")
+        name, password = DEFAULT_USER_NAME, credentials.strip().encode("latin-1")
         if kind.lower() == "basic":
             try:
                 name, _, password = base64.b64decode(password, validate=True).partition(b":")
@@ -153,7 +153,7 @@ class AdminPort:
         found = self.driver.enter(host.authenticator.check_credentials, request.remote, name, password)
         if found is None or found.rejection:
             return None
-        rights = found.rights
+        rights = found.permissions
         if found.argon2_hashes:
             if len(self._argon2_checks) >= MAX_ARGON2_CHECKS:
                 return None
@@ -192,7 +192,7 @@ class AdminPort:
     async def metrics(self, request: Request, rights: Permissions) -> Response:
         """Respond with the metrics in the Prometheus text format."""
         peers = self.driver.peers
-        text = render(self.driver.host, peers.auth.dropped, peers.refused)
+        text = render(self.driver.host, peers.auth.frames_dropped, peers.rejected_connections)
         return text_response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
     async def cluster(self, request: Request, rights: Permissions) -> Response:
@@ -203,7 +203,9 @@ class AdminPort:
         since, status_collector = request.query.removeprefix("since="), self.driver.host.cluster_status
         self.driver.deliver(status_collector.poll_peers)
         # Called outside `enter`, so that an error here fails only this request and not the node.
-        status = status_collector.to_json(int(since) if since.isdecimal() and len(since) < MAX_DIGITS else 0)
+        status = status_collector.to_json(
+            int(since) if since.isdecimal() and len(since) < MAX_CURSOR_DIGITS else 0
+        )
         known = "authorization" in request.headers and not rights.user.nopass
         user = rights.name.decode(errors="replace") if known else ""
         return json_response({"user": user, "anybody": rights.user.nopass, **status})
@@ -254,7 +256,7 @@ class AdminPort:
         """
         try:
             body: dict[str, Any] = msgspec.json.decode(request.body, type=dict[str, Any])
-            operation = _operation(body)
+            operation = _parse_member_operation(body)
             group = str(body.get("keyspace", "default"))
             outcome = await self._administer(group, operation)
         except (msgspec.DecodeError, UnicodeDecodeError, KeyError, ValueError, TypeError) as error:
@@ -350,16 +352,16 @@ def _is_not_a_domain(host: str) -> bool:
     return True
 
 
-def _operation(body: dict[str, Any]) -> Operation:
+def _parse_member_operation(body: dict[str, Any]) -> Operation:
     action = body["action"]
     if action == "add":
         peer, redis = str(body["peer"]), str(body.get("redis", ""))
         split_address(peer)
-        return AddMember(Member(_node(body), peer, redis))
+        return AddMember(Member(_parse_node_id(body), peer, redis))
     if action == "promote":
-        return PromoteMember(_node(body))
+        return PromoteMember(_parse_node_id(body))
     if action == "remove":
-        return RemoveMember(_node(body))
+        return RemoveMember(_parse_node_id(body))
     if action == "replace":
         return ReplaceMembers(tuple(sorted(int(node) for node in body["voters"])))
     if action == "transfer":
@@ -367,7 +369,7 @@ def _operation(body: dict[str, Any]) -> Operation:
     raise ValueError(f"unknown action {action!r}; use add, promote, remove, replace or transfer")
 
 
-def _node(body: dict[str, Any]) -> int:
+def _parse_node_id(body: dict[str, Any]) -> int:
     node = int(body["node"])
     if not 1 <= node < 1 << 31:
         raise ValueError(f"node IDs must be between 1 and {(1 << 31) - 1}")

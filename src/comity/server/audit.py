@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 from comity.security.chain import INITIAL_DIGEST, ChainedLine, Line, append_to_chain, read
 from comity.security.ciphers import Cipher
 
-FILE_BYTES = 16 << 20
-PIECE_BYTES = 1 << 16
+MAX_FILE_BYTES = 16 << 20
+TAIL_READ_BYTES = 1 << 16
 DEFAULT_MAX_BYTES = 1 << 30
 """The default limit on the total size of the files."""
 SUFFIX = ".log"
@@ -53,7 +53,7 @@ class AuditLog:
             raise
         self._size = os.lseek(self._fd, 0, os.SEEK_END)
         self.head = head
-        if self._size > FILE_BYTES:
+        if self._size > MAX_FILE_BYTES:
             os.close(self._fd)
             self._fd = -1
         return head
@@ -69,7 +69,7 @@ class AuditLog:
             if last is not None:  # A file may have been created and never written.
                 self.head = (last.number, last.digest)
                 break
-        full = not names or os.path.getsize(os.path.join(self.directory, names[-1])) > FILE_BYTES
+        full = not names or os.path.getsize(os.path.join(self.directory, names[-1])) > MAX_FILE_BYTES
         name = f"{self.head[0] + 1:020d}{SUFFIX}" if full else names[-1]
         path = os.path.join(self.directory, name)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o640)
@@ -80,7 +80,7 @@ class AuditLog:
         """Remove a partial last line that a crash left behind, and return the file's size."""
         size = whole = os.fstat(self._fd).st_size
         while whole:
-            start = max(0, whole - PIECE_BYTES)
+            start = max(0, whole - TAIL_READ_BYTES)
             place = os.pread(self._fd, whole - start, start).rfind(b"\n")
             whole = start + place + 1
             if place >= 0:

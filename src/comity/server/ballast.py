@@ -13,7 +13,7 @@ DISK_DIVISOR = 16
 """The ballast takes at most 1/16 of the disk."""
 SMALL_WRITE_DIVISOR = 8
 """The last 1/8 of the ballast is kept for startup and for small writes, such as votes."""
-SMALL_BYTES = 64 << 10
+SMALL_WRITE_BYTES = 64 << 10
 
 
 class BallastFile:
@@ -37,9 +37,9 @@ class BallastFile:
         with self._resize_lock:
             try:
                 size = os.stat(self._path).st_size
-                if wanted > SMALL_BYTES and size <= self._full_size // SMALL_WRITE_DIVISOR:
+                if wanted > SMALL_WRITE_BYTES and size <= self._full_size // SMALL_WRITE_DIVISOR:
                     return False
-                os.truncate(self._path, size // 2 if size > SMALL_BYTES else 0)
+                os.truncate(self._path, size // 2 if size > SMALL_WRITE_BYTES else 0)
             except OSError:
                 return False
             return size > 0

@@ -31,6 +31,6 @@ def hold_until_members_are_known(host: Host) -> asyncio.Task[None] | None:
 async def _release(host: Host, members: set[int]) -> None:
     loop = asyncio.get_running_loop()
     deadline = loop.time() + TIMEOUT_S
-    while not members <= host.peers.read.keys() and loop.time() < deadline:
+    while not members <= host.peers.formats_by_node.keys() and loop.time() < deadline:
         await asyncio.sleep(POLL_S)
     host.end_bootstrap()

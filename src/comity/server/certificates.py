@@ -21,7 +21,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 NODE, USER = "node", "user"
 AUTHORITY_DAYS = 3650
 DEFAULT_DAYS = 365
-BACKDATED = timedelta(minutes=5)
+VALIDITY_BACKDATE = timedelta(minutes=5)
 """Certificates are valid from this long before their creation, to tolerate clock skew."""
 
 
@@ -64,7 +64,7 @@ def issue(
 
     `hosts` are a node's DNS names and addresses.
     """
-    issuer, issuer_key = x509.load_pem_x509_certificate(by.certificate), _key(by.key)
+    issuer, issuer_key = x509.load_pem_x509_certificate(by.certificate), _load_private_key(by.key)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{identity.kind} {identity.name}"[:64])])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity_uri(identity))]
@@ -89,7 +89,7 @@ def _new_builder(
 ) -> x509.CertificateBuilder:
     builder = x509.CertificateBuilder().subject_name(subject).issuer_name(issuer).public_key(key.public_key())
     builder = builder.serial_number(x509.random_serial_number())
-    return builder.not_valid_before(now - BACKDATED).not_valid_after(now + timedelta(days=days))
+    return builder.not_valid_before(now - VALIDITY_BACKDATE).not_valid_after(now + timedelta(days=days))
 
 
 def _usage(*, signs: bool) -> x509.KeyUsage:
@@ -116,7 +116,7 @@ def _signed(
     return CertificatePair(certificate.public_bytes(serialization.Encoding.PEM), secret)
 
 
-def _key(pem: bytes) -> ec.EllipticCurvePrivateKey:
+def _load_private_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
     key = serialization.load_pem_private_key(pem, None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ValueError("the CA key is not of the type that comity init generates")
@@ -173,16 +173,18 @@ def revoke(by: CertificatePair, serials: Iterable[str], now: datetime) -> bytes:
     """Return a certificate revocation list (CRL) with these serial numbers, signed by the CA, in PEM."""
     issuer = x509.load_pem_x509_certificate(by.certificate)
     builder = x509.CertificateRevocationListBuilder().issuer_name(issuer.subject)
-    builder = builder.last_update(now - BACKDATED).next_update(now + timedelta(days=AUTHORITY_DAYS))
+    builder = builder.last_update(now - VALIDITY_BACKDATE).next_update(now + timedelta(days=AUTHORITY_DAYS))
     for serial in sorted(set(serials)):
         entry = (
-            x509.RevokedCertificateBuilder().serial_number(int(serial, 16)).revocation_date(now - BACKDATED)
+            x509.RevokedCertificateBuilder()
+            .serial_number(int(serial, 16))
+            .revocation_date(now - VALIDITY_BACKDATE)
         )
         builder = builder.add_revoked_certificate(entry.build())
-    return builder.sign(_key(by.key), hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+    return builder.sign(_load_private_key(by.key), hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
-def revoked_in(crl: bytes, authority_certificate: bytes) -> frozenset[str]:
+def revoked_serials_in(crl: bytes, authority_certificate: bytes) -> frozenset[str]:
     """Return the serial numbers in a CRL. Raises `ValueError` unless this CA signed it."""
     found = x509.load_pem_x509_crl(crl)
     key = x509.load_pem_x509_certificate(authority_certificate).public_key()

@@ -15,7 +15,7 @@ from comity.protocols.byzantine.charter import (
     read_secret,
     write_charters,
 )
-from comity.protocols.byzantine.signatures import key_of
+from comity.protocols.byzantine.signatures import public_key_of
 from comity.server.errors import SettingsError
 
 
@@ -54,7 +54,7 @@ def charters_in(directory: Path, node: int) -> tuple[tuple[bytes, ...], bytes]:
     named = [versions[-1] for versions in found if node in versions[-1].replicas]
     secret = read_signing_key_file(path) if named or path.exists() else b""
     for charter in named:
-        if charter.replicas[node].key != key_of(secret):
+        if charter.replicas[node].key != public_key_of(secret):
             raise SettingsError(
                 f"{path} does not match the key of node {node} in the charter of {charter.name}"
             )

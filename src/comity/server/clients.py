@@ -36,7 +36,7 @@ class Client(asyncio.Protocol):
     def __init__(self, port: ClientPort, number: int, clustered: bool) -> None:
         self.port = port
         self.number = number
-        self.clustered = clustered
+        self.on_cluster_port = clustered
         """Whether the client connected to the Redis Cluster port."""
         self.transport: asyncio.Transport | None = None
         self.written_bytes = 0
@@ -138,7 +138,7 @@ class ClientPort:
         self.clients: dict[int, Client | Loopback] = {}
         self.slow_readers: dict[int, SlowReader] = {}
         """The clients whose write buffers are full, by connection ID."""
-        self._next = 1
+        self._next_connection_id = 1
         self._unchecked_bytes = 0
         """The bytes written to slow readers since the last check."""
         self._check_timer: asyncio.TimerHandle | None = None
@@ -152,7 +152,7 @@ class ClientPort:
         self.tls = tls
         return self._listen(bind(address, "Redis", "--redis"), clustered=False)
 
-    def listen_to_cluster(self, address: str) -> int:
+    def listen_on_cluster_port(self, address: str) -> int:
         """Listen for Redis Cluster clients, and return the bound port. Call this after `listen`."""
         return self._listen(bind(address, "cluster", "--cluster-port"), clustered=True)
 
@@ -160,10 +160,10 @@ class ClientPort:
         tls = self.tls
         listener = Listener(
             sockets,
-            partial(self._accepted, clustered),
+            partial(self._new_client, clustered),
             self._free_slots,
             self.driver.log_event,
-            (lambda: tls.clients) if tls is not None else None,
+            (lambda: tls.client_port_context) if tls is not None else None,
             tls is not None and tls.optional,
         )
         self._listeners.append(listener)
@@ -179,9 +179,9 @@ class ClientPort:
     def _free_slots(self) -> int:
         return self.bounds.connections + MAX_OVER_LIMIT_CLIENTS - len(self.clients)
 
-    def _accepted(self, clustered: bool = False) -> Client:
-        number = self._next
-        self._next += 1
+    def _new_client(self, clustered: bool = False) -> Client:
+        number = self._next_connection_id
+        self._next_connection_id += 1
         return Client(self, number, clustered)
 
     def loopback(self, receive: Callable[[bytes], None], user: bytes = b"") -> Loopback:
@@ -189,8 +189,8 @@ class ClientPort:
 
         `receive` is called on the event loop with its replies.
         """
-        number = self._next
-        self._next += 1
+        number = self._next_connection_id
+        self._next_connection_id += 1
         client = self.clients[number] = Loopback(self, number, receive)
         self.driver.deliver(self.driver.host.client_input.on_connect, number, "", user)
         return client
@@ -205,9 +205,9 @@ class ClientPort:
             keep_alive(connection, KEEPALIVE_IDLE_S)
         address = client.transport.get_extra_info("peername")
         name = f"{address[0]}:{address[1]}" if address else ""
-        user = self.tls.user(client.transport) if self.tls is not None else b""
+        user = self.tls.certificate_user(client.transport) if self.tls is not None else b""
         self.driver.deliver(
-            self.driver.host.client_input.on_connect, client.number, name, user, client.clustered
+            self.driver.host.client_input.on_connect, client.number, name, user, client.on_cluster_port
         )
 
     def on_disconnect(self, client: Client | Loopback) -> None:
@@ -302,7 +302,7 @@ class ClientPort:
         if client is not None and client.transport is not None:
             client.transport.close()
 
-    async def shut(self) -> None:
+    async def shut_down(self) -> None:
         """Close the port and every client."""
         for listener in self._listeners:
             listener.close()

@@ -11,7 +11,7 @@ import os
 
 from comity.server.errors import SettingsError
 
-NAME = "cluster.key"
+KEY_FILE_NAME = "cluster.key"
 MIN_KEY_LENGTH = 32
 
 
@@ -19,7 +19,7 @@ class ClusterKeyFile:
     """A node's copy of the cluster key. `text` is empty until the key is known."""
 
     def __init__(self, file: str = "") -> None:
-        self.configured = bool(file)
+        self.is_from_settings = bool(file)
         """Whether the key comes from a file named in the settings, and so never changes and is never sent to
         other nodes.
         """
@@ -31,8 +31,8 @@ class ClusterKeyFile:
         """Load the key from a data directory and save it there from now on, unless the settings
         name a file.
         """
-        if not self.configured:
-            self.path = os.path.join(directory, NAME)
+        if not self.is_from_settings:
+            self.path = os.path.join(directory, KEY_FILE_NAME)
             self.text = _read_stored(self.path)
 
     @property

@@ -25,10 +25,10 @@ from comity.server.errors import SettingsError
 from comity.server.keyspace_config import keyspace_spec, parse_keyspace_tables
 from comity.server.listener import split_address
 from comity.server.replacement import read_replacement
-from comity.server.tls import CLUSTER_KEY, USERS
+from comity.server.tls import CLUSTER_KEY_FILE, USERS_FILE
 
 ENGINES = ("rocksdb", "memory")
-PREFIX = "COMITY_"
+ENV_PREFIX = "COMITY_"
 CLI_ONLY_VARIABLES = frozenset({"COMITY_CONFIG", "COMITY_URL", "COMITY_CA", "COMITY_AUTHORITY"})
 """Environment variables that configure the command line rather than a node."""
 ALIASES = {"join_token": "invitation", "cluster_key_file": "key_file"}
@@ -109,7 +109,10 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         """Derive the sans-I/O node's configuration. Raises `SettingsError`."""
         members = self.membership()
         if self.joining and all(member.node != self.node for member in members):
-            members = (*members, self._own())  # A joining node must be able to advertise its addresses.
+            members = (
+                *members,
+                self._own_member(),
+            )  # A joining node must be able to advertise its addresses.
         charters, signing_key = charters_in(Path(self.charters), self.node) if self.charters else ((), b"")
         try:
             return HostConfig(
@@ -139,7 +142,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     def membership(self) -> tuple[Member, ...]:
         """Return the configured members, or by default this node alone."""
         if not self.members:
-            return () if self.joining else (self._own(),)
+            return () if self.joining else (self._own_member(),)
         return tuple(_parse_member(part.strip()) for part in self.members.split(","))
 
     @property
@@ -149,7 +152,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     def _users(self) -> dict[bytes, bytes]:
         """Return the ACL users that a new cluster starts with."""
-        return read_users_file(os.path.join(self.secrets, USERS)) if self.secrets else {}
+        return read_users_file(os.path.join(self.secrets, USERS_FILE)) if self.secrets else {}
 
     def audit_path(self) -> str:
         """Return the audit log's directory, or "" if the audit log is disabled."""
@@ -157,16 +160,16 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
             return "" if self.audit == "none" else self.audit
         return os.path.join(self.data, "audit") if self.secrets and self.engine != "memory" else ""
 
-    def key_path(self) -> str:
+    def cluster_key_path(self) -> str:
         """Return the configured cluster key file, or "" if the cluster generates its own key.
 
         A key that was generated before the cluster switched to `secrets` stays in use.
         """
-        there = os.path.join(self.secrets, CLUSTER_KEY) if self.secrets else ""
-        made = os.path.exists(os.path.join(self.data, CLUSTER_KEY))
+        there = os.path.join(self.secrets, CLUSTER_KEY_FILE) if self.secrets else ""
+        made = os.path.exists(os.path.join(self.data, CLUSTER_KEY_FILE))
         return self.key_file or (there if there and os.path.exists(there) and not made else "")
 
-    def _own(self) -> Member:
+    def _own_member(self) -> Member:
         return Member(self.node, self.peer, self.redis)
 
     def member_ids(self) -> list[int]:
@@ -287,7 +290,7 @@ def load(
 ) -> ServerConfig:
     """Merge and validate the settings from all sources. A flag of None is unset. Raises `SettingsError`."""
     environment = os.environ if environment is None else environment
-    file = file or environment.get(PREFIX + "CONFIG")
+    file = file or environment.get(ENV_PREFIX + "CONFIG")
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     for source, found in (
@@ -316,7 +319,7 @@ def load(
         values[table] = _parse_option_table(table, values.get(table, {}), options, sources.get(table, ""))
     for name in ("cache_bytes", "block_cache_bytes", "reserve_bytes"):
         if name in values:
-            values[name] = _number(name, values[name])
+            values[name] = _parse_number(name, values[name])
     try:
         settings = msgspec.convert(values, ServerConfig, strict=False)
     except msgspec.ValidationError as error:
@@ -350,9 +353,9 @@ def _from_file(path: str) -> dict[str, Any]:
 def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for variable, text in environment.items():
-        if not variable.startswith(PREFIX) or variable in CLI_ONLY_VARIABLES:
+        if not variable.startswith(ENV_PREFIX) or variable in CLI_ONLY_VARIABLES:
             continue
-        name = variable.removeprefix(PREFIX).lower()
+        name = variable.removeprefix(ENV_PREFIX).lower()
         for table in ("bounds", "raft"):
             if name.startswith(table + "_"):
                 values.setdefault(table, {})[name.removeprefix(table + "_")] = text
@@ -375,7 +378,7 @@ def _parse_option_table(
             close = difflib.get_close_matches(name, known, 1)
             hint = f"; did you mean {close[0]!r}?" if close else ""
             raise SettingsError(f"unknown setting {table}.{name} in {source}{hint}")
-        result[name] = _number(f"{table}.{name}", value) if known[name] is int else value
+        result[name] = _parse_number(f"{table}.{name}", value) if known[name] is int else value
     try:
         checked = msgspec.convert(result, options, strict=False)
         # Only the given names: the struct's defaults must not override `SERVER_RAFT_DEFAULTS`.
@@ -384,7 +387,7 @@ def _parse_option_table(
         raise SettingsError(f"{table} from {source} is invalid: {error}") from error
 
 
-def _number(name: str, value: object) -> int:
+def _parse_number(name: str, value: object) -> int:
     text = str(value).strip().lower()
     units = _UNITS_NS if name.endswith("_ns") else _UNITS_BYTES if name.endswith("_bytes") else {}
     for unit, factor in units.items():

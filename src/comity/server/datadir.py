@@ -27,7 +27,7 @@ import msgspec
 from comity.node import NodeLimits
 from comity.server.errors import CorruptDataError, DataDirectoryError
 from comity.server.replacement import read_replacement, sync_directory
-from comity.store.errors import REPLACE
+from comity.store.errors import REBUILD_ADVICE
 
 FORMAT = 1
 _IDENTITY = "identity.json"
@@ -57,7 +57,7 @@ class Bootstrap(NamedTuple):
         return {"members": self.members, "joining": self.joining}
 
 
-ALONE = Bootstrap("", joining=False)
+SINGLE_NODE_BOOTSTRAP = Bootstrap("", joining=False)
 
 
 def read_bootstrap(path: str, node: int) -> Bootstrap | None:
@@ -82,7 +82,7 @@ def identity_of(path: str) -> dict[str, Any]:
     return found if isinstance(found, dict) else {}
 
 
-def first_addresses(path: str) -> list[str]:
+def initial_redis_addresses(path: str) -> list[str]:
     """Return the Redis addresses of the initial members that a directory records."""
     members = str(identity_of(path).get("members", "")).split(",")
     return [address for member in members if (address := member.partition("/")[2])]
@@ -127,12 +127,12 @@ class DataDirectory:
     belongs to another node.
     """
 
-    def __init__(self, path: str, cluster: str, node: int, began: Bootstrap = ALONE) -> None:
+    def __init__(self, path: str, cluster: str, node: int, began: Bootstrap = SINGLE_NODE_BOOTSTRAP) -> None:
         self.path = os.path.abspath(path)
         self.wal_path = os.path.join(self.path, "wal")
         self.state_path = os.path.join(self.path, "state")
-        self.reserve_path = os.path.join(self.path, "reserve")
-        self.written_path = os.path.join(self.path, "written")
+        self.ballast_path = os.path.join(self.path, "reserve")
+        self.durable_sequence_path = os.path.join(self.path, "written")
         self._lock_fd = -1
         self.created = False
         """Whether this is the first time the directory is used."""
@@ -141,7 +141,7 @@ class DataDirectory:
         release created the directory without one.
         """
         self._create_directory()
-        self._reject_foreign()
+        self._reject_non_comity_directory()
         self._lock()
         try:
             self._apply_replacement(node)
@@ -164,7 +164,7 @@ class DataDirectory:
             except OSError as error:
                 raise DataDirectoryError(
                     f"log segment {path} cannot be read: {error.strerror}",
-                    f"repair the disk, or {REPLACE}",
+                    f"repair the disk, or {REBUILD_ADVICE}",
                 ) from error
         return found
 
@@ -225,7 +225,7 @@ class DataDirectory:
         """Return the error for corruption in the middle of the WAL."""
         return CorruptDataError(
             f"log segment {os.path.join(self.wal_path, segment)} is corrupt at byte {offset}: {reason}",
-            f"later records may hold acknowledged writes, so nothing was changed; {REPLACE}, or "
+            f"later records may hold acknowledged writes, so nothing was changed; {REBUILD_ADVICE}, or "
             "restore a backup if this is a single-node cluster",
         )
 
@@ -233,8 +233,8 @@ class DataDirectory:
         """Return the error for a WAL that ends before a frame that was known to be durable."""
         return CorruptDataError(
             f"log segment {os.path.join(self.wal_path, segment)} is truncated: {reason}",
-            f"acknowledged writes and votes may be lost; {REPLACE}, or, to accept the loss on a "
-            f"single-node cluster, remove {self.written_path} and restart",
+            f"acknowledged writes and votes may be lost; {REBUILD_ADVICE}, or, to accept the loss on a "
+            f"single-node cluster, remove {self.durable_sequence_path} and restart",
         )
 
     def fit_limits(self, bounds: NodeLimits) -> NodeLimits:
@@ -278,7 +278,7 @@ class DataDirectory:
                 "choose another with --data, or change its owner",
             )
 
-    def _reject_foreign(self) -> None:
+    def _reject_non_comity_directory(self) -> None:
         present = sorted(os.listdir(self.path))
         if _IDENTITY in present:
             return
@@ -368,7 +368,7 @@ class DataDirectory:
                 "choose this node's own directory with --data, or correct --node and --cluster",
             )
         self.name = str(found.get("name", ""))
-        if not any(map(os.path.lexists, (self.wal_path, self.state_path, self.written_path))):
+        if not any(map(os.path.lexists, (self.wal_path, self.state_path, self.durable_sequence_path))):
             # Only the identity file is left, so the peers must not take this for the directory they know.
             self.name = found["name"] = secrets.token_hex(16)
             self._write_identity(path, found)

@@ -55,11 +55,11 @@ class AsyncioDriver(HostLoop):
         self.files = files
         self.headroom = headroom
         self.clients = ClientPort(self)
-        self._secret = secret or ClusterKeyFile()
-        self.peers = PeerPort(self, self._secret, advertised, tls, peer_addresses)
+        self._cluster_key = secret or ClusterKeyFile()
+        self.peers = PeerPort(self, self._cluster_key, advertised, tls, peer_addresses)
         self.workers_stopped = False
         """Whether `close` has stopped every thread that uses the storage engine or the WAL files."""
-        self._journal = Worker(self.loop, "comity-journal")
+        self._wal_worker = Worker(self.loop, "comity-journal")
         self._task_worker = Worker(self.loop, "comity-checks")
         self._audit_worker = Worker(self.loop, "comity-audit")
         self._engine_calls = EngineCallPool(self)
@@ -91,7 +91,7 @@ class AsyncioDriver(HostLoop):
         for number in turn.close:
             clients.close(number)
         for job in turn.jobs:
-            self._run(job)
+            self._submit_job(job)
         for number, work in turn.tasks:
             self._task_worker.submit(work, partial(self._on_work_done, number))
         for call in turn.engine_calls:
@@ -103,7 +103,7 @@ class AsyncioDriver(HostLoop):
             )
         if turn.links is not None:
             self.peers.set_peers(turn.links)
-        if turn.cluster_key and not (self.host.chartered and self._secret.text):
+        if turn.cluster_key and not (self.host.byzantine_replicas and self._cluster_key.text):
             # A Byzantine metadata leader could give each node a different key, and so break all connections.
             self.peers.auth.save_cluster_key(turn.cluster_key)
         host = self.host
@@ -131,7 +131,7 @@ class AsyncioDriver(HostLoop):
         quick = self._peak_sync_ns < INLINE_SYNC_NS or (
             len(write.data) >= LARGE_WRITE_BYTES and self._average_sync_ns < LARGE_INLINE_SYNC_NS
         )
-        if quick and not write.creates and not self._journal.waiting:
+        if quick and not write.creates and not self._wal_worker.pending_tasks:
             try:
                 self.files.append(write)
             except Exception as error:  # noqa: BLE001  # Handled like an error from the WAL thread.
@@ -139,7 +139,9 @@ class AsyncioDriver(HostLoop):
             else:
                 self._on_appended(write, None)
             return
-        self._journal.submit(lambda: self.files.append(write), lambda error: self._on_appended(write, error))
+        self._wal_worker.submit(
+            lambda: self.files.append(write), lambda error: self._on_appended(write, error)
+        )
 
     def _on_appended(self, write: WalWrite, error: BaseException | None) -> None:
         if self.fatal is not None:
@@ -157,7 +159,7 @@ class AsyncioDriver(HostLoop):
                 )
             if self.files.low_space_reason:
                 self._on_low_space(self.files.low_space_reason)
-            elif self.headroom is not None and (shortage := self.headroom.logged(len(write.data))):
+            elif self.headroom is not None and (shortage := self.headroom.on_wal_written(len(write.data))):
                 self._on_low_space(shortage)
             if self.files.needs_preallocation and not self._preallocating:
                 self._preallocating = True
@@ -204,7 +206,7 @@ class AsyncioDriver(HostLoop):
         was_low, self._low_on_space = self._low_on_space, False
         reason = self.files.low_space_reason
         if not reason and self.headroom is not None and not self._closed:
-            reason = self.headroom.shortage(resuming=was_low)
+            reason = self.headroom.low_space_reason(resuming=was_low)
         if reason:
             self._on_low_space(reason)
         elif was_low:
@@ -216,7 +218,7 @@ class AsyncioDriver(HostLoop):
     def _on_work_done(self, number: int, error: BaseException | None) -> None:
         self.deliver(self.host.on_task_done, number)
 
-    def _run(self, job: Job) -> None:
+    def _submit_job(self, job: Job) -> None:
         self._engine_worker.submit(job.run, lambda error: self._on_job_done(job, error))
 
     def _on_job_done(self, job: Job, error: BaseException | None) -> None:
@@ -236,13 +238,13 @@ class AsyncioDriver(HostLoop):
 
     async def close(self) -> None:
         """Close all sockets and stop all threads, briefly flushing pending replies."""
-        await self.clients.shut()
-        self.peers.shut()
+        await self.clients.shut_down()
+        self.peers.shut_down()
         self._engine_calls.close()
         if self._timer is not None:
             self._timer.cancel()
         self._closed = True  # A queued or retried write must not reopen the files.
-        workers = (self._journal, self._engine_worker, self._task_worker, self._audit_worker)
+        workers = (self._wal_worker, self._engine_worker, self._task_worker, self._audit_worker)
         ended = [worker.stop(WORKER_STOP_S) for worker in workers]
         self.workers_stopped = all(ended)
         if self.workers_stopped:

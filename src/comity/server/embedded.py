@@ -391,10 +391,10 @@ class Embedded:
 
 async def _wait_for_configured_keyspaces(host: Host) -> None:
     """Wait until the configured keyspaces are active. Raises `SettingsError` if one cannot be."""
-    while not host.control.ready:
+    while not host.metadata_group.ready:
         await asyncio.sleep(0.002)
     while True:
-        settled = host.keyspaces.static_keyspaces.status()
+        settled = host.reconciler.static_keyspaces.status()
         for name, found in settled.items():
             if found["error"]:
                 raise SettingsError(f"configured keyspace {name!r}: {found['error']}")

@@ -20,12 +20,12 @@ from typing import Any
 from comity.security.ciphers import KEY_BYTES, MAX_KEYS, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
 from comity.server.errors import DataDirectoryError, SettingsError, StartError
 
-NAME = "keys.json"
+KEYS_FILE = "keys.json"
 NAMES_KEY_BYTES = 64
 COMMAND_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 1.0
 NAMES_KEY_ENTRY = "names"
-SOURCES = "file:PATH, env:NAME or command:COMMAND"
+KEY_SOURCE_SYNTAX = "file:PATH, env:NAME or command:COMMAND"
 
 
 def load_master_key(source: str) -> bytes:
@@ -43,7 +43,7 @@ def load_master_key(source: str) -> bytes:
             )
             text = done.stdout
         else:
-            raise SettingsError(f"encryption_key is {source!r}; it must be {SOURCES}")
+            raise SettingsError(f"encryption_key is {source!r}; it must be {KEY_SOURCE_SYNTAX}")
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         reason = getattr(error, "strerror", None) or error
         raise SettingsError(f"encryption_key: cannot read a key from {kind}:{rest}: {reason}") from error
@@ -67,7 +67,7 @@ class DataKeys:
     """The data keys of one data directory."""
 
     def __init__(self, directory: str, source: str, *, created: bool) -> None:
-        self.path = os.path.join(directory, NAME)
+        self.path = os.path.join(directory, KEYS_FILE)
         self._source = source
         self._ciphers: list[Cipher] = []
         if not os.path.exists(self.path):
@@ -172,7 +172,7 @@ class DataKeys:
 
 def is_encrypted(directory: str) -> bool:
     """Return True if a data directory is encrypted."""
-    return os.path.exists(os.path.join(directory, NAME))
+    return os.path.exists(os.path.join(directory, KEYS_FILE))
 
 
 def _cipher_of(key: bytes) -> Cipher:

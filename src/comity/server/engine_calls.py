@@ -27,7 +27,7 @@ class EngineWorker:
 
     def __init__(self, driver: HostLoop, url: str) -> None:
         self.driver, self.url = driver, url
-        self.waiting = self.threads = 0
+        self.pending_calls = self.thread_count = 0
         self.last_used_s = 0.0
         self._queue: SimpleQueue[tuple[float, EngineCall] | None] = SimpleQueue()
         self._engine: Engine | None = None
@@ -35,11 +35,11 @@ class EngineWorker:
 
     def submit(self, call: EngineCall) -> None:
         """Queue a call, and start another thread if all are busy and there are fewer than `MAX_THREADS`."""
-        self.waiting += 1
+        self.pending_calls += 1
         self.last_used_s = time.monotonic()
         self._queue.put((self.last_used_s, call))
-        if self.threads < min(self.waiting, MAX_THREADS):
-            self.threads += 1
+        if self.thread_count < min(self.pending_calls, MAX_THREADS):
+            self.thread_count += 1
             threading.Thread(target=self._work, name="comity-backend", daemon=True).start()
 
     def _work(self) -> None:
@@ -60,15 +60,15 @@ class EngineWorker:
             return call.failed, EngineError(f"the backend driver failed: {error!r}"[:500])
 
     def _deliver(self, then: Callable[[Any], None], result: Any) -> None:
-        self.waiting -= 1
-        if self.threads:
+        self.pending_calls -= 1
+        if self.thread_count:
             self.driver.deliver(then, result)
 
     def close(self) -> None:
         """Stop the threads and close the backend. Pending calls get no callback."""
-        for _ in range(self.threads):
+        for _ in range(self.thread_count):
             self._queue.put(None)
-        self.threads = 0
+        self.thread_count = 0
         if self._engine is not None:
             self._engine.close()
 
@@ -95,9 +95,9 @@ class EngineCallPool:
         workers[call.url].submit(call)
 
     def _close_if_idle(self, worker: EngineWorker) -> None:
-        if worker.waiting or time.monotonic() - worker.last_used_s < IDLE_TIMEOUT_S / 2:
+        if worker.pending_calls or time.monotonic() - worker.last_used_s < IDLE_TIMEOUT_S / 2:
             self.driver.loop.call_later(IDLE_TIMEOUT_S, self._close_if_idle, worker)
-        elif worker.threads:
+        elif worker.thread_count:
             self._workers.pop(worker.url).close()
 
     def close(self) -> None:

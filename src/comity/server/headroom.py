@@ -17,11 +17,11 @@ class Headroom:
     """Compares the free space of a data directory with what flushing and compacting need."""
 
     path: str
-    needed: Callable[[], int]
+    needed_bytes: Callable[[], int]
     """Returns the free bytes that flushing and compacting currently need."""
     _unchecked_bytes: int = 0
 
-    def logged(self, size: int) -> str:
+    def on_wal_written(self, size: int) -> str:
         """Count `size` bytes written to the WAL, and check the free space after every `CHECK_BYTES`. Return
         why writes must be rejected, or "" if there is enough space or no check was due.
         """
@@ -29,15 +29,15 @@ class Headroom:
         if self._unchecked_bytes < CHECK_BYTES:
             return ""
         self._unchecked_bytes = 0
-        return self.shortage()
+        return self.low_space_reason()
 
-    def shortage(self, resuming: bool = False) -> str:
+    def low_space_reason(self, resuming: bool = False) -> str:
         """Return why the node must reject writes that add data, or "" if there is enough space."""
         try:
             free = shutil.disk_usage(self.path).free
         except OSError:
             return ""  # The next write reports what is wrong with the directory.
-        needed = self.needed() + (RESUME_BYTES if resuming else 0)
+        needed = self.needed_bytes() + (RESUME_BYTES if resuming else 0)
         if free >= needed:
             return ""
         return f"the disk is nearly full: {free >> 20} MB are free, and compaction needs {needed >> 20} MB"

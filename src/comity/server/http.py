@@ -90,7 +90,7 @@ class Exchange(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self.server.exchanges.add(self)
-        self.server.pending.add(self.transport)
+        self.server.pending_connections.add(self.transport)
         self._abort_in(CONNECTION_TIMEOUT_S)
 
     def _abort_in(self, delay_s: float) -> None:
@@ -105,11 +105,11 @@ class Exchange(asyncio.Protocol):
             return
         try:
             self._parser.receive_data(data)
-            self._read()
+            self._process_parser_events()
         except h11.RemoteProtocolError as error:
-            self._answer(error_response(error.error_status_hint, f"malformed HTTP request: {error}"))
+            self._send_response(error_response(error.error_status_hint, f"malformed HTTP request: {error}"))
 
-    def _read(self) -> None:
+    def _process_parser_events(self) -> None:
         while True:
             event = self._parser.next_event()
             if isinstance(event, h11.Request):
@@ -128,12 +128,14 @@ class Exchange(asyncio.Protocol):
                 return
             else:
                 return
-        self._answer(error_response(413, f"the request body exceeds the limit of {MAX_BODY_BYTES} bytes"))
+        self._send_response(
+            error_response(413, f"the request body exceeds the limit of {MAX_BODY_BYTES} bytes")
+        )
 
     async def _respond(self) -> None:
         assert self.transport is not None
         assert self._request is not None
-        self.server.pending.remove(self.transport)
+        self.server.pending_connections.remove(self.transport)
         local = self.transport.get_extra_info("sockname")
         remote = self.transport.get_extra_info("peername")
         path, _, query = self._request.target.decode("ascii").partition("?")
@@ -151,13 +153,13 @@ class Exchange(asyncio.Protocol):
         except Exception as error:  # noqa: BLE001  # A failing admin request must not stop the node.
             self.server.log_event("admin request failed", path=request.path, exc_info=error)
             response = error_response(500, f"{type(error).__name__}: {error}; see the log of this node")
-        self._answer(response)
+        self._send_response(response)
 
-    def _answer(self, response: Response) -> None:
+    def _send_response(self, response: Response) -> None:
         """Send the response and start closing the connection."""
         assert self.transport is not None
         self._answered = True
-        self.server.pending.remove(self.transport)
+        self.server.pending_connections.remove(self.transport)
         if self.transport.is_closing():
             return
         headers = [
@@ -191,7 +193,7 @@ class Exchange(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         assert self.transport is not None
         self.server.exchanges.discard(self)
-        self.server.pending.remove(self.transport)
+        self.server.pending_connections.remove(self.transport)
         if self._abort_timer is not None:
             self._abort_timer.cancel()
 
@@ -209,13 +211,13 @@ class HttpServer:
         self.handler = handler
         self.log_event = log_event
         self.exchanges: set[Exchange] = set()
-        self.pending = PendingConnections(MAX_PENDING, REQUEST_TIMEOUT_S)
+        self.pending_connections = PendingConnections(MAX_PENDING, REQUEST_TIMEOUT_S)
         self.listener = Listener(
             sockets,
             lambda: Exchange(self),
             self._free_slots,
             log_event,
-            (lambda: tls.admin) if tls is not None else None,
+            (lambda: tls.admin_port_context) if tls is not None else None,
             tls is not None and tls.optional,
         )
 

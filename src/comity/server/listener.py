@@ -28,10 +28,10 @@ TLS_HELLO = b"\x16"
 FULL_PAUSE_S = 0.05
 ERROR_PAUSE_S = 0.5
 
-OWN_DESCRIPTORS = 128
+RESERVED_DESCRIPTORS = 128
 """Descriptors reserved for peer connections, the admin port, the WAL and RocksDB's non-table files."""
-MIN_TABLES = 32
-MAX_TABLES = 512
+MIN_OPEN_TABLE_FILES = 32
+MAX_OPEN_TABLE_FILES = 512
 MIN_CLIENTS = 16
 
 
@@ -49,13 +49,13 @@ class FdBudget(NamedTuple):
     limit: int
     clients: int
     """The maximum number of client connections."""
-    tables: int = MAX_TABLES
+    tables: int = MAX_OPEN_TABLE_FILES
     """The maximum number of table files that the storage engine keeps open."""
 
 
 def descriptors_for(clients: int) -> int:
     """Return the number of file descriptors that a node needs for this many clients."""
-    return OWN_DESCRIPTORS + MAX_TABLES + clients + ACCEPT_BATCH
+    return RESERVED_DESCRIPTORS + MAX_OPEN_TABLE_FILES + clients + ACCEPT_BATCH
 
 
 def allocate_descriptors(clients: int) -> FdBudget:
@@ -71,8 +71,8 @@ def allocate_descriptors(clients: int) -> FdBudget:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return FdBudget(wanted, clients)
-    free = soft - OWN_DESCRIPTORS
-    tables = min(MAX_TABLES, max(MIN_TABLES, free // 4))
+    free = soft - RESERVED_DESCRIPTORS
+    tables = min(MAX_OPEN_TABLE_FILES, max(MIN_OPEN_TABLE_FILES, free // 4))
     room = free - tables - min(ACCEPT_BATCH, free // 8)
     if room < MIN_CLIENTS:
         raise StartError(
@@ -147,7 +147,7 @@ class Listener:
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.sockets = sockets
-        self.opening: dict[asyncio.Task[Any], None] = {}
+        self.opening_connections: dict[asyncio.Task[Any], None] = {}
         """Accepted connections that have not been handed to their protocol yet, oldest first."""
         self._tls = tls
         self._tls_optional = optional
@@ -175,7 +175,7 @@ class Listener:
 
     def _accept(self, listener: socket.socket) -> None:
         for _ in range(ACCEPT_BATCH):
-            if self._free_slots() <= len(self.opening):
+            if self._free_slots() <= len(self.opening_connections):
                 self._pause_accepting(FULL_PAUSE_S)
                 return
             try:
@@ -187,11 +187,11 @@ class Listener:
                 self._pause_accepting(ERROR_PAUSE_S)
                 return
             accepted.setblocking(False)
-            if self._tls is not None and len(self.opening) >= MAX_HANDSHAKES:
-                next(iter(self.opening)).cancel()
+            if self._tls is not None and len(self.opening_connections) >= MAX_HANDSHAKES:
+                next(iter(self.opening_connections)).cancel()
             opening = self.loop.create_task(self._open(accepted))
-            self.opening[opening] = None
-            opening.add_done_callback(self.opening.pop)
+            self.opening_connections[opening] = None
+            opening.add_done_callback(self.opening_connections.pop)
 
     async def _open(self, accepted: socket.socket) -> None:
         loop, tls = self.loop, self._tls
@@ -212,7 +212,7 @@ class Listener:
         """Close the listening sockets and cancel pending handshakes."""
         if self._resume_timer is not None:
             self._resume_timer.cancel()
-        for opening in list(self.opening):
+        for opening in list(self.opening_connections):
             opening.cancel()
         while self.sockets:
             listener = self.sockets.pop()

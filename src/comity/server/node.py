@@ -30,14 +30,14 @@ from comity.server.driver import AsyncioDriver
 from comity.server.encryption import DataKeys, is_encrypted, load_master_key
 from comity.server.errors import CorruptDataError, DataDirectoryError, SettingsError, StartError
 from comity.server.headroom import Headroom
-from comity.server.listener import MAX_TABLES, allocate_descriptors, bind
+from comity.server.listener import MAX_OPEN_TABLE_FILES, allocate_descriptors, bind
 from comity.server.memory import keep_freed_memory, tune_gc
 from comity.server.notifier import AlertNotifier
 from comity.server.resources import resource_reader
-from comity.server.tls import CERTIFICATE, Tls
+from comity.server.tls import CERTIFICATE_FILE, Tls
 from comity.server.tracing import Exporter
 from comity.server.wal_files import NoFiles, WalFiles
-from comity.store.errors import REPLACE, StoreError
+from comity.store.errors import REBUILD_ADVICE, StoreError
 from comity.store.limits import StoreLimits
 from comity.version import __version__
 
@@ -72,7 +72,7 @@ class Node:
         self._rocksdb: RocksEngine | None = None
         self._notifier: AlertNotifier | None = None
         self._admin: Any = None
-        self._open_tables = MAX_TABLES
+        self._max_open_table_files = MAX_OPEN_TABLE_FILES
         self._tls: Tls | None = None
         self._keys: DataKeys | None = None
         self._bootstrap_wait: asyncio.Task[None] | None = None
@@ -102,14 +102,14 @@ class Node:
         if settings.encryption_key and not os.path.exists(settings.data):
             # Check the key before creating a directory that would need it.
             load_master_key(settings.encryption_key)
-        secret = ClusterKeyFile(settings.key_path())
+        secret = ClusterKeyFile(settings.cluster_key_path())
         files, journal = self._recover(config, settings.bootstrap(), settings.reserve_bytes if listen else 0)
         if self._directory is not None:
             secret.use_directory(self._directory.path)
             config = msgspec.structs.replace(
                 config, directory=self._directory.name, bounds=self._directory.fit_limits(config.bounds)
             )
-        if listen and not secret.configured:
+        if listen and not secret.is_from_settings:
             cluster_key = secret.text or secrets.token_hex(32)
             config = msgspec.structs.replace(config, cluster_key=cluster_key)
         path = settings.audit_path() if listen else ""
@@ -127,7 +127,7 @@ class Node:
             resources=resource_reader(path, lambda: self._tls.expires_s if self._tls is not None else 0),
             send_alert=self._send_alert,
         )
-        host = self._build(config, journal, files, hooks)
+        host = self._build_host(config, journal, files, hooks)
         headroom = None
         if (tables := self._rocksdb) is not None:
             headroom = Headroom(path, lambda: tables.headroom_bytes() + host.jobs.pending_bytes)
@@ -142,13 +142,13 @@ class Node:
             self.peer_port = driver.peers.listen(settings.peer)
             self.redis_port = driver.clients.listen(settings.redis, self._tls)
             if settings.cluster_address:
-                self.cluster_port = driver.clients.listen_to_cluster(settings.cluster_address)
+                self.cluster_port = driver.clients.listen_on_cluster_port(settings.cluster_address)
             if settings.admin:
                 self._admin_sockets = bind(settings.admin, "admin", "--admin")
         self._bootstrap_wait = hold_until_members_are_known(host)
         driver.start()
         if tables is not None:
-            host.reclaimer.attach(tables)
+            host.reclaimer.attach_tables(tables)
         if self._keys is not None:
             self._key_watcher = asyncio.get_running_loop().create_task(self._keys.watch(self.log_event))
         return driver
@@ -158,7 +158,7 @@ class Node:
         if self._notifier is not None:
             self._notifier.notify(urls, body, done)
 
-    def _build(
+    def _build_host(
         self, config: HostConfig, journal: WriteAheadLog, files: WalFiles | NoFiles, hooks: DriverHooks | None
     ) -> Host:
         settings = self.settings
@@ -182,7 +182,7 @@ class Node:
             raise CorruptDataError(str(error)) from error
         except UnusableRecord as error:
             raise CorruptDataError(
-                f"{settings.data}: the database and the write-ahead log do not match: {error}", REPLACE
+                f"{settings.data}: the database and the write-ahead log do not match: {error}", REBUILD_ADVICE
             ) from error
         except (ReplicaError, ValueError, KeyError) as error:
             raise SettingsError(f"cannot initialize the node: {error}") from error
@@ -199,7 +199,7 @@ class Node:
         config = settings.host_config(__version__)
         files, journal = self._recover(config, settings.bootstrap(), 0)
         try:
-            return self._build(config, journal, files, hooks)
+            return self._build_host(config, journal, files, hooks)
         finally:
             files.close()
 
@@ -213,7 +213,7 @@ class Node:
         if tls.identity != wanted:
             identity = tls.identity
             raise SettingsError(
-                f"secrets: {tls.path(CERTIFICATE)} was issued to node {identity.name} of cluster "
+                f"secrets: {tls.path(CERTIFICATE_FILE)} was issued to node {identity.name} of cluster "
                 f"{identity.cluster!r}, but this is node {wanted.name} of cluster {wanted.cluster!r}",
                 f"issue a certificate for this node with `comity certs issue {wanted.name}=HOST`",
             )
@@ -241,7 +241,7 @@ class Node:
     def _fit_descriptors(self, config: HostConfig) -> HostConfig:
         """Lower the client limit if the open file limit is too small for it."""
         wanted = config.bounds.connections
-        limit, clients, self._open_tables = allocate_descriptors(wanted)
+        limit, clients, self._max_open_table_files = allocate_descriptors(wanted)
         if clients == wanted:
             return config
         self.log_event(
@@ -281,8 +281,8 @@ class Node:
             if not valid:
                 os.unlink(os.path.join(directory.wal_path, name))
         directory.sync_log()
-        reserve = BallastFile(directory.reserve_path, reserve_bytes) if reserve_bytes else None
-        return WalFiles(directory.wal_path, reserve, directory.written_path), journal
+        reserve = BallastFile(directory.ballast_path, reserve_bytes) if reserve_bytes else None
+        return WalFiles(directory.wal_path, reserve, directory.durable_sequence_path), journal
 
     def _open_engine(self, files: WalFiles | NoFiles) -> Engine:
         if self.settings.engine == "memory":
@@ -297,14 +297,16 @@ class Node:
         while True:
             try:
                 engine = self._rocksdb = RocksEngine(
-                    self._directory.state_path, self.settings.block_cache_bytes, open_tables=self._open_tables
+                    self._directory.state_path,
+                    self.settings.block_cache_bytes,
+                    open_tables=self._max_open_table_files,
                 )
                 return engine if self._keys is None else EncryptedEngine(engine, self._keys.cipher())
             except EngineError as error:
                 if not error.full or not files.release_ballast(0, error.what):
                     raise DataDirectoryError(str(error)) from error
 
-    async def ended(self) -> None:
+    async def wait_until_ended(self) -> None:
         """Wait until the node has stopped or failed."""
         assert self.driver is not None
         await self.driver.ended.wait()
@@ -374,7 +376,7 @@ def serve(
             if parent_fd is not None:
                 loop.add_reader(parent_fd, _on_parent_fd_readable, parent_fd, on_signal)
             watcher = loop.create_task(_announce_ready(node, ready))
-            await node.ended()
+            await node.wait_until_ended()
             watcher.cancel()
             if stopping:
                 await stopping[0]

@@ -27,7 +27,7 @@ class PeerAuthenticator:
     ) -> None:
         self.driver = driver
         self.tls = tls
-        self.secret = secret
+        self.cluster_key = secret
         config = driver.host.config
         own = next((member for member in config.members if member.node == config.node), None)
         self.node = config.node
@@ -46,7 +46,7 @@ class PeerAuthenticator:
         """Each peer's address in the current settings, tried when its address in the membership fails."""
         self.authenticated: dict[int, str] = {}
         """The peers that have proved that they hold the cluster key: node ID -> data directory ID."""
-        self.dropped = 0
+        self.frames_dropped = 0
         """The number of frames dropped because the peer's connection was down or full."""
         self._rejections: dict[int, str] = {}
         """The reason for each peer's last rejection of this node, until it accepts a connection."""
@@ -60,7 +60,7 @@ class PeerAuthenticator:
         formats = self.driver.host.peers.own_formats
         return msgspec.structs.replace(self._hello, nonce=nonce, asks=asks, formats=formats)
 
-    def check(self, hello: Hello) -> None:
+    def check_hello(self, hello: Hello) -> None:
         """Raise `FrameError` if a peer's first handshake message names another cluster or an
         invalid node ID.
         """
@@ -76,7 +76,7 @@ class PeerAuthenticator:
 
         Return "" if it may instead be authenticated by connecting back to its listed address.
         """
-        if self.secret.configured:
+        if self.cluster_key.is_from_settings:
             return f"node {node} presented no cluster key; start it with --cluster-key-file or --secrets"
         if not self.authenticated.get(node):
             return ""
@@ -91,8 +91,8 @@ class PeerAuthenticator:
 
     def save_cluster_key(self, text: str) -> None:
         """Save the key that the cluster has agreed on, and start using it once it is durable."""
-        secret = self.secret
-        if secret.configured or secret.text == text:
+        secret = self.cluster_key
+        if secret.is_from_settings or secret.text == text:
             return
 
         def kept(error: BaseException | None) -> None:
@@ -122,7 +122,7 @@ class PeerAuthenticator:
             self._rejections[peer] = reason
             planned = {"planned": True} if reason == not_added_reason(self.node, peer) else {}
             self.driver.log_event("peer refused the link", peer=peer, reason=reason, **planned)
-        self.driver.deliver(self.driver.host.peers.refused, peer, reason)
+        self.driver.deliver(self.driver.host.peers.on_handshake_rejected, peer, reason)
 
 
 def not_added_reason(node: int, listener: int) -> str:

@@ -21,8 +21,8 @@ from comity.formats.errors import FrameError
 from comity.formats.frames import FrameParser, Message, encode_parts
 from comity.formats.handshake import (
     DIALLER,
-    HANDSHAKE_BYTES,
     LISTENER,
+    MAX_HANDSHAKE_BYTES,
     NONCE_BYTES,
     Challenge,
     Hello,
@@ -96,7 +96,7 @@ class Outbound(asyncio.Protocol):
         self.formats = UNANNOUNCED
         """The cluster format versions that the peer supports."""
         self._aborted = False
-        self._parser = FrameParser(HANDSHAKE_BYTES)
+        self._parser = FrameParser(MAX_HANDSHAKE_BYTES)
         self._challenge: Challenge | None = None
         self._expected_proof = b""
         """The value with which the peer must prove that it has the cluster key; empty if either side has no
@@ -126,7 +126,7 @@ class Outbound(asyncio.Protocol):
 
     def _on_frame(self, frame: list[Message]) -> None:
         assert self.transport is not None
-        secret = self.auth.secret
+        secret = self.auth.cluster_key
         if self.handshake.done():
             self._fail(decode_rejection(frame) or "unexpected handshake message")
         elif self._challenge is None:
@@ -135,7 +135,7 @@ class Outbound(asyncio.Protocol):
                 raise FrameError(f"that address belongs to node {challenge.node}")
             if not challenge.keyed and (rejection := self.auth.missing_key_error(self.peer)):
                 raise FrameError(rejection)
-            if rejection := self.auth.driver.host.peers.unreadable(self.peer, challenge.formats):
+            if rejection := self.auth.driver.host.peers.format_rejection(self.peer, challenge.formats):
                 raise FrameError(rejection)
             self.formats, proof = challenge.formats, b""
             if challenge.keyed and secret.text:
@@ -186,9 +186,9 @@ class PeerLink:
         """The nonce of the last `Hello` sent to the peer. If the peer calls back to verify this node's
         address, the nonce shows that the `Hello` came from here.
         """
-        self.current: asyncio.Transport | None = None
+        self.transport: asyncio.Transport | None = None
         """The transport while the connection is established and authenticated; otherwise None."""
-        self._secure = False
+        self._uses_tls = False
         """Whether the current connection uses TLS."""
         self._try_plaintext = False
         """Whether the next attempt uses plaintext, because TLS is optional and failed."""
@@ -251,9 +251,9 @@ class PeerLink:
                 reason = await outbound.handshake
             if reason:
                 raise HandshakeRejected(reason)
-            self.current = transport = outbound.transport
+            self.transport = transport = outbound.transport
             assert transport is not None
-            self._secure = transport.get_extra_info("ssl_object") is not None
+            self._uses_tls = transport.get_extra_info("ssl_object") is not None
             self._large_messages, self._large_bytes = asyncio.Queue(), 0
             sending = loop.create_task(self._send_large(outbound))
             began_s = loop.time()
@@ -261,7 +261,7 @@ class PeerLink:
             await outbound.lost
             return loop.time() - began_s
         finally:
-            self.current = None
+            self.transport = None
             if sending is not None:
                 sending.cancel()
             outbound.abort()
@@ -271,7 +271,7 @@ class PeerLink:
         loop, tls = self.auth.driver.loop, self.auth.tls
         if tls is not None and not self._try_plaintext:
             try:
-                await loop.create_connection(lambda: outbound, host, port, ssl=tls.outgoing)
+                await loop.create_connection(lambda: outbound, host, port, ssl=tls.outgoing_context)
                 return
             except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
                 self._try_plaintext = tls.optional
@@ -285,18 +285,18 @@ class PeerLink:
         False means that they were dropped because the connection is down or full, or that they are a single
         large message, which has been queued to be sent in parts.
         """
-        transport = self.current
+        transport = self.transport
         size = len(messages[0][2]) if len(messages) == 1 else 0
         if (
             transport is None
             or transport.is_closing()
             or transport.get_write_buffer_size() > MAX_BUFFER_BYTES
         ):
-            self.auth.dropped += 1  # A broken connection keeps its transport until the task notices.
+            self.auth.frames_dropped += 1  # A broken connection keeps its transport until the task notices.
         elif size <= self.auth.frame_bytes:
             return True
         elif self._large_bytes and self._large_bytes + size > MAX_BUFFER_BYTES:
-            self.auth.dropped += 1
+            self.auth.frames_dropped += 1
         else:
             self._large_bytes += size
             self._large_messages.put_nowait(messages[0])
@@ -304,10 +304,10 @@ class PeerLink:
 
     def write(self, frame: Sequence[bytes | memoryview]) -> None:
         """Write an encoded frame that `admit` has accepted."""
-        assert self.current is not None
-        if self._secure and sum(map(len, frame)) <= TLS_COALESCE_BYTES:
+        assert self.transport is not None
+        if self._uses_tls and sum(map(len, frame)) <= TLS_COALESCE_BYTES:
             frame = (b"".join(frame),)  # Otherwise each piece would become its own TLS record.
-        self.current.writelines(frame)
+        self.transport.writelines(frame)
 
     async def _send_large(self, outbound: Outbound) -> None:
         """Send the queued large messages in parts, letting other frames go between the parts."""
@@ -326,7 +326,7 @@ class PeerLink:
 
     def retry_now(self) -> None:
         """Cut short the reconnect backoff, because the peer has just connected to this node."""
-        if self.current is None:
+        if self.transport is None:
             self._retry_now.set()
 
     def close(self) -> None:

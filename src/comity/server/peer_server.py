@@ -20,12 +20,12 @@ from comity.formats.frames import (
     FrameParser,
     Message,
     MessageAssembler,
-    frame_pieces,
+    encode_frame_buffers,
 )
 from comity.formats.handshake import (
     DIALLER,
-    HANDSHAKE_BYTES,
     LISTENER,
+    MAX_HANDSHAKE_BYTES,
     NONCE_BYTES,
     Challenge,
     Hello,
@@ -48,7 +48,7 @@ from comity.server.tls import Tls
 from comity.store.limits import MAX_STORED_BYTES
 
 MAX_UNAUTHENTICATED = 24
-MAX_OPENING = 8
+MAX_OPENING_CONNECTIONS = 8
 """Without TLS, the most accepted connections that are set up at once. Each can evict an unauthenticated
 connection, so this is kept small.
 """
@@ -61,7 +61,7 @@ class Inbound(asyncio.Protocol):
 
     def __init__(self, port: PeerPort) -> None:
         self.port = port
-        self.parser = FrameParser(HANDSHAKE_BYTES)
+        self.parser = FrameParser(MAX_HANDSHAKE_BYTES)
         self.assembler = MessageAssembler(MAX_STORED_BYTES + port.auth.frame_bytes)
         self.peer = 0
         """The peer's node ID once it is authenticated; 0 before."""
@@ -73,7 +73,7 @@ class Inbound(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         tune_peer_socket(self.transport)
-        self.port.pending.add(self.transport)
+        self.port.unauthenticated_connections.add(self.transport)
         self.port.inbound.add(self)
 
     def data_received(self, data: bytes) -> None:
@@ -91,7 +91,7 @@ class Inbound(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Clean up. The peer is responsible for reconnecting."""
         assert self.transport is not None
-        self.port.pending.remove(self.transport)
+        self.port.unauthenticated_connections.remove(self.transport)
         self.port.inbound.discard(self)
         if self._verifying is not None:
             self._verifying.cancel()
@@ -103,14 +103,14 @@ class Inbound(asyncio.Protocol):
         port, auth = self.port, self.port.auth
         if self._hello is None:
             hello = self._hello = decode_hello(frame)
-            auth.check(hello)
+            auth.check_hello(hello)
             if auth.tls is not None and (rejection := auth.tls.verify_node(self.transport, hello.node)):
                 raise FrameError(rejection)
             self._challenge = Challenge(
                 node=auth.node,
                 nonce=secrets.token_bytes(NONCE_BYTES),
-                keyed=bool(auth.secret.text),
-                sent=port.has_sent(hello.asks, hello.node),
+                keyed=bool(auth.cluster_key.text),
+                sent=port.has_sent_hello(hello.asks, hello.node),
                 formats=port.driver.host.config.formats,
             )
             self.transport.write(encode_challenge(self._challenge))
@@ -122,14 +122,14 @@ class Inbound(asyncio.Protocol):
         if not challenge.keyed or not proof:
             self._verifying = port.driver.loop.create_task(self._verify_by_address(hello))
             return
-        if not hmac.compare_digest(proof, prove(auth.secret.key, DIALLER, hello, challenge)):
+        if not hmac.compare_digest(proof, prove(auth.cluster_key.key, DIALLER, hello, challenge)):
             raise FrameError(
                 f"node {hello.node} has a different cluster key than node {auth.node}; copy "
                 "cluster.key from a member's data directory, or start both with the same "
                 "--cluster-key-file"
             )
         auth.authenticated[hello.node] = hello.directory
-        self._accept(hello, encode_proof(prove(auth.secret.key, LISTENER, hello, challenge)))
+        self._accept(hello, encode_proof(prove(auth.cluster_key.key, LISTENER, hello, challenge)))
 
     async def _verify_by_address(self, hello: Hello) -> None:
         """Authenticate a peer by calling back its listed address, because one side has no cluster key."""
@@ -159,7 +159,7 @@ class Inbound(asyncio.Protocol):
             return  # This node has failed.
         if refusal:
             raise FrameError(refusal)
-        self.port.pending.remove(self.transport)
+        self.port.unauthenticated_connections.remove(self.transport)
         self.peer = hello.node
         self.parser = FrameParser(max(MAX_FRAME_BYTES, self.port.auth.frame_bytes + PART_BYTES))
         self.transport.write(proof)
@@ -170,7 +170,7 @@ class Inbound(asyncio.Protocol):
         assert self.transport is not None
         if self._verifying is not None:
             self._verifying.cancel()
-        self.port.refused += 1
+        self.port.rejected_connections += 1
         node = self._hello.node if self._hello is not None else 0
         planned = {"planned": True} if reason == not_added_reason(node, self.port.auth.node) else {}
         self.port.driver.log_event("peer link refused", peer=node, reason=reason, **planned)
@@ -207,7 +207,7 @@ class Inbound(asyncio.Protocol):
         host = self.port.driver.host
         peers = host.peers
         for frame in frames:
-            host.peer_input.frame(self.peer, frame)
+            host.peer_input.on_frame(self.peer, frame)
         if self.peer in peers.rejected and self.transport is not None and not self.transport.is_closing():
             self._reject(peers.rejected[self.peer])
 
@@ -230,8 +230,8 @@ class PeerPort:
             tls.on_reload.append(self._close_revoked)
         self.links: dict[int, PeerLink] = {}
         self.inbound: set[Inbound] = set()
-        self.pending = PendingConnections(MAX_UNAUTHENTICATED, HANDSHAKE_TIMEOUT_S)
-        self.refused = 0
+        self.unauthenticated_connections = PendingConnections(MAX_UNAUTHENTICATED, HANDSHAKE_TIMEOUT_S)
+        self.rejected_connections = 0
         """The number of incoming connections rejected, such as from another cluster or version."""
         self._listener: Listener | None = None
 
@@ -242,9 +242,9 @@ class PeerPort:
         self._listener = Listener(
             sockets,
             lambda: Inbound(self),
-            lambda: MAX_OPENING if tls is None else MAX_HANDSHAKES + 1,
+            lambda: MAX_OPENING_CONNECTIONS if tls is None else MAX_HANDSHAKES + 1,
             self.driver.log_event,
-            (lambda: tls.peers) if tls is not None else None,
+            (lambda: tls.peer_port_context) if tls is not None else None,
             tls is not None and tls.optional,
         )
         return self._listener.port
@@ -253,14 +253,14 @@ class PeerPort:
         """Close the peer connections whose certificates have been revoked."""
         assert self.tls is not None
         for transport in [each.transport for each in self.inbound] + [
-            link.current for link in self.links.values()
+            link.transport for link in self.links.values()
         ]:
             if transport is not None and self.tls.is_revoked(transport):
                 transport.abort()
 
     # -- verification by address
 
-    def has_sent(self, nonce: bytes, peer: int) -> bool:
+    def has_sent_hello(self, nonce: bytes, peer: int) -> bool:
         """Return True if `nonce` is that of the latest handshake that this node started with `peer`."""
         link = self.links.get(peer)
         return bool(nonce) and link is not None and hmac.compare_digest(link.nonce, nonce)
@@ -285,14 +285,14 @@ class PeerPort:
         return f"node {node} at {link.address} did not send this handshake"
 
     async def _request_challenge(self, address: str, nonce: bytes) -> Challenge:
-        context = self.tls.outgoing if self.tls is not None else None
+        context = self.tls.outgoing_context if self.tls is not None else None
         reader, writer = await asyncio.open_connection(
-            *split_address(address), limit=HANDSHAKE_BYTES, ssl=context
+            *split_address(address), limit=MAX_HANDSHAKE_BYTES, ssl=context
         )
         try:
             writer.write(encode_hello(self.auth.hello(asks=nonce)))
-            parser = FrameParser(HANDSHAKE_BYTES)
-            while data := await reader.read(HANDSHAKE_BYTES):
+            parser = FrameParser(MAX_HANDSHAKE_BYTES)
+            while data := await reader.read(MAX_HANDSHAKE_BYTES):
                 if frames := parser.feed(data):
                     return decode_challenge(frames[0])
             raise FrameError("the peer closed the connection during the handshake")
@@ -318,13 +318,13 @@ class PeerPort:
         for peer, envelopes in frames:
             link = self.links.get(peer)
             if link is None:
-                self.auth.dropped += 1
+                self.auth.frames_dropped += 1
             elif link.admit(envelopes):
                 if envelopes != before:
-                    before, pieces = envelopes, frame_pieces(envelopes)
+                    before, pieces = envelopes, encode_frame_buffers(envelopes)
                 link.write(pieces)
 
-    def shut(self) -> None:
+    def shut_down(self) -> None:
         """Close the port and all peer connections."""
         if self._listener is not None:
             self._listener.close()

@@ -22,15 +22,15 @@ from comity.server import certificates, tls
 from comity.server.certificates import DEFAULT_DAYS, NODE, USER, CertificatePair, Identity
 from comity.server.errors import SettingsError
 
-AUTHORITY_KEY = "ca.key"
+CA_KEY_FILE = "ca.key"
 ISSUED_FILE = "issued.json"
 ADMIN = "admin"
-PASSWORD = "admin.password"  # noqa: S105
+ADMIN_PASSWORD_FILE = "admin.password"  # noqa: S105
 """The file with the admin user's password. Only `comity up --secure` uses it."""
 RENEW_DAYS = 30
 
 
-class Issued(NamedTuple):
+class IssuedCertificate(NamedTuple):
     """The record of an issued certificate. `kind` is "node" or "user", and `ends_s` is the expiry time in
     Unix seconds.
     """
@@ -50,12 +50,12 @@ class PkiDirectory:
         self.path = path
         try:
             self.authority = CertificatePair(
-                (path / tls.AUTHORITY).read_bytes(), (path / AUTHORITY_KEY).read_bytes()
+                (path / tls.CA_CERTIFICATE_FILE).read_bytes(), (path / CA_KEY_FILE).read_bytes()
             )
             found = json.loads((path / ISSUED_FILE).read_text(encoding="utf-8"))
             self.cluster = str(found["cluster"])
             self.issued = [
-                Issued(kind, name, serial, ends_s, revoked, tuple(hosts))
+                IssuedCertificate(kind, name, serial, ends_s, revoked, tuple(hosts))
                 for kind, name, serial, ends_s, revoked, hosts in found["certificates"]
             ]
         except (OSError, ValueError, KeyError, TypeError) as error:
@@ -68,7 +68,7 @@ class PkiDirectory:
         now = datetime.fromtimestamp(time.time(), UTC)
         signed = certificates.issue(self.authority, identity, now, days, hosts)
         found = certificates.describe(signed.certificate)
-        entry = Issued(
+        entry = IssuedCertificate(
             identity.kind, identity.name, found.serial, int(found.ends.timestamp()), hosts=tuple(hosts)
         )
         self.issued.append(entry)
@@ -77,7 +77,7 @@ class PkiDirectory:
 
     def _write_issued(self) -> None:
         text = json.dumps({"cluster": self.cluster, "certificates": self.issued}, indent=1)
-        write(self.path / ISSUED_FILE, text.encode())
+        write_private_file(self.path / ISSUED_FILE, text.encode())
 
     def issue_node(self, node: int, hosts: Sequence[str], days: int = DEFAULT_DAYS) -> Path:
         """Issue a node's certificate, and return the directory that now holds it and the shared secrets."""
@@ -86,22 +86,22 @@ class PkiDirectory:
         signed = self._sign(Identity(self.cluster, NODE, str(node)), days, hosts)
         # Write the certificate last. A node that reloads in between finds a mismatched pair and keeps the old
         # one.
-        write(directory / tls.KEY, signed.key)
-        write(directory / tls.CERTIFICATE, signed.certificate)
-        write(directory / tls.AUTHORITY, self.authority.certificate)
-        for name in (tls.CLUSTER_KEY, tls.USERS, tls.REVOKED):
+        write_private_file(directory / tls.PRIVATE_KEY_FILE, signed.key)
+        write_private_file(directory / tls.CERTIFICATE_FILE, signed.certificate)
+        write_private_file(directory / tls.CA_CERTIFICATE_FILE, self.authority.certificate)
+        for name in (tls.CLUSTER_KEY_FILE, tls.USERS_FILE, tls.REVOCATION_LIST_FILE):
             if (self.path / name).exists():
-                write(directory / name, (self.path / name).read_bytes())
+                write_private_file(directory / name, (self.path / name).read_bytes())
         return directory
 
     def issue_user(self, name: str, days: int = DEFAULT_DAYS) -> Path:
         """Issue a client certificate that authenticates as this user, and return its path."""
         signed = self._sign(Identity(self.cluster, USER, name), days, ())
-        write(self.path / f"user-{name}.key", signed.key)
-        write(self.path / f"user-{name}.crt", signed.certificate)
+        write_private_file(self.path / f"user-{name}.key", signed.key)
+        write_private_file(self.path / f"user-{name}.crt", signed.certificate)
         return self.path / f"user-{name}.crt"
 
-    def renew(self, within_days: int = RENEW_DAYS) -> list[Issued]:
+    def renew(self, within_days: int = RENEW_DAYS) -> list[IssuedCertificate]:
         """Reissue the certificates that expire within `within_days`, and return their old records."""
         last = {(each.kind, each.name): each for each in self.issued if not each.revoked}
         due = [each for each in last.values() if each.ends_s - time.time() < within_days * 86_400]
@@ -112,7 +112,7 @@ class PkiDirectory:
                 self.issue_user(each.name)
         return due
 
-    def revoke(self, which: str) -> list[Issued]:
+    def revoke(self, which: str) -> list[IssuedCertificate]:
         """Revoke one certificate by its serial number, or all certificates of a subject such as `user ann`.
 
         This takes effect when the nodes see the new revocation list. Raises `KeyError` if no unrevoked
@@ -132,7 +132,7 @@ class PkiDirectory:
         now = datetime.fromtimestamp(time.time(), UTC)
         crl = certificates.revoke(self.authority, serials, now)
         for directory in (self.path, *self.path.glob("node-*")):
-            write(directory / tls.REVOKED, crl)
+            write_private_file(directory / tls.REVOCATION_LIST_FILE, crl)
         return revoked
 
 
@@ -143,7 +143,7 @@ def create_pki_directory(
 
     Raises `SettingsError` if the directory already has a CA.
     """
-    if (path / tls.AUTHORITY).exists():
+    if (path / tls.CA_CERTIFICATE_FILE).exists():
         raise SettingsError(
             f"{path} already has a certificate authority",
             "manage it with comity certs, or use another directory",
@@ -155,18 +155,18 @@ def create_pki_directory(
     authority = certificates.create_authority(cluster, datetime.fromtimestamp(time.time(), UTC))
     password = secrets.token_urlsafe(18)
     users = f"user default off resetpass -@all\nuser {ADMIN} on {argon2_hash(password)} ~* &* +@all\n"
-    write(path / AUTHORITY_KEY, authority.key)
-    write(path / ISSUED_FILE, json.dumps({"cluster": cluster, "certificates": []}).encode())
-    write(path / tls.CLUSTER_KEY, secrets.token_hex(32).encode() + b"\n")
-    write(path / tls.USERS, users.encode())
-    write(path / tls.AUTHORITY, authority.certificate)
+    write_private_file(path / CA_KEY_FILE, authority.key)
+    write_private_file(path / ISSUED_FILE, json.dumps({"cluster": cluster, "certificates": []}).encode())
+    write_private_file(path / tls.CLUSTER_KEY_FILE, secrets.token_hex(32).encode() + b"\n")
+    write_private_file(path / tls.USERS_FILE, users.encode())
+    write_private_file(path / tls.CA_CERTIFICATE_FILE, authority.certificate)
     pki = PkiDirectory(path)
     for node, hosts in nodes.items():
         pki.issue_node(node, hosts)
     return pki, password
 
 
-def write(path: Path, data: bytes) -> None:
+def write_private_file(path: Path, data: bytes) -> None:
     """Replace a file atomically, readable only by its owner."""
     draft = path.with_name(path.name + ".new")
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)

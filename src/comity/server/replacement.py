@@ -13,7 +13,7 @@ import msgspec
 
 from comity.server.errors import CorruptDataError
 
-NAME = "successor.json"
+REPLACEMENT_FILE = "successor.json"
 DAMAGED_PREFIX = "damaged-"
 """The prefix of the subdirectory that keeps a damaged node's files. The node's ID follows."""
 FILES_MOVED_ASIDE = ("wal", "state", "written", "keys.json", "audit", "identity.json")
@@ -40,7 +40,7 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
 
     def write(self, directory: Path) -> None:
         """Write the file durably, readable only by the directory's owner. Raises `OSError`."""
-        draft, owner = directory / f"{NAME}.new", directory.stat()
+        draft, owner = directory / f"{REPLACEMENT_FILE}.new", directory.stat()
         draft.unlink(missing_ok=True)
         with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             if not os.geteuid():
@@ -48,7 +48,7 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
             file.write(msgspec.json.encode(self) + b"\n")
             file.flush()
             os.fsync(file.fileno())
-        draft.replace(directory / NAME)
+        draft.replace(directory / REPLACEMENT_FILE)
         sync_directory(directory)
 
     def move_old_files_aside(self, directory: Path) -> None:
@@ -68,7 +68,7 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
 
 def read_replacement(directory: str | Path) -> Replacement | None:
     """Read a directory's successor.json, or return None if it has none. Raises `CorruptDataError`."""
-    path = os.path.join(directory, NAME)
+    path = os.path.join(directory, REPLACEMENT_FILE)
     if not os.path.exists(path):
         return None
     try:

@@ -23,12 +23,12 @@ class Worker:
         self._queue: SimpleQueue[tuple[Work, Done] | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
-        self.waiting = 0
+        self.pending_tasks = 0
         """The number of submitted tasks whose `done` has not been called yet."""
 
     def submit(self, work: Work, done: Done) -> None:
         """Queue a task. Call this only on the loop's thread."""
-        self.waiting += 1
+        self.pending_tasks += 1
         self._queue.put((work, done))
 
     def stop(self, timeout_s: float) -> bool:
@@ -54,5 +54,5 @@ class Worker:
                 return  # The loop is closed.
 
     def _on_task_finished(self, done: Done, error: BaseException | None) -> None:
-        self.waiting -= 1
+        self.pending_tasks -= 1
         done(error)

@@ -22,8 +22,13 @@ from comity.server import certificates
 from comity.server.certificates import NODE, USER, Identity
 from comity.server.errors import SettingsError
 
-AUTHORITY, CERTIFICATE, KEY, REVOKED = "ca.crt", "node.crt", "node.key", "revoked.crl"
-CLUSTER_KEY, USERS = "cluster.key", "users.acl"
+CA_CERTIFICATE_FILE, CERTIFICATE_FILE, PRIVATE_KEY_FILE, REVOCATION_LIST_FILE = (
+    "ca.crt",
+    "node.crt",
+    "node.key",
+    "revoked.crl",
+)
+CLUSTER_KEY_FILE, USERS_FILE = "cluster.key", "users.acl"
 POLL_INTERVAL_S = 1.0
 EXPIRY_WARNING_S = 21 * 86_400
 """A daily warning is logged when the certificate expires within this time."""
@@ -43,60 +48,60 @@ class Tls:
         self.identity: Identity
         self.expires_s = 0.0
         """The expiry time of this node's certificate, in Unix seconds."""
-        self.revoked: frozenset[str] = frozenset()
+        self.revoked_serials: frozenset[str] = frozenset()
         """The serial numbers of revoked certificates."""
         self.on_reload: list[Callable[[], None]] = []
         """Callbacks that run after the certificates have been reloaded."""
         self._last_file_stamp: object = None
-        self.clients: ssl.SSLContext
+        self.client_port_context: ssl.SSLContext
         """The context for the Redis port, where a client certificate is optional."""
-        self.peers: ssl.SSLContext
+        self.peer_port_context: ssl.SSLContext
         """The context for the peer port, where a certificate is required."""
-        self.admin: ssl.SSLContext
+        self.admin_port_context: ssl.SSLContext
         """The context for the admin port, which requests no client certificate."""
-        self.outgoing: ssl.SSLContext
+        self.outgoing_context: ssl.SSLContext
         """The context for outgoing peer connections."""
         self._timer: asyncio.TimerHandle | None = None
         self._warned_s = 0.0
-        self._read()
+        self._load_certificates()
 
     def path(self, name: str) -> str:
         """Return the path of a file in the secrets directory."""
         return os.path.join(self.directory, name)
 
-    def _read(self) -> None:
+    def _load_certificates(self) -> None:
         """Load the certificate files. On `SettingsError`, the previous ones stay in use."""
         stamp = self._file_stamp()
         try:
-            with open(self.path(AUTHORITY), "rb") as file:
+            with open(self.path(CA_CERTIFICATE_FILE), "rb") as file:
                 authority = file.read()
-            with open(self.path(CERTIFICATE), "rb") as file:
+            with open(self.path(CERTIFICATE_FILE), "rb") as file:
                 found = certificates.describe(file.read())
             revoked: frozenset[str] = frozenset()
-            if os.path.exists(self.path(REVOKED)):
-                with open(self.path(REVOKED), "rb") as file:
-                    revoked = certificates.revoked_in(file.read(), authority)
+            if os.path.exists(self.path(REVOCATION_LIST_FILE)):
+                with open(self.path(REVOCATION_LIST_FILE), "rb") as file:
+                    revoked = certificates.revoked_serials_in(file.read(), authority)
             made = [self._context(verify) for verify in (ssl.CERT_OPTIONAL, ssl.CERT_REQUIRED, ssl.CERT_NONE)]
             dials = self._context(ssl.CERT_REQUIRED, ssl.PROTOCOL_TLS_CLIENT)
         except (OSError, ssl.SSLError, ValueError) as error:
             reason = getattr(error, "strerror", None) or error
             if isinstance(error, FileNotFoundError):
-                reason = f"there is no {os.path.basename(error.filename or '') or CERTIFICATE}"
+                reason = f"there is no {os.path.basename(error.filename or '') or CERTIFICATE_FILE}"
             raise SettingsError(
                 f"secrets: {self.directory} cannot be used: {reason}",
                 "pass this node's node-N subdirectory of the directory that comity init created",
             ) from error
         if found.identity is None or found.identity.kind != NODE:
-            raise SettingsError(f"secrets: {self.path(CERTIFICATE)} is not a node certificate")
-        self.identity, self.expires_s, self.revoked = found.identity, found.ends.timestamp(), revoked
-        self.clients, self.peers, self.admin = made
-        self.outgoing = dials
+            raise SettingsError(f"secrets: {self.path(CERTIFICATE_FILE)} is not a node certificate")
+        self.identity, self.expires_s, self.revoked_serials = found.identity, found.ends.timestamp(), revoked
+        self.client_port_context, self.peer_port_context, self.admin_port_context = made
+        self.outgoing_context = dials
         self._last_file_stamp = stamp
 
     def _file_stamp(self) -> object:
         """Return a value that changes whenever a certificate file does."""
         stamps = []
-        for name in (AUTHORITY, CERTIFICATE, KEY, REVOKED):
+        for name in (CA_CERTIFICATE_FILE, CERTIFICATE_FILE, PRIVATE_KEY_FILE, REVOCATION_LIST_FILE):
             try:
                 found = os.stat(self.path(name))
                 stamps.append((found.st_mtime_ns, found.st_size, found.st_ino))
@@ -110,10 +115,10 @@ class Tls:
         # The identity is checked by the certificate's URI instead; see `Identity`.
         context.check_hostname = False
         context.verify_mode = verify
-        context.load_cert_chain(self.path(CERTIFICATE), self.path(KEY))
-        context.load_verify_locations(self.path(AUTHORITY))
-        if os.path.exists(self.path(REVOKED)):
-            context.load_verify_locations(self.path(REVOKED))
+        context.load_cert_chain(self.path(CERTIFICATE_FILE), self.path(PRIVATE_KEY_FILE))
+        context.load_verify_locations(self.path(CA_CERTIFICATE_FILE))
+        if os.path.exists(self.path(REVOCATION_LIST_FILE)):
+            context.load_verify_locations(self.path(REVOCATION_LIST_FILE))
             context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
         if protocol == ssl.PROTOCOL_TLS_SERVER:
             context.num_tickets = 0  # Connections are long-lived, so session resumption is not needed.
@@ -121,7 +126,7 @@ class Tls:
 
     # -- identifying the other end
 
-    def peer(self, connection: Any) -> Identity | None:
+    def remote_identity(self, connection: Any) -> Identity | None:
         """Return the identity in the other end's certificate, or None if it presented none."""
         found = connection.get_extra_info("peercert") or {}
         names = found.get("subjectAltName", ())
@@ -131,7 +136,7 @@ class Tls:
         """Check that the certificate on a connection belongs to node `node`. Return an error
         message, or "".
         """
-        identity = self.peer(connection)
+        identity = self.remote_identity(connection)
         if identity is None:
             return "" if self.optional else f"node {node} presented no certificate of this cluster"
         wanted = Identity(self.identity.cluster, NODE, str(node))
@@ -142,16 +147,16 @@ class Tls:
             )
         return ""
 
-    def user(self, connection: Any) -> bytes:
+    def certificate_user(self, connection: Any) -> bytes:
         """Return the user that a client's certificate names, or b"" if there is none."""
-        identity = self.peer(connection)
+        identity = self.remote_identity(connection)
         is_one = identity is not None and (identity.cluster, identity.kind) == (self.identity.cluster, USER)
         return identity.name.encode() if identity is not None and is_one else b""
 
     def is_revoked(self, connection: Any) -> bool:
         """Return True if the other end's certificate is in the current revocation list."""
         found = connection.get_extra_info("peercert") or {}
-        return found.get("serialNumber", "").lower().lstrip("0") in self.revoked
+        return found.get("serialNumber", "").lower().lstrip("0") in self.revoked_serials
 
     # -- reloading
 
@@ -166,12 +171,12 @@ class Tls:
         if stamp == self._last_file_stamp:
             return
         try:
-            self._read()
+            self._load_certificates()
         except SettingsError as error:
             self._last_file_stamp = stamp  # Log the error once, and retry when the files change again.
             self.log_event("certificates cannot be taken up; those of before are in use", reason=str(error))
             return
-        self.log_event("certificates taken up", ends_s=int(self.expires_s), revoked=len(self.revoked))
+        self.log_event("certificates taken up", ends_s=int(self.expires_s), revoked=len(self.revoked_serials))
         for changed in self.on_reload:
             changed()
 

@@ -20,7 +20,7 @@ from comity.version import __version__
 
 EXPORT_INTERVAL_S = 1.0
 TIMEOUT_S = 5.0
-PATH = "/v1/traces"
+OTLP_TRACES_PATH = "/v1/traces"
 INTERNAL, SERVER = 1, 2
 """OTLP span kinds."""
 STATUS_ERROR = 2
@@ -46,22 +46,22 @@ class Exporter:
     def start(self) -> None:
         """Start the periodic export."""
         self.driver.host.context.settings.watch(self._configure)
-        self.driver.loop.call_later(EXPORT_INTERVAL_S, self._send)
+        self.driver.loop.call_later(EXPORT_INTERVAL_S, self._export_spans)
 
     def _configure(self) -> None:
         self._address = self.driver.host.context.settings.text("comity-traces-to").rstrip("/")
-        self.driver.host.context.tracer.export(wanted=bool(self._address))
+        self.driver.host.context.tracer.set_export(wanted=bool(self._address))
 
-    def _send(self) -> None:
+    def _export_spans(self) -> None:
         if self.driver.ended.is_set():
             return
-        self.driver.loop.call_later(EXPORT_INTERVAL_S, self._send)
+        self.driver.loop.call_later(EXPORT_INTERVAL_S, self._export_spans)
         spans = self.driver.host.context.tracer.drain()
         if not spans:
             return
         if self._worker is None:
             self._worker = Worker(self.driver.loop, "comity-traces")
-        if self._worker.waiting:
+        if self._worker.pending_tasks:
             self.driver.host.context.tracer.dropped += len(spans)  # The collector cannot keep up.
             return
         address, node = self._address, str(self.driver.host.context.node)
@@ -79,7 +79,7 @@ class Exporter:
 
 def post(address: str, data: bytes) -> None:
     """Send an encoded request to a collector. Raises `OSError`."""
-    url = address if address.endswith(PATH) else address + PATH
+    url = address if address.endswith(OTLP_TRACES_PATH) else address + OTLP_TRACES_PATH
     try:
         post_json(url, data, TIMEOUT_S)
     except HTTPException as error:

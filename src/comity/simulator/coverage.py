@@ -23,7 +23,7 @@ from comity.simulator.simulation import Result, Simulation
 SAMPLE_INTERVAL_NS = 200_000_000
 LAG_COUNTERS = ("term", "ballot", "commit", "last")
 """Status counters in which a replica can lag behind the others."""
-MAX_TRACKED = 1_000_000
+MAX_COVERAGE_ENTRIES = 1_000_000
 SIGNIFICANCE_LEVEL = 0.05
 
 
@@ -36,8 +36,8 @@ class Coverage:
 
     def __init__(self) -> None:
         self._states: set[int] = set()
-        self._sent: set[tuple[type | None, type]] = set()
-        self._changes: set[str] = set()
+        self._received_sent_pairs: set[tuple[type | None, type]] = set()
+        self._role_changes: set[str] = set()
         self._roles: dict[tuple[int, int], str] = {}
         self._next_sample_ns = 0
 
@@ -50,14 +50,19 @@ class Coverage:
         """Return `result` with the collected states and behaviours filled in."""
         sent = {
             f"{sent.__name__} {f'after {heard.__name__}' if heard else 'unasked'}"
-            for heard, sent in self._sent
+            for heard, sent in self._received_sent_pairs
         }
-        behaviours = tuple(sorted(sent | self._changes))
+        behaviours = tuple(sorted(sent | self._role_changes))
         return msgspec.structs.replace(result, states=tuple(sorted(self._states)), behaviours=behaviours)
 
     def _watch_replica(self, node: int, group: Replica) -> None:
         core: Any = group.core
-        receive, take, world, seen = core.receive, core.take, self._cluster.world, self._sent.add
+        receive, take, world, seen = (
+            core.receive,
+            core.take,
+            self._cluster.world,
+            self._received_sent_pairs.add,
+        )
         received_type: type | None = None
 
         def received(now_ns: int, sender: int, message: Any) -> None:
@@ -98,7 +103,7 @@ class Coverage:
         for node, status in statuses.items():
             role = str(status.get("role", "replica"))
             if (before := self._roles.get((node, number), role)) != role:
-                self._changes.add(f"from {before} to {role}")
+                self._role_changes.add(f"from {before} to {role}")
             self._roles[node, number] = role
             behind = [status[name] < most[name] for name in names]
             state.append((role, behind, processes[node].paused, cut.count(node)))
@@ -160,7 +165,7 @@ class CoverageTotals(msgspec.Struct):
         for seen, found in both:
             for each in found:
                 first, count = seen.get(each, (result.seed, 0))
-                if count or len(seen) < MAX_TRACKED:
+                if count or len(seen) < MAX_COVERAGE_ENTRIES:
                     seen[each] = min(first, result.seed), count + 1
 
     def confidence(self, protocol: str, failed: bool) -> Confidence:

@@ -10,14 +10,14 @@ from comity.keyspaces.catalogue import ENGINE
 from comity.replica import SeededRng
 from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS
 from comity.simulator.byzantine.charters import IDEAL_SIGNATURE_PATCHES
-from comity.simulator.byzantine.faulty_node import LIES
+from comity.simulator.byzantine.faulty_node import MISBEHAVIORS
 from comity.simulator.byzantine.simulation import ByzantineSimulation, as_byzantine_case
 from comity.simulator.faults import wrong_clocks
-from comity.simulator.faults.injector import fault_of, plan
+from comity.simulator.faults.injector import plan_settings_and_faults, random_fault
 from comity.simulator.faults.lost_disk import with_lost_disk
 from comity.simulator.faults.mixed_versions import with_rolling_upgrade
 from comity.simulator.mutants import Mutant, inserted, mutant_named
-from comity.simulator.mutants.mutation import replaced
+from comity.simulator.mutants.mutation import patched_attributes
 from comity.simulator.plugins import include
 from comity.simulator.settings import Case, Fault
 from comity.simulator.sim_profiles import trial_of
@@ -44,12 +44,12 @@ def case_of(
     A fifth of the cases include a rolling upgrade, and `mixed` forces one, except with an external backend.
     """
     trial = trial_of(protocol)
-    settings, faults = plan(SeededRng(seed, "faults"), nodes, duration_ms)
+    settings, faults = plan_settings_and_faults(SeededRng(seed, "faults"), nodes, duration_ms)
     faults = (
         (*faults, *_reshape_faults(SeededRng(seed, "reshapes"), nodes, duration_ms)) if trial.kin else faults
     )
     if not trial.chartered:
-        faults = (*faults, *wrong_clocks.planned(SeededRng(seed, "clocks"), nodes, duration_ms))
+        faults = (*faults, *wrong_clocks.plan_clock_faults(SeededRng(seed, "clocks"), nodes, duration_ms))
     if trial.prefix:
         faults = tuple(fault for fault in faults if fault.kind not in MEMBERSHIP)
         replicas = SeededRng(seed, "replicas").pick((0, 0, 3)) if nodes > 3 else 0
@@ -90,7 +90,7 @@ def with_liars(case: Case, count: int, lies: tuple[str, ...] = ()) -> Case:
     """
     stream, chartered = SeededRng(case.seed, "liars"), trial_of(case.protocol).chartered
     if count:
-        known = list(PROTOCOL_ATTACKS if chartered else LIES)
+        known = list(PROTOCOL_ATTACKS if chartered else MISBEHAVIORS)
         lies = lies or tuple(lie for lie in known if stream.chance(0.5)) or (stream.pick(known),)
         liars = tuple(stream.shuffled(list(range(1, case.nodes + 1)))[:count])
         case = msgspec.structs.replace(case, liars=liars, lies=lies)
@@ -101,7 +101,7 @@ def _reshape_faults(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fa
     """Generate faults that reshard the keyspace or change its replication mode. Some seeds get none."""
     count = stream.pick((0, 0, 1, 3, 6)) if duration_ms > 1000 else 0
     times = sorted(500 + stream.below(duration_ms - 1000) for _ in range(count))
-    return tuple(fault_of(stream, "reshape", nodes, at_ms) for at_ms in times)
+    return tuple(random_fault(stream, "reshape", nodes, at_ms) for at_ms in times)
 
 
 def mutant_case(mutant: Mutant, seed: int) -> Case:
@@ -128,7 +128,10 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
     starts.
     """
     include(case.source)
-    with inserted(mutant_named(case.mutant) if case.mutant else None), replaced(IDEAL_SIGNATURE_PATCHES):
+    with (
+        inserted(mutant_named(case.mutant) if case.mutant else None),
+        patched_attributes(IDEAL_SIGNATURE_PATCHES),
+    ):
         simulation = ByzantineSimulation(case) if trial_of(case.protocol).chartered else Simulation(case)
         if attach is not None:
             attach(simulation)

@@ -19,8 +19,8 @@ class Oracle:
     def __init__(self) -> None:
         self.committed: dict[str, dict[int, tuple[int, bytes]]] = {}
         self.leaders: dict[tuple[str, int], int] = {}
-        self.elections = 0
-        self.entries = 0
+        self.election_count = 0
+        self.applied_entry_count = 0
 
     def watch(self, node: int, group: LogReplica) -> None:
         """Wrap the `take` method of a replica's core, to check the entries it applies and the terms
@@ -43,7 +43,7 @@ class Oracle:
     def _check_applied(self, node: int, name: str, effects: Effects) -> None:
         committed = self.committed.setdefault(name, {})
         for entry in effects.apply:
-            self.entries += 1
+            self.applied_entry_count += 1
             digest = blake2b(entry.payload, digest_size=12).digest()
             seen = committed.get(entry.index)
             if seen is None:
@@ -65,4 +65,4 @@ class Oracle:
             raise ViolationFound(
                 "election-safety", f"{name}: nodes {leader} and {node} are both leader in term {term}", node
             )
-        self.elections = len(self.leaders)
+        self.election_count = len(self.leaders)

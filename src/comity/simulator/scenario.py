@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from comity.replica import SeededRng
 from comity.simulator.byzantine.simulation import BYZANTINE_FAULTS
-from comity.simulator.faults.injector import KINDS, fault_of
-from comity.simulator.faults.lost_disk import episode
+from comity.simulator.faults.injector import KINDS, random_fault
+from comity.simulator.faults.lost_disk import lost_disk_episode
 from comity.simulator.faults.mixed_versions import UPGRADE_FAULTS
 from comity.simulator.faults.wrong_clocks import KINDS as CLOCK_KINDS
 from comity.simulator.generate import MEMBERSHIP
@@ -51,7 +51,7 @@ SETTING_FAULTS: dict[str, tuple[str, Any, tuple[Any, ...]]] = {
     "upgrade": ("earlier", (), ()),
 }
 """Faults that are settings for the whole run: kind -> (setting, value when off, possible values when on)."""
-SELECTABLE_KINDS = (
+SELECTABLE_FAULT_KINDS = (
     *KINDS,
     *(kind for kind in SETTING_FAULTS if kind not in KINDS),
     "reshape",
@@ -63,15 +63,15 @@ SCHEDULE_TAIL_MS = 1_000
 """Extra time after a schedule's last event, for outstanding replies and flapping links."""
 
 
-def kinds_of(text: str) -> frozenset[str]:
+def parse_fault_kinds(text: str) -> frozenset[str]:
     """Parse a list of fault kinds and families, such as "crash,rot". Raises `ValueError` for an
     unknown name.
     """
     kinds: set[str] = set()
     for word in map(str.strip, text.split(",")) if text not in ("", "none") else ():
-        if word not in FAMILIES and word not in SELECTABLE_KINDS:
+        if word not in FAMILIES and word not in SELECTABLE_FAULT_KINDS:
             rows = (
-                f"\n  {name:12}{', '.join(filter(SELECTABLE_KINDS.__contains__, of))}"
+                f"\n  {name:12}{', '.join(filter(SELECTABLE_FAULT_KINDS.__contains__, of))}"
                 for name, of in FAMILIES.items()
             )
             raise ValueError(
@@ -81,7 +81,7 @@ def kinds_of(text: str) -> frozenset[str]:
     return frozenset(kinds)
 
 
-def applicable_kinds(trial: Trial, nodes: int) -> list[str]:
+def applicable_fault_kinds(trial: Trial, nodes: int) -> list[str]:
     """Return the fault kinds that apply to this simulation profile and cluster size."""
     never = {
         *(MEMBERSHIP if trial.prefix else ()),
@@ -90,10 +90,10 @@ def applicable_kinds(trial: Trial, nodes: int) -> list[str]:
         *(("rot", "misdirect", "upgrade", "wrong-clock") if trial.chartered else ()),
         *((*FAMILIES["partition"], *FAMILIES["network"]) if nodes == 1 else ()),
     }
-    return [kind for kind in SELECTABLE_KINDS if kind not in never]
+    return [kind for kind in SELECTABLE_FAULT_KINDS if kind not in never]
 
 
-def commands_of(trial: Trial) -> dict[str, str]:
+def schedule_commands_of(trial: Trial) -> dict[str, str]:
     """Map each command that a schedule may use on this keyspace to the operation kind that checks it."""
     if trial.levels[0] != "linearizable":
         return {"set": "put", "get": "look", "put": "put", "look": "look"}
@@ -133,7 +133,7 @@ def _with_random_faults(case: Case, allowed: frozenset[str]) -> Case:
     The case's rolling upgrade, if any, is kept whole or dropped.
     """
     stream = SeededRng(case.seed, "chosen faults")
-    kinds = [kind for kind in applicable_kinds(trial_of(case.protocol), case.nodes) if kind in allowed]
+    kinds = [kind for kind in applicable_fault_kinds(trial_of(case.protocol), case.nodes) if kind in allowed]
     upgrades = "upgrade" in kinds and case.settings.earlier
     kinds = [kind for kind in kinds if kind != "upgrade" and not (upgrades and kind in ("remove", "replace"))]
     kinds = [kind for kind in kinds if stream.chance(0.5)] or kinds
@@ -149,10 +149,10 @@ def _with_random_faults(case: Case, allowed: frozenset[str]) -> Case:
     timed = [kind for kind in kinds if kind in (*KINDS, "reshape", *CLOCK_KINDS)]
     at_ms, gap_ms = stream.below(min(1000, case.duration_ms)), stream.pick((250, 700, 1500))
     while timed and at_ms < case.duration_ms:
-        faults.append(fault_of(stream, stream.pick(timed), case.nodes, at_ms))
+        faults.append(random_fault(stream, stream.pick(timed), case.nodes, at_ms))
         at_ms += 1 + stream.below(2 * gap_ms)
     if EMPTY_DISK in kinds:
-        faults += episode(stream, case.nodes, stream.below(1 + case.duration_ms // 2))
+        faults += lost_disk_episode(stream, case.nodes, stream.below(1 + case.duration_ms // 2))
     return replace(case, settings=replace(case.settings, **changes), faults=tuple(faults))
 
 

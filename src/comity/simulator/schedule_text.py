@@ -12,7 +12,7 @@ import msgspec
 from comity.simulator.runtime.message_names import shortened
 from comity.simulator.settings import Case, Delay, DelayKind, Fault, Operation
 
-FAULTS = {
+FAULT_TEMPLATES = {
     "crash": "node {node} crashes for {duration}",
     "crash-in-turn": "node {node} crashes in the middle of a turn for {duration}",
     "crash-leader": "the leader crashes for {duration}",
@@ -36,7 +36,7 @@ FAULTS = {
     "suspend": "node {node} is suspended for {duration}",
     "drift": "the clock of node {node} drifts by {amount} ppm",
 }
-DELAYS: dict[DelayKind, str] = {
+DELAY_TEMPLATES: dict[DelayKind, str] = {
     "loss": "every {message} from node {node} to {nodes} is lost",
     "delay": "every {message} from node {node} to {nodes} is held up until {until}",
     "reorder": "every {message} from node {node} to {nodes} is overtaken and arrives at {until}",
@@ -47,12 +47,12 @@ DELAYS: dict[DelayKind, str] = {
     "dial": "a call from node {node} to {nodes} takes until {until}",
     "time-out": "a broken link from node {node} to {nodes} is not noticed until {until}",
 }
-SENTENCES = {
+STATEMENT_TEMPLATES = {
     "nodes": "there are {count} nodes",
     "steady": "the world is steady",
     "asks": "at {at} client {client} asks node {node}: {command}",
-    **{kind: "at {at} " + words for kind, words in FAULTS.items()},
-    **{str(kind): "from {at} to {to} " + words for kind, words in DELAYS.items()},
+    **{kind: "at {at} " + words for kind, words in FAULT_TEMPLATES.items()},
+    **{str(kind): "from {at} to {to} " + words for kind, words in DELAY_TEMPLATES.items()},
 }
 _FIELD_PATTERNS = {
     **dict.fromkeys(("at", "to", "until", "duration"), r"\d{1,9}(?:\.\d+)? ?m?s"),
@@ -65,7 +65,7 @@ _FIELD_PATTERNS = {
     "command": r".+",
 }
 ANY_MESSAGE = "message"
-WRITES = ("set", "cas", "setnx", "getset", "append", "pair", "put")
+KINDS_WITH_VALUE = ("set", "cas", "setnx", "getset", "append", "pair", "put")
 """Operation kinds that take a value."""
 MAX_DURATION_MS = 600_000
 MAX_NODES = 15
@@ -91,7 +91,7 @@ class Schedule(msgspec.Struct, kw_only=True):
 
 def command_of(operation: Operation) -> str:
     """Format an operation as a short command, such as "set x 1"."""
-    value = f" {shortened(operation.value.rstrip('.'), 20)}" if operation.kind in WRITES else ""
+    value = f" {shortened(operation.value.rstrip('.'), 20)}" if operation.kind in KINDS_WITH_VALUE else ""
     return f"{operation.kind} {operation.key}{value}"
 
 
@@ -103,7 +103,7 @@ def describe_case(case: Case) -> list[str]:
 
     def say(kind: str, at_ms: float, nodes: tuple[int, ...] = (), **gaps: Any) -> None:
         several = f"node{'s' * (len(nodes) != 1)} {', '.join(map(str, nodes))}" if nodes else "the cluster"
-        sentence = SENTENCES.get(kind, "at {at} the fault {kind} strikes {nodes}")
+        sentence = STATEMENT_TEMPLATES.get(kind, "at {at} the fault {kind} strikes {nodes}")
         lines.append((at_ms, sentence.format(kind=kind, at=_time(at_ms), nodes=several, **gaps)))
 
     for fault in case.faults:
@@ -134,7 +134,7 @@ def read(text: str, nodes: int, commands: dict[str, str]) -> Schedule:
     for number, written in enumerate(text.splitlines(), 1):
         if line := " ".join(written.partition("#")[0].split()):
             try:
-                _add(schedule, *_parse_line(line), commands)
+                _add_statement(schedule, *_parse_line(line), commands)
             except ScheduleError as error:
                 raise ScheduleError(f"line {number}, {shortened(line, 100)!r}: {error}") from None
     if not schedule.end_ms:
@@ -152,7 +152,7 @@ def _pattern(sentence: str) -> re.Pattern[str]:
 
 
 def _parse_line(line: str) -> tuple[Any, dict[str, str]]:
-    for kind, sentence in SENTENCES.items():
+    for kind, sentence in STATEMENT_TEMPLATES.items():
         if match := _pattern(sentence).fullmatch(line.removesuffix(".")):
             return kind, match.groupdict()
     samples = {"at": "100 ms", "to": "200 ms", "until": "300 ms", "duration": "2 s", "nodes": "nodes 2, 3"}
@@ -163,12 +163,12 @@ def _parse_line(line: str) -> tuple[Any, dict[str, str]]:
         "message": ANY_MESSAGE,
         "command": "get x",
     }
-    known = [sentence.format(**samples) for sentence in SENTENCES.values()]
+    known = [sentence.format(**samples) for sentence in STATEMENT_TEMPLATES.values()]
     nearest = get_close_matches(line[:200], known, 1, 0)[0]
     raise ScheduleError(f"unknown statement; the closest valid form is {nearest!r}")
 
 
-def _add(schedule: Schedule, kind: Any, fields: dict[str, str], commands: dict[str, str]) -> None:
+def _add_statement(schedule: Schedule, kind: Any, fields: dict[str, str], commands: dict[str, str]) -> None:
     if kind == "steady":
         schedule.steady = True
         return
@@ -187,13 +187,13 @@ def _add(schedule: Schedule, kind: Any, fields: dict[str, str], commands: dict[s
     schedule.end_ms = max(schedule.end_ms, int(max(at + duration, to, until)) + 1)
     if schedule.end_ms > MAX_DURATION_MS:
         raise ScheduleError(f"a schedule must end within {MAX_DURATION_MS // 1000} s")
-    if kind in FAULTS:
+    if kind in FAULT_TEMPLATES:
         if duration % 1:
             raise ScheduleError("the duration of this fault must be a whole number of milliseconds")
         amount = int(fields.get("factor") or fields.get("amount") or fields.get("offset") or 0)
         fault = Fault(at_ms=at, kind=kind, nodes=nodes or (1,), duration_ms=int(duration), amount=amount)
         schedule.faults.append(fault)
-    elif kind in DELAYS:
+    elif kind in DELAY_TEMPLATES:
         if to < at or ("until" in fields and until < at):
             raise ScheduleError("the end time is before the start time; all times are absolute")
         name = "" if fields.get("message") == ANY_MESSAGE else fields.get("message", "")
@@ -205,8 +205,8 @@ def _add(schedule: Schedule, kind: Any, fields: dict[str, str], commands: dict[s
     else:
         verb, *words = fields["command"].split()
         kind = commands.get(verb.lower())
-        if kind is None or len(words) != 1 + (kind in WRITES):
-            known = ", ".join(f"{verb} KEY{' VALUE' * (verb in WRITES)}" for verb in commands)
+        if kind is None or len(words) != 1 + (kind in KINDS_WITH_VALUE):
+            known = ", ".join(f"{verb} KEY{' VALUE' * (verb in KINDS_WITH_VALUE)}" for verb in commands)
             raise ScheduleError(f"unsupported command; this keyspace supports: {known}")
         key, value, *_ = *words, ""
         if value and any((each.key, each.value) == (key, value) for each in schedule.operations):

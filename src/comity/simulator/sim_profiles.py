@@ -21,7 +21,7 @@ NAME = "t"
 """Name of the keyspace under test."""
 
 RAFT = "raft"
-LEVELS_OF_LOGS = ("linearizable", "linearizable", "linearizable", "session", "sequential", "eventual")
+LOG_CLIENT_LEVELS = ("linearizable", "linearizable", "linearizable", "session", "sequential", "eventual")
 
 
 class Trial(Declared, frozen=True, kw_only=True):
@@ -37,7 +37,7 @@ class Trial(Declared, frozen=True, kw_only=True):
     """The location of the protocol, if it is external."""
 
     @property
-    def log(self) -> bool:
+    def runs_full_workload(self) -> bool:
         """Whether the profile runs the full workload of log-replicated keyspaces, not a per-key one."""
         return not self.registers
 
@@ -48,7 +48,9 @@ class Trial(Declared, frozen=True, kw_only=True):
             return read(self.source).declared("DRAWN", DiagramStyle, "sim_profiles")
         return getattr(beside("sim_profiles").get(self.replication), "DRAWN", ())
 
-    def create(self, name: str = NAME, options: dict[str, Any] | None = None, replicas: int = 0) -> list[str]:
+    def create_command(
+        self, name: str = NAME, options: dict[str, Any] | None = None, replicas: int = 0
+    ) -> list[str]:
         """Return the KEYSPACE CREATE command for this profile, with extra `options`. 0 replicas means all
         nodes.
         """
@@ -67,7 +69,9 @@ def with_defaults(protocol: Protocol | KeyedProtocol, declared: Declared) -> Tri
     blind = isinstance(protocol, KeyedProtocol) and protocol.semantics == "register" and not protocol.atomic
     name = f"{protocol.name}-{declared.name}" if declared.name else protocol.name
     level = declared.level or _strongest_level(protocol, declared.options)
-    usual = LEVELS_OF_LOGS if is_log and not declared.registers and level == LEVELS_OF_LOGS[0] else (level,)
+    usual = (
+        LOG_CLIENT_LEVELS if is_log and not declared.registers and level == LOG_CLIENT_LEVELS[0] else (level,)
+    )
     return Trial(
         **{
             **fields,
@@ -85,7 +89,7 @@ def with_defaults(protocol: Protocol | KeyedProtocol, declared: Declared) -> Tri
 
 def _strongest_level(protocol: Protocol | KeyedProtocol, options: dict[str, Any]) -> str:
     if protocol.promise is None:
-        return LEVELS_OF_LOGS[0]
+        return LOG_CLIENT_LEVELS[0]
     return protocol.promise(msgspec.convert(options, protocol.options, strict=False), 3).levels[0]
 
 

@@ -7,12 +7,12 @@ import traceback
 import msgspec
 
 from comity.checkers import KeyValue, Limits, Status, analyse, check_history
-from comity.checkers.models import LEVELS
+from comity.checkers.models import MODELS_BY_READ_LEVEL
 from comity.checkers.verdict import Verdict
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import Catalogue, GroupSpec
 from comity.keyspaces.creation import KeyspaceSpec, desired_state_of
-from comity.keyspaces.options import is_log, majority_settles
+from comity.keyspaces.options import is_log_replicated, majority_settles
 from comity.simulator.errors import Violation, ViolationFound, Witness
 from comity.simulator.faults.injector import Nemesis
 from comity.simulator.faults.wrong_clocks import check_expiry
@@ -28,7 +28,7 @@ from comity.simulator.workloads.tracking_clients import TrackingClient
 
 MILLISECOND_NS = 1_000_000
 STEP_NS = 200 * MILLISECOND_NS
-CHECK_STATES = 400_000
+MAX_CHECKER_STATES = 400_000
 """The most states that a history checker searches before it gives up without a verdict."""
 RESTORE_EVERY_STEPS = 15
 FINAL_READER = 10_000
@@ -75,7 +75,7 @@ def create_keyspace(cluster: Cluster) -> None:
     if cluster.case.settings.earlier:
         _create_as_previous_release(cluster)
     while not _keyspace_is_served(cluster):
-        if not creator.waiting and not creator.sent:
+        if not creator.queued_operations and not creator.in_flight:
             creator.submit(Operation(at_ms=0, client=20_000, kind="create", key=NAME))
         world.run_until(world.now_ns + STEP_NS // 4)
         if world.now_ns > deadline:
@@ -92,14 +92,14 @@ def _creation_failure(cluster: Cluster, creator: SimulatedClient) -> str:
     """
     if cluster.migration_failure:
         return f"its first write failed: {cluster.migration_failure}"
-    if creator.last is None or "there is a keyspace" in str(creator.last):
+    if creator.last_reply is None or "there is a keyspace" in str(creator.last_reply):
         return f"its replicas did not complete a first write within {cluster.case.recovery_ms} ms"
-    return str(creator.last)
+    return str(creator.last_reply)
 
 
 def _keyspace_is_served(cluster: Cluster) -> bool:
     for process in cluster.processes.values():
-        if process.host is None or not process.host.control.catalogue.has(NAME):
+        if process.host is None or not process.host.metadata_group.catalogue.has_keyspace(NAME):
             return False
         group = process.host.router.owners.get(NAME.encode())
         if group is None or group.closed_reason:
@@ -126,9 +126,9 @@ def _create_as_previous_release(cluster: Cluster) -> None:
         nodes = definition.choose_nodes(range(1, cluster.case.nodes + 1), wanted.replicas, 0)
         return definition.with_groups(catalogue, NAME, wanted, [nodes])[0]
 
-    while (leader := cluster.leader()) is None or leader.host is None or not leader.host.control.ready:
+    while (leader := cluster.leader()) is None or leader.host is None or not leader.host.metadata_group.ready:
         cluster.world.run_until(cluster.world.now_ns + STEP_NS)
-    change = leader.host.control.change
+    change = leader.host.metadata_group.change
     leader.deliver(leader.generation, change, edit, NAME, lambda now: NAME in now.keyspaces, lambda _: None)
 
 
@@ -141,7 +141,7 @@ class Simulation:
         self.world = self.cluster.world
         self.clients = {plan.number: self.client(plan) for plan in case.clients}
         self.nemesis = Nemesis(self.cluster)
-        self.listeners: list[TrackingClient] = []
+        self.tracking_clients: list[TrackingClient] = []
         self.began_ns = 0
         self.records_timing = False
         """Whether to record the run's random timing choices; see `runtime.recorded_choices`."""
@@ -196,9 +196,11 @@ class Simulation:
         """Set up the keyspace and background clients, after boot and before the first fault."""
         if self.cluster.trial.prefix:
             create_keyspace(self.cluster)
-        honest = self.cluster.honest
+        honest = self.cluster.honest_nodes
         if self.case.settings.listeners:
-            self.listeners = [TrackingClient(self.cluster, node) for node in sorted({honest[0], honest[-1]})]
+            self.tracking_clients = [
+                TrackingClient(self.cluster, node) for node in sorted({honest[0], honest[-1]})
+            ]
 
     def _recover(self) -> None:
         """Heal all faults, and check that the cluster converges and serves requests within `recovery_ms`."""
@@ -214,7 +216,7 @@ class Simulation:
                 what = reason or "not all nodes are voters again"
                 raise ViolationFound("liveness", f"{self.case.recovery_ms} ms after the last fault: {what}")
         self._final_reads(deadline)
-        if "wrong-clock" in self.nemesis.injected:
+        if "wrong-clock" in self.nemesis.injected_counts:
             check_expiry(self.cluster)
 
     def _restore_members(self) -> bool:
@@ -235,7 +237,7 @@ class Simulation:
         if not missing and not members.outgoing:
             return False
         if missing and self.world.now_ns // STEP_NS % RESTORE_EVERY_STEPS == 0:
-            self.nemesis.restore(missing[0])
+            self.nemesis.restore_member(missing[0])
         return True
 
     def _convergence_blocker(self) -> str | None:
@@ -244,7 +246,9 @@ class Simulation:
         for process in live:
             if process.host is None:
                 return f"node {process.number} is not running"
-        waiting = sum(len(client.waiting) + len(client.sent) for client in self.clients.values())
+        waiting = sum(
+            len(client.queued_operations) + len(client.in_flight) for client in self.clients.values()
+        )
         if waiting:
             return f"{waiting} operations have no reply"
         leader = self.cluster.leader()
@@ -254,17 +258,17 @@ class Simulation:
             for served in process.host.router.replicas.values() if process.host is not None else ():
                 if served.has_log and served.machine.context.txns.votes:
                     return f"node {process.number} has undecided transactions in {served.name}"
-        reason = self._format_blocker(live) or self._leaderless_blocker(live)
+        reason = self._format_blocker(live) or self._tested_keyspace_blocker(live)
         if reason is not None:
             return reason
-        catalogue = leader.host.control.catalogue
+        catalogue = leader.host.metadata_group.catalogue
         if (catalogue.migrations or catalogue.desired) and not self._blocked_by_lost_replica(catalogue):
             return f"migrations have not finished: {catalogue.migrations} {catalogue.desired}"
         for name, leading in leader.host.router.replicas.items():
             if leading.keyed:
                 continue
             if leading.uses_views:
-                found = leader.host.control.catalogue.keyspaces[leading.name]
+                found = leader.host.metadata_group.catalogue.keyspaces[leading.name]
                 holders = [process.number for process in live if process.number in found.nodes]
                 if not set(holders) <= set(found.view.nodes):
                     return f"the view of {name} has nodes {found.view.nodes}, expected {holders}"
@@ -274,7 +278,10 @@ class Simulation:
             if any(name not in host.router.replicas for host in hosts):
                 return f"not all members of group {name} have started their replica"
             members = {
-                host.context.node: log for host in hosts for log in host.router.logs() if log.number == name
+                host.context.node: log
+                for host in hosts
+                for log in host.router.log_replicas()
+                if log.number == name
             }
             applied = {group.machine.applied for group in members.values()}
             if len(applied) != 1:
@@ -293,7 +300,7 @@ class Simulation:
         return any(
             dead.intersection(group.view.nodes)
             and not group.space
-            and not is_log(protocols[group.replication])
+            and not is_log_replicated(protocols[group.replication])
             and not majority_settles(protocols[group.replication])
             for group in catalogue.keyspaces.values()
         )
@@ -313,12 +320,12 @@ class Simulation:
             return f"nodes write cluster format versions {sorted(written)} although all support {newest}"
         return None
 
-    def _leaderless_blocker(self, live: list[Process]) -> str | None:
+    def _tested_keyspace_blocker(self, live: list[Process]) -> str | None:
         """Return why the groups of the keyspace under test have not converged yet, or None."""
         if not self.cluster.trial.prefix:
             return None
         leader = self.cluster.leader()
-        groups = leader.host.control.catalogue.groups_of(NAME) if leader and leader.host else []
+        groups = leader.host.metadata_group.catalogue.groups_of(NAME) if leader and leader.host else []
         return next((reason for found in groups if (reason := self._group_blocker(live, found))), None)
 
     def _group_blocker(self, live: list[Process], found: GroupSpec) -> str | None:
@@ -353,7 +360,7 @@ class Simulation:
         reader.connect()
         for key in keys:
             reader.submit(Operation(at_ms=0, client=FINAL_READER, kind="get", key=key))
-        counters = sorted(self.cluster.totals) if self.cluster.trial.totals else []
+        counters = sorted(self.cluster.increment_counts) if self.cluster.trial.totals else []
         for key in counters:
             reader.submit(Operation(at_ms=0, client=FINAL_READER, kind="see", key=key))
         counts = 0
@@ -375,18 +382,18 @@ class Simulation:
             self.world.run_until(self.world.now_ns + STEP_NS)
             if self.world.now_ns > limit:
                 raise ViolationFound("liveness", f"the final requests failed: {reader.outcomes}")
-            if not reader.waiting and not reader.sent:
+            if not reader.queued_operations and not reader.in_flight:
                 reader.submit(writer)
         self.world.run_until(self.world.now_ns + STEP_NS)
-        for listener in self.listeners:
+        for listener in self.tracking_clients:
             listener.check()
         leader = self.cluster.leader()
-        if leader is not None and leader.host is not None and self.cluster.trial.log:
-            hosts = [self.cluster.processes[node].host for node in self.cluster.honest]
-            self.cluster.elements.check_queues([host.router for host in hosts if host is not None])
+        if leader is not None and leader.host is not None and self.cluster.trial.runs_full_workload:
+            hosts = [self.cluster.processes[node].host for node in self.cluster.honest_nodes]
+            self.cluster.collection_checker.check_queues([host.router for host in hosts if host is not None])
         for key in counters:
-            certain, unknown = self.cluster.totals[key]
-            number = reader.numbers.get(key, certain)
+            certain, unknown = self.cluster.increment_counts[key]
+            number = reader.last_counter_values.get(key, certain)
             may_be_lost = self._max_lost_increments()
             if not certain - may_be_lost <= number <= certain + unknown:
                 raise ViolationFound(
@@ -403,7 +410,7 @@ class Simulation:
         leader = self.cluster.leader()
         if not self.cluster.trial.loses or leader is None or leader.host is None:
             return 0
-        found = leader.host.control.catalogue.groups_of(NAME)[0]
+        found = leader.host.metadata_group.catalogue.groups_of(NAME)[0]
         entries: int = found.options["loss_entries"]
         return entries * len(self.case.clients) * (found.view.epoch - 1)
 
@@ -412,14 +419,16 @@ class Simulation:
 
         Return the number of keys for which the linearizability checker hit its search limit.
         """
-        limits = Limits(time_ns=None, states=CHECK_STATES, clock_ns=_stopped_clock)
+        limits = Limits(time_ns=None, states=MAX_CHECKER_STATES, clock_ns=_stopped_clock)
         report = check_history(self.cluster.history(), KeyValue(), limits)
         if report.status is Status.VIOLATION:
             raise ViolationFound("linearizability", report.explanation, guilt=_witness_of(report.verdicts))
         if self.cluster.trial.transactions:
             self._check_transactions(limits)
-        for (level, _), recorder in self.cluster.levels.items():
-            analysis = analyse(recorder.history(), "register", models=LEVELS[level], limits=limits)
+        for (level, _), recorder in self.cluster.recorders_by_level.items():
+            analysis = analyse(
+                recorder.history(), "register", models=MODELS_BY_READ_LEVEL[level], limits=limits
+            )
             if analysis.status is Status.VIOLATION:
                 broken = [model for model, status in analysis.models.items() if status is Status.VIOLATION]
                 detail = f"the history of {level} is not {', '.join(broken)}: {analysis.explanation}"
@@ -429,7 +438,7 @@ class Simulation:
     def _check_transactions(self, limits: Limits) -> None:
         """Check that the cross-shard transactions are strictly serializable."""
         model = "strict-serializable"
-        history = self.cluster.transactions.history()
+        history = self.cluster.transaction_recorder.history()
         analysis = analyse(history, "list-append", models=(model,), limits=limits)
         if analysis.status is Status.VIOLATION:
             detail = f"the transactions are not {model}: {analysis.explanation}"
@@ -446,13 +455,15 @@ class Simulation:
             violation=violation,
             trace_hash=self.world.trace_hash(),
             simulated_ms=self.world.now_ns // MILLISECOND_NS,
-            events=self.world.events,
+            events=self.world.event_count,
             operations=outcomes,
-            faults=dict(sorted((self.nemesis.injected | (timing.match_counts if timing else {})).items())),
-            elections=self.cluster.oracle.elections,
-            entries=self.cluster.oracle.entries,
-            messages=self.cluster.network.sent,
-            restarts=self.cluster.boots - self.case.nodes,
+            faults=dict(
+                sorted((self.nemesis.injected_counts | (timing.match_counts if timing else {})).items())
+            ),
+            elections=self.cluster.oracle.election_count,
+            entries=self.cluster.oracle.applied_entry_count,
+            messages=self.cluster.network.sent_frames,
+            restarts=self.cluster.boot_count - self.case.nodes,
             refused_logs=sum(process.permanently_failed for process in self.cluster.processes.values()),
             unknown_keys=unknown,
             began_ms=self.began_ns // MILLISECOND_NS,

@@ -76,14 +76,14 @@ class _Scenario:
         self.frames: list[Frame] = []
         self.events: list[tuple[int, int, str]] = [(0, node, "boot") for node in range(1, NODES + 1)]
         self.locks: list[LeaderSpan] = []
-        self.client = RecordedOperation(1, 1, "transfer money", BEGINS_MS * MILLISECOND_NS)
-        self.others = [
+        self.transaction = RecordedOperation(1, 1, "transfer money", BEGINS_MS * MILLISECOND_NS)
+        self.other_reads = [
             RecordedOperation(node, node, f"read key {node}", READS_AT_MS * MILLISECOND_NS)
             for node in range(2, NODES + 1)
         ]
         self.incarnation = 0
         """The coordinator's crash count. Writes begun before a crash never complete."""
-        self.up = True
+        self.coordinator_up = True
 
     def run(self) -> None:
         """Schedule the transaction, the crash and the reads, and run to the end."""
@@ -92,25 +92,25 @@ class _Scenario:
         crashes_ms = BEGINS_MS + 1 + self.stream.unit() * CRASHES_WITHIN_MS
         world.at(int(crashes_ms * MILLISECOND_NS), self._crash)
         world.at(int((crashes_ms + DOWNTIME_MS) * MILLISECOND_NS), self._restart)
-        for asked in self.others:
-            world.at(asked.start_ns, self._serve, asked)
+        for asked in self.other_reads:
+            world.at(asked.start_ns, self._serve_read, asked)
         world.run_until(ENDS_MS * MILLISECOND_NS)
 
     def _crash(self) -> None:
-        self.up, self.incarnation = False, self.incarnation + 1
+        self.coordinator_up, self.incarnation = False, self.incarnation + 1
         self.events.append((self.world.now_ns, 1, "crash"))
-        if self.client.end_ns < 0:
-            self.client.end_ns, self.client.outcome = self.world.now_ns, "info"
+        if self.transaction.end_ns < 0:
+            self.transaction.end_ns, self.transaction.outcome = self.world.now_ns, "info"
 
     def _restart(self) -> None:
-        self.up = True
+        self.coordinator_up = True
         self.events.append((self.world.now_ns, 1, "boot"))
         self.on_restart()
 
-    def _serve(self, asked: RecordedOperation) -> None:
+    def _serve_read(self, asked: RecordedOperation) -> None:
         """Answer a client's read, polling until its key is unlocked."""
         if self.is_locked(asked.node):
-            self.world.after(MILLISECOND_NS, self._serve, asked)
+            self.world.after(MILLISECOND_NS, self._serve_read, asked)
             return
         asked.end_ns = self.world.now_ns + MILLISECOND_NS // 2
         asked.outcome = "ok"
@@ -122,7 +122,7 @@ class _Scenario:
         self.frames.append(Frame(source, target, now_ns, arrival_ns, kind, words))
 
         def arrive() -> None:
-            if target != 1 or self.up:
+            if target != 1 or self.coordinator_up:
                 on_arrival()
 
         self.world.at(arrival_ns, arrive)
@@ -142,9 +142,9 @@ class _Scenario:
 
     def answer(self, committed: bool) -> None:
         """Reply to the transaction's client, if it is still waiting and the coordinator is up."""
-        if self.client.end_ns < 0 and self.up:
-            self.client.end_ns = self.world.now_ns
-            self.client.outcome, self.client.answer = "ok", "committed" if committed else "aborted"
+        if self.transaction.end_ns < 0 and self.coordinator_up:
+            self.transaction.end_ns = self.world.now_ns
+            self.transaction.outcome, self.transaction.answer = "ok", "committed" if committed else "aborted"
 
     def lock(self, node: int) -> None:
         """Lock the key of participant `node`."""
@@ -247,7 +247,7 @@ class _ComityScenario(_Scenario):
         self.cores = {node: CommitProtocol(node, 1) for node in range(1, NODES + 1)}
         """Each node coordinates its own transactions, and resolves abandoned ones."""
         self.txn_tables = {node: TxnTable() for node in range(2, NODES + 1)}
-        self.done: dict[int, bool] = {}
+        self.decisions: dict[int, bool] = {}
 
     def begin(self) -> None:
         self.cores[1].begin(range(2, NODES + 1))
@@ -257,7 +257,7 @@ class _ComityScenario(_Scenario):
         self.cores[1] = CommitProtocol(1, 2)  # The coordinator keeps no durable state.
 
     def outcomes(self) -> Iterable[bool | None]:
-        return [self.done.get(node) for node in self.txn_tables]
+        return [self.decisions.get(node) for node in self.txn_tables]
 
     def _drain(self, node: int) -> None:
         core = self.cores[node]
@@ -302,10 +302,13 @@ class _ComityScenario(_Scenario):
             self.lock(node)
             self.world.after(PARTICIPANT_TIMEOUT_MS * MILLISECOND_NS, self._on_timeout, node, name)
         elif request.step is Step.ASK and name not in ledger.votes:
-            ledger.end(name, False, participants, now_ms)
+            ledger.record_outcome(name, False, participants, now_ms)
         elif request.step is Step.DECIDE:
-            if ledger.end(name, request.committed, participants, now_ms) is not None or not request.committed:
-                self.done[node] = request.committed
+            if (
+                ledger.record_outcome(name, request.committed, participants, now_ms) is not None
+                or not request.committed
+            ):
+                self.decisions[node] = request.committed
             self.unlock(node)
         return name in ledger.votes
 
@@ -320,13 +323,14 @@ class _ComityScenario(_Scenario):
             self._drain(node)
 
 
-KINDS: dict[str, type[_Scenario]] = {CLASSIC: _ClassicScenario, COMITY: _ComityScenario}
+SCENARIO_BY_PROTOCOL: dict[str, type[_Scenario]] = {CLASSIC: _ClassicScenario, COMITY: _ComityScenario}
 
 
 def _outcome_of(play: _Scenario) -> TxnOutcome:
     outcomes = {outcome for outcome in play.outcomes() if outcome is not None} or {False}
     waits = [
-        (asked.end_ns if asked.end_ns >= 0 else play.world.now_ns) - asked.start_ns for asked in play.others
+        (asked.end_ns if asked.end_ns >= 0 else play.world.now_ns) - asked.start_ns
+        for asked in play.other_reads
     ]
     return TxnOutcome(play.seed, outcomes.pop() if len(outcomes) == 1 else None, max(waits) / MILLISECOND_NS)
 
@@ -335,7 +339,7 @@ def run(protocol: str, seeds: Iterable[int]) -> list[TxnOutcome]:
     """Simulate one transaction per seed. The seed determines when the coordinator crashes."""
     found = []
     for seed in seeds:
-        play = KINDS[protocol](protocol, seed)
+        play = SCENARIO_BY_PROTOCOL[protocol](protocol, seed)
         play.run()
         found.append(_outcome_of(play))
     return found
@@ -343,7 +347,7 @@ def run(protocol: str, seeds: Iterable[int]) -> list[TxnOutcome]:
 
 def record(protocol: str, seed: int) -> Recording:
     """Simulate one transaction, and return a recording for a diagram."""
-    play = KINDS[protocol](protocol, seed)
+    play = SCENARIO_BY_PROTOCOL[protocol](protocol, seed)
     play.run()
     outcome, end_ns = _outcome_of(play), play.world.now_ns
     differs = Violation(
@@ -354,8 +358,8 @@ def record(protocol: str, seed: int) -> Recording:
         violation=differs if outcome.committed is None else None,
         trace_hash=play.world.trace_hash(),
         simulated_ms=ENDS_MS,
-        events=play.world.events,
-        operations={"ok": sum(asked.outcome == "ok" for asked in (play.client, *play.others))},
+        events=play.world.event_count,
+        operations={"ok": sum(asked.outcome == "ok" for asked in (play.transaction, *play.other_reads))},
         faults={"crash": 1},
         elections=0,
         entries=0,
@@ -369,7 +373,7 @@ def record(protocol: str, seed: int) -> Recording:
         frames=play.frames,
         leader_spans=play.locks,
         isolations=[],
-        operations=[play.client, *play.others],
+        operations=[play.transaction, *play.other_reads],
         events=play.events,
         end_ns=end_ns,
         history=History((), (), 0),

@@ -12,38 +12,38 @@ class AccessTracker:
     when enough distinct keys have been read, and the counts of the oldest one are then dropped.
     """
 
-    __slots__ = ("before", "generation_keys", "older_reads", "recent", "since")
+    __slots__ = ("generation_keys", "older_reads", "older_start_index", "recent_reads", "recent_start_index")
 
     def __init__(self) -> None:
-        self.recent: dict[bytes, int] = {}
+        self.recent_reads: dict[bytes, int] = {}
         self.older_reads: dict[bytes, int] = {}
         self.generation_keys = MIN_GENERATION_KEYS
         """The number of distinct keys at which a new generation starts."""
-        self.since = 0
+        self.recent_start_index = 0
         """The log index at which the current generation started. Keys written after it count as recently
         used.
         """
-        self.before = 0
+        self.older_start_index = 0
         """The log index at which the previous generation started."""
 
     def record_reads(self, commands: Sequence[list[bytes]], index: int) -> None:
         """Count the keys of read commands that were executed at log index `index`."""
-        recent = self.recent
+        recent = self.recent_reads
         for args in commands:
             for key in args[1:] if args[0].upper() == b"MGET" else args[1:2]:
                 recent[key] = recent.get(key, 0) + 1
         if len(recent) > self.generation_keys:
-            self.older_reads, self.recent = recent, {}
-            self.before, self.since = self.since, index
+            self.older_reads, self.recent_reads = recent, {}
+            self.older_start_index, self.recent_start_index = self.recent_start_index, index
 
     def lru_rank(self, key: bytes, written: int) -> tuple[int, int]:
         """Return a sort key that puts the least recently used key first. `written` is the index of its last
         write.
         """
-        if key in self.recent or written > self.since:
+        if key in self.recent_reads or written > self.recent_start_index:
             return 2, written
-        return int(key in self.older_reads or written > self.before), written
+        return int(key in self.older_reads or written > self.older_start_index), written
 
     def lfu_rank(self, key: bytes, written: int) -> tuple[int, int]:
         """Return a sort key that puts the least frequently used key first."""
-        return 2 * self.recent.get(key, 0) + self.older_reads.get(key, 0), written
+        return 2 * self.recent_reads.get(key, 0) + self.older_reads.get(key, 0), written

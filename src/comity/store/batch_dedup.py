@@ -38,13 +38,13 @@ class OriginRow:
     the number of its batches that were rejected because of a locked key (see `Batch`).
     """
 
-    __slots__ = ("incarnation", "last", "refusals", "used")
+    __slots__ = ("incarnation", "last_sequence", "last_used_index", "rejected_batches")
 
     def __init__(self, incarnation: int) -> None:
         self.incarnation = incarnation
-        self.last = 0
-        self.used = 0
-        self.refusals = 0
+        self.last_sequence = 0
+        self.last_used_index = 0
+        self.rejected_batches = 0
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -54,12 +54,12 @@ _decode = msgspec.msgpack.Decoder(OriginRecord).decode
 class BatchDedupTable:
     """The last applied batch of each proposing node (origin) in one replication group."""
 
-    __slots__ = ("_limits", "_stored_as_format_1", "changed", "rows")
+    __slots__ = ("_limits", "_stored_as_format_1", "changed_origins", "rows")
 
     def __init__(self, limits: ReplicatedLimits) -> None:
         self._limits = limits
         self.rows: dict[int, OriginRow] = {}
-        self.changed: dict[int, None] = {}
+        self.changed_origins: dict[int, None] = {}
         self._stored_as_format_1: dict[int, None] = {}
 
     def admit(self, batch: Batch, index: int) -> OriginRow | None:
@@ -69,19 +69,19 @@ class BatchDedupTable:
         row = self.rows.get(batch.origin)
         if row is None or batch.incarnation > row.incarnation:
             row = self.rows[batch.origin] = OriginRow(batch.incarnation)
-            row.used = index
-            self.changed[batch.origin] = None
+            row.last_used_index = index
+            self.changed_origins[batch.origin] = None
             if len(self.rows) > self._limits.origins:
-                self._evict_one(batch.origin)
+                self._evict_oldest_origin(batch.origin)
         elif batch.incarnation < row.incarnation:
             return None
         return row
 
     def record_applied(self, row: OriginRow, batch: Batch, index: int) -> None:
         """Record that `batch` was applied at log index `index`."""
-        row.last = batch.sequence
-        row.used = index
-        self.changed[batch.origin] = None
+        row.last_sequence = batch.sequence
+        row.last_used_index = index
+        self.changed_origins[batch.origin] = None
 
     def may_have_forgotten(self, session: int, index: int) -> bool:
         """Return True if the Byzantine-mode client session `session` may have applied a batch after log index
@@ -89,16 +89,18 @@ class BatchDedupTable:
         """
         if session in self.rows or len(self.rows) < self._limits.origins:
             return False
-        return all(row.used > index for origin, row in self.rows.items() if origin >= FIRST_SESSION_ORIGIN)
+        return all(
+            row.last_used_index > index for origin, row in self.rows.items() if origin >= FIRST_SESSION_ORIGIN
+        )
 
-    def _evict_one(self, spared: int) -> None:
+    def _evict_oldest_origin(self, spared: int) -> None:
         *_, origin = min(
-            (origin < FIRST_SESSION_ORIGIN, row.used, origin)
+            (origin < FIRST_SESSION_ORIGIN, row.last_used_index, origin)
             for origin, row in self.rows.items()
             if origin != spared
         )
         del self.rows[origin]
-        self.changed[origin] = None
+        self.changed_origins[origin] = None
 
     # -- persistence
 
@@ -108,36 +110,36 @@ class BatchDedupTable:
         With `format_1`, encode them as the first release reads them. Such rows are rewritten by the first
         flush in a later format, because release 0da88543 cannot read them.
         """
-        changed, self.changed = self.changed, {}
+        changed, self.changed_origins = self.changed_origins, {}
         if format_1:
             self._stored_as_format_1 |= changed
         elif self._stored_as_format_1:
             changed, self._stored_as_format_1 = changed | self._stored_as_format_1, {}
-        return [(origin, self._encoded(origin, format_1)) for origin in changed]
+        return [(origin, self._encode_row(origin, format_1)) for origin in changed]
 
-    def _encoded(self, origin: int, format_1: bool = False) -> bytes | None:
+    def _encode_row(self, origin: int, format_1: bool = False) -> bytes | None:
         row = self.rows.get(origin)
         if row is None:
             return None
         if format_1:
-            return _encode((row.incarnation, row.last, row.used, {}))
-        record = (row.incarnation, row.last, row.used, row.refusals)
-        return _encode(record if row.refusals else record[:3])
+            return _encode((row.incarnation, row.last_sequence, row.last_used_index, {}))
+        record = (row.incarnation, row.last_sequence, row.last_used_index, row.rejected_batches)
+        return _encode(record if row.rejected_batches else record[:3])
 
     def load(self, records: Iterator[tuple[int, bytes]]) -> None:
         """Restore the table from stored (origin, encoded row) pairs."""
         for origin, data in records:
             record = _decode(data)
             row = self.rows[origin] = OriginRow(record.incarnation)
-            row.last, row.used = record.last, record.used
+            row.last_sequence, row.last_used_index = record.last, record.used
             if isinstance(record.refusals, int):
-                row.refusals = record.refusals
+                row.rejected_batches = record.refusals
             else:
                 self._stored_as_format_1[origin] = None
 
     def records(self) -> Iterator[tuple[int, bytes]]:
         """Yield (origin, encoded row) for every origin, in ID order."""
         for origin in sorted(self.rows):
-            encoded = self._encoded(origin)
+            encoded = self._encode_row(origin)
             assert encoded is not None
             yield origin, encoded

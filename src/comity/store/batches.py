@@ -101,7 +101,7 @@ def decode_batch(data: bytes | memoryview) -> Batch:
     return batch
 
 
-def is_from(data: bytes, node: int) -> bool:
+def batch_has_origin(data: bytes, node: int) -> bool:
     """Return True if an encoded batch has `node` as its origin, without decoding the rest."""
     return data.startswith(_encode(node), 1)  # Skip the one-byte array header.
 

@@ -19,7 +19,7 @@ from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.context import CommandContext
 from comity.store.engines import Engine
-from comity.store.execution import execute_within
+from comity.store.execution import execute_nested
 from comity.store.flush import FlushJob
 from comity.store.limits import StoreLimits
 from comity.store.snapshots import CheckpointSender, SnapshotChunkData
@@ -35,11 +35,13 @@ MAX_REPLY_BYTES = 32 << 20
 """The limit on the read replies of one block, all of which every replica has to build."""
 
 _FORBIDDEN_COMMANDS = frozenset(INTERNAL) - {b"COMITY.EFFECTS"}
-_REFUSED = [b"(only nodes give this command)"]
+_FORBIDDEN_COMMAND_PLACEHOLDER = [b"(only nodes give this command)"]
 
 
 def _execute_within(context: CommandContext, args: list[bytes]) -> bytes:
-    return execute_within(context, _REFUSED if args and args[0].upper() in (IMPORT_PART, PATCH) else args)
+    return execute_nested(
+        context, _FORBIDDEN_COMMAND_PLACEHOLDER if args and args[0].upper() in (IMPORT_PART, PATCH) else args
+    )
 
 
 class ByzantineStateMachine(StateMachine):
@@ -54,7 +56,7 @@ class ByzantineStateMachine(StateMachine):
         replicated = msgspec.structs.replace(limits.replicated, origins=origins)
         super().__init__(group, engine, msgspec.structs.replace(limits, replicated=replicated), own, changes)
         self._sender = CheckpointSender(engine, group, UNBOUNDED)
-        self._own = own
+        self._own_origin = own
 
     def _load(self) -> None:
         super()._load()
@@ -73,10 +75,11 @@ class ByzantineStateMachine(StateMachine):
 
     def _apply_batch(self, context: CommandContext, batch: Batch, index: int) -> Answer | None:
         batch.commands[:] = [
-            _REFUSED if args and args[0].upper() in _FORBIDDEN_COMMANDS else args for args in batch.commands
+            _FORBIDDEN_COMMAND_PLACEHOLDER if args and args[0].upper() in _FORBIDDEN_COMMANDS else args
+            for args in batch.commands
         ]
         if batch.origin < FIRST_SESSION_ORIGIN:
-            self.answers_for, self._answer_bytes = self._own, self._replicated.answer_bytes
+            self.answers_for, self._answer_bytes = self._own_origin, self._replicated_limits.answer_bytes
             return super()._apply_batch(context, batch, index)
         if not batch.commands:
             return Answer(batch.origin, 0, batch.sequence, [])

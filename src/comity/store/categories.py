@@ -8,7 +8,9 @@ from types import MappingProxyType
 from comity.store.command import Command
 from comity.store.command_table import TABLE
 
-_TYPES = (*("set", "sorted-set", "list", "hash", "string", "bitmap", "hyperloglog", "geo", "stream"),)
+_DATA_TYPE_GROUPS = (
+    *("set", "sorted-set", "list", "hash", "string", "bitmap", "hyperloglog", "geo", "stream"),
+)
 """Command groups that are also ACL categories."""
 
 
@@ -20,7 +22,7 @@ def categories_of(entry: Command) -> list[str]:
         "keyspace": data and entry.group in ("generic", "server"),
         "read": "readonly" in flags and "script" not in flags,
         "write": "write" in flags,
-        entry.group.replace("-", ""): entry.group in _TYPES,
+        entry.group.replace("-", ""): entry.group in _DATA_TYPE_GROUPS,
         "admin": "admin" in flags,
         "fast": "fast" in flags,
         "slow": "fast" not in flags,
@@ -36,7 +38,7 @@ def categories_of(entry: Command) -> list[str]:
 
 
 def _commands_by_category() -> dict[str, tuple[str, ...]]:
-    names = ["keyspace", "read", "write", *(group.replace("-", "") for group in _TYPES)]
+    names = ["keyspace", "read", "write", *(group.replace("-", "") for group in _DATA_TYPE_GROUPS)]
     names += ["pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction"]
     found: dict[str, list[str]] = {name: [] for name in (*names, "scripting")}
     for entry in TABLE.values():

@@ -19,27 +19,36 @@ EXPIRED = [b"COMITY.EXPIRED"]
 class ChangeFeed:
     """Collects the key changes of each log entry, and notifies listeners once the entry is applied."""
 
-    __slots__ = ("commands", "done", "emptied", "enabled", "entry", "listeners", "locked", "touched")
+    __slots__ = (
+        "all_keys_changed",
+        "changes_by_command",
+        "current_command_changes",
+        "enabled",
+        "entry_command_count",
+        "listeners",
+        "locked_keys",
+        "published_entry_count",
+    )
 
     def __init__(self) -> None:
         self.enabled = False
         """Whether there are listeners. Changes are collected only while this is true."""
         self.listeners: list[Callable[[], None]] = []
-        self.commands = 0
+        self.entry_command_count = 0
         """The number of commands in the current entry, from all nodes, or 0 between entries."""
-        self.entry = 0
+        self.published_entry_count = 0
         """The number of entries published so far."""
-        self.done: list[tuple[list[bytes], Touched]] = []
+        self.changes_by_command: list[tuple[list[bytes], Touched]] = []
         """Each command of the current log entry that changed keys, with its changes, in order. Nested
         commands are included.
         """
-        self.locked: list[bytes] = []
+        self.locked_keys: list[bytes] = []
         """Keys that a cross-shard transaction prepared in this entry will write. Its client may get a reply
         before they change on this replica.
         """
-        self.emptied = False
+        self.all_keys_changed = False
         """Whether any key may have changed, because of a FLUSHALL or because changes were missed."""
-        self.touched: Touched = {}
+        self.current_command_changes: Touched = {}
         """The keys written by the command that is executing."""
 
     def listen(self, listener: Callable[[], None], wanted: bool) -> None:
@@ -52,31 +61,31 @@ class ChangeFeed:
         """Record a write to `key`: its new record, and the one it had before the command's first
         write to it.
         """
-        first = self.touched.get(key)
-        self.touched[key] = (before if first is None else first[0], now)
+        first = self.current_command_changes.get(key)
+        self.current_command_changes[key] = (before if first is None else first[0], now)
 
     def end_command(self, args: list[bytes]) -> None:
         """Attribute the writes since the previous command to the command `args`."""
-        if self.touched:
-            self.done.append((args, self.touched))
-            self.touched = {}
+        if self.current_command_changes:
+            self.changes_by_command.append((args, self.current_command_changes))
+            self.current_command_changes = {}
 
     def publish(self) -> None:
         """Notify listeners of the current entry's changes, and reset. Call after the entry's replies were
         delivered.
         """
-        if self.done or self.locked or self.emptied:
+        if self.changes_by_command or self.locked_keys or self.all_keys_changed:
             for listener in self.listeners:
                 listener()
-            self.done, self.locked = [], []
-            self.emptied = False
-        self.commands = 0
-        self.entry += 1
+            self.changes_by_command, self.locked_keys = [], []
+            self.all_keys_changed = False
+        self.entry_command_count = 0
+        self.published_entry_count += 1
 
     def invalidate_all(self) -> None:
         """Notify listeners that any key may have changed."""
         if self.enabled:
-            self.emptied = True
+            self.all_keys_changed = True
             self.publish()
 
 

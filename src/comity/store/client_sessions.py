@@ -55,15 +55,15 @@ class ClientRow:
     are in `receipts` instead, and do not count towards this object's highest sequence number and byte total.
     """
 
-    __slots__ = ("answers", "checked", "last", "receipts", "size", "used")
+    __slots__ = ("answers", "checked_at_import", "last_sequence", "last_used_tick", "receipts", "reply_bytes")
 
     def __init__(self) -> None:
-        self.last = 0
-        self.used = 0
+        self.last_sequence = 0
+        self.last_used_tick = 0
         self.answers: dict[int, StoredReply] = {}
-        self.size = 0
+        self.reply_bytes = 0
         self.receipts: Receipts | None = None
-        self.checked = -1
+        self.checked_at_import = -1
         """The number of tombstone imports (see `ExpiredSessions`) at which this client was last found to have
         no tombstone. The lookup is repeated only after another import.
         """
@@ -71,7 +71,7 @@ class ClientRow:
     def record(self) -> ClientRecord:
         """Return a copy of the session for storage, unaffected by later changes."""
         receipts = None if self.receipts is None else self.receipts.stored()
-        return ClientRecord(self.last, self.used, self.answers.copy(), receipts)
+        return ClientRecord(self.last_sequence, self.last_used_tick, self.answers.copy(), receipts)
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -81,16 +81,16 @@ _decode = msgspec.msgpack.Decoder(ClientRecord).decode
 class SessionTable:
     """The exactly-once client sessions of one group, least recently used first."""
 
-    __slots__ = ("changed", "expired", "limits", "rows", "size", "uses")
+    __slots__ = ("changed_clients", "expired", "limits", "lru_clock", "reply_bytes", "rows")
 
     def __init__(self, limits: ReplicatedLimits, forgotten: ExpiredSessions) -> None:
         self.limits = limits
         self.expired = forgotten
         self.rows: OrderedDict[bytes, ClientRow] = OrderedDict()
-        self.uses = 0
+        self.lru_clock = 0
         """A logical clock that advances with each use of a session, and defines the LRU order."""
-        self.size = 0
-        self.changed: dict[bytes, None] = {}
+        self.reply_bytes = 0
+        self.changed_clients: dict[bytes, None] = {}
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -117,7 +117,7 @@ class SessionTable:
             if kept[1] is None:
                 raise CommandError(ANSWER_DROPPED)
             return kept
-        if sequence <= row.last - self.limits.client_answers:
+        if sequence <= row.last_sequence - self.limits.client_answers:
             raise CommandError(BELOW_WINDOW)
         return None
 
@@ -148,27 +148,27 @@ class SessionTable:
                     raise CommandError(ANSWER_DROPPED)
                 return receipt.protocol, receipt.reply
             receipts.check_new(sequence, scope)
-            if sequence in row.answers and receipts.floor(scope):
+            if sequence in row.answers and receipts.highest_evicted_sequence(scope):
                 raise CommandError(BELOW_WINDOW)  # That answer may belong to another keyspace.
-        if row.last and (kept := self._find_answer(row, sequence)) is not None:
+        if row.last_sequence and (kept := self._find_answer(row, sequence)) is not None:
             return kept
         # The row may be incomplete: one source of a migration knew the client, and another had forgotten it.
         self.expired.expire(now_ms)
-        if row.checked != self.expired.imports:
+        if row.checked_at_import != self.expired.import_count:
             if self.expired.contains(client, now_ms):
                 raise CommandError(UNKNOWN_CLIENT)
-            row.checked = self.expired.imports
+            row.checked_at_import = self.expired.import_count
         return None
 
     def record(self, client: bytes, receipt: Receipt, now_ms: int) -> None:
         """Record a request that was just executed, with its digest."""
-        receipts = self._use_receipts(client)
-        before = receipts.size
+        receipts = self._touch_and_get_receipts(client)
+        before = receipts.reply_bytes
         receipts.add(receipt, self.limits.client_answers, self.limits.client_answer_bytes)
-        self.size += receipts.size - before
+        self.reply_bytes += receipts.reply_bytes - before
         self._enforce_limits(now_ms)
 
-    def _use_receipts(self, client: bytes) -> Receipts:
+    def _touch_and_get_receipts(self, client: bytes) -> Receipts:
         row = self._touch_session(client)
         if row.receipts is None:
             row.receipts = Receipts()
@@ -177,47 +177,51 @@ class SessionTable:
     def _touch_session(self, client: bytes) -> ClientRow:
         row = self.rows.pop(client, None) or ClientRow()
         self.rows[client] = row
-        self.uses += 1
-        row.used = self.uses
-        self.changed[client] = None
+        self.lru_clock += 1
+        row.last_used_tick = self.lru_clock
+        self.changed_clients[client] = None
         return row
 
     def store_reply(self, client: bytes, sequence: int, protocol: int, answer: bytes, now_ms: int) -> None:
         """Store the reply to a request that was just executed, without a digest (before format 8)."""
         row = self.rows.get(client)
         oldest, kept = sequence - self.limits.client_answers, (protocol, answer)
-        if row is None or sequence != row.last + 1 or row.answers.get(oldest) != kept:
+        if row is None or sequence != row.last_sequence + 1 or row.answers.get(oldest) != kept:
             self._store_replies(client, {sequence: kept}, sequence, now_ms)
             return
         # Fast path for a steady writer: the reply replaces an equal one, so no size changes.
         self.rows.move_to_end(client)
-        row.used = self.uses = self.uses + 1
-        row.last, row.answers[sequence], self.changed[client] = sequence, row.answers.pop(oldest), None
+        row.last_used_tick = self.lru_clock = self.lru_clock + 1
+        row.last_sequence, row.answers[sequence], self.changed_clients[client] = (
+            sequence,
+            row.answers.pop(oldest),
+            None,
+        )
 
     def _store_replies(self, client: bytes, answers: dict[int, StoredReply], last: int, now_ms: int) -> None:
         row = self._touch_session(client)
-        before = row.size
+        before = row.reply_bytes
         row.answers.update(answers)
         for _, answer in answers.values():
-            row.size += len(answer or b"")
-        if last > row.last:
+            row.reply_bytes += len(answer or b"")
+        if last > row.last_sequence:
             self._advance_window(row, last)
-        if row.size > self.limits.client_answer_bytes:
+        if row.reply_bytes > self.limits.client_answer_bytes:
             self._drop_replies(row)
-        self.size += row.size - before
+        self.reply_bytes += row.reply_bytes - before
         self._enforce_limits(now_ms)
 
     def _enforce_limits(self, now_ms: int) -> None:
         limits = self.limits
         while len(self.rows) > limits.clients or (
-            self.size > limits.clients_answer_bytes and len(self.rows) > 1
+            self.reply_bytes > limits.clients_answer_bytes and len(self.rows) > 1
         ):
             self._evict_client(now_ms)
 
     def merge(self, client: bytes, record: ClientRecord, now_ms: int) -> None:
         """Merge a client's session from a migration source into this table."""
         row = self.rows.get(client) or ClientRow()
-        last = max([row.last, *record.answers])
+        last = max([row.last_sequence, *record.answers])
         passed = last - self.limits.client_answers
         new = record.answers
         if row.answers:
@@ -229,51 +233,53 @@ class SessionTable:
         if new:
             self._store_replies(client, new, last, now_ms)
         if record.receipts is not None:
-            receipts = self._use_receipts(client)
-            before = receipts.size
+            receipts = self._touch_and_get_receipts(client)
+            before = receipts.reply_bytes
             receipts.inherit(record.receipts, self.limits.client_answers, self.limits.client_answer_bytes)
-            self.size += receipts.size - before
+            self.reply_bytes += receipts.reply_bytes - before
             self._enforce_limits(now_ms)
 
-    def since(self, used: int) -> list[tuple[bytes, ClientRecord]]:
+    def sessions_used_since(self, used: int) -> list[tuple[bytes, ClientRecord]]:
         """Return the sessions used after the table's logical clock had the value `used`, least recently used
         first.
         """
         found = [
             (client, row.record())
-            for client, row in takewhile(lambda item: item[1].used > used, reversed(self.rows.items()))
+            for client, row in takewhile(
+                lambda item: item[1].last_used_tick > used, reversed(self.rows.items())
+            )
         ]
         return found[::-1]
 
     def _advance_window(self, row: ClientRow, last: int) -> None:
         window = self.limits.client_answers
-        passed: Iterable[int] = range(row.last - window + 1, last - window + 1)
-        if last - row.last > 1:
+        passed: Iterable[int] = range(row.last_sequence - window + 1, last - window + 1)
+        if last - row.last_sequence > 1:
             passed = [sequence for sequence in row.answers if sequence <= last - window]
         for sequence in passed:
             _, answer = row.answers.pop(sequence, (0, None))
-            row.size -= len(answer or b"")
-        row.last = last
+            row.reply_bytes -= len(answer or b"")
+        row.last_sequence = last
 
     def _drop_replies(self, row: ClientRow) -> None:
         for sequence, (protocol, answer) in row.answers.items():
             if answer is not None:
                 row.answers[sequence] = (protocol, None)
-                row.size -= len(answer)
-                if row.size <= self.limits.client_answer_bytes:
+                row.reply_bytes -= len(answer)
+                if row.reply_bytes <= self.limits.client_answer_bytes:
                     return
 
     def _evict_client(self, now_ms: int) -> None:
         client, row = self.rows.popitem(last=False)
-        self.size -= row.size + (0 if row.receipts is None else row.receipts.size)
-        self.changed[client] = None
+        self.reply_bytes -= row.reply_bytes + (0 if row.receipts is None else row.receipts.reply_bytes)
+        self.changed_clients[client] = None
         self.expired.add(client, now_ms)
 
     # -- persistence
 
     def begin_flush(self) -> list[tuple[bytes, ClientRecord | None]]:
         """Return copies of the sessions that changed since the last flush, with None for evicted ones."""
-        changed, self.changed = self.changed, {}
+        changed, self.changed_clients = self.changed_clients, {}
         return [(client, self._record(client)) for client in changed]
 
     def _record(self, client: bytes) -> ClientRecord | None:
@@ -282,16 +288,16 @@ class SessionTable:
 
     def load(self, records: Iterator[tuple[bytes, bytes]], uses: int) -> None:
         """Restore the table from stored (client ID, encoded record) pairs, in any order."""
-        self.uses = uses
+        self.lru_clock = uses
         rows = [(client, _decode(data)) for client, data in records]
         for client, record in sorted(rows, key=lambda row: row[1].used):
             row = self.rows[client] = ClientRow()
-            row.last, row.used, row.answers = record.last, record.used, record.answers
-            row.size = sum(len(answer or b"") for _, answer in record.answers.values())
-            self.size += row.size
+            row.last_sequence, row.last_used_tick, row.answers = record.last, record.used, record.answers
+            row.reply_bytes = sum(len(answer or b"") for _, answer in record.answers.values())
+            self.reply_bytes += row.reply_bytes
             if record.receipts is not None:
                 row.receipts = Receipts(record.receipts)
-                self.size += row.receipts.size
+                self.reply_bytes += row.receipts.reply_bytes
 
     def records(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield (client ID, encoded record) for every session, least recently used first."""
@@ -301,17 +307,17 @@ class SessionTable:
 
 def encode_record(record: ClientRecord) -> bytes:
     """Encode a client session for the storage engine."""
-    return _encode(compact(record))
+    return _encode(encodable_record(record))
 
 
-def compact(record: ClientRecord) -> object:
+def encodable_record(record: ClientRecord) -> object:
     """Return a session record in the form to encode. One without receipts becomes the three-field tuple that
     cluster formats before 8 use.
     """
     return record if record.receipts is not None else (record.last, record.used, record.answers)
 
 
-def for_keyspace(record: ClientRecord, prefix: bytes) -> ClientRecord:
+def convert_for_keyspace_migration(record: ClientRecord, prefix: bytes) -> ClientRecord:
     """Convert a record that migrates between the keyspace with key prefix `prefix` and another keyspace.
 
     Replies without a digest may belong to either keyspace, so they must not be replayed. They are dropped,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from comity.formats.versions import FIRST, WITH_ELEMENTS, WITH_SHARDS
+from comity.formats.versions import FIRST, WITH_COLLECTIONS, WITH_SHARDS
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 
@@ -14,29 +14,29 @@ Apply = Callable[[CommandContext, list[bytes]], bytes]
 ONE_KEY = (1, 1, 1)
 TWO_KEYS = (1, 2, 1)
 ALL_KEYS = (1, -1, 1)
-PAIRS = (1, -1, 2)
+KEY_VALUE_PAIRS = (1, -1, 2)
 
-READ = ("RO access",)
-PEEK = ("RO",)
-CHANGE = ("RW access update",)
-OVERWRITE = ("OW update",)
-INSERT = ("OW insert",)
-ADD = ("RW insert",)
-UPDATE = ("RW update",)
-REMOVE = ("RM delete",)
+READ_ACCESS = ("RO access",)
+METADATA_ACCESS = ("RO",)
+READ_UPDATE_ACCESS = ("RW access update",)
+OVERWRITE_ACCESS = ("OW update",)
+CREATE_ACCESS = ("OW insert",)
+INSERT_ACCESS = ("RW insert",)
+UPDATE_ACCESS = ("RW update",)
+DELETE_ACCESS = ("RM delete",)
 
-EACH_SHARD = "request_policy:all_shards"
-BY_KEY = "request_policy:multi_shard"
-SUM = "response_policy:agg_sum"
-ALL_SUCCEED = "response_policy:all_succeeded"
-RANGED = "request_policy:special"
+ALL_SHARDS_TIP = "request_policy:all_shards"
+MULTI_SHARD_TIP = "request_policy:multi_shard"
+SUM_REPLIES_TIP = "response_policy:agg_sum"
+ALL_SUCCEEDED_TIP = "response_policy:all_succeeded"
+RANGE_SCAN_TIP = "request_policy:special"
 """The routing tip of a range scan, which has no standard request policy."""
 
-LARGE_VALUE = "the value is large, because it is rewritten"
-MANY_KEYS = "there are many keys"
+SLOW_ON_LARGE_VALUE = "the value is large, because it is rewritten"
+SLOW_ON_MANY_KEYS = "there are many keys"
 
 
-FIRST_GROUPS = frozenset({"string", "generic", "server", "transactions", "connection", "comity"})
+FORMAT_1_COMMAND_GROUPS = frozenset({"string", "generic", "server", "transactions", "connection", "comity"})
 """The command groups that every cluster format supports."""
 
 
@@ -106,7 +106,11 @@ class Command:
         """The first cluster format in which all nodes support this command; see `comity.formats.versions`."""
         if "shards" in self.flags:
             return WITH_SHARDS
-        return FIRST if self.group in FIRST_GROUPS and "elements" not in self.flags else WITH_ELEMENTS
+        return (
+            FIRST
+            if self.group in FORMAT_1_COMMAND_GROUPS and "elements" not in self.flags
+            else WITH_COLLECTIONS
+        )
 
     @property
     def title(self) -> str:
@@ -166,14 +170,21 @@ def node_only(ctx: CommandContext, args: list[bytes]) -> bytes:
     raise CommandError(b"ERR '%b' concerns a connection and cannot be in the log" % args[0].lower())
 
 
-_GROUPS = {"CLIENT": "connection", "SCRIPT": "scripting", "FUNCTION": "scripting", "PUBSUB": "pubsub"}
+_GROUP_BY_CONTAINER = {
+    "CLIENT": "connection",
+    "SCRIPT": "scripting",
+    "FUNCTION": "scripting",
+    "PUBSUB": "pubsub",
+}
 """The command group of each container's subcommands. `subcommand` chooses it for other containers."""
 
 
 def subcommand(usage: str, arity: int, flags: str, since: str, summary: str, tips: str = "") -> Command:
     """Build the table entry of a subcommand, whose `usage` is the container, the name and the syntax."""
     container, _, rest = usage.partition(" ")
-    group = _GROUPS.get(container, "comity" if container in ("KEYSPACE", "COMITY.TOKEN") else "server")
+    group = _GROUP_BY_CONTAINER.get(
+        container, "comity" if container in ("KEYSPACE", "COMITY.TOKEN") else "server"
+    )
     return command(
         f"{container}|{rest}",
         arity,

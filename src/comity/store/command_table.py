@@ -51,13 +51,13 @@ __all__ = [
     "find",
     "find_subcommand",
     "keys_of",
-    "names_with",
+    "names_with_flag",
     "unknown_command",
     "unknown_subcommand",
     "wrong_arity",
 ]
 
-MAX_DIGITS = 10
+MAX_NUMKEYS_DIGITS = 10
 """A numkeys argument must have fewer digits than this."""
 
 TABLE: Mapping[bytes, Command] = MappingProxyType(
@@ -116,7 +116,7 @@ def find(name: bytes) -> Command | None:
     return _COMMAND_BY_SPELLING.get(name) or TABLE.get(name.upper())
 
 
-def names_with(flag: str) -> frozenset[bytes]:
+def names_with_flag(flag: str) -> frozenset[bytes]:
     """Return the upper-case names of the commands that have a flag. Raise `ValueError` if none has it."""
     names = frozenset(name for name, entry in TABLE.items() if flag in entry.flags)
     if not names:
@@ -164,7 +164,7 @@ def keys_of(entry: Command, args: list[bytes]) -> list[bytes]:
         return []
     if counted := entry.numkeys_at:
         numkeys = args[counted]
-        count = int(numkeys) if numkeys.isdigit() and len(numkeys) < MAX_DIGITS else 0
+        count = int(numkeys) if numkeys.isdigit() and len(numkeys) < MAX_NUMKEYS_DIGITS else 0
         return [*args[entry.first_key : counted], *args[counted + 1 : counted + 1 + count]]
     if "streams" in entry.flags:
         at = next((at for at, word in enumerate(args) if word.upper() == b"STREAMS"), len(args)) + 1

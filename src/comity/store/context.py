@@ -72,13 +72,12 @@ class CommandContext(WriteBackCache):
 
     __slots__ = (
         "blocked_keys",
-        "buckets",
         "catalogue",
         "catalogue_version",
         "clients",
-        "evicted",
+        "evicted_key_count",
         "execute",
-        "expired",
+        "expired_key_count",
         "expiry",
         "field_expiry",
         "flush_all",
@@ -86,23 +85,24 @@ class CommandContext(WriteBackCache):
         "frozen_version",
         "generated_bytes",
         "index",
+        "inside_client_once",
         "keys",
         "keys_in",
+        "last_deletion_by_bucket",
         "limits",
         "now_ms",
         "null",
         "null_array",
-        "once",
-        "order",
+        "ordered_index",
         "prefix",
         "protocol",
         "random_counter",
         "read_counters",
         "ready_keys",
         "reply_budget",
+        "scanned_count",
         "speculate",
         "txns",
-        "visited",
     )
 
     has_all_keys = True
@@ -115,7 +115,7 @@ class CommandContext(WriteBackCache):
         self.expiry = ExpiryIndex(engine, prefix)
         self.field_expiry = ExpiryIndex(engine, prefix, FAMILY_FIELDS)
         """An index of hashes by the expiry time of their earliest field."""
-        self.buckets = [0] * WATCH_BUCKETS
+        self.last_deletion_by_bucket = [0] * WATCH_BUCKETS
         self.catalogue = b""
         self.catalogue_version = 0
         self.frozen_version = 0
@@ -126,17 +126,17 @@ class CommandContext(WriteBackCache):
         self.index = 0
         self.format = SUPPORTED.newest
         """The cluster format version of the log entry being applied; see `Proposal.format`."""
-        self.expired = self.evicted = 0
+        self.expired_key_count = self.evicted_key_count = 0
         """The numbers of keys expired and evicted since this replica started."""
         self.random_counter = 0
         self.limits = clients.limits
         self.rows.set_inline_limit(self.limits.node_entries)
         self.reply_budget = self.limits.answer_bytes
         self.generated_bytes = 0
-        self.visited = 0
+        self.scanned_count = 0
         self.read_counters: Counters = (0, 0, 0)
-        self.once = False
-        self.order: OrderedIndex | None = None
+        self.inside_client_once = False
+        self.ordered_index: OrderedIndex | None = None
         """The keys in byte order. Maintained only in range-partitioned keyspaces."""
         self.blocked_keys: set[bytes] = set()
         """Keys on which clients of this node are blocked."""
@@ -204,7 +204,7 @@ class CommandContext(WriteBackCache):
         value: Value = cell[0]
         return value
 
-    def live(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
+    def walk_unexpired(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
         """Yield (key hash + key, record of the key) for each unexpired key, in hash order from the hash
         `position`.
         """
@@ -230,21 +230,21 @@ class CommandContext(WriteBackCache):
 
         Call this before changing any state, so that a rejected command has no effect.
         """
-        if self.visited >= self.limits.visited_per_entry:
+        if self.scanned_count >= self.limits.visited_per_entry:
             raise CommandError(TOO_MANY_VISITED)
-        self.visited += count
+        self.scanned_count += count
 
     def charge_local_visits(self, count: int) -> None:
         """Count scanned keys like `charge_visits`, for a command whose reply may differ between replicas.
         Raise `CommandError` inside CLIENT ONCE, which stores the reply as replicated state.
         """
-        if self.once:
+        if self.inside_client_once:
             raise CommandError(NOT_ALLOWED_IN_ONCE)
         self.charge_visits(count)
 
-    def begin(self) -> None:
+    def reset_work_counters(self) -> None:
         """Reset the work counters at the start of a log entry or a run of reads."""
-        self.random_counter = self.generated_bytes = self.visited = 0
+        self.random_counter = self.generated_bytes = self.scanned_count = 0
         self.read_counters = (1 << 40, 0, 0)
 
     def random_word(self) -> int:
@@ -262,11 +262,11 @@ class CommandContext(WriteBackCache):
             old = self._remove(key)
             if data.__class__ is not bytes and data is not old[0]:
                 self.discard(data)
-            self.buckets[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+            self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
             return
         old = self.store(key, (data, self.index, expires_ms))
-        if self.order is not None and (old[0] is None or old[2] != expires_ms):
-            self.order.put(key, expires_ms)
+        if self.ordered_index is not None and (old[0] is None or old[2] != expires_ms):
+            self.ordered_index.put(key, expires_ms)
         if old[0] is None:
             self.keys += 1
         elif old[0].__class__ is not bytes and old[0] is not data:
@@ -290,8 +290,8 @@ class CommandContext(WriteBackCache):
 
     def discard(self, value: Value) -> None:
         """Free the B-tree nodes of a newly built collection that will not be stored."""
-        if value.rows.number:
-            self.rows.delete_value(value.rows.number)
+        if value.rows.collection_id:
+            self.rows.delete_value(value.rows.collection_id)
 
     def put_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Store plain strings in order. Equivalent to calling `put` for each pair, but faster."""
@@ -336,10 +336,10 @@ class CommandContext(WriteBackCache):
         if not (root.values or root.keys or value.kind.may_be_empty):
             self._free_value(key, value)
             self._remove(key, forgets=False)
-            self.buckets[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+            self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
             return
         if value.kind is HASH and len(value.trees) > 1:
-            self._expire_fields(key, value, first_expiry_ms(value))
+            self._update_field_expiry_index(key, value, first_expiry_ms(value))
         if old[0] is value and old[1] == self.index:
             if self.changes.enabled:
                 self.changes.touch(key, old, old)
@@ -347,14 +347,14 @@ class CommandContext(WriteBackCache):
         self.store(key, (value, self.index, old[2]))
         if old[0] is None:
             self.keys += 1
-            if self.order is not None:
-                self.order.put(key, 0)
-        size = value.weigh()
+            if self.ordered_index is not None:
+                self.ordered_index.put(key, 0)
+        size = value.recompute_sizes()
         self.dirty_bytes += size - value.size
-        self.weight += value.weight - value.counted
-        value.size, value.counted = size, value.weight
+        self.weight += value.weight - value.charged_weight
+        value.size, value.charged_weight = size, value.weight
 
-    def _expire_fields(self, key: bytes, value: Value, first_ms: int) -> None:
+    def _update_field_expiry_index(self, key: bytes, value: Value, first_ms: int) -> None:
         """Update a hash's entry in `field_expiry` to `first_ms`, its earliest field expiry (0 for none)."""
         if first_ms != (value.metadata or 0):
             if value.metadata:
@@ -367,8 +367,8 @@ class CommandContext(WriteBackCache):
         """Free the B-tree nodes of a deleted collection, and remove it from the index of hash field expiry
         times.
         """
-        if value.rows.number:
-            self.rows.delete_value(value.rows.number)
+        if value.rows.collection_id:
+            self.rows.delete_value(value.rows.collection_id)
         if value.kind is HASH and value.metadata:
             self.field_expiry.remove(value.metadata, key)
 
@@ -379,7 +379,7 @@ class CommandContext(WriteBackCache):
         cell = self._remove(key, forgets=False)
         if cell[0].__class__ is Value and cell[0].kind is HASH and cell[0].metadata:
             self.field_expiry.remove(cell[0].metadata, key)
-        self.buckets[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+        self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
         return cell
 
     def _remove(self, key: bytes, forgets: bool = True) -> Cell:
@@ -391,8 +391,8 @@ class CommandContext(WriteBackCache):
             if forgets and old[0].__class__ is not bytes:
                 self._free_value(key, old[0])
             self.keys -= 1
-            if self.order is not None:
-                self.order.remove(key)
+            if self.ordered_index is not None:
+                self.ordered_index.remove(key)
             if old[0].__class__ is not bytes and old[0].kind.may_be_empty:
                 self.signal_ready(key)  # Wake clients blocked on the deleted stream.
             if old[2]:
@@ -405,10 +405,10 @@ class CommandContext(WriteBackCache):
         old = self._remove(key)
         if old[0] is None:
             return False
-        self.buckets[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+        self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
         return not 0 < old[2] <= self.now_ms
 
-    def reclaim(self, limit: int) -> int:
+    def reclaim_expired_keys(self, limit: int) -> int:
         """Delete up to `limit` expired keys, earliest first, stopping at a locked key. Return the number
         deleted.
         """
@@ -417,10 +417,10 @@ class CommandContext(WriteBackCache):
             if first is None or first[0] > self.now_ms or self.txns.blocks(first[1:], writes=True):
                 return count
             self.delete(first[1])
-            self.expired += 1
+            self.expired_key_count += 1
         return limit
 
-    def reclaim_fields(self, limit: int) -> None:
+    def reclaim_expired_fields(self, limit: int) -> None:
         """Remove up to `limit` expired hash fields, earliest first, stopping at a locked key."""
         while limit > 0:
             first = self.field_expiry.first()
@@ -436,9 +436,9 @@ class CommandContext(WriteBackCache):
         self.expiry = ExpiryIndex(engine, self.prefix)
         self.field_expiry = ExpiryIndex(engine, self.prefix, FAMILY_FIELDS)
         self.keys = 0
-        if self.order is not None:
-            self.order = OrderedIndex(self.rows)
-        self.buckets = [self.index] * WATCH_BUCKETS
+        if self.ordered_index is not None:
+            self.ordered_index = OrderedIndex(self.rows)
+        self.last_deletion_by_bucket = [self.index] * WATCH_BUCKETS
 
     def complete_flush(self, engine: Engine) -> None:
         """Finish a flush, and read from `engine` from now on. It must hold exactly the flushed state."""
@@ -456,7 +456,7 @@ class CommandContext(WriteBackCache):
         bucket.
         """
         cell = self.dirty.get(key) or self.load(key)
-        deleted = self.buckets[xxh3_64_intdigest(key) % WATCH_BUCKETS]
+        deleted = self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS]
         if cell[0] is None:
             return 0, deleted
         if 0 < cell[2] <= self.now_ms:

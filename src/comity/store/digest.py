@@ -22,7 +22,7 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
     """Return a digest of all state on which replicas that applied the same entries must agree."""
     state = blake2b(digest_size=DIGEST_BYTES)
     encode = msgspec.msgpack.Encoder().encode
-    state.update(encode((context.keys, context.expiry.count, stamp_ms, context.clients.uses)))
+    state.update(encode((context.keys, context.expiry.count, stamp_ms, context.clients.lru_clock)))
     for place, cell in context.walk():
         if cell[0].__class__ is bytes:
             state.update(encode((place, cell)))
@@ -30,7 +30,7 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
             state.update(encode((place, cell[1:])))
             for entry in cell[0].content():
                 state.update(encode(entry))
-    state.update(encode_buckets(context.buckets))
+    state.update(encode_buckets(context.last_deletion_by_bucket))
     state.update(encode((context.catalogue_version, context.catalogue, context.frozen_version)))
     state.update(context.txns.encode())
     for origin, row in origins.records():
@@ -41,7 +41,7 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
     return state.digest()
 
 
-def sample_of(context: CommandContext, index: int) -> bytes:
+def sampled_digest_of(context: CommandContext, index: int) -> bytes:
     """Return a cheap digest of the key counts and of a small sample of keys, which varies with `index`."""
     encode = msgspec.msgpack.Encoder().encode
     state = blake2b(encode((index, context.keys, context.expiry.count)), digest_size=DIGEST_BYTES)

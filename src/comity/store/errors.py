@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-REPLACE = "rebuild this node from the others with `comity rebuild`"
+REBUILD_ADVICE = "rebuild this node from the others with `comity rebuild`"
 """The next step for a node with lost or damaged data. See docs/operating/rebuilding-a-node.md."""
 
 

@@ -22,7 +22,7 @@ from comity.store.commands.patches import PATCH
 from comity.store.commands.two_phase import KEEP
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError, StoreError
-from comity.store.limits import VISITED_BYTES
+from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY
 
 _EMPTY_COMMAND = b"-ERR empty command\r\n"
 _CANNOT_NEST = b"-ERR '%b' cannot be inside another command\r\n"
@@ -60,7 +60,7 @@ def _dispatch_table(commands: list[tuple[bytes, Command]]) -> dict[bytes, _Dispa
     return found
 
 
-IN_LOG = _dispatch_table([*TABLE.items(), *INTERNAL.items()])
+LOG_DISPATCH = _dispatch_table([*TABLE.items(), *INTERNAL.items()])
 READ_DISPATCH = _dispatch_table(
     [item for item in (*TABLE.items(), *INTERNAL.items()) if "readonly" in item[1].flags]
 )
@@ -68,7 +68,9 @@ READ_DISPATCH = _dispatch_table(
 
 _NON_NESTABLE_COMMANDS = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {IMPORT_PART, PATCH, KEEP}
 _NESTABLE_WRITES = {
-    name: entry for name, entry in IN_LOG.items() if entry[3] and name.upper() not in _NON_NESTABLE_COMMANDS
+    name: entry
+    for name, entry in LOG_DISPATCH.items()
+    if entry[3] and name.upper() not in _NON_NESTABLE_COMMANDS
 }
 """Write commands that may be nested in EXEC or CLIENT ONCE."""
 
@@ -80,7 +82,7 @@ def execute_batch(
     limit on reply bytes, reads get an error instead of running.
     """
     append = answers.append
-    entry_of = IN_LOG.get
+    entry_of = LOG_DISPATCH.get
     changes = ctx.changes
     for args in commands:
         if len(args) == 3 and args[0] in PLAIN_SET and not changes.enabled:
@@ -115,7 +117,7 @@ def read_all(
     for args in commands:
         entry = entry_of(args[0]) or entry_of(args[0].upper()) if args else None
         if entry is None or not entry[1] <= len(args) <= entry[2]:
-            answer = reject_read(args)
+            answer = invalid_read_reply(args)
         else:
             try:
                 answer = entry[0](ctx, args)
@@ -125,7 +127,7 @@ def read_all(
                 answer = failed(args, error)
         append(answer)
         left -= len(answer)
-        if left <= ctx.visited * VISITED_BYTES:
+        if left <= ctx.scanned_count * REPLY_BYTES_PER_SCANNED_KEY:
             break
     return answers
 
@@ -138,20 +140,20 @@ def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
     """
     if not args:
         return _EMPTY_COMMAND
-    entry = IN_LOG.get(args[0]) or IN_LOG.get(args[0].upper())
+    entry = LOG_DISPATCH.get(args[0]) or LOG_DISPATCH.get(args[0].upper())
     if entry is None:
         return unknown_command(args)
     if not entry[1] <= len(args) <= entry[2]:
         return _wrong_arity(args)
     if ctx.reply_budget <= 0 and not entry[3]:
         return READ_REPLY_TOO_LARGE
-    if entry[3] or ctx.once:
+    if entry[3] or ctx.inside_client_once:
         return _call_handler(ctx, entry[0], args)
-    counters = ctx.random_counter, ctx.generated_bytes, ctx.visited
-    ctx.random_counter, ctx.generated_bytes, ctx.visited = ctx.read_counters
+    counters = ctx.random_counter, ctx.generated_bytes, ctx.scanned_count
+    ctx.random_counter, ctx.generated_bytes, ctx.scanned_count = ctx.read_counters
     answer = _call_handler(ctx, entry[0], args)
-    ctx.read_counters = ctx.random_counter, ctx.generated_bytes, ctx.visited
-    ctx.random_counter, ctx.generated_bytes, ctx.visited = counters
+    ctx.read_counters = ctx.random_counter, ctx.generated_bytes, ctx.scanned_count
+    ctx.random_counter, ctx.generated_bytes, ctx.scanned_count = counters
     return answer
 
 
@@ -162,7 +164,7 @@ def _call_handler(ctx: CommandContext, apply: Apply, args: list[bytes]) -> bytes
         return replies.error(error.text)
 
 
-def execute_within(ctx: CommandContext, args: list[bytes]) -> bytes:
+def execute_nested(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Execute a command nested in another. Reject EXEC, CLIENT and most internal commands."""
     entry = _NESTABLE_WRITES.get(args[0]) if args else None
     if entry is not None and entry[1] <= len(args) <= entry[2]:
@@ -188,7 +190,7 @@ def _wrong_arity(args: list[bytes]) -> bytes:
     return wrong_arity(command)
 
 
-def reject_read(args: list[bytes]) -> bytes:
+def invalid_read_reply(args: list[bytes]) -> bytes:
     """Return the error reply for a command that is not a well-formed read."""
     if not args:
         return _EMPTY_COMMAND

@@ -14,10 +14,10 @@ from comity.store import layout
 from comity.store.engines import Engine
 from comity.store.limits import ReplicatedLimits
 
-PERIODS = 4
+RETENTION_PERIODS = 4
 """The retention time is divided into this many periods. The current period is kept in addition."""
 
-TRACE_BYTES = 16
+CLIENT_HASH_BYTES = 16
 PERIOD_BYTES = 4
 
 Period = tuple[int, int, bytes]
@@ -35,7 +35,7 @@ class ExpiredSessions:
         "_has_expired_periods",
         "_limits",
         "_periods",
-        "imports",
+        "import_count",
     )
 
     def __init__(
@@ -49,7 +49,7 @@ class ExpiredSessions:
         self._flushing_tombstones: dict[bytes, None] = {}
         self._has_expired_periods = False
         """Whether the engine still holds expired periods, which the next flush deletes."""
-        self.imports = 0
+        self.import_count = 0
         """The number of times this replica has merged session tombstones from another group since it was
         loaded.
         """
@@ -64,7 +64,7 @@ class ExpiredSessions:
 
     def add(self, client: bytes, now_ms: int) -> None:
         """Add a tombstone for a client whose session was just evicted."""
-        period = self._advance(now_ms)
+        period = self._drop_old_periods(now_ms)
         trace = _client_hash(client)
         count, mixed = self._periods.get(period, (0, 0))
         self._periods[period] = (count + 1, mixed ^ int.from_bytes(trace, "big"))
@@ -72,7 +72,7 @@ class ExpiredSessions:
 
     def contains(self, client: bytes, now_ms: int) -> bool:
         """Return True if the client's session was evicted within the retention time."""
-        self._advance(now_ms)
+        self._drop_old_periods(now_ms)
         if not self._periods:
             return False
         trace = _client_hash(client)
@@ -85,12 +85,12 @@ class ExpiredSessions:
     def expire(self, now_ms: int) -> None:
         """Drop the periods that are older than the retention time."""
         if self._periods:
-            self._advance(now_ms)
+            self._drop_old_periods(now_ms)
 
     def merge(self, places: Iterable[bytes], now_ms: int) -> None:
         """Merge tombstones from a migration source, each given as period || client hash."""
-        self.imports += 1
-        oldest = self._advance(now_ms) - PERIODS
+        self.import_count += 1
+        oldest = self._drop_old_periods(now_ms) - RETENTION_PERIODS
         for place in places:
             period = int.from_bytes(place[:PERIOD_BYTES], "big")
             known = (
@@ -103,23 +103,23 @@ class ExpiredSessions:
                 self._periods[period] = (count + 1, mixed ^ int.from_bytes(place[PERIOD_BYTES:], "big"))
                 self._added_tombstones[place] = None
 
-    def flushed(self, start: bytes) -> Iterator[bytes]:
+    def flushed_tombstones(self, start: bytes) -> Iterator[bytes]:
         """Yield the stored tombstones (period || client hash) in order from `start`. Do not flush while
         iterating.
         """
         for key, _ in self._engine.scan(self._family + start, layout.prefix_end(self._family)):
             yield key[len(self._family) :]
 
-    def unflushed(self) -> list[bytes]:
+    def unflushed_tombstones(self) -> list[bytes]:
         """Return the tombstones (period || client hash) that may not be in the engine yet."""
         return [*self._added_tombstones, *self._flushing_tombstones]
 
-    def _advance(self, now_ms: int) -> int:
+    def _drop_old_periods(self, now_ms: int) -> int:
         """Drop the tombstones of time periods beyond the retention time, and return the number of the current
         period.
         """
-        now = now_ms * PERIODS // self._limits.forgotten_ms
-        for period in [period for period in self._periods if period < now - PERIODS]:
+        now = now_ms * RETENTION_PERIODS // self._limits.forgotten_ms
+        for period in [period for period in self._periods if period < now - RETENTION_PERIODS]:
             del self._periods[period]
             self._has_expired_periods = True
         return now
@@ -133,7 +133,11 @@ class ExpiredSessions:
         if self._has_expired_periods:
             self._has_expired_periods = False
             first = min(self._periods, default=None)
-            end = layout.prefix_end(self._family) if first is None else self._family + layout.period(first)
+            end = (
+                layout.prefix_end(self._family)
+                if first is None
+                else self._family + layout.tombstone_period_prefix(first)
+            )
             cleared.append((self._family, end))
         return [self._family + place for place in self._flushing_tombstones], cleared
 
@@ -146,10 +150,10 @@ class ExpiredSessions:
         meta record and its state digest.
         """
         return [
-            (number, count, mixed.to_bytes(TRACE_BYTES, "big"))
+            (number, count, mixed.to_bytes(CLIENT_HASH_BYTES, "big"))
             for number, (count, mixed) in sorted(self._periods.items())
         ]
 
 
 def _client_hash(client: bytes) -> bytes:
-    return blake2b(client, digest_size=TRACE_BYTES).digest()
+    return blake2b(client, digest_size=CLIENT_HASH_BYTES).digest()

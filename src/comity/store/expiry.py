@@ -20,13 +20,13 @@ class ExpiryIndex:
     """An ordered index of (expires_ms, key) entries, with at most one per key. `count` is their number."""
 
     __slots__ = (
-        "_complete",
         "_family",
-        "_floor",
         "_flushing_heap",
         "_heap",
+        "_read_ahead_at_end",
         "_read_ahead_entries",
         "_read_ahead_position",
+        "_read_ahead_start",
         "added",
         "count",
         "engine",
@@ -49,8 +49,8 @@ class ExpiryIndex:
         # Entries read ahead from the engine. All stored entries before `_floor` have been removed.
         self._read_ahead_entries: list[Entry] = []
         self._read_ahead_position = 0
-        self._complete = False
-        self._floor: Entry = (0, b"")
+        self._read_ahead_at_end = False
+        self._read_ahead_start: Entry = (0, b"")
 
     def add(self, expires_ms: int, key: bytes) -> None:
         """Add an entry for a key that has none."""
@@ -63,7 +63,7 @@ class ExpiryIndex:
         del self.removed[entry]
         if entry in self.flushing_added:
             heappush(self._flushing_heap, entry)
-        if entry <= self._floor:
+        if entry <= self._read_ahead_start:
             self._reset_read_ahead(entry)
 
     def remove(self, expires_ms: int, key: bytes) -> None:
@@ -87,24 +87,24 @@ class ExpiryIndex:
                 heappop(heap)
             if heap and (first is None or heap[0] < first):
                 first = heap[0]
-        below = self._first_of_engine()
+        below = self._first_stored_entry()
         return below if first is None or (below is not None and below < first) else first
 
-    def _first_of_engine(self) -> Entry | None:
+    def _first_stored_entry(self) -> Entry | None:
         while True:
             while self._read_ahead_position < len(self._read_ahead_entries):
                 entry = self._read_ahead_entries[self._read_ahead_position]
-                self._floor = entry
+                self._read_ahead_start = entry
                 if entry not in self.removed and entry not in self.flushing_removed:
                     return entry
                 self._read_ahead_position += 1
-            if self._complete:
+            if self._read_ahead_at_end:
                 return None
             self._read_ahead()
 
     def _read_ahead(self) -> None:
         past = self._read_ahead_entries[-1] if self._read_ahead_entries else None
-        start = layout.expiry_key(self._family, *(past or self._floor))
+        start = layout.expiry_key(self._family, *(past or self._read_ahead_start))
         found: list[Entry] = []
         for engine_key, _ in self.engine.scan(start, layout.prefix_end(self._family)):
             entry = layout.decode_expiry_key(self._family, engine_key)
@@ -114,13 +114,13 @@ class ExpiryIndex:
                     break
         self._read_ahead_entries = found
         self._read_ahead_position = 0
-        self._complete = len(found) < READ_AHEAD
+        self._read_ahead_at_end = len(found) < READ_AHEAD
 
     def _reset_read_ahead(self, floor: Entry) -> None:
-        self._floor = min(floor, self._floor)
+        self._read_ahead_start = min(floor, self._read_ahead_start)
         self._read_ahead_entries = []
         self._read_ahead_position = 0
-        self._complete = False
+        self._read_ahead_at_end = False
 
     def begin_flush(self) -> tuple[dict[Entry, None], dict[Entry, None]]:
         """Return the entries (added, removed) since the last flush. They stay unchanged until `end_flush`."""
@@ -133,7 +133,7 @@ class ExpiryIndex:
 
     def end_flush(self) -> None:
         """Release the entries that the completed flush has written."""
-        first = min(self.flushing_added, default=self._floor)
+        first = min(self.flushing_added, default=self._read_ahead_start)
         changed = bool(self.flushing_added or self.flushing_removed)
         self.flushing_added = {}
         self.flushing_removed = {}

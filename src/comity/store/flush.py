@@ -23,22 +23,22 @@ class FlushJob:
 
     __slots__ = (
         "_engine",
-        "added",
+        "added_expiries",
         "cells",
-        "clears",
         "clients",
-        "fields",
+        "field_expiry_changes",
         "index",
         "meta",
         "meta_key",
-        "order",
+        "ordered_index_record",
         "origins",
         "prefix",
-        "removed",
+        "ranges_to_clear",
+        "removed_expiries",
         "rows",
         "sender",
+        "session_tombstone_keys",
         "stamp_ms",
-        "traces",
         "version",
         "written",
     )
@@ -70,17 +70,17 @@ class FlushJob:
         self.prefix = prefix
         self.cells = cells
         self.rows = rows
-        self.fields = fields
-        self.order = order
+        self.field_expiry_changes = fields
+        self.ordered_index_record = order
         self.version = version
-        self.added = added
-        self.removed = removed
+        self.added_expiries = added
+        self.removed_expiries = removed
         self.clients = clients
         self.origins = origins
-        self.traces = traces
+        self.session_tombstone_keys = traces
         self.meta_key = meta_key
         self.meta = meta
-        self.clears = clears
+        self.ranges_to_clear = clears
         self.sender = sender
         self.stamp_ms = stamp_ms
         self.written = False
@@ -91,7 +91,7 @@ class FlushJob:
         The engine encodes and writes in slices so that other threads can run, but the data and its log
         position are still one atomic write.
         """
-        self._engine.write(self._puts(), self.clears)
+        self._engine.write(self._puts(), self.ranges_to_clear)
         self.sender.close_idle(self.stamp_ms)
         self.written = True
 
@@ -101,16 +101,16 @@ class FlushJob:
         encode = encode_cell if self.version > 1 else encode_cell_of_format_1
         for key, cell in self.cells.items():
             yield cell_key(family, key), None if cell[0] is None else encode(cell)
-        yield from rows.puts(layout.family_prefix(self.prefix, layout.FAMILY_ROWS), *self.rows)
-        if self.order is not None:
-            yield layout.family_prefix(self.prefix, layout.FAMILY_ORDER), self.order
+        yield from rows.engine_writes(layout.family_prefix(self.prefix, layout.FAMILY_ROWS), *self.rows)
+        if self.ordered_index_record is not None:
+            yield layout.family_prefix(self.prefix, layout.FAMILY_ORDER), self.ordered_index_record
         family = layout.family_prefix(self.prefix, layout.FAMILY_EXPIRY)
-        for entry in self.removed:
+        for entry in self.removed_expiries:
             yield layout.expiry_key(family, *entry), None
-        for entry in self.added:
+        for entry in self.added_expiries:
             yield layout.expiry_key(family, *entry), b""
         family = layout.family_prefix(self.prefix, layout.FAMILY_FIELDS)
-        added, removed = self.fields
+        added, removed = self.field_expiry_changes
         yield from ((layout.expiry_key(family, *entry), None) for entry in removed)
         yield from ((layout.expiry_key(family, *entry), b"") for entry in added)
         family = layout.family_prefix(self.prefix, layout.FAMILY_CLIENTS)
@@ -118,6 +118,6 @@ class FlushJob:
             yield family + client, None if record is None else encode_record(record)
         for origin, row in self.origins:
             yield layout.origin_key(self.prefix, origin), row
-        for trace in self.traces:
+        for trace in self.session_tombstone_keys:
             yield trace, b""
         yield self.meta_key, self.meta

@@ -77,7 +77,7 @@ def _segments(pattern: bytes) -> list[list[bytes]]:
         if byte == b"?":
             piece = b"."
         elif byte == b"[":
-            piece, position = _set(pattern, position)
+            piece, position = _parse_character_set(pattern, position)
         else:
             if byte == b"\\" and position < len(pattern):
                 byte = pattern[position : position + 1]
@@ -87,7 +87,7 @@ def _segments(pattern: bytes) -> list[list[bytes]]:
     return stretches
 
 
-def _set(pattern: bytes, position: int) -> tuple[bytes, int]:
+def _parse_character_set(pattern: bytes, position: int) -> tuple[bytes, int]:
     members = bytearray(256)
     negated = pattern[position : position + 1] == b"^"
     if negated:

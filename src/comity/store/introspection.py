@@ -76,7 +76,7 @@ def command(args: list[bytes], protocol: int) -> bytes:
     if not arity_fits(sub, len(args)):
         return wrong_arity(sub)
     try:
-        return _REPLIES[sub.name](args, protocol)
+        return _SUBCOMMAND_HANDLERS[sub.name](args, protocol)
     except CommandError as failure:
         return error(failure.text)
 
@@ -93,7 +93,7 @@ def _find_public_command(name: bytes) -> Command | None:
     return find_subcommand(entry, sub) if bar else entry
 
 
-def _names(args: list[bytes]) -> list[bytes]:
+def _requested_names(args: list[bytes]) -> list[bytes]:
     """Return the command names after the subcommand. Raise `CommandError` for more than `MAX_NAMES`, because
     each yields a reply about 100 times its length.
     """
@@ -102,11 +102,11 @@ def _names(args: list[bytes]) -> list[bytes]:
     return args[2:]
 
 
-def _count(args: list[bytes], protocol: int) -> bytes:
+def _count_reply(args: list[bytes], protocol: int) -> bytes:
     return integer(len(_public_commands()))
 
 
-def _list(args: list[bytes], protocol: int) -> bytes:
+def _list_reply(args: list[bytes], protocol: int) -> bytes:
     names = [
         name
         for entry in _public_commands()
@@ -133,10 +133,10 @@ def _categories_of(name: bytes) -> list[str]:
     return [] if entry is None else categories_of(entry)
 
 
-def _info_of(args: list[bytes], protocol: int) -> bytes:
+def _info_reply(args: list[bytes], protocol: int) -> bytes:
     if len(args) == 2:
         return array([_info(entry, protocol) for entry in _public_commands()])
-    entries = [_find_public_command(name) for name in _names(args)]
+    entries = [_find_public_command(name) for name in _requested_names(args)]
     missing = null(protocol)
     return array([missing if entry is None else _info(entry, protocol) for entry in entries])
 
@@ -204,11 +204,13 @@ def _key_specs(entry: Command, protocol: int) -> list[bytes]:
     return specs
 
 
-def _docs_of(args: list[bytes], protocol: int) -> bytes:
+def _docs_reply(args: list[bytes], protocol: int) -> bytes:
     if len(args) == 2:
         entries = _public_commands()
     else:
-        entries = [entry for name in _names(args) if (entry := _find_public_command(name)) is not None]
+        entries = [
+            entry for name in _requested_names(args) if (entry := _find_public_command(name)) is not None
+        ]
     return mapping([(bulk(entry.name.lower()), _docs(entry, protocol)) for entry in entries], protocol)
 
 
@@ -286,11 +288,11 @@ def _help(args: list[bytes], protocol: int) -> bytes:
     return array([simple(line) for line in HELP])
 
 
-_REPLIES = {
-    b"COMMAND|COUNT": _count,
-    b"COMMAND|LIST": _list,
-    b"COMMAND|INFO": _info_of,
-    b"COMMAND|DOCS": _docs_of,
+_SUBCOMMAND_HANDLERS = {
+    b"COMMAND|COUNT": _count_reply,
+    b"COMMAND|LIST": _list_reply,
+    b"COMMAND|INFO": _info_reply,
+    b"COMMAND|DOCS": _docs_reply,
     b"COMMAND|GETKEYS": _getkeys,
     b"COMMAND|GETKEYSANDFLAGS": _getkeysandflags,
     b"COMMAND|HELP": _help,

@@ -16,7 +16,7 @@ import msgspec
 from comity.formats.versions import FIRST, SUPPORTED
 from comity.store import layout
 from comity.store.engines import Engine
-from comity.store.errors import REPLACE, StateError
+from comity.store.errors import REBUILD_ADVICE, StateError
 from comity.store.flush import FlushJob
 from comity.store.layout import ABSENT
 from comity.store.limits import KEY_OVERHEAD_BYTES, StoreLimits
@@ -25,7 +25,7 @@ from comity.store.snapshots import SnapshotSender
 from comity.store.write_back_cache import WriteBackCache
 
 GENERATION = 2
-UNSAVED_BYTES = 32 << 20
+MAX_BACKUP_TRACKING_BYTES = 32 << 20
 CLIENT = b"k"
 """The prefix that distinguishes client keys from the protocol's own keys."""
 
@@ -53,18 +53,18 @@ class KeyedStore:
             meta = decode_meta(data, group)
             applied, keys, self._version = meta.applied, meta.keys, meta.version
         self.applied = self.flushed = self.durable = applied
-        self._keys = keys
+        self._key_count = keys
         self._prefix = layout.generation_prefix(group, GENERATION)
         self._cells = WriteBackCache(engine, self._prefix, self.limits.cache_bytes)
         self._turn_writes: dict[bytes, bytes | None] = {}
         """The writes of the current event-loop iteration, with the last value for each key."""
-        self.written: dict[bytes, None] | None = None
+        self.written_keys: dict[bytes, None] | None = None
         """The client keys written, for a migration to copy. None while not tracking."""
         self.keys_since_backup: dict[bytes, None] | None = None
         """The client keys written since the last backup pass. None while not tracking, or once they have
         exceeded the memory limit.
         """
-        self._unsaved_bytes = 0
+        self._backup_tracking_bytes = 0
         self._turn_bytes = 0
         """The bytes of values read and written in the current event-loop iteration."""
         self._flush_job: FlushJob | None = None
@@ -96,18 +96,18 @@ class KeyedStore:
         """Store a value, or delete the key if `value` is None, as part of this event-loop iteration's WAL
         record.
         """
-        if self.written is not None and key[:1] == CLIENT:
-            self.written[key[1:]] = None
+        if self.written_keys is not None and key[:1] == CLIENT:
+            self.written_keys[key[1:]] = None
         if self.keys_since_backup is not None and key[:1] == CLIENT and key not in self.keys_since_backup:
             self.keys_since_backup[key] = None
-            self._unsaved_bytes += len(key) + KEY_OVERHEAD_BYTES
-            if self._unsaved_bytes > UNSAVED_BYTES:
+            self._backup_tracking_bytes += len(key) + KEY_OVERHEAD_BYTES
+            if self._backup_tracking_bytes > MAX_BACKUP_TRACKING_BYTES:
                 self.keys_since_backup = None
         if value is None:
             self._put(key, value)
         else:
             if self._cells.store(key, (value, self.applied + 1, 0))[0] is None:
-                self._keys += 1
+                self._key_count += 1
             self._turn_bytes += len(value)
         self._turn_writes[key] = value
 
@@ -118,7 +118,7 @@ class KeyedStore:
 
     def _put(self, key: bytes, value: bytes | None) -> None:
         old = self._cells.store(key, ABSENT if value is None else (value, self.applied + 1, 0))
-        self._keys += (value is not None) - (old[0] is not None)
+        self._key_count += (value is not None) - (old[0] is not None)
 
     def walk(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
         """Yield (hash, key, value) in hash order, starting at the hash `position`."""
@@ -137,30 +137,30 @@ class KeyedStore:
 
     def track_writes(self) -> dict[bytes, None]:
         """Start recording the client keys that are written, and return the dict that collects them."""
-        self.written = {}
-        return self.written
+        self.written_keys = {}
+        return self.written_keys
 
     def stop_tracking_writes(self) -> None:
         """Stop the recording that `track_writes` started."""
-        self.written = None
+        self.written_keys = None
 
     def written_at(self, key: bytes) -> int:
         """Return the number of the WAL record that last wrote a key."""
         return (self._cells.dirty.get(key) or self._cells.load(key))[1]
 
     def __len__(self) -> int:
-        return self._keys
+        return self._key_count
 
     @property
-    def growth(self) -> int:
+    def growth_bytes(self) -> int:
         """The approximate bytes by which the keys and values have grown since this store was opened. Negative
         if they shrank.
         """
         return self._cells.weight
 
-    def take_unsaved(self) -> list[bytes] | None:
+    def take_keys_since_backup(self) -> list[bytes] | None:
         """Return the client keys written since the previous call, or None if they were not all tracked."""
-        keys, self.keys_since_backup, self._unsaved_bytes = self.keys_since_backup, {}, 0
+        keys, self.keys_since_backup, self._backup_tracking_bytes = self.keys_since_backup, {}, 0
         return None if keys is None else [key[1:] for key in keys]
 
     # -- the log
@@ -188,14 +188,14 @@ class KeyedStore:
             if number != self.applied + 1:
                 raise StateError(
                     f"stored data is incomplete: record {number} follows record {self.applied}, and "
-                    f"the records between them are missing; {REPLACE}"
+                    f"the records between them are missing; {REBUILD_ADVICE}"
                 )
             try:
                 puts = _decode(data)
             except msgspec.MsgspecError as error:
                 raise StateError(
                     f"stored record {number} cannot be read ({error}); use the version that wrote "
-                    f"it, or {REPLACE}"
+                    f"it, or {REBUILD_ADVICE}"
                 ) from error
             for key, value in puts:
                 self._put(key, value)
@@ -225,7 +225,7 @@ class KeyedStore:
             members=b"",
             stamp_ms=0,
             generation=GENERATION,
-            keys=self._keys,
+            keys=self._key_count,
             expires=0,
             uses=0,
             malformed=0,
@@ -264,7 +264,7 @@ class KeyedStore:
 
     # -- inspection
 
-    def clients(self, value_of: Callable[[bytes], bytes | None], position: int = 0) -> Iterator[Put]:
+    def client_items(self, value_of: Callable[[bytes], bytes | None], position: int = 0) -> Iterator[Put]:
         """Yield (key, value) for every existing client key in hash order, decoding stored values with
         `value_of`.
         """
@@ -277,7 +277,7 @@ class KeyedStore:
     def digest(self, value_of: Callable[[bytes], bytes | None]) -> bytes:
         """Return a digest of all client keys and values, for comparing replicas. This scans every key."""
         state = blake2b(digest_size=32)
-        for pair in self.clients(value_of):
+        for pair in self.client_items(value_of):
             state.update(_encode(pair))
         return state.digest()
 
@@ -285,7 +285,7 @@ class KeyedStore:
         """Return counters and sizes for status output and metrics."""
         cells = self._cells
         return {
-            "cells": self._keys,
+            "cells": self._key_count,
             "dirty_keys": len(cells.dirty) + len(cells.flushing),
             "dirty_bytes": self.dirty_bytes(),
             "cached_keys": len(cells.hot) + len(cells.cold),

@@ -134,7 +134,7 @@ def row_key(family: bytes, number: int) -> bytes:
     return family + number.to_bytes(ROW_BYTES, "big")
 
 
-def rows_of(family: bytes, value: int) -> tuple[bytes, bytes]:
+def collection_rows_range(family: bytes, value: int) -> tuple[bytes, bytes]:
     """Return the key range [start, end) of all rows of the collection with ID `value`."""
     return row_key(family, value << 32), row_key(family, value + 1 << 32)
 
@@ -150,7 +150,7 @@ def decode_expiry_key(family: bytes, engine_key: bytes) -> tuple[int, bytes]:
     return int.from_bytes(engine_key[start : start + 8], "big"), engine_key[start + 8 :]
 
 
-def period(number: int) -> bytes:
+def tombstone_period_prefix(number: int) -> bytes:
     """Return the key prefix of the session tombstones from time period `number`, without the family
     prefix.
     """

@@ -24,7 +24,7 @@ KEY_OVERHEAD_BYTES = 200
 """The memory that a key costs beyond its name and value: Python objects and dict slots."""
 
 
-VISITED_BYTES = 128
+REPLY_BYTES_PER_SCANNED_KEY = 128
 """Scanning one key takes about as long as producing this many bytes of reply."""
 
 

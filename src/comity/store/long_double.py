@@ -103,7 +103,7 @@ def add(left: Value, right: Value) -> Value:
     return value
 
 
-def text_of(value: Value) -> bytes:
+def format_long_double(value: Value) -> bytes:
     """Format a value like Redis: at most 17 decimals, no trailing zeros and no exponent."""
     significand, exponent = value
     magnitude = abs(significand)

@@ -7,8 +7,8 @@ from sys import byteorder
 
 import msgspec
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_ELEMENTS, WITH_SHARDS, WITH_TRANSACTIONS
-from comity.store.errors import REPLACE, StateError
+from comity.formats.versions import FIRST, SUPPORTED, WITH_COLLECTIONS, WITH_SHARDS, WITH_TRANSACTIONS
+from comity.store.errors import REBUILD_ADVICE, StateError
 
 
 class Meta(msgspec.Struct, array_like=True, kw_only=True):
@@ -73,7 +73,7 @@ _decode = msgspec.msgpack.Decoder(Meta).decode
 def encode_meta(meta: Meta) -> bytes:
     """Encode a meta record, omitting the fields that its format version does not have."""
     fields = msgspec.structs.astuple(meta)
-    unknown = sum(meta.version < number for number in (WITH_ELEMENTS, WITH_SHARDS, WITH_TRANSACTIONS))
+    unknown = sum(meta.version < number for number in (WITH_COLLECTIONS, WITH_SHARDS, WITH_TRANSACTIONS))
     return _encode(fields[: len(fields) - unknown])
 
 
@@ -84,7 +84,7 @@ def decode_meta(data: bytes, group: int) -> Meta:
     except msgspec.MsgspecError as error:
         raise StateError(
             f"the stored state of a shard cannot be read ({error}); use the version that wrote it, "
-            f"or {REPLACE}"
+            f"or {REBUILD_ADVICE}"
         ) from error
     if reason := SUPPORTED.unsupported_reason(meta.version, "the stored state of a shard"):
         raise StateError(reason)

@@ -37,11 +37,11 @@ class MigrationCursor:
     def __init__(self, context: CommandContext, prefix: bytes) -> None:
         self.context = context
         self.prefix = prefix
-        self.emptied = False
+        self.tracking_lost = False
         """Whether tracking was lost, because all keys were deleted or replaced or the backlog overflowed."""
-        self.forgotten: list[bytes] = []
+        self.session_tombstones: list[bytes] = []
         """Tombstones of the client sessions evicted during the migration."""
-        self.walked = False
+        self.scan_complete = False
         """Whether the initial scan of all keys is complete."""
         self._position = 0
         self._queued_through_index = context.index
@@ -50,36 +50,36 @@ class MigrationCursor:
         """Keys sent as deleted since the last flush. They are listed because a deleted key has no log index
         that shows whether its deletion was already sent.
         """
-        self._flushed: deque[Iterator[bytes]] = deque()
+        self._flushed_changes: deque[Iterator[bytes]] = deque()
         self._queued_keys: dict[bytes, None] = {}
 
     def on_flush(self) -> None:
         """Remember the keys changed since the last flush, so that they are sent again. Call just before a
         flush begins.
         """
-        self.forgotten += self.context.clients.expired.unflushed()
-        if self.emptied:
+        self.session_tombstones += self.context.clients.expired.unflushed_tombstones()
+        if self.tracking_lost:
             return
-        self._flushed.append(
-            self._fresh(self.context.dirty, self._queued_through_index, self._sent_deletions)
+        self._flushed_changes.append(
+            self._newly_changed_keys(self.context.dirty, self._queued_through_index, self._sent_deletions)
         )
         self._sent_deletions = set()
-        if len(self._flushed) <= MAX_QUEUED_FLUSHES:
+        if len(self._flushed_changes) <= MAX_QUEUED_FLUSHES:
             return
         # Nothing is consuming changes (a target may be down). Keep only the keys, to release the values.
-        for fresh in self._flushed:
+        for fresh in self._flushed_changes:
             self._queued_keys.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
-        self._flushed.clear()
+        self._flushed_changes.clear()
         if len(self._queued_keys) > MAX_BACKLOG + 2 * self.context.keys:
             self.invalidate()
 
     def invalidate(self) -> None:
         """Give up tracking, because it is no longer known which keys have changed."""
-        self.emptied = True
-        self._flushed.clear()
+        self.tracking_lost = True
+        self._flushed_changes.clear()
         self._queued_keys.clear()
 
-    def _fresh(self, dirty: dict[bytes, Cell], known: int, gone: set[bytes]) -> Iterator[bytes]:
+    def _newly_changed_keys(self, dirty: dict[bytes, Cell], known: int, gone: set[bytes]) -> Iterator[bytes]:
         for key, cell in dirty.items():
             if cell[1] > known or (cell[0] is None and key not in gone):
                 yield key
@@ -90,11 +90,11 @@ class MigrationCursor:
 
     def rewind(self) -> None:
         """Restart the scan, so that all keys are sent again."""
-        self.walked, self._position = False, 0
+        self.scan_complete, self._position = False, 0
 
     def collect_changes(self) -> int:
         """Queue the unflushed changes, and return the number of queued keys."""
-        fresh = self._fresh(self.context.dirty, self._queued_through_index, self._sent_deletions)
+        fresh = self._newly_changed_keys(self.context.dirty, self._queued_through_index, self._sent_deletions)
         self._queued_keys.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
         self._queued_through_index = self.context.index
         return len(self._queued_keys)
@@ -106,21 +106,21 @@ class MigrationCursor:
         """
         found = self._take_changed_keys(limit)
         room = MAX_STEP_BYTES - _size_of(found)
-        if not self.walked and len(found) < limit and room > 0:
-            found += self._walk(limit - len(found), room)
+        if not self.scan_complete and len(found) < limit and room > 0:
+            found += self._continue_scan(limit - len(found), room)
         return found
 
     @property
     def is_drained(self) -> bool:
         """Whether no known changes are waiting to be sent."""
-        return not (self._queued_keys or self._flushed)
+        return not (self._queued_keys or self._flushed_changes)
 
     def _take_changed_keys(self, limit: int) -> KeyCells:
         prefix = self.prefix
-        while self._flushed and len(self._queued_keys) < limit:
-            candidates = list(islice(self._flushed[0], MAX_SCANNED))
+        while self._flushed_changes and len(self._queued_keys) < limit:
+            candidates = list(islice(self._flushed_changes[0], MAX_SCANNED))
             if not candidates:
-                self._flushed.popleft()
+                self._flushed_changes.popleft()
                 continue
             self._queued_keys.update(dict.fromkeys([key for key in candidates if key.startswith(prefix)]))
             if len(candidates) == MAX_SCANNED:
@@ -141,7 +141,7 @@ class MigrationCursor:
             (self._sent_deletions.add if cell is None else self._sent_deletions.discard)(key)
         return handed_out
 
-    def _walk(self, limit: int, room: int) -> KeyCells:
+    def _continue_scan(self, limit: int, room: int) -> KeyCells:
         found: KeyCells = []
         prefix, now_ms, last = self.prefix, self.context.now_ms, b""
         for scanned, (place, cell) in enumerate(self.context.walk(self._position)):
@@ -154,7 +154,7 @@ class MigrationCursor:
                 found.append((place[HASH_BYTES:], cell))
                 room -= _size_of(found[-1:])
                 self._sent_deletions.discard(place[HASH_BYTES:])
-        self.walked = True
+        self.scan_complete = True
         return found
 
 

@@ -16,7 +16,7 @@ from comity.store.layout import Cell
 Event = tuple[str, str, bytes]
 """(event class as in `notify-keyspace-events`, event name, key)."""
 
-CLASSES = {
+EVENT_CLASS_BY_GROUP = {
     "string": "$",
     "bitmap": "$",
     "hyperloglog": "$",
@@ -29,7 +29,7 @@ CLASSES = {
 }
 """The event class of each command group. Other groups have the class `g`."""
 
-_NAMES = {
+_COMMANDS_BY_EVENT = {
     "set": "SET SETNX SETEX PSETEX GETSET MSET MSETNX BITOP",
     "incrby": "INCR DECR INCRBY DECRBY",
     "setbit": "SETBIT BITFIELD",
@@ -52,9 +52,11 @@ _NAMES = {
     # A cross-shard command is logged as the values that it produces, like a migrated key in Redis.
     "restore": "COMITY.TAKE COMITY.PATCH",
 }
-NAMES = {command.encode(): event for event, commands in _NAMES.items() for command in commands.split()}
+EVENT_BY_COMMAND = {
+    command.encode(): event for event, commands in _COMMANDS_BY_EVENT.items() for command in commands.split()
+}
 
-PAIRS = {
+SOURCE_AND_DESTINATION_EVENTS = {
     b"RENAME": ("rename_from", "rename_to"),
     b"RENAMENX": ("rename_from", "rename_to"),
     b"SMOVE": ("srem", "sadd"),
@@ -79,7 +81,7 @@ def events_of(args: list[bytes], touched: Touched) -> Iterator[Event]:
     if name in COMMANDS_WITHOUT_EVENTS:
         return
     command = find(name)
-    kind = CLASSES.get(command.group, "g") if command is not None else "g"
+    kind = EVENT_CLASS_BY_GROUP.get(command.group, "g") if command is not None else "g"
     for key, (before, now) in touched.items():
         if args is EXPIRED:
             yield ("x", "expired", key) if now[0] is None else ("h", "hexpired", key)
@@ -101,8 +103,8 @@ def events_of(args: list[bytes], touched: Touched) -> Iterator[Event]:
 
 
 def _event(name: bytes, args: list[bytes], key: bytes, now: Cell) -> str:
-    if name in PAIRS:
-        return PAIRS[name][key != args[1]]
+    if name in SOURCE_AND_DESTINATION_EVENTS:
+        return SOURCE_AND_DESTINATION_EVENTS[name][key != args[1]]
     if name in (b"LMOVE", b"BLMOVE"):
         side = args[3 if key == args[1] else 4].lower()[:1].decode()
         return f"{side}{'pop' if key == args[1] else 'push'}"
@@ -116,4 +118,4 @@ def _event(name: bytes, args: list[bytes], key: bytes, now: Cell) -> str:
         return "persist"
     if name == b"ZADD" and any(word.upper() == b"INCR" for word in args[2:7]):
         return "zincr"
-    return NAMES.get(name) or name.decode("latin-1").lower()
+    return EVENT_BY_COMMAND.get(name) or name.decode("latin-1").lower()

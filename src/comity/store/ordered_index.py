@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import msgspec
 
 from comity.store.values.node import Node
-from comity.store.values.rows import Packed, Rows, ValueRows, encode, packed, unpacked
+from comity.store.values.rows import Packed, Rows, ValueRows, encode, pack_node, unpack_node
 from comity.store.values.tree import Tree
 
 REVERSE_SCAN_KEYS = 128
@@ -45,7 +45,7 @@ class OrderedIndex:
             return
         found = _decode(record)
         held = ValueRows(rows, found.number, found.last, found.held)
-        self._tree = Tree(held, unpacked(found.root, found.number))
+        self._tree = Tree(held, unpack_node(found.root, found.number))
 
     def __len__(self) -> int:
         return len(self._tree)
@@ -60,7 +60,7 @@ class OrderedIndex:
         self._tree.drop(key)
         self._changed = True
 
-    def every(self, step: int) -> list[bytes]:
+    def every_nth_key(self, step: int) -> list[bytes]:
         """Return every `step`-th key, starting with the first."""
         return [self._tree.at(position)[0] for position in range(0, len(self._tree), step)]
 
@@ -70,7 +70,7 @@ class OrderedIndex:
             return None
         self._changed = False
         nodes = self._tree.nodes
-        return encode((nodes.number, nodes.last, nodes.held, packed(self._tree.root)))
+        return encode((nodes.collection_id, nodes.last_row, nodes.content_bytes, pack_node(self._tree.root)))
 
     def between(self, start: bytes, end: bytes, backwards: bool) -> Iterator[tuple[bytes, int]]:
         """Yield (key, expires_ms) for the keys in [start, end). The index must not change during the

@@ -87,35 +87,39 @@ class Receipts:
     were evicted.
     """
 
-    __slots__ = ("floors", "inherited", "own", "size")
+    __slots__ = ("floors", "inherited_receipts", "own_receipts", "reply_bytes")
 
     def __init__(self, stored: StoredReceipts | None = None) -> None:
         stored = stored or StoredReceipts([], [], {})
-        self.own = {(receipt.sequence, receipt.scope): receipt for receipt in stored.own}
+        self.own_receipts = {(receipt.sequence, receipt.scope): receipt for receipt in stored.own}
         """Requests that this group executed, oldest first."""
-        self.inherited = {(receipt.sequence, receipt.digest): receipt for receipt in stored.inherited}
+        self.inherited_receipts = {
+            (receipt.sequence, receipt.digest): receipt for receipt in stored.inherited
+        }
         """Requests that other groups executed. They answer retries and never reject a different command."""
         self.floors = stored.floors
         """For each keyspace prefix hash (scope), the highest sequence number whose receipt was evicted."""
-        self.size = sum(len(receipt.reply or b"") for receipt in self)
+        self.reply_bytes = sum(len(receipt.reply or b"") for receipt in self)
         """Bytes of all replies."""
 
     def __iter__(self) -> Iterator[Receipt]:
-        yield from self.inherited.values()
-        yield from self.own.values()
+        yield from self.inherited_receipts.values()
+        yield from self.own_receipts.values()
 
     def stored(self) -> StoredReceipts:
         """Return a copy for storage, unaffected by later changes."""
-        return StoredReceipts(list(self.own.values()), list(self.inherited.values()), self.floors.copy())
+        return StoredReceipts(
+            list(self.own_receipts.values()), list(self.inherited_receipts.values()), self.floors.copy()
+        )
 
     def find(self, sequence: int, scope: int, digest: bytes) -> Receipt | None:
         """Return the receipt of exactly this request, or None."""
-        receipt = self.own.get((sequence, scope))
+        receipt = self.own_receipts.get((sequence, scope))
         if receipt is not None and receipt.digest == digest:
             return receipt
-        return self.inherited.get((sequence, digest))
+        return self.inherited_receipts.get((sequence, digest))
 
-    def floor(self, scope: int) -> int:
+    def highest_evicted_sequence(self, scope: int) -> int:
         """Return the highest sequence number in the keyspace `scope` whose request may have been executed
         although its receipt was evicted.
         """
@@ -126,21 +130,21 @@ class Receipts:
 
     def check_new(self, sequence: int, scope: int) -> None:
         """Raise `CommandError` if this sequence number was already used, or is too old to tell."""
-        if (sequence, scope) in self.own:
+        if (sequence, scope) in self.own_receipts:
             raise CommandError(SEQUENCE_REUSED)
-        if sequence <= self.floor(scope):
+        if sequence <= self.highest_evicted_sequence(scope):
             raise CommandError(BELOW_WINDOW)
 
     def add(self, receipt: Receipt, window: int, max_bytes: int) -> None:
         """Record a request that this group has just executed."""
-        own, key = self.own, (receipt.sequence, receipt.scope)
+        own, key = self.own_receipts, (receipt.sequence, receipt.scope)
         if key in own:
             self._evict(own.pop(key))
         own[key] = receipt
-        self.size += len(receipt.reply or b"")
+        self.reply_bytes += len(receipt.reply or b"")
         if len(own) > window:
             self._evict(own.pop(next(iter(own))))
-        if self.size > max_bytes:
+        if self.reply_bytes > max_bytes:
             self._drop_replies(max_bytes)
 
     def inherit(self, other: StoredReceipts, window: int, max_bytes: int) -> None:
@@ -151,11 +155,11 @@ class Receipts:
             self._raise_floor(scope, floor)
         for receipt in (*other.inherited, *other.own):
             if self.find(receipt.sequence, receipt.scope, receipt.digest) is None:
-                self.inherited[receipt.sequence, receipt.digest] = receipt
-                self.size += len(receipt.reply or b"")
-        if (excess := len(self.inherited) - INHERITED_WINDOWS * window) > 0:
+                self.inherited_receipts[receipt.sequence, receipt.digest] = receipt
+                self.reply_bytes += len(receipt.reply or b"")
+        if (excess := len(self.inherited_receipts) - INHERITED_WINDOWS * window) > 0:
             self._evict_inherited(excess)
-        if self.size > max_bytes:
+        if self.reply_bytes > max_bytes:
             self._drop_replies(max_bytes)
 
     def _evict_inherited(self, count: int) -> None:
@@ -163,14 +167,14 @@ class Receipts:
         keyspace with the most. Sequence numbers of different keyspaces are not comparable.
         """
         scopes: dict[int, list[Receipt]] = {}
-        for receipt in sorted(self.inherited.values(), key=lambda each: -each.sequence):
+        for receipt in sorted(self.inherited_receipts.values(), key=lambda each: -each.sequence):
             scopes.setdefault(receipt.scope, []).append(receipt)
         for _ in range(count):
             receipt = max(scopes.values(), key=len).pop()
-            self._evict(self.inherited.pop((receipt.sequence, receipt.digest)))
+            self._evict(self.inherited_receipts.pop((receipt.sequence, receipt.digest)))
 
     def _evict(self, receipt: Receipt) -> None:
-        self.size -= len(receipt.reply or b"")
+        self.reply_bytes -= len(receipt.reply or b"")
         self._raise_floor(receipt.scope, receipt.sequence)
 
     def _raise_floor(self, scope: int, sequence: int) -> None:
@@ -183,13 +187,13 @@ class Receipts:
 
     def _drop_replies(self, max_bytes: int) -> None:
         """Drop the oldest replies, but keep their receipts."""
-        self._drop_replies_of(self.inherited, max_bytes)
-        self._drop_replies_of(self.own, max_bytes)
+        self._drop_replies_of(self.inherited_receipts, max_bytes)
+        self._drop_replies_of(self.own_receipts, max_bytes)
 
     def _drop_replies_of(self, receipts: dict[_Key, Receipt], max_bytes: int) -> None:
         for key, receipt in receipts.items():
-            if self.size <= max_bytes:
+            if self.reply_bytes <= max_bytes:
                 return
             if receipt.reply is not None:
-                self.size -= len(receipt.reply)
+                self.reply_bytes -= len(receipt.reply)
                 receipts[key] = msgspec.structs.replace(receipt, reply=None)

@@ -19,7 +19,7 @@ from comity.formats.resp import OK, bulk
 from comity.store.client_sessions import SessionTable
 from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
-from comity.store.execution import execute_guarded, execute_within
+from comity.store.execution import execute_guarded, execute_nested
 from comity.store.expired_sessions import ExpiredSessions
 from comity.store.expiry import ExpiryIndex
 from comity.store.layout import ABSENT, Cell
@@ -28,7 +28,7 @@ from comity.store.reclaim import Reclaim
 from comity.store.values.field_ttl import drop_expired, first_expiry_ms, last_expiry_ms
 from comity.store.values.records import KIND_STRING
 from comity.store.values.rows import Rows
-from comity.store.values.value import HASH, KINDS, Value, value_of
+from comity.store.values.value import HASH, KINDS, Value, decode_collection
 from comity.store.write_back_cache import CreatedKeys
 
 _HEADER = Struct(">BQQ")
@@ -131,8 +131,8 @@ class Registers:
             engine, b"", 0, SessionTable(limits, ExpiredSessions(engine, b"", limits))
         )
         self._context.expiry = self._context.field_expiry = _NullExpiryIndex()
-        self._context.created = _NullCreatedKeys()
-        self._context.execute = execute_within
+        self._context.created_keys = _NullCreatedKeys()
+        self._context.execute = execute_nested
         self._context.rows.set_inline_limit(0)
         self.made_deadline = False
         """Whether a command has ever left a key or a hash field with a TTL."""
@@ -151,10 +151,10 @@ class Registers:
             if done is not None:
                 return done
         context = self._context
-        changed_ms, before = _cell_of(value, context.rows)
+        changed_ms, before = _decode_register(value, context.rows)
         context.now_ms = max(now_ms, changed_ms)
         context.index = 1
-        context.begin()
+        context.reset_work_counters()
         context.set_protocol(protocol)
         context.dirty = {key: before}
         replies = [execute_guarded(context, args) for args in commands]
@@ -186,7 +186,7 @@ class Registers:
             return value
         if 0 < self.expiry(value)[1] <= before_ms:
             return None
-        changed_ms, (held, _, expires) = _cell_of(value, self._context.rows)
+        changed_ms, (held, _, expires) = _decode_register(value, self._context.rows)
         held = held.writable()
         drop_expired(held, before_ms, len(held.trees[0]))
         held.metadata = first_expiry_ms(held)
@@ -200,7 +200,7 @@ class Registers:
         first = last = expires_ms(value)
         if value and value[0] == HASH.number:
             with suppress(ValueError, TypeError, IndexError):
-                held = _cell_of(value, self._context.rows)[1][0]
+                held = _decode_register(value, self._context.rows)[1][0]
                 first = min(filter(None, (first, first_expiry_ms(held))), default=0)
                 last = min(filter(None, (last, last_expiry_ms(held))), default=0)
         return first, last
@@ -240,7 +240,7 @@ def _fast_path(
     return None
 
 
-def _cell_of(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
+def _decode_register(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
     if value is None:
         return 0, ABSENT
     if len(value) < _HEADER.size:
@@ -249,7 +249,7 @@ def _cell_of(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
     data = value[_HEADER.size :]
     try:
         return changed_ms, (
-            data if kind == KIND_STRING else _check_complete(value_of(kind, data, rows)),
+            data if kind == KIND_STRING else _check_complete(decode_collection(kind, data, rows)),
             0,
             expires_ms,
         )
@@ -263,10 +263,10 @@ def _check_complete(value: Value) -> Value:
     """
     for tree in value.trees:
         root = tree.root
-        if root.counts is not None or (tree.valued and root.keys and len(root.keys) != len(root.values)):
+        if root.counts is not None or (tree.has_values and root.keys and len(root.keys) != len(root.values)):
             raise ValueError(f"a {value.kind.name.decode()} that lacks a part")
-    if value.rows.held > _MAX_VALUE_BYTES:
-        raise ValueError(f"a {value.kind.name.decode()} of {value.rows.held} bytes")
+    if value.rows.content_bytes > _MAX_VALUE_BYTES:
+        raise ValueError(f"a {value.kind.name.decode()} of {value.rows.content_bytes} bytes")
     return value
 
 

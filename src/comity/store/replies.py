@@ -23,7 +23,7 @@ def error(text: bytes) -> bytes:
 _NEWLINES_TO_SPACES = bytes(32 if byte in b"\r\n" else byte for byte in range(256))
 
 
-def translated(reply: bytes, protocol: int) -> bytes:
+def translate_nulls(reply: bytes, protocol: int) -> bytes:
     """Convert the nulls in a stored reply to RESP version `protocol`. Other types are left unchanged."""
     out: list[bytes] = []
     position = 0

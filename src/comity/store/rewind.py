@@ -7,7 +7,7 @@ from comity.store.context import CommandContext
 from comity.store.expiry import Entry, ExpiryIndex
 from comity.store.values.field_ttl import deadline_of, expired_fields, set_deadline
 
-ALL = 1 << 62
+NO_LIMIT = 1 << 62
 
 
 def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
@@ -21,10 +21,13 @@ def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
     by_ms, until_ms = context.now_ms - to_ms, context.now_ms + short_ttl_ms
     if by_ms <= 0:
         return
-    context.reclaim(ALL)
-    context.reclaim_fields(ALL)
+    context.reclaim_expired_keys(NO_LIMIT)
+    context.reclaim_expired_fields(NO_LIMIT)
     context.changes.end_command(EXPIRED)
-    keys, hashes = _entries(context.expiry, until_ms), _entries(context.field_expiry, until_ms)
+    keys, hashes = (
+        _entries_expiring_by(context.expiry, until_ms),
+        _entries_expiring_by(context.field_expiry, until_ms),
+    )
     if any(context.txns.blocks([key], writes=True) for _, key in (*keys, *hashes)):
         return
     context.now_ms = to_ms
@@ -35,10 +38,10 @@ def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
         context.save(key, value)
     for expires_ms, key in keys:
         context.put(key, (context.dirty.get(key) or context.load(key))[0], expires_ms - by_ms)
-    context.changes.touched.clear()  # No value or TTL has changed, so there is no event to publish.
+    context.changes.current_command_changes.clear()  # No value or TTL changed: publish nothing.
 
 
-def _entries(index: ExpiryIndex, until_ms: int) -> list[Entry]:
+def _entries_expiring_by(index: ExpiryIndex, until_ms: int) -> list[Entry]:
     """Return the index entries that expire at or before `until_ms`. The index exposes only its earliest
     entry, so they are removed one by one and then added back.
     """

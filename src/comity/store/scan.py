@@ -18,10 +18,10 @@ Walk = Callable[[int], Iterator[tuple[int, bytes, bytes]]]
 IsVisible = Callable[[bytes], bool]
 """A predicate on a stored value that returns False if the value is a tombstone or has expired."""
 
-LISTING = frozenset({"keys", "scan"})
+LISTING_COMMANDS = frozenset({"keys", "scan"})
 """The commands that take a pattern."""
 
-LISTING_OR_COUNTING = LISTING | {"dbsize", "randomkey"}
+LISTING_OR_COUNTING_COMMANDS = LISTING_COMMANDS | {"dbsize", "randomkey"}
 """The commands that list or count keys."""
 
 MAX_REPLY_BYTES = ReplicatedLimits().answer_bytes
@@ -61,7 +61,7 @@ def keyspace_of(args: Sequence[bytes]) -> bytes | None:
         return None
 
 
-def count_cells(walk: Walk, is_visible: IsVisible, limit: int = MAX_EXACT_COUNT) -> tuple[int, bool]:
+def count_visible_keys(walk: Walk, is_visible: IsVisible, limit: int = MAX_EXACT_COUNT) -> tuple[int, bool]:
     """Count the visible client keys of a leaderless keyspace, and return (count, whether it is exact). After
     `limit` stored values, extrapolate from the hash range covered.
     """

@@ -55,10 +55,12 @@ class Semantics:
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
-        self.meaning: Registers | CrdtSemantics = Registers() if kind == "register" else CrdtSemantics()
+        self.implementation: Registers | CrdtSemantics = (
+            Registers() if kind == "register" else CrdtSemantics()
+        )
         register = kind == "register"
         self.first_deadline: Callable[[bytes], int] = (
-            self.meaning.deadline if isinstance(self.meaning, CrdtSemantics) else first_deadline
+            self.implementation.deadline if isinstance(self.implementation, CrdtSemantics) else first_deadline
         )
         """Returns the earliest expiry time of a value or its hash fields, or 0 for never."""
         self._max_bytes = MAX_REGISTER_BYTES if register else MAX_LATTICE_BYTES
@@ -72,7 +74,7 @@ class Semantics:
             return lattice_payload_of(protocol, commands)
         return payload_of(protocol, commands, key)
 
-    def too_large(
+    def size_limit_error(
         self, args: Sequence[bytes], keys: Sequence[bytes], exempt: Callable[[bytes], bool]
     ) -> bytes | None:
         """Return the error for a command that would store too large a value or create too long a key, or
@@ -102,15 +104,15 @@ class Semantics:
 
     def describe(self, value: bytes) -> tuple[bytes, int]:
         """Return a value's type (empty if clients see no key) and when all of it expires (0 for never)."""
-        if isinstance(self.meaning, CrdtSemantics):
-            return self.meaning.type_name(value), self.meaning.deadline(value)
-        return type_of(value), self.meaning.expiry(value)[1] if first_deadline(value) else 0
+        if isinstance(self.implementation, CrdtSemantics):
+            return self.implementation.type_name(value), self.implementation.deadline(value)
+        return type_of(value), self.implementation.expiry(value)[1] if first_deadline(value) else 0
 
     def read(self, commands: list[list[bytes]], key: bytes, value: bytes | None) -> bytes:
         """Return the reply of read-only commands on `value`, ignoring expiry."""
-        if isinstance(self.meaning, CrdtSemantics):
-            return self.meaning.read(lattice_payload_of(2, commands), value, 0)
-        return self.meaning.change(payload_of(2, commands, key), value, 0)[1]
+        if isinstance(self.implementation, CrdtSemantics):
+            return self.implementation.read(lattice_payload_of(2, commands), value, 0)
+        return self.implementation.change(payload_of(2, commands, key), value, 0)[1]
 
     def rejection(self, atomic: bool, args: Sequence[bytes]) -> str | None:
         """Return why a command is not supported, or None. `atomic` says whether the protocol has

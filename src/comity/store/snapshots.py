@@ -52,7 +52,7 @@ class _OpenView:
 
     view: EngineView
     meta: Meta
-    cut: tuple[bytes, bytes] = (b"", b"")
+    split_value: tuple[bytes, bytes] = (b"", b"")
     """The (key, value) that is being sent in parts."""
     readers: int = 0
     """The number of transfers that have begun and not finished."""
@@ -81,13 +81,13 @@ class SnapshotSender:
         An empty cursor starts the newest snapshot, provided that it includes index `snapshot`. Later cursors
         belong to the snapshot at exactly that index.
         """
-        opened = self._begin(snapshot) if not cursor else self._open_views.get(snapshot)
+        opened = self._begin_transfer(snapshot) if not cursor else self._open_views.get(snapshot)
         if opened is None:
             return None
         opened.used_ms = now_ms
         meta = opened.meta
         if cursor[:1] == b"\0":
-            return self._part(opened, cursor, max_bytes)
+            return self._large_value_chunk(opened, cursor, max_bytes)
         prefix = layout.generation_prefix(self._group, meta.generation)
         pairs: list[tuple[bytes, bytes]] = []
         if not cursor:
@@ -101,24 +101,26 @@ class SnapshotSender:
                 next_cursor = place
                 break
             if len(value) > max_bytes:
-                opened.cut = (place, value)
-                return self._part(opened, _VALUE_CURSOR_PREFIX.pack(0, 0) + place, max_bytes)
+                opened.split_value = (place, value)
+                return self._large_value_chunk(opened, _VALUE_CURSOR_PREFIX.pack(0, 0) + place, max_bytes)
             pairs.append((place, value))
         if not next_cursor:
-            self._finish(meta.applied)
+            self._finish_transfer(meta.applied)
         return SnapshotChunkData(meta.applied, meta.term, meta.members, next_cursor, encode_chunk(pairs))
 
     def _meta_to_send(self, meta: Meta) -> Meta:
         return meta
 
-    def _part(self, opened: _OpenView, cursor: bytes, max_bytes: int) -> SnapshotChunkData | None:
+    def _large_value_chunk(
+        self, opened: _OpenView, cursor: bytes, max_bytes: int
+    ) -> SnapshotChunkData | None:
         """Return the chunk for a cursor that points into a large value."""
         meta = opened.meta
         place = cursor[_VALUE_CURSOR_PREFIX.size :]
-        if opened.cut[0] != place:
+        if opened.split_value[0] != place:
             value = opened.view.get(layout.generation_prefix(self._group, meta.generation) + place)
-            opened.cut = (place, value or b"")
-        value = opened.cut[1]
+            opened.split_value = (place, value or b"")
+        value = opened.split_value[1]
         offset = int.from_bytes(cursor[1 : _VALUE_CURSOR_PREFIX.size], "big")
         if offset >= len(value):
             return None  # No such cursor was ever given out.
@@ -127,11 +129,11 @@ class SnapshotSender:
             next_cursor = _VALUE_CURSOR_PREFIX.pack(0, end) + place
         else:
             next_cursor = place + b"\0"  # The smallest key after this one.
-            opened.cut = (b"", b"")
+            opened.split_value = (b"", b"")
         data = encode_part(Part(place, value[offset:end], offset, len(value)))
         return SnapshotChunkData(meta.applied, meta.term, meta.members, next_cursor, data)
 
-    def _begin(self, snapshot: int) -> _OpenView | None:
+    def _begin_transfer(self, snapshot: int) -> _OpenView | None:
         view = self._engine.view()
         data = view.get(layout.meta_key(self._group))
         meta = None if data is None else decode_meta(data, self._group)
@@ -148,7 +150,7 @@ class SnapshotSender:
         opened.readers += 1
         return opened
 
-    def _finish(self, index: int) -> None:
+    def _finish_transfer(self, index: int) -> None:
         opened = self._open_views[index]
         opened.readers -= 1
         if opened.readers <= 0:
@@ -176,12 +178,12 @@ class CheckpointSender(SnapshotSender):
     def _meta_to_send(self, meta: Meta) -> Meta:
         return msgspec.structs.replace(meta, generation=0, weight=-1)  # These differ between replicas.
 
-    def _begin(self, snapshot: int) -> _OpenView | None:
+    def _begin_transfer(self, snapshot: int) -> _OpenView | None:
         if snapshot not in self._open_views:
-            super()._begin(snapshot)
+            super()._begin_transfer(snapshot)
         return self._open_views.get(snapshot)
 
-    def _finish(self, index: int) -> None:
+    def _finish_transfer(self, index: int) -> None:
         """Leave the view open for other readers after a transfer has finished."""
 
     def retain(self, indexes: Collection[int]) -> None:
@@ -244,7 +246,7 @@ class SnapshotReceiver:
         clear: list[tuple[bytes, bytes]] = []
         if not cursor:
             self._reset()
-            self.generation = _next_odd(current)
+            self.generation = _next_odd_generation(current)
             clear.append(layout.generation_range(self._group, self.generation, self.generation))
             if not pairs or pairs[0][0] != _META:
                 raise SnapshotError("a snapshot does not begin with its meta record")
@@ -255,8 +257,8 @@ class SnapshotReceiver:
         elif cursor != self._expected_cursor or self._meta is None or self._meta.applied != index:
             raise SnapshotError(f"a chunk at {cursor!r} of snapshot {index} does not follow what was staged")
         if part is not None:
-            pairs = self._join(part)
-        elif self._parts.missing:
+            pairs = self._add_value_part(part)
+        elif self._parts.missing_bytes:
             raise SnapshotError("the rest of a value is missing")
         else:
             _check_order(pairs, cursor)
@@ -264,17 +266,17 @@ class SnapshotReceiver:
         self._engine.write([(prefix + place, value) for place, value in pairs], clear)
         self._expected_cursor = next_cursor
 
-    def _join(self, part: Part) -> list[tuple[bytes, bytes]]:
+    def _add_value_part(self, part: Part) -> list[tuple[bytes, bytes]]:
         """Add a part of a large value. Return [(key, value)] after the last part, and otherwise []."""
-        if self._parts.missing and part.key != self._split_value_key:
+        if self._parts.missing_bytes and part.key != self._split_value_key:
             raise SnapshotError("the parts of a value arrived out of order")
         self._split_value_key = part.key
         value = self._parts.add(part.offset, part.size, part.data)
         return [] if value is None else [(part.key, value)]
 
-    def complete(self) -> Meta:
+    def completed_meta(self) -> Meta:
         """Return the meta record of the staged snapshot. Raise `SnapshotError` if it is incomplete."""
-        if self._meta is None or self._expected_cursor != b"" or self._parts.missing:
+        if self._meta is None or self._expected_cursor != b"" or self._parts.missing_bytes:
             raise SnapshotError("the snapshot to install is not complete")
         return self._meta
 
@@ -283,7 +285,7 @@ class SnapshotReceiver:
         self._reset()
 
 
-def _next_odd(generation: int) -> int:
+def _next_odd_generation(generation: int) -> int:
     following = generation + 1 + generation % 2
     return following if following <= layout.GENERATION_LAST else layout.GENERATION_FIRST
 

@@ -29,13 +29,13 @@ from comity.store.execution import (
     ENVIRONMENT_ERRORS,
     INTERNAL_ERROR,
     execute_batch,
-    execute_within,
+    execute_nested,
     keys_in,
     read_all,
 )
 from comity.store.expired_sessions import ExpiredSessions
 from comity.store.flush import FlushJob
-from comity.store.limits import KEY_OVERHEAD_BYTES, VISITED_BYTES, StoreLimits
+from comity.store.limits import KEY_OVERHEAD_BYTES, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.lock_checks import touches_locked
 from comity.store.meta import EMPTY, Meta, decode_buckets, decode_meta, encode_buckets, encode_meta
 from comity.store.migration_cursor import MigrationCursor
@@ -80,16 +80,16 @@ class StateMachine:
         self.changes = changes
         self.ordered = ordered
         self.answers_for = answers_for
-        self.faults = 0
-        self.fault = ""
+        self.command_exception_count = 0
+        self.last_command_exception = ""
         self.engine = engine
         self.limits = limits or StoreLimits()
-        self._replicated = self.limits.replicated
-        self._answer_bytes = self._replicated.answer_bytes
+        self._replicated_limits = self.limits.replicated
+        self._answer_bytes = self._replicated_limits.answer_bytes
         self._sender = SnapshotSender(engine, group, self.limits.snapshot_views)
         self._receiver = SnapshotReceiver(engine, group)
         self._flush_job: FlushJob | None = None
-        self.executed = 0
+        self.last_entry_command_count = 0
         """The number of commands that the last COMMAND entry executed."""
         self._read_counter = 0
         self.access_tracker: AccessTracker | None = None
@@ -110,10 +110,10 @@ class StateMachine:
         data = self.engine.get(layout.meta_key(self.group))
         meta = EMPTY if data is None else decode_meta(data, self.group)
         prefix = layout.generation_prefix(self.group, meta.generation)
-        forgotten = ExpiredSessions(self.engine, prefix, self._replicated, meta.forgotten)
-        clients = SessionTable(self._replicated, forgotten)
+        forgotten = ExpiredSessions(self.engine, prefix, self._replicated_limits, meta.forgotten)
+        clients = SessionTable(self._replicated_limits, forgotten)
         clients.load(self._scan_family(prefix, layout.FAMILY_CLIENTS), meta.uses)
-        origins = BatchDedupTable(self._replicated)
+        origins = BatchDedupTable(self._replicated_limits)
         origins.load(
             (int.from_bytes(node, "big"), row)
             for node, row in self._scan_family(prefix, layout.FAMILY_ORIGINS)
@@ -127,18 +127,18 @@ class StateMachine:
             )
         if self.ordered:
             order = layout.family_prefix(prefix, layout.FAMILY_ORDER)
-            context.order = OrderedIndex(context.rows, self.engine.get(order))
+            context.ordered_index = OrderedIndex(context.rows, self.engine.get(order))
         context.now_ms = meta.stamp_ms
         context.index = meta.applied
         context.format = max(meta.version, WITH_ENGINES)
         if meta.buckets:
-            context.buckets = decode_buckets(meta.buckets)
+            context.last_deletion_by_bucket = decode_buckets(meta.buckets)
         context.catalogue, context.catalogue_version = meta.catalogue, meta.catalogue_version
-        context.weight = meta.weight if meta.weight >= 0 else context.estimate(meta.keys)
+        context.weight = meta.weight if meta.weight >= 0 else context.estimate_total_weight(meta.keys)
         context.frozen_version = meta.sealed
         context.txns = TxnTable(meta.ledger)
         context.speculate = speculate
-        context.execute, context.keys_in = execute_within, keys_in
+        context.execute, context.keys_in = execute_nested, keys_in
         context.flush_all = self._flush_all
         context.blocked_keys = self.blocked_keys
         context.changes = self.changes
@@ -192,25 +192,25 @@ class StateMachine:
         if proposal.rewind_ttl_ms is not None:
             self._rewind(index, proposal.stamp_ms, proposal.rewind_ttl_ms)
         if index <= self.format_1_until:
-            return self._apply_format_1(index, proposal.stamp_ms, self._decoded(proposal.batches))
-        return self._apply_batches(index, proposal.stamp_ms, self._decoded(proposal.batches))
+            return self._apply_format_1(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
+        return self._apply_batches(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
 
     def _rewind(self, index: int, to_ms: int, short_ttl_ms: int) -> None:
         context = self._context
         context.index = index
-        context.rows.values = index << VALUE_BITS
+        context.rows.last_collection_id = index << VALUE_BITS
         rewind(context, to_ms, short_ttl_ms)
         self.stamp_ms = context.now_ms
 
     def _apply_format_1(self, index: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
         context = self._context
-        context.limits = context.clients.limits = self._replicated.of_format_1()
+        context.limits = context.clients.limits = self._replicated_limits.of_format_1()
         try:
             return self._apply_batches(index, stamp_ms, batches)
         finally:
-            context.limits = context.clients.limits = self._replicated
+            context.limits = context.clients.limits = self._replicated_limits
 
-    def _decoded(self, batches: Iterable[memoryview]) -> Iterator[Batch]:
+    def _decode_batches(self, batches: Iterable[memoryview]) -> Iterator[Batch]:
         for data in batches:
             try:
                 yield decode_batch(data)
@@ -220,15 +220,15 @@ class StateMachine:
     def _apply_batches(self, index: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
         context = self._context
         context.index = index
-        context.begin()
-        self.executed = 0
-        context.rows.values = index << VALUE_BITS
+        context.reset_work_counters()
+        self.last_entry_command_count = 0
+        context.rows.last_collection_id = index << VALUE_BITS
         if stamp_ms > context.now_ms:
             self.stamp_ms = context.now_ms = stamp_ms
         if context.expiry.count:
-            context.reclaim(self._replicated.reclaimed_per_entry)
+            context.reclaim_expired_keys(self._replicated_limits.reclaimed_per_entry)
         if context.field_expiry.count:
-            context.reclaim_fields(self._replicated.reclaimed_per_entry)
+            context.reclaim_expired_fields(self._replicated_limits.reclaimed_per_entry)
         if self.changes.enabled:
             self.changes.end_command(EXPIRED)
         answers = []
@@ -252,23 +252,23 @@ class StateMachine:
             return None
         sequence = batch.sequence
         wanted = self.answers_for is None or self.answers_for == (batch.origin, batch.incarnation)
-        if sequence <= row.last:
+        if sequence <= row.last_sequence:
             return Answer(batch.origin, batch.incarnation, sequence, None) if wanted else None
-        if row.last < batch.after:
+        if row.last_sequence < batch.after:
             return None
         if batch.version < context.frozen_version:
             self._origins.record_applied(row, batch, index)
             return Answer(batch.origin, batch.incarnation, sequence, FROZEN) if wanted else None
-        behind = batch.refusals < row.refusals
+        behind = batch.refusals < row.rejected_batches
         if behind or (context.txns and touches_locked(context.txns, batch)):
-            row.refusals += not behind
+            row.rejected_batches += not behind
             self._origins.record_applied(row, batch, index)
             return Answer(batch.origin, batch.incarnation, sequence, LOCKED) if wanted else None
         commands = batch.commands
         count = len(batch.keys) + len(commands)
-        self.executed += count
+        self.last_entry_command_count += count
         if self.changes.enabled:
-            self.changes.commands += count
+            self.changes.entry_command_count += count
         many = self._last_batch_cache_misses > PREFETCH_THRESHOLD
         # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
         self._last_batch_cache_misses = -context.misses
@@ -301,8 +301,8 @@ class StateMachine:
         """
         if isinstance(error, ENVIRONMENT_ERRORS):
             raise error
-        self.faults += 1
-        self.fault = f"{args[0][:64]!r}: {error!r}"
+        self.command_exception_count += 1
+        self.last_command_exception = f"{args[0][:64]!r}: {error!r}"
         return INTERNAL_ERROR
 
     def advance(self, index: int, term: int, members: bytes | None = None) -> None:
@@ -316,7 +316,7 @@ class StateMachine:
         self.invalidate_migrations()
         self._must_clear_stored_keys = self._has_stored_state
         self._emptied_since_flush_began = True
-        self.changes.emptied = self.changes.enabled
+        self.changes.all_keys_changed = self.changes.enabled
         self._context.restart(MemoryEngine())
         self._context.ready_keys.update(dict.fromkeys(self.blocked_keys))  # Wake clients blocked on streams.
 
@@ -354,17 +354,17 @@ class StateMachine:
     @property
     def visited_bytes(self) -> int:
         """The scan work of the last entry or read, expressed as the equivalent bytes of reply."""
-        return (self._context.visited + self._context.read_counters[2]) * VISITED_BYTES
+        return (self._context.scanned_count + self._context.read_counters[2]) * REPLY_BYTES_PER_SCANNED_KEY
 
-    def refusals(self, origin: int) -> int:
+    def rejected_batch_count(self, origin: int) -> int:
         """Return how many batches from `origin` were rejected for a locked key; see `Batch.refusals`."""
         row = self._origins.rows.get(origin)
-        return 0 if row is None else row.refusals
+        return 0 if row is None else row.rejected_batches
 
     def last_sequence(self, origin: int, incarnation: int) -> int:
         """Return the highest batch sequence applied from a node's incarnation, or 0 for none."""
         row = self._origins.rows.get(origin)
-        return 0 if row is None or row.incarnation != incarnation else row.last
+        return 0 if row is None or row.incarnation != incarnation else row.last_sequence
 
     def read(
         self,
@@ -382,9 +382,9 @@ class StateMachine:
         context.set_protocol(protocol)
         if draw is None:
             self._read_counter = draw = self._read_counter + 1
-        context.begin()
+        context.reset_work_counters()
         context.random_counter = draw << 32
-        context.reply_budget = self._replicated.answer_bytes
+        context.reply_budget = self._replicated_limits.answer_bytes
         many = self._last_batch_cache_misses > PREFETCH_THRESHOLD
         # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
         self._last_batch_cache_misses = -context.misses
@@ -410,7 +410,7 @@ class StateMachine:
         """
         found = 0
         last = b""
-        for seen, (place, _) in enumerate(self._context.live(position)):
+        for seen, (place, _) in enumerate(self._context.walk_unexpired(position)):
             if seen >= limit and place[: layout.HASH_BYTES] != last:
                 return found, int.from_bytes(place[: layout.HASH_BYTES], "big")
             last = place[: layout.HASH_BYTES]
@@ -433,7 +433,7 @@ class StateMachine:
         if self.applied == self.flushed:
             return 0
         context = self._context
-        rows = len(self._origins.changed) + len(context.clients.changed)
+        rows = len(self._origins.changed_origins) + len(context.clients.changed_clients)
         return 1 + context.bytes_to_flush() + rows * KEY_OVERHEAD_BYTES
 
     def begin_flush(self, version: int = SUPPORTED.newest) -> FlushJob | None:
@@ -459,8 +459,8 @@ class StateMachine:
             ]
         self._must_clear_stored_keys = self._emptied_since_flush_began = False
         cells = context.begin_flush()
-        forgotten = context.rows.flushing_deleted
-        clears += [layout.rows_of(rows, value) for value in forgotten]
+        forgotten = context.rows.flushing_deleted_collections
+        clears += [layout.collection_rows_range(rows, value) for value in forgotten]
         self._flush_job = FlushJob(
             self.engine,
             index=self.applied,
@@ -468,7 +468,7 @@ class StateMachine:
             cells=cells,
             rows=(context.rows.flushing, forgotten),
             fields=context.field_expiry.begin_flush(),
-            order=None if context.order is None else context.order.record(),
+            order=None if context.ordered_index is None else context.ordered_index.record(),
             version=self._version,
             added=added,
             removed=removed,
@@ -506,9 +506,9 @@ class StateMachine:
             generation=self._generation,
             keys=context.keys,
             expires=context.expiry.count,
-            uses=context.clients.uses,
+            uses=context.clients.lru_clock,
             malformed=self.malformed,
-            buckets=encode_buckets(context.buckets),
+            buckets=encode_buckets(context.last_deletion_by_bucket),
             catalogue=context.catalogue,
             catalogue_version=context.catalogue_version,
             forgotten=context.clients.expired.periods(),
@@ -564,7 +564,7 @@ class StateMachine:
         """
         if self._flush_job is not None:
             raise StateError(f"group {self.group}: a snapshot was to be installed during a flush")
-        meta = self._receiver.complete()
+        meta = self._receiver.completed_meta()
         if meta.applied <= self.applied and not replaces:
             self._receiver.end()
             return
@@ -595,15 +595,15 @@ class StateMachine:
         return {
             "keys": context.keys,
             "expires": context.expiry.count,
-            "expired": context.expired,
-            "evicted": context.evicted,
+            "expired": context.expired_key_count,
+            "evicted": context.evicted_key_count,
             "dirty_keys": len(context.dirty) + len(context.flushing),
             "dirty_bytes": self.dirty_bytes(),
             "cached_keys": len(context.hot) + len(context.cold),
             "cached_bytes": context.hot_bytes + context.cold_bytes,
             "cache_misses": context.misses,
             "clients": len(context.clients.rows),
-            "client_answer_bytes": context.clients.size,
+            "client_answer_bytes": context.clients.reply_bytes,
             "forgotten_clients": len(context.clients.expired),
             "origins": len(self._origins.rows),
             "malformed": self.malformed,

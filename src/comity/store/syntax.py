@@ -68,7 +68,7 @@ class _Reader:
     def __init__(self, syntax: str) -> None:
         self.tokens = _TOKEN.findall(syntax)
         self.position = 0
-        self.keys = 0
+        self.key_count = 0
 
     def peek(self) -> str:
         return self.tokens[self.position] if self.position < len(self.tokens) else ""
@@ -78,7 +78,7 @@ class _Reader:
         self.position += 1
         return word
 
-    def sequence(self, closing: str) -> list[Argument]:
+    def parse_sequence(self, closing: str) -> list[Argument]:
         """Parse arguments up to the bracket `closing`. Alternatives separated by bars become one "oneof"."""
         choices: list[list[Argument]] = [[]]
         while self.peek() != closing:
@@ -88,32 +88,32 @@ class _Reader:
                 self.next_token()
                 choices.append([])
                 continue
-            choices[-1].append(self.one())
+            choices[-1].append(self.parse_argument())
         self.next_token()
         if len(choices) == 1:
             return choices[0]
         parts = tuple(_as_block(choice) for choice in choices)
         return [Argument(_common_name(parts), "oneof", parts=parts)]
 
-    def one(self) -> Argument:
+    def parse_argument(self) -> Argument:
         word = self.next_token()
         if word == "[":
-            argument = _as_block(self.sequence("]"))
+            argument = _as_block(self.parse_sequence("]"))
             argument = replace(argument, flags=(*argument.flags, "optional"))
         elif word == "{":
-            argument = _as_block(self.sequence("}"))
+            argument = _as_block(self.parse_sequence("}"))
         elif word.isupper():
             following = self.peek()
             if following and following not in "[]{}|..." and not following.isupper():
-                argument = replace(self.one(), token=word)
+                argument = replace(self.parse_argument(), token=word)
                 if "multiple" in argument.flags:
                     return argument
             else:
                 argument = Argument(word.lower(), "pure-token", token=word)
         else:
             kind = _KINDS.get(word, "string")
-            argument = Argument(word, kind, key_index=self.keys)
-            self.keys += kind == "key"
+            argument = Argument(word, kind, key_index=self.key_count)
+            self.key_count += kind == "key"
         if self.peek() == "...":
             self.next_token()
             argument = replace(argument, flags=(*argument.flags, "multiple"))
@@ -122,7 +122,7 @@ class _Reader:
 
 def parse(syntax: str) -> list[Argument]:
     """Parse a usage string into its list of arguments."""
-    return _Reader(syntax).sequence("")
+    return _Reader(syntax).parse_sequence("")
 
 
 def _as_block(arguments: list[Argument]) -> Argument:

@@ -61,7 +61,15 @@ class TxnTable:
     which coordinator nodes had a transaction hit a lock.
     """
 
-    __slots__ = ("_readers", "_writers", "blocked_coordinators", "floors", "outcomes", "released", "votes")
+    __slots__ = (
+        "_readers",
+        "_writers",
+        "blocked_coordinators",
+        "floors",
+        "locks_released",
+        "outcomes",
+        "votes",
+    )
 
     def __init__(self, data: bytes = b"") -> None:
         self.votes: dict[TxnId, PreparedTxn] = {}
@@ -70,7 +78,7 @@ class TxnTable:
         """For each coordinator node, the (incarnation, sequence) up to which prepares are rejected."""
         self._writers: dict[bytes, TxnId] = {}
         self._readers: Counter[bytes] = Counter()
-        self.released = False
+        self.locks_released = False
         self.blocked_coordinators: set[int] = set()
         if data:
             record = _decode(data)
@@ -120,7 +128,7 @@ class TxnTable:
         node, incarnation, number = name
         return name in self.outcomes or (incarnation, number) <= self.floors.get(node, (0, 0))
 
-    def end(
+    def record_outcome(
         self, name: TxnId, committed: bool, participants: Sequence[int], now_ms: int
     ) -> PreparedTxn | None:
         """Record a commit or abort and release the locks. Return the yes vote if the transaction was
@@ -134,7 +142,7 @@ class TxnTable:
                 self._readers[key] -= 1
                 if not self._readers[key]:
                     del self._readers[key]
-            self.released = True
+            self.locks_released = True
         if vote is not None or not (committed or self.rejects(name)):
             self.outcomes[name] = TxnOutcome(list(participants), committed, now_ms)
         return vote

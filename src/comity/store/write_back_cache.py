@@ -32,23 +32,23 @@ class CreatedKeys:
     them all at once would stall the event loop.
     """
 
-    __slots__ = ("_parts",)
+    __slots__ = ("_buckets",)
 
     def __init__(self) -> None:
-        self._parts: dict[int, list[bytes]] = {}
+        self._buckets: dict[int, list[bytes]] = {}
 
     def add(self, key: bytes) -> None:
         """Record a newly created key. Duplicates are allowed."""
         place = xxh3_64_digest(key) + key
-        part = self._parts.get(place[0])
+        part = self._buckets.get(place[0])
         if part is None:
-            part = self._parts[place[0]] = []
+            part = self._buckets[place[0]] = []
         part.append(place)
 
-    def places(self, start: bytes) -> Iterator[bytes]:
+    def hashed_keys_from(self, start: bytes) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key in order from `start`, possibly with duplicates."""
         for number in range(start[0], 256):
-            part = self._parts.get(number)
+            part = self._buckets.get(number)
             if part is not None:
                 part.sort()
                 yield from part[bisect_left(part, start) :]
@@ -64,7 +64,7 @@ class WriteBackCache:
         "changes",
         "cold",
         "cold_bytes",
-        "created",
+        "created_keys",
         "dirty",
         "dirty_bytes",
         "engine",
@@ -94,7 +94,7 @@ class WriteBackCache:
         self.dirty_bytes = 0
         self.flushing: dict[bytes, Cell] = {}
         self.flushing_bytes = 0
-        self.created = CreatedKeys()
+        self.created_keys = CreatedKeys()
         self.flushing_created = CreatedKeys()
         self.misses = 0
         self.weight = 0
@@ -109,7 +109,7 @@ class WriteBackCache:
         cell = self.flushing.get(key) or self.hot.get(key)
         if cell is None:
             cell = self._read_through(key)
-            self._warm(key, cell)
+            self._add_to_hot_cache(key, cell)
         return cell
 
     def _read_through(self, key: bytes) -> Cell:
@@ -120,7 +120,7 @@ class WriteBackCache:
             cell = ABSENT if value is None else decode_cell(value, self.rows)
         return cell
 
-    def _warm(self, key: bytes, cell: Cell) -> None:
+    def _add_to_hot_cache(self, key: bytes, cell: Cell) -> None:
         if 2 * self.hot_bytes > self.cache_bytes:
             self.rotate()
         self.hot[key] = cell
@@ -140,7 +140,7 @@ class WriteBackCache:
         family = self.family
         found = self.engine.get_many([layout.cell_key(family, key) for key in wanted])
         for key, value in zip(wanted, found, strict=True):
-            self._warm(key, ABSENT if value is None else decode_cell(value, self.rows))
+            self._add_to_hot_cache(key, ABSENT if value is None else decode_cell(value, self.rows))
 
     def store(self, key: bytes, cell: Cell) -> Cell:
         """Write a key's (value, log index, expiry time) record, and return the previous one."""
@@ -153,7 +153,7 @@ class WriteBackCache:
             self.dirty_bytes += len(data) - len(old[0] or b"")
         before = old[0]
         if before is None:
-            self.created.add(key)
+            self.created_keys.add(key)
         if data.__class__ is bytes and before.__class__ is bytes and cell[0] is not None:
             self.weight += len(data) - len(before)
         else:
@@ -185,7 +185,7 @@ class WriteBackCache:
         No key may be written during the iteration.
         """
         start = position.to_bytes(8, "big")
-        above = self._unflushed_places(start)
+        above = self._unflushed_hashed_keys(start)
         place = next(above, None)
         family = self.family
         skip = len(family)
@@ -212,15 +212,17 @@ class WriteBackCache:
     def _unflushed_cell(self, key: bytes) -> Cell | None:
         return self.dirty.get(key) or self.flushing.get(key)
 
-    def _unflushed_places(self, start: bytes) -> Iterator[bytes]:
+    def _unflushed_hashed_keys(self, start: bytes) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key once for each key that may not be in the engine yet, in order."""
         previous = b""
-        for place in merge(self.created.places(start), self.flushing_created.places(start)):
+        for place in merge(
+            self.created_keys.hashed_keys_from(start), self.flushing_created.hashed_keys_from(start)
+        ):
             if place != previous:
                 yield place
                 previous = place
 
-    def estimate(self, keys: int) -> int:
+    def estimate_total_weight(self, keys: int) -> int:
         """Estimate the total memory size of a group with `keys` keys, from a sample of its first 1000."""
         found = [weight_of(place[layout.HASH_BYTES :], cell[0]) for place, cell in islice(self.walk(), 1000)]
         return keys * sum(found) // len(found) if found else 0
@@ -235,7 +237,7 @@ class WriteBackCache:
         self.flushing_bytes = self.dirty_bytes + len(self.flushing) * KEY_OVERHEAD_BYTES
         self.dirty_bytes = 0
         self.rows.begin_flush()
-        self.flushing_created, self.created = self.created, CreatedKeys()
+        self.flushing_created, self.created_keys = self.created_keys, CreatedKeys()
         return self.flushing
 
     def end_flush(self) -> None:
@@ -261,7 +263,7 @@ class WriteBackCache:
         self.rows.restart(engine)
         self.hot, self.cold, self.dirty, self.flushing = {}, {}, {}, {}
         self.hot_bytes = self.cold_bytes = self.dirty_bytes = self.flushing_bytes = 0
-        self.created, self.flushing_created = CreatedKeys(), CreatedKeys()
+        self.created_keys, self.flushing_created = CreatedKeys(), CreatedKeys()
         self.weight = 0
 
 
@@ -269,5 +271,5 @@ def weight_of(key: bytes, data: Any) -> int:
     """Return the approximate memory size of a key with the value `data`."""
     if data is None:
         return 0
-    size: int = len(data) if data.__class__ is bytes else data.counted
+    size: int = len(data) if data.__class__ is bytes else data.charged_weight
     return KEY_OVERHEAD_BYTES + len(key) + size

@@ -44,15 +44,17 @@ class Client(msgspec.Struct):
     retry: Request | None = None
     """A failed request of the final phase that is waiting to be retried."""
     failures: int = 0
-    number: int = 0
+    last_msg_id: int = 0
     """The msg_id of the last request."""
-    unknown: int = 0
+    indeterminate_count: int = 0
     """Number of indeterminate operations so far. The client becomes a new history process after each one."""
 
     @property
     def process(self) -> str:
         """Return the client's current process name in the history."""
-        return f"{self.node}/{self.name}" + (f".{self.unknown}" if self.unknown else "")
+        return f"{self.node}/{self.name}" + (
+            f".{self.indeterminate_count}" if self.indeterminate_count else ""
+        )
 
 
 class Clients:
@@ -65,7 +67,7 @@ class Clients:
         self.history = HistoryBuilder()
         self.history_bytes = 0
         self.errors: Counter[str] = Counter()
-        self.all: dict[str, Client] = {}
+        self.by_name: dict[str, Client] = {}
         for number in range(settings.clients or 2 * settings.nodes):
             node = settings.names[number % settings.nodes]
             self._add(node, workload.requests(node, SeededRng(settings.seed, f"client {number}")), False)
@@ -76,67 +78,69 @@ class Clients:
         self.idle: list[Client] = []
         self.waiting: dict[str, tuple[Request, int]] = {}
         """Maps each waiting client to its request and timeout deadline, earliest deadline first."""
-        self._next_ns = NEVER
+        self._next_request_ns = NEVER
         self._stream = SeededRng(settings.seed, "pace")
 
     def _add(self, node: str, script: Script, final: bool) -> None:
-        name = f"c{len(self.all) + 1}"
-        self.all[name] = Client(name, node, script, final)
+        name = f"c{len(self.by_name) + 1}"
+        self.by_name[name] = Client(name, node, script, final)
 
     @property
     def deadline_ns(self) -> int:
         """Return the time at which the next request is sent or times out."""
         timeout_ns = next((at_ns for _, at_ns in self.waiting.values()), NEVER)
-        return min(timeout_ns, self._next_ns if self.idle else NEVER)
+        return min(timeout_ns, self._next_request_ns if self.idle else NEVER)
 
     def begin(self, now_ns: int, *, final: bool) -> None:
         """Start the load-generating clients or, if `final`, those that send the final reads."""
-        self.idle = [client for client in self.all.values() if client.final == final]
-        self._next_ns = now_ns
+        self.idle = [client for client in self.by_name.values() if client.final == final]
+        self._next_request_ns = now_ns
 
     def stop(self) -> None:
         """Stop sending new requests."""
-        self._next_ns = NEVER
+        self._next_request_ns = NEVER
 
     def advance(self, now_ns: int, absent: Collection[str]) -> list[tuple[str, bytes]]:
         """Time out overdue requests, and return new ones as (client, line). Clients of `absent` nodes are
         skipped.
         """
         for name in [name for name, (_, at_ns) in self.waiting.items() if at_ns <= now_ns]:
-            self._fail(now_ns, self.all[name], "no answer in time", definite=False)
+            self._fail(now_ns, self.by_name[name], "no answer in time", definite=False)
         requests, skipped = [], []
-        self._next_ns = max(self._next_ns, now_ns - CATCH_UP_NS)
-        while self.idle and self._next_ns <= now_ns:
+        self._next_request_ns = max(self._next_request_ns, now_ns - CATCH_UP_NS)
+        while self.idle and self._next_request_ns <= now_ns:
             client = self.idle.pop(self._stream.below(len(self.idle)))
             if not client.final:
-                self._next_ns += nanoseconds(DISTRIBUTIONS["exponential"](self._stream) / self.settings.rate)
+                self._next_request_ns += nanoseconds(
+                    DISTRIBUTIONS["exponential"](self._stream) / self.settings.rate
+                )
             if self.history_bytes > self.settings.bounds.history_bytes * (2 if client.final else 1):
                 continue
             if client.node in absent:
                 skipped.append(client)
             elif request := client.retry or self._next_request(client):
-                client.number += 1
+                client.last_msg_id += 1
                 self.waiting[client.name] = request, now_ns + nanoseconds(self.settings.timeout_seconds)
                 self._record(now_ns, client, EventType.INVOKE, request, request.value)
-                body = {**request.body, "msg_id": client.number}
+                body = {**request.body, "msg_id": client.last_msg_id}
                 requests.append((client.name, encode_line(client.name, client.node, body)))
         self.idle += skipped
         return requests
 
     def receive(self, now_ns: int, message: Message) -> None:
         """Handle a reply. A late or duplicate reply is ignored; a malformed one raises `NodeError`."""
-        client, body = self.all[message.receiver], message.parse().body
+        client, body = self.by_name[message.receiver], message.parse().body
         try:
             number = body.get("in_reply_to")
-            if type(number) is not int or not 0 < number <= client.number:
+            if type(number) is not int or not 0 < number <= client.last_msg_id:
                 raise ValueError("in_reply_to must be the msg_id of a request of that client")
-            if number == client.number and client.name in self.waiting:
+            if number == client.last_msg_id and client.name in self.waiting:
                 self.history_bytes += len(message.line)
                 self._on_reply(now_ns, client, body)
         except DECODE_ERRORS as error:
             reason = f"sent a malformed reply ({error}):\n  {printable(message.line)}"
             if client.name in self.waiting:
-                request = {**self.waiting[client.name][0].body, "msg_id": client.number}
+                request = {**self.waiting[client.name][0].body, "msg_id": client.last_msg_id}
                 reason += f"\nThe request was:\n  {printable(encode_line(client.name, client.node, request))}"
             raise NodeError(message.sender, reason) from None
 
@@ -169,12 +173,12 @@ class Clients:
         request, _ = self.waiting.pop(client.name)
         self.errors[reason if reason in self.errors or len(self.errors) < MAX_ERROR_KINDS else "others"] += 1
         self._record(now_ns, client, EventType.FAIL if definite else EventType.INFO, request, request.value)
-        client.unknown += not definite
+        client.indeterminate_count += not definite
         client.result = None
         if client.final:
             client.retry = request
             client.failures += 1
-            self._next_ns = now_ns + RETRY_NS
+            self._next_request_ns = now_ns + RETRY_NS
         if client.failures < FINAL_ATTEMPTS:
             self.idle.append(client)
 

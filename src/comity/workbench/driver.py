@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 from comity.workbench import report
 from comity.workbench.harness import Harness
 from comity.workbench.messages import NodeError, encode_line, printable
-from comity.workbench.network import CLOCK, GRAIN_NS
+from comity.workbench.network import CLOCK, TIME_RESOLUTION_NS
 from comity.workbench.processes import TAIL_BYTES, Log, Process
 from comity.workbench.programs import Program, argv_of, command_of
 from comity.workbench.result import Result, build_result
@@ -115,7 +115,7 @@ class Driver:
                 if harness.network.inboxes[process.node] or process.wake_ns <= harness.now_ns:
                     self._tick(process, end)
             next_ns = min([harness.deadline_ns, *(process.wake_ns for process in awake)])
-            harness.advance(max(next_ns, harness.now_ns + GRAIN_NS))
+            harness.advance(max(next_ns, harness.now_ns + TIME_RESOLUTION_NS))
 
     def _tick(self, process: Process, end: float) -> None:
         """Send a node a tick with the current time, and wait until it is idle.
@@ -124,7 +124,7 @@ class Driver:
         the node has handled them all.
         """
         harness, node, settings = self.harness, process.node, self.harness.settings
-        inbox, answers = harness.network.inboxes[node], harness.network.to_clock
+        inbox, answers = harness.network.inboxes[node], harness.network.tick_replies
         tick = encode_line(CLOCK, node, {"type": "tick", "msg_id": 1, "now_ns": harness.now_ns}) + b"\n"
         ticks = 2 if inbox else 1
         inbox[:] = tick + inbox + tick if inbox else tick

@@ -44,7 +44,7 @@ class Harness:
     def __init__(self, settings: Settings, workload: Workload) -> None:
         self.settings, self.workload = settings, workload
         self.clients = Clients(settings, workload)
-        self.network = Network(settings, [INIT_CLIENT, *self.clients.all])
+        self.network = Network(settings, [INIT_CLIENT, *self.clients.by_name])
         self.services = {name: kind(SeededRng(settings.seed, name)) for name, kind in SERVICES.items()}
         self.now_ns = 0
         self.done = False
@@ -101,7 +101,7 @@ class Harness:
         clients.begin(began_ns, final=False)
         for fault in faults.plan(settings):
             yield from self._until(began_ns + nanoseconds(fault.begin_seconds))
-            self._begin(fault)
+            self._begin_fault(fault)
             yield from self._until(began_ns + nanoseconds(fault.end_seconds))
             self._end_fault(fault)
         yield from self._until(began_ns + nanoseconds(settings.seconds))
@@ -124,10 +124,10 @@ class Harness:
         while self.now_ns < time_ns:
             yield time_ns
 
-    def _begin(self, fault: Fault) -> None:
+    def _begin_fault(self, fault: Fault) -> None:
         self._record_fault(fault.kind, faults.describe_fault(fault, self.settings.names))
         if fault.kind == "partition":
-            self.network.cut = faults.cut_links(fault, self.settings.names)
+            self.network.cut_links = faults.cut_links(fault, self.settings.names)
             return
         for node in fault.nodes:
             self.process_commands.append((fault.kind, node))
@@ -139,7 +139,7 @@ class Harness:
 
     def _end_fault(self, fault: Fault) -> None:
         self._record_fault(FAULTS[fault.kind], " ".join(fault.nodes))
-        self.network.cut, self.paused = set(), set()
+        self.network.cut_links, self.paused = set(), set()
         for node in fault.nodes:
             if fault.kind == "kill":
                 self._start(node)
@@ -189,13 +189,13 @@ class Harness:
         while self.network.deadline_ns <= self.now_ns:
             for message in self.network.deliver(self.now_ns):
                 if message.receiver in self.services:
-                    self._serve(message)
+                    self._handle_service_request(message)
                 elif message.receiver == INIT_CLIENT:
                     self._on_handshake_reply(message)
                 else:
                     self.clients.receive(self.now_ns, message)
 
-    def _serve(self, message: Message) -> None:
+    def _handle_service_request(self, message: Message) -> None:
         name, request = message.receiver, message.parse()
         if request.src in self.services:  # Otherwise two services would reply to each other forever.
             raise NodeError(
@@ -208,7 +208,7 @@ class Harness:
             self.network.send(self.now_ns, name, [encode_line(name, request.src, reply)])
         except RecursionError as error:
             raise malformed_line_error(message.sender, message.line, error) from None
-        if self.services[name].held_bytes > (max_bytes := self.settings.bounds.service_bytes):
+        if self.services[name].stored_bytes > (max_bytes := self.settings.bounds.service_bytes):
             raise NodeError(
                 message.sender, f"exceeded the {max_bytes:,}-byte capacity of {name}. Store less data."
             )

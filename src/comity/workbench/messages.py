@@ -36,7 +36,7 @@ class Envelope(msgspec.Struct, gc=False):
     body: _SkippedBody
 
 
-class Opened(msgspec.Struct):
+class ParsedMessage(msgspec.Struct):
     """A message with its body parsed."""
 
     src: str
@@ -58,7 +58,7 @@ class Message(msgspec.Struct, gc=False):
     dropped: str = ""
     """Why the message was dropped ("partition", "loss" or "kill"), or ""."""
 
-    def parse(self) -> Opened:
+    def parse(self) -> ParsedMessage:
         """Parse the message, including its body. Raises `NodeError` if it is malformed."""
         try:
             return _decode_with_body(self.line)
@@ -67,14 +67,14 @@ class Message(msgspec.Struct, gc=False):
 
 
 envelope_of = msgspec.json.Decoder(Envelope).decode
-_decode_with_body = msgspec.json.Decoder(Opened).decode
+_decode_with_body = msgspec.json.Decoder(ParsedMessage).decode
 canonical = msgspec.json.Encoder(order="sorted").encode
 """Encodes JSON with sorted keys, for comparing values. Unlike Python's ==, this distinguishes true from 1."""
 
 
 def encode_line(sender: str, receiver: str, body: Body) -> bytes:
     """Encode a message as one line, without the newline."""
-    return msgspec.json.encode(Opened(sender, receiver, body))
+    return msgspec.json.encode(ParsedMessage(sender, receiver, body))
 
 
 def printable(data: bytes | bytearray, max_length: int = 300) -> str:

@@ -25,7 +25,7 @@ from comity.workbench.messages import (
 from comity.workbench.services import SERVICES
 from comity.workbench.settings import DISTRIBUTIONS, NEVER, Settings
 
-GRAIN_NS = 100_000
+TIME_RESOLUTION_NS = 100_000
 """Delivery times are rounded up to a multiple of this, so that many messages share one heap entry."""
 CLOCK = "clock"
 """The address that sends ticks when the clock is virtual."""
@@ -54,14 +54,14 @@ class Network:
         """The bytes delivered to each node. The I/O driver removes them as it writes them to the process."""
         self.links: dict[str, dict[str, Link]] = {name: {} for name in (*self.inboxes, *clients, *SERVICES)}
         self.loss = 0.0
-        self.cut: set[tuple[str, str]] = set()
+        self.cut_links: set[tuple[str, str]] = set()
         self.down: set[str] = set()
         self.dropped: Counter[str] = Counter()
-        self.journal: list[Message] = []
-        self.to_clock: list[Message] = []
+        self.recorded_messages: list[Message] = []
+        self.tick_replies: list[Message] = []
         self.max_lag_ns = 0
         """The longest delay between a message's scheduled and actual delivery."""
-        self._journal_room = settings.bounds.journal_bytes
+        self._recording_bytes_left = settings.bounds.journal_bytes
         self._messages_by_due_ns: dict[int, list[Message]] = {}
         self._due_times: list[int] = []
         self._in_flight_bytes = 0
@@ -87,20 +87,20 @@ class Network:
                 raise self._unknown_address_error(message, "src")
             if (link := links.get(receiver)) is None:
                 if receiver == CLOCK and self.settings.clock == "virtual":
-                    self.to_clock.append(message)
+                    self.tick_replies.append(message)
                     continue
                 link = links[receiver] = self._link(message)
             link.sent += 1
             size = len(line) + OVERHEAD_BYTES
-            if self._journal_room > 0:
-                self._journal_room -= size
-                self.journal.append(message)
+            if self._recording_bytes_left > 0:
+                self._recording_bytes_left -= size
+                self.recorded_messages.append(message)
             if link.latency_ns:
                 due_ns = now_ns + int(link.latency_ns * draw(link.stream))
-                message.due_ns = due_ns + -due_ns % GRAIN_NS
+                message.due_ns = due_ns + -due_ns % TIME_RESOLUTION_NS
             if self.loss and link.lossy and link.stream.unit() < self.loss:
                 self._drop(message, "loss")
-            elif self.cut and (sender, receiver) in self.cut:
+            elif self.cut_links and (sender, receiver) in self.cut_links:
                 self._drop(message, "partition")
             else:
                 self._in_flight_bytes += size

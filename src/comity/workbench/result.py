@@ -87,7 +87,7 @@ def build_result(program: str, harness: Harness, failure: NodeError | None, logs
             name: round(value, 2) for name, value in (_figures(harness, history) | judgement.figures).items()
         },
         errors=dict(harness.clients.errors),
-        messages=harness.network.journal,
+        messages=harness.network.recorded_messages,
         logs=logs,
     )
 

@@ -53,7 +53,7 @@ class Service:
 
     def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
-        self.held_bytes = 0
+        self.stored_bytes = 0
         self.fields = {"read": ["key"], "write": ["key", "value"], "cas": ["key", "from", "to"]}
         """The supported request types, each with its required fields."""
         self.values: dict[bytes, bytes] = {}
@@ -76,7 +76,7 @@ class Service:
     def put(self, key: bytes, value: bytes) -> None:
         """Store a value, and update the memory accounting."""
         old = self.values.get(key)
-        self.held_bytes += len(value) + (len(key) + OVERHEAD_BYTES if old is None else -len(old))
+        self.stored_bytes += len(value) + (len(key) + OVERHEAD_BYTES if old is None else -len(old))
         self.values[key] = value
 
 
@@ -90,21 +90,21 @@ class Sequential(Service):
     def __init__(self, stream: SeededRng) -> None:
         super().__init__(stream)
         self.version = 0
-        self.seen: dict[str, int] = {}
-        self.replaced: deque[tuple[int, bytes, bytes | None]] = deque(maxlen=RECENT_WRITES)
+        self.version_by_client: dict[str, int] = {}
+        self.undo_log: deque[tuple[int, bytes, bytes | None]] = deque(maxlen=RECENT_WRITES)
         """The undo log of recent writes, as (version, key, previous value)."""
 
     def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
-        oldest = max(self.seen.get(client, 0), self.version - len(self.replaced))
+        oldest = max(self.version_by_client.get(client, 0), self.version - len(self.undo_log))
         version = self.stream.between(oldest, self.version)
-        since = (old for made, changed, old in self.replaced if made > version and changed == key)
+        since = (old for made, changed, old in self.undo_log if made > version and changed == key)
         value = next(since, self.values.get(key))
         reply, written = _apply_request(body, value)
         if written not in (None, value):
             version = self.version = self.version + 1
-            self.replaced.append((version, key, self.values.get(key)))
+            self.undo_log.append((version, key, self.values.get(key)))
             reply = super().serve(now_ns, client, key, body)
-        self.seen[client] = version
+        self.version_by_client[client] = version
         return reply
 
 
@@ -115,7 +115,7 @@ class LastWriteWins(Service):
 
     def __init__(self, stream: SeededRng) -> None:
         super().__init__(stream)
-        self.ahead_ns = [stream.below(REPLICATION_DELAY_NS) for _ in range(REPLICAS)]
+        self.clock_skews_ns = [stream.below(REPLICATION_DELAY_NS) for _ in range(REPLICAS)]
         self.stamps: dict[bytes, int] = {}
         self.unreplicated_writes: deque[tuple[int, int, bytes, bytes]] = deque()
         """The writes not yet replicated, as (time, replica, key, value)."""
@@ -126,7 +126,7 @@ class LastWriteWins(Service):
             spreading[0][0] + REPLICATION_DELAY_NS <= now_ns or len(spreading) > RECENT_WRITES
         ):
             written_ns, origin, changed, new = spreading.popleft()
-            if (stamp := written_ns + self.ahead_ns[origin]) >= self.stamps.get(changed, 0):
+            if (stamp := written_ns + self.clock_skews_ns[origin]) >= self.stamps.get(changed, 0):
                 self.stamps[changed] = stamp
                 self.put(changed, new)
         replica = self.stream.below(REPLICAS)
@@ -143,11 +143,11 @@ class Timestamps(Service):
     def __init__(self, stream: SeededRng) -> None:
         super().__init__(stream)
         self.fields = {"ts": []}
-        self.last = -1
+        self.last_timestamp = -1
 
     def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
-        self.last += 1
-        return {"type": "ts_ok", "ts": self.last}
+        self.last_timestamp += 1
+        return {"type": "ts_ok", "ts": self.last_timestamp}
 
 
 SERVICES: dict[str, type[Service]] = {

@@ -39,7 +39,7 @@ MAX_ATTEMPTS = 3
 """Maximum attempts for a task whose worker keeps dying."""
 WORKER_TIMEOUT_S = 60.0
 """How long to wait for a worker when a cluster has none."""
-TICK_S = 1.0
+POLL_INTERVAL_S = 1.0
 """Interval at which the workers' capacity is polled."""
 MAX_BATCH = 1_000
 DURATION_WINDOW = 100
@@ -114,8 +114,8 @@ def spread_over(
                 batch.append(waiting.popleft())
             calls[workers.submit(run, [load(tasks[place]) for place in batch])] = batch
         if not calls:
-            time.sleep(TICK_S)
-        for call in wait(calls, timeout=TICK_S, return_when=FIRST_COMPLETED).done:
+            time.sleep(POLL_INTERVAL_S)
+        for call in wait(calls, timeout=POLL_INTERVAL_S, return_when=FIRST_COMPLETED).done:
             batch = calls.pop(call)
             error = _error_of(call)
             if error is None:
@@ -133,10 +133,10 @@ def spread_over(
             else:
                 deaths.update(batch)
                 if deaths[batch[0]] == MAX_ATTEMPTS:
-                    lost[batch[0]] = f"its worker died {MAX_ATTEMPTS} times{_signal(error)}"
+                    lost[batch[0]] = f"its worker died {MAX_ATTEMPTS} times{_exit_cause(error)}"
                 else:
                     waiting.extendleft(reversed(batch))
-                    notify(f"a worker died{_signal(error)}; retrying its tasks")
+                    notify(f"a worker died{_exit_cause(error)}; retrying its tasks")
     if lost:
         raise Unfinished([(tasks[place], why) for place, why in sorted(lost.items())])
 
@@ -166,7 +166,7 @@ def _error_of(call: Future[Any]) -> BaseException | None:
     return CancelledError() if call.cancelled() else call.exception()
 
 
-def _signal(error: BaseException) -> str:
+def _exit_cause(error: BaseException) -> str:
     """Return the signal or exit code named in a worker's error as " (SIGKILL)", or "" if there is none."""
     found = re.search(r"SIG[A-Z]+|EXIT\(\d+\)", str(error))
     return f" ({found[0]})" if found else ""
@@ -181,7 +181,7 @@ class _CapacityMonitor:
         self.timeout_s = timeout_s
         self.given_up = False
         self._last_capacity = 0
-        self._polled_s = -TICK_S
+        self._polled_s = -POLL_INTERVAL_S
         self._empty_since_s: float | None = None
 
     def capacity(self, left: int) -> int:
@@ -189,7 +189,7 @@ class _CapacityMonitor:
         messages.
         """
         now_s = time.monotonic()
-        if now_s - self._polled_s < TICK_S:
+        if now_s - self._polled_s < POLL_INTERVAL_S:
             return self._last_capacity
         self._last_capacity = self.workers.capacity()
         self._polled_s = now_s

@@ -88,8 +88,8 @@ class Dask:
             ) from error
         self.died: tuple[type[BaseException], ...] = (distributed.KilledWorker,)
         self.notify = notify
-        self.code = code_version()
-        self.incompatible: dict[str, str] = {}
+        self.local_code_version = code_version()
+        self.incompatible_workers: dict[str, str] = {}
         """Maps each worker that runs different code to its code version."""
         self.has_succeeded = False
         self.cluster: Any = None
@@ -125,24 +125,24 @@ class Dask:
         except OSError:
             return {}
 
-    def _compatible(self) -> list[str]:
-        return [worker for worker in self.threads_by_worker if worker not in self.incompatible]
+    def _compatible_workers(self) -> list[str]:
+        return [worker for worker in self.threads_by_worker if worker not in self.incompatible_workers]
 
     def capacity(self) -> int:
         before, self.threads_by_worker = self.threads_by_worker, self._threads()
         for worker in sorted(before.keys() ^ self.threads_by_worker.keys()):
             change = "left" if worker in before else "joined"
             self.notify(f"worker {worker} {change}; {len(self.threads_by_worker)} connected")
-        if self.threads_by_worker and not self._compatible() and not self.has_succeeded:
+        if self.threads_by_worker and not self._compatible_workers() and not self.has_succeeded:
             raise BackendMissing(
-                f"no worker has {self.code}; one has "
-                f"{self.incompatible[min(self.threads_by_worker)]}: install the "
+                f"no worker has {self.local_code_version}; one has "
+                f"{self.incompatible_workers[min(self.threads_by_worker)]}: install the "
                 "same version on the workers and restart them"
             )
         if not self.threads_by_worker and self.cluster is not None:
             # A running nanny is starting a replacement worker, however long that takes.
             return int(any(nanny.status.name == "running" for nanny in self.cluster.workers.values()))
-        return len(self._compatible())
+        return len(self._compatible_workers())
 
     def submit(self, function: Callable[[Any], Any], task: Any) -> Future[Any]:
         import cloudpickle
@@ -153,12 +153,14 @@ class Dask:
             return call
         # Only a preference: a call restricted to certain workers would wait forever once they are gone.
         placement = (
-            {"workers": self._compatible(), "allow_other_workers": True}
-            if self.incompatible and self._compatible()
+            {"workers": self._compatible_workers(), "allow_other_workers": True}
+            if self.incompatible_workers and self._compatible_workers()
             else {}
         )
         executor = self.client.get_executor(pure=False, **placement)
-        guarded = executor.submit(_version_guard(self.code), cloudpickle.dumps(partial(function, task)))
+        guarded = executor.submit(
+            _version_guard(self.local_code_version), cloudpickle.dumps(partial(function, task))
+        )
         guarded.add_done_callback(partial(self._on_call_done, call))
         return call
 
@@ -167,13 +169,13 @@ class Dask:
             call.set_exception(error)
             return
         worker, code, found = guarded.result()
-        if code == self.code:
+        if code == self.local_code_version:
             self.has_succeeded = True
             call.set_result(found)
             return
-        if worker not in self.incompatible:
-            self.notify(f"skipping worker {worker}: it has {code}, not {self.code}")
-            self.incompatible[worker] = code
+        if worker not in self.incompatible_workers:
+            self.notify(f"skipping worker {worker}: it has {code}, not {self.local_code_version}")
+            self.incompatible_workers[worker] = code
         call.set_exception(Declined())
 
     def close(self) -> None:

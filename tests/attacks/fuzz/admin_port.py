@@ -11,7 +11,7 @@ import msgspec
 from tests.attacks.fuzz.mutator import Mutator
 
 from comity.replica import AddMember, PromoteMember, RemoveMember, ReplaceMembers, SeededRng
-from comity.server.admin import _operation
+from comity.server.admin import _parse_member_operation
 
 PATHS = ("/health", "/status", "/metrics", "/members", "/", "/%00", "/status?x=1")
 METHODS = ("GET", "GET", "POST", "POST", "HEAD", "PUT", "OPTIONS")
@@ -29,7 +29,7 @@ REQUESTS: tuple[dict[str, Any], ...] = (
 def changes_membership(body: bytes) -> bool:
     """Return whether the request is a valid change of the real membership, which the fuzzer must not send."""
     try:
-        operation = _operation(msgspec.json.decode(body, type=dict[str, Any]))
+        operation = _parse_member_operation(msgspec.json.decode(body, type=dict[str, Any]))
     except (msgspec.DecodeError, UnicodeDecodeError, KeyError, ValueError, TypeError):
         return False
     if isinstance(operation, AddMember):

@@ -18,7 +18,7 @@ from tests.attacks.fuzz.mutator import EDGES, Mutator
 from comity.formats.frames import FrameParser, Message, encode_frame, encode_parts
 from comity.formats.handshake import (
     DIALLER,
-    HANDSHAKE_BYTES,
+    MAX_HANDSHAKE_BYTES,
     Challenge,
     Hello,
     decode_challenge,
@@ -161,11 +161,11 @@ def unauthenticated_conversations(seed: int, nodes: int) -> Iterator[list[bytes]
 def introduce(port: int, hello: Hello, key: bytes) -> socket.socket:
     """Return an authenticated peer connection. Raise `FrameError` if the handshake is rejected."""
     link = socket.create_connection(("127.0.0.1", port), 10)
-    parser = FrameParser(HANDSHAKE_BYTES)
+    parser = FrameParser(MAX_HANDSHAKE_BYTES)
 
     def answer() -> list[Message]:
         while True:
-            data = link.recv(HANDSHAKE_BYTES)
+            data = link.recv(MAX_HANDSHAKE_BYTES)
             if not data:
                 raise ConnectionResetError("closed during the handshake")
             if frames := parser.feed(data):

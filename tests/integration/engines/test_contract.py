@@ -25,7 +25,7 @@ from comity.protocols.engine.contract import (
     Unavailable,
 )
 from comity.server.external import connect
-from comity.server.external.postgresql import PostgreSQL, findings
+from comity.server.external.postgresql import PostgreSQL, durability_findings
 from comity.simulator.runtime.external_backend import SimulatedEngine
 
 GIVEN = os.environ.get("COMITY_ENGINE", "")
@@ -143,7 +143,7 @@ def test_postgresql_settings_map_to_data_loss_description(
     changed: dict[str, str], loses: bool, words: str
 ) -> None:
     usual = dict.fromkeys(("fsync", "full_page_writes", "synchronous_commit"), "on")
-    found = findings(
+    found = durability_findings(
         {**usual, "server_version": "15", "synchronous_standby_names": "", "standbys": "", **changed}
     )
     assert found.loses == loses

@@ -11,7 +11,7 @@ import pytest
 from tests.support.backup_cluster import BackupHarness, MemoryTarget, image_contents
 from tests.support.memory_cluster import Cluster
 
-from comity.backup.archive import Archive, expired
+from comity.backup.archive import Archive, expired_packs
 from comity.backup.errors import BackupError, DamageError
 from comity.backup.format import DATA, PARTIAL, WHOLE, Pack, PackName
 from comity.backup.spool import Spool
@@ -41,7 +41,7 @@ def test_any_flipped_byte_raises_an_error_that_names_the_segment(key: bytes) -> 
         original = objects[name]
         objects[name] = original[:at] + bytes([original[at] ^ rng.randint(1, 255)]) + original[at + 1 :]
         with pytest.raises(DamageError, match=re.escape(f"{name} is corrupt")):
-            backup.archive.check(list(backup.archive.listing()), lambda *_: None)
+            backup.archive.verify_packs(list(backup.archive.list_packs()), lambda *_: None)
         # The restore succeeds if this recovery point does not need the corrupt segment.
         with suppress(DamageError):
             assert image_contents(backup.image(names[-1])) == expected
@@ -65,14 +65,14 @@ def test_archive_rejects_a_wrong_key_and_another_cluster() -> None:
     assert not any(b"secret" in data for data in backup.shelf.objects.values())
     for key, args in ((b"", "is encrypted"), (bytes(32), "another key")):
         with pytest.raises(BackupError, match=args):
-            Archive(backup.shelf, key).listing()
+            Archive(backup.shelf, key).list_packs()
     with pytest.raises(BackupError, match="another cluster"):
-        backup.archive.claim("other")
+        backup.archive.claim_for_cluster("other")
 
 
 def test_retention_keeps_the_last_complete_recovery_point() -> None:
     names = [PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 1, 20, WHOLE), PackName("c", 1, 1, 30, PARTIAL)]
-    assert expired(names, 1000, "c") == names[:1]
+    assert expired_packs(names, 1000, "c") == names[:1]
 
 
 def test_spool_keeps_undelivered_segments_across_a_restart(tmp_path: Path) -> None:
@@ -82,16 +82,16 @@ def test_spool_keeps_undelivered_segments_across_a_restart(tmp_path: Path) -> No
     names = [PackName("run", number, 1, number, WHOLE) for number in (1, 2, 3, 4)]
     for name in names:
         spool.add(name, Pack(1, [], None))
-    assert not spool.deliver()
+    assert not spool.upload_queued()
     assert (spool.last_error, spool.full, spool.newest_ms) == ("no space left", True, 0)
     spool.close()
     (tmp_path / str(names[2])).write_bytes(b"torn by a crash")
     shelf.trouble = ""
     spool = Spool(Archive(shelf), tmp_path, 100)
-    assert spool.deliver()
-    assert (list(shelf.objects), spool.size, spool.newest_ms) == (list(map(str, names[:2])), 0, 2)
+    assert spool.upload_queued()
+    assert (list(shelf.objects), spool.pending_bytes, spool.newest_ms) == (list(map(str, names[:2])), 0, 2)
     spool.close()
 
 
 def test_retention_by_a_replaced_process_keeps_the_first_snapshots_of_its_successor() -> None:
-    assert not expired([PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 0, 0, DATA)], 5, "a")
+    assert not expired_packs([PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 0, 0, DATA)], 5, "a")

@@ -25,7 +25,9 @@ def with_keyspace(args):
 
 def restore_notes(backup, name):
     point = read_restore_point(backup.archive, name)
-    return " ".join(keyspace_notes(backup.image(name), point, ["k"], backup.archive.listing(), partial=False))
+    return " ".join(
+        keyspace_notes(backup.image(name), point, ["k"], backup.archive.list_packs(), partial=False)
+    )
 
 
 def group_record(backup, name):
@@ -38,8 +40,8 @@ def group_record(backup, name):
 def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lost(fate):
     backup = with_keyspace("paxos")
     cluster = backup.cluster
-    (copy,) = backup.taker._registers.values()
-    copy._reader = "3"
+    (copy,) = backup.taker._leaderless_copies.values()
+    copy._read_address = "3"
     assert backup.do("INCR", "k:n") == 2
     cluster.cut = cut((1, 2), (1, 3))
     client = cluster.connect(1)
@@ -117,7 +119,7 @@ def run_with_faults(args, seed):
     for _ in range(25):
         backup.unreached = {rng.randint(1, 3)} if rng.random() < 0.4 else set()
         minimum = max(acknowledged)
-        if backup.once() and (name := max(backup.archive.listing())).kind == WHOLE:
+        if backup.once() and (name := max(backup.archive.list_packs())).kind == WHOLE:
             assert int(image_contents(backup.image(name))[b"k:n"]) >= minimum
             checked += 1
     return checked

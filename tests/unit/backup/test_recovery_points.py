@@ -14,7 +14,7 @@ from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import Cluster
 
 from comity.backup import capture
-from comity.backup.archive import expired, restorable_spans
+from comity.backup.archive import expired_packs, restorable_spans
 from comity.backup.errors import DamageError
 from comity.backup.format import PARTIAL, WHOLE
 from comity.backup.image import Image
@@ -92,7 +92,7 @@ def test_unavailable_keyspace_yields_a_partial_recovery_point_and_is_reported() 
     backup.do("SET", "b", 2)
     assert not backup.once()
     assert "keyspace lone" in backup.taker.last_error
-    name = max(backup.archive.listing())
+    name = max(backup.archive.list_packs())
     assert name.kind == PARTIAL
     assert image_contents(backup.image(name)) == {b"lone:a": b"1", b"b": b"2"}
 
@@ -151,12 +151,12 @@ def test_retention_keeps_every_recovery_point_since_the_horizon() -> None:
         if number % 3 == 0:
             backup.taker.request_snapshots()
     backup.shelf.delete(
-        [str(name) for name in expired(list(backup.archive.listing()), names[6].at_ms + 1, "run")]
+        [str(name) for name in expired_packs(list(backup.archive.list_packs()), names[6].at_ms + 1, "run")]
     )
     assert [image_contents(backup.image(name)) for name in names[6:]] == [
         {b"a": b"%d" % n, b"p:old": b"1"} for n in (6, 7, 8)
     ]
-    assert names[3].at_ms < restorable_spans(backup.archive.listing())[0][0] <= names[6].at_ms
+    assert names[3].at_ms < restorable_spans(backup.archive.list_packs())[0][0] <= names[6].at_ms
     with pytest.raises(DamageError, match="is missing"):
         backup.image(names[2])
 
@@ -222,7 +222,7 @@ class BusyCluster(Cluster):
         for sender, peer, envelopes in flying:
             if peer in self.hosts:
                 self.hosts[peer].set_time(self.now_ns, self.wall_ms)
-                self.hosts[peer].peer_input.frame(sender, envelopes)
+                self.hosts[peer].peer_input.on_frame(sender, envelopes)
                 self.turn(peer)
         if reply := self.received(1, self.counter):
             self.acknowledged_ms += [self.wall_ms] * (reply == b"+OK\r\n")
@@ -264,7 +264,7 @@ def check_seed(seed: int) -> Counter[str]:
             backup.taker.request_snapshots()
         backup.once()
     seen: Counter[str] = Counter()
-    for name in [name for name in backup.archive.listing() if name.kind == WHOLE]:
+    for name in [name for name in backup.archive.list_packs() if name.kind == WHOLE]:
         image, point = backup.image(name), read_restore_point(backup.archive, name)
         found = image_contents(image)
         counted = sorted(int(found[key]) for key in BusyCluster.KEYS if key in found)
@@ -279,7 +279,9 @@ def check_seed(seed: int) -> Counter[str]:
         assert sum(int(found.get(key + b"$", 0)) for key in BusyCluster.KEYS) == 0, (
             "inconsistent: half a transaction"
         )
-        seen.update(moments=1, moves=bool(image.catalogue.migrations), votes=bool(image.undecided))
+        seen.update(
+            moments=1, moves=bool(image.catalogue.migrations), votes=bool(image.resolved_transactions)
+        )
     return seen
 
 
@@ -319,4 +321,4 @@ def test_stopped_backup_exits_although_the_cluster_is_unreachable() -> None:
     backup.once()
     backup.unreached = {1, 2, 3}
     backup.once()
-    assert backup.taker.dismissed
+    assert backup.taker.run_cancelled

@@ -22,7 +22,7 @@ def with_asynchronous_primary() -> tuple[BackupHarness, int]:
     backup.do(*["KEYSPACE", "CREATE", "k", "REPLICATION", "primary-backup", "OPTION", "mode", "async"])
     backup.do("SET", "k:a", 1)
     backup.moment()
-    return backup, backup.cluster.hosts[1].control.catalogue.keyspaces["k"].view.nodes[0]
+    return backup, backup.cluster.hosts[1].metadata_group.catalogue.keyspaces["k"].view.nodes[0]
 
 
 def test_node_that_missed_a_keyspace_drop_does_not_block_the_backup() -> None:
@@ -33,7 +33,7 @@ def test_node_that_missed_a_keyspace_drop_does_not_block_the_backup() -> None:
     backup.cluster.run(3000)
     backup.do("KEYSPACE", "DROP", "k", "DELETE")
     backup.cluster.run(8000)
-    assert not backup.cluster.hosts[1].control.catalogue.keyspaces
+    assert not backup.cluster.hosts[1].metadata_group.catalogue.keyspaces
     backup.do("SET", "a", 1)
     assert image_contents(backup.image(backup.moment())) == {b"a": b"1"}
 
@@ -85,7 +85,7 @@ def test_recovery_point_is_incomplete_without_the_asynchronous_primary() -> None
 def test_writes_lost_in_an_asynchronous_failover_stay_out_of_the_backup(source: str) -> None:
     backup, primary = with_asynchronous_primary()
     cluster = backup.cluster
-    log = backup.taker._logs[cluster.hosts[primary].router.route_key(b"k:a").number]
+    log = backup.taker._log_copies[cluster.hosts[primary].router.route_key(b"k:a").number]
     cluster.run(10_000 if source == "sample" else 0)
     backup.unreached = {1, 2, 3} - {primary}
     backup.once()
@@ -93,8 +93,8 @@ def test_writes_lost_in_an_asynchronous_failover_stay_out_of_the_backup(source: 
     for number in range(4):
         cluster.call(primary, ("SET", "k:lost", number))
     if source == "sample":
-        log.goal = log.goal[0], log.goal[1] + 1
-        assert log.sample()
+        log.target_position = log.target_position[0], log.target_position[1] + 1
+        assert log.sample_digest()
     else:
         cluster.hosts[primary].jobs.flush_soon()
         cluster.run(1)
@@ -139,7 +139,7 @@ def test_complete_recovery_points_include_leaderless_keys_during_a_replica_move(
     backup.cluster.call(1, ("KEYSPACE", "ALTER", "k", "NODES", new))
     for _ in range(8):
         if backup.once():
-            assert image_contents(backup.image(max(backup.archive.listing()))) == {b"k:a": b"1"}
+            assert image_contents(backup.image(max(backup.archive.list_packs()))) == {b"k:a": b"1"}
     backup.cluster.cut = set()
     backup.cluster.run(2000)
     assert image_contents(backup.image(backup.moment())) == {b"k:a": b"1"}

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from comity.chaos.accounting import account_for, longest_outage_ns, slowest_recovery_ns
+from comity.chaos.accounting import account_for_writes, longest_outage_ns, slowest_recovery_ns
 from comity.checkers.history import History
 from comity.checkers.recorder import Recorder
 
@@ -26,11 +26,11 @@ def history(*operations: tuple[str, str, Any, str, Any]) -> History:
 
 
 def problems(final: dict[str, str | None], *operations: tuple[str, str, Any, str, Any]) -> tuple[str, ...]:
-    return account_for(history(*operations), final).problems
+    return account_for_writes(history(*operations), final).problems
 
 
 def test_no_problem_when_every_acknowledged_write_is_present() -> None:
-    account = account_for(
+    account = account_for_writes(
         history(
             ("SET", "ledger:1", "a", "ok", "OK"),
             ("SET", "ledger:2", "b", "fail", None),
@@ -108,7 +108,7 @@ def test_concurrent_writes_may_apply_in_either_order() -> None:
     recorder.ok(1, "OK")
     recorder.ok(2, "OK")
     for found in ("a", "b"):
-        assert account_for(recorder.history(), {"register:1": found}).problems == ()
+        assert account_for_writes(recorder.history(), {"register:1": found}).problems == ()
 
 
 def test_longest_gap_is_measured_between_acknowledged_writes_of_all_clients() -> None:

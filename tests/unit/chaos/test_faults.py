@@ -14,7 +14,7 @@ import pytest
 
 from comity.chaos import faults
 from comity.chaos.cluster import Cluster
-from comity.chaos.faults import FAMILIES, Fault, FaultEvent, Nemesis, draw_fault
+from comity.chaos.faults import FAULT_FAMILIES, Fault, FaultEvent, Nemesis, draw_fault
 from comity.chaos.workload_keys import Keys, Kind, kind_of
 from comity.ops.processes import ProcessFailed, ServerProcess, wait_until
 
@@ -81,7 +81,7 @@ def injected(fault: Fault, nodes: int = 3, seed: int = 1) -> list[str]:
 
 
 def fault_named(kind: str) -> Fault:
-    return next(fault for family in FAMILIES.values() for fault in family if fault.kind == kind)
+    return next(fault for family in FAULT_FAMILIES.values() for fault in family if fault.kind == kind)
 
 
 def test_faults_of_the_leader_hit_the_leader() -> None:
@@ -135,16 +135,16 @@ def test_same_seed_picks_same_faults() -> None:
 def test_only_requested_fault_families_are_picked() -> None:
     rng = random.Random(1)
     kinds = {draw_fault(["pause"], rng).kind for _ in range(100)}
-    assert kinds == {fault.kind for fault in FAMILIES["pause"]}
+    assert kinds == {fault.kind for fault in FAULT_FAMILIES["pause"]}
 
 
 def run_nemesis(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, until: Any, **options: Any) -> Nemesis:
     """Run a nemesis with very short faults until `until` is true for it, and return it."""
     quick = {
         name: tuple(Fault(f.kind, f.inject, (0.0, 0.01), f.weight, f.flaps) for f in family)
-        for name, family in FAMILIES.items()
+        for name, family in FAULT_FAMILIES.items()
     }
-    monkeypatch.setattr(faults, "FAMILIES", quick)
+    monkeypatch.setattr(faults, "FAULT_FAMILIES", quick)
     monkeypatch.setattr(random.Random, "uniform", lambda self, low, high: min(low, 0.001))
     nemesis = Nemesis(cluster_of(fake), ["kill", "pause", "restart", "cut"], 3, **options)
     nemesis.start()

@@ -13,7 +13,7 @@ from comity.checkers.analysis import Analysis
 from comity.checkers.report import html
 from comity.checkers.report.descriptions import ANOMALY_MEANINGS, MODEL_MEANINGS, headline
 from comity.checkers.report.html import PAGE, page, page_data
-from comity.checkers.transactions import BREAKS
+from comity.checkers.transactions import MODELS_VIOLATED_BY_ANOMALY
 
 
 def history(*lines: str, step_ns: int | None = None) -> History:
@@ -110,7 +110,7 @@ def test_the_headline_of_an_empty_history_claims_no_guarantee() -> None:
 
 def test_every_model_and_anomaly_has_a_description_and_models_have_lattice_positions() -> None:
     assert set(MODEL_MEANINGS) == set(MODELS)
-    assert set(BREAKS) <= set(ANOMALY_MEANINGS)
+    assert set(MODELS_VIOLATED_BY_ANOMALY) <= set(ANOMALY_MEANINGS)
     places = PAGE.split("const PLACES=")[1].split("};")[0]
     assert all(f"{model}:[" in places or f'"{model}":[' in places for model in MODELS)
 
@@ -232,4 +232,4 @@ def test_report_makes_no_network_requests() -> None:
     outside = text.replace("http://www.w3.org/2000/svg", "")
     for word in ("http:", "https:", "src=", "@import", "fetch(", "XMLHttpRequest", "innerHTML", "eval("):
         assert word not in outside
-    assert html.DATA_MARK not in text
+    assert html.DATA_PLACEHOLDER not in text

@@ -185,7 +185,7 @@ def test_dropping_unobservable_operations_preserves_verdict(case: Case) -> None:
             left_out += problem.dropped
             whole = problem_of(_KeepsAll(case.data_type), operations)
             assert whole.dropped == 0
-            assert search(problem, LIMITS, None).ending == search(whole, LIMITS, None).ending
+            assert search(problem, LIMITS, None).stop_reason == search(whole, LIMITS, None).stop_reason
     assert left_out > 10 or case.name == "kv-adding"
 
 
@@ -234,7 +234,7 @@ def test_zones_agree_with_search_when_written_values_are_unique() -> None:
             corruption=0.7 if random_.random() < 0.5 else 0.0,
         )
         problem = problem_of(Register(), [o for o in history.operations if Register().counts(o)])
-        ending = search(problem, LIMITS, None).ending
+        ending = search(problem, LIMITS, None).stop_reason
         counts[ending] += 1
         report = check_history(history, "register", LIMITS)
         assert report.statistics["by_zones"] == report.keys

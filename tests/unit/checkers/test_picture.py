@@ -280,7 +280,7 @@ def test_arrow_labels_do_not_overlap() -> None:
     boxes = {n: Box(60 + 200 * (n % 3), 100 * n, 220 + 200 * (n % 3), 100 * n + 30) for n in range(4)}
     arrows = [Arrow(a, b, "real-time") for a in boxes for b in boxes if a != b]
     routes = route(arrows[:8], boxes)
-    placed = [way.chip for way in routes]
+    placed = [way.label_box for way in routes]
     assert len(placed) == 8
     for place, chip in enumerate(placed):
         assert not any(chip.overlaps(other) for other in placed[:place])

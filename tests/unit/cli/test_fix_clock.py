@@ -36,7 +36,7 @@ def test_doctor_names_the_command_that_resets_every_log(monkeypatch):
     monkeypatch.setattr(fix_clock, "POLL_S", 0)
 
     def problems():
-        return [each for each in doctor.clocks_and_alerts(seen) if PROBLEM in each]
+        return [each for each in doctor.check_clocks_and_alerts(seen) if PROBLEM in each]
 
     assert ["comity fix-clock" in str(each) for each in problems()] == [True] * 3
     result = CliRunner().invoke(fix_clock.app, [])

@@ -13,7 +13,7 @@ import pytest
 from tests.support.cli_output import run_cli
 from typer.main import get_command
 
-from comity.cli.deprecated_options import RENAMED, rewrite_arguments
+from comity.cli.deprecated_options import RENAMED_OPTIONS, rewrite_arguments
 from comity.cli.main import COMMANDS, SECTIONS, application
 from comity.ops.redis_connection import DEFAULT_NODES, resolve_url, url_argument
 
@@ -80,7 +80,7 @@ def test_deprecated_names_are_rewritten(command: str, words: str, now: str) -> N
 
 def test_deprecated_names_map_to_existing_options() -> None:
     commands = dict(every_command())
-    for name, names in RENAMED.items():
+    for name, names in RENAMED_OPTIONS.items():
         one = next(command for full, command in commands.items() if full.split()[0] == name)
         options = {option for each in one.params for option in each.opts}
         assert set(names.values()) <= options

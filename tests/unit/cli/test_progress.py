@@ -16,7 +16,7 @@ from comity.simulator.errors import Violation
 def test_non_terminal_output_gets_periodic_line_with_eta(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=iter(range(100)).__next__))
     log = StringIO()
-    with progress.progress_of(70, Console(file=log, force_terminal=False)) as advance:
+    with progress.progress_with_eta(70, Console(file=log, force_terminal=False)) as advance:
         for _ in range(70):
             advance(1, "seeds")
     assert log.getvalue().splitlines() == [

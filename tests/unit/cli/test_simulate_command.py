@@ -11,8 +11,8 @@ import pytest
 
 from comity.chaos import exit_codes
 from comity.cli.main import main
-from comity.cli.measure import compared
-from comity.cli.simulate_report import exit_of
+from comity.cli.measure import comparison_result
+from comity.cli.simulate_report import exit_code_of
 from comity.simulator import campaign
 from comity.simulator.campaign import Summary
 from comity.simulator.errors import Violation
@@ -34,7 +34,7 @@ LOST = {8: "its worker died 3 times (SIGKILL)"}
     ],
 )
 def test_exit_code_distinguishes_violation_crash_and_untested(found: dict[str, Any], code: int) -> None:
-    assert exit_of(Summary(**found)) == code
+    assert exit_code_of(Summary(**found)) == code
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str]:
@@ -79,16 +79,16 @@ def test_partial_results_are_shown_on_interrupt(
 
 
 def test_protocol_without_guarantees_is_not_reported_as_matching() -> None:
-    code, output = compared(["mine"], {}, [])
+    code, output = comparison_result(["mine"], {}, [])
     assert code == exit_codes.NOTHING_TESTED
     assert output == ["mine declares no guarantees, so there was nothing to compare"]
-    code, output = compared(["mine", "raft"], {"raft"}, [])
+    code, output = comparison_result(["mine", "raft"], {"raft"}, [])
     assert code == exit_codes.HELD
     assert output == [
         "mine declares no guarantees, so there was nothing to compare",
         "the measurements match the declared guarantees",
     ]
-    assert compared(["raft"], {"raft"}, ["reads take longer"]) == (exit_codes.BROKEN, [])
+    assert comparison_result(["raft"], {"raft"}, ["reads take longer"]) == (exit_codes.BROKEN, [])
 
 
 def test_mixed_run_upgrades_and_finalizes_every_node(

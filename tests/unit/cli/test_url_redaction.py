@@ -4,7 +4,7 @@ import pytest
 
 from comity.backup.errors import BackupError
 from comity.backup.targets import target_at
-from comity.node.runtime.dynamic_config import SettingError, alert_destinations
+from comity.node.runtime.dynamic_config import SettingError, validate_alert_destinations
 from comity.ops import login
 from comity.ops.redis_connection import resolve_url, url_argument
 from comity.security.redaction import redact_url
@@ -46,7 +46,7 @@ def test_suggested_command_hides_the_password():
 @pytest.mark.parametrize("url", ["smtps://me:hunter2@host/to@example.org", "smtp://me:hunter2@host/"])
 def test_error_about_alert_address_hides_the_password(url):
     with pytest.raises(SettingError, match=r"me:\*\*\*@") as caught:
-        alert_destinations(url)
+        validate_alert_destinations(url)
     assert "hunter2" not in str(caught.value)
 
 

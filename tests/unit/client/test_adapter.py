@@ -63,13 +63,19 @@ class TestConstructor:
 
 
 def test_replay_has_every_attribute_of_a_real_connection():
-    for replay, real in (adapter.Replay, redis.Connection), (adapter.AsyncReplay, redis.asyncio.Connection):
+    for replay, real in (
+        (adapter.ReplayConnection, redis.Connection),
+        (adapter.AsyncReplayConnection, redis.asyncio.Connection),
+    ):
         assert [name for name in vars(real()) if not hasattr(replay(b"OK"), name)] == []
 
 
 def test_declared_range_of_redis_py_equals_checked_range():
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
-    assert "redis>={}.{},<{}".format(*adapter.OLDEST, adapter.FIRST_UNSUPPORTED[0]) in project["dependencies"]
+    assert (
+        "redis>={}.{},<{}".format(*adapter.OLDEST_SUPPORTED, adapter.FIRST_UNSUPPORTED[0])
+        in project["dependencies"]
+    )
 
 
 def test_defaults_for_redis_py_5_verify_host_names_and_keep_given_options(monkeypatch):

@@ -45,7 +45,7 @@ def test_persistently_slow_disk_is_avoided() -> None:
     (finding,) = run_reports(gray, range(5, 7), SLOW)
     assert (finding.node, finding.reason, finding.since_ns) == (3, Reason.SLOW_DISK, 0)
     assert "60.0 ms; the median of the other nodes is 2.0 ms" in finding.detail
-    assert gray.avoid(6 * SECOND) == (3,)
+    assert gray.nodes_to_avoid(6 * SECOND) == (3,)
 
 
 def test_brief_slowness_is_ignored() -> None:
@@ -68,7 +68,7 @@ def test_disk_status_is_unchanged_between_hysteresis_thresholds() -> None:
     gray = GrayFailures(options)
     assert run_reports(gray, range(30), between) == ()
     run_reports(gray, range(30, 40), SLOW)
-    assert gray.avoid(39 * SECOND) == (3,)
+    assert gray.nodes_to_avoid(39 * SECOND) == (3,)
     assert len(run_reports(gray, range(40, 100), between)) == 1
 
 
@@ -88,14 +88,14 @@ def test_at_most_a_minority_is_avoided_worst_first() -> None:
     gray = GrayFailures()
     many = {1: 2 * MS, 2: 2 * MS, 3: 2 * MS, 4: 50 * MS, 5: 90 * MS, 6: 70 * MS}
     run_reports(gray, range(30), many)
-    assert gray.avoid(29 * SECOND) == (5, 6)
+    assert gray.nodes_to_avoid(29 * SECOND) == (5, 6)
 
 
 def test_one_way_link_is_reported_but_neither_end_is_avoided() -> None:
     gray = GrayFailures()
     found = run_reports(gray, range(30), HEALTHY, frozenset({(1, 2)}))
     assert [(each.node, each.reason, each.peer) for each in found] == [(1, Reason.ONE_WAY, 2)]
-    assert gray.avoid(29 * SECOND) == ()
+    assert gray.nodes_to_avoid(29 * SECOND) == ()
 
 
 def test_link_down_in_both_directions_is_not_reported() -> None:
@@ -106,7 +106,7 @@ def test_node_that_receives_from_no_peer_is_reported_deaf() -> None:
     gray = GrayFailures()
     found = run_reports(gray, range(30), HEALTHY, frozenset((peer, 4) for peer in (1, 2, 3, 5)))
     assert [(each.node, each.reason) for each in found] == [(4, Reason.DEAF)]
-    assert gray.avoid(29 * SECOND) == (4,)
+    assert gray.nodes_to_avoid(29 * SECOND) == (4,)
 
 
 def test_node_that_reaches_few_peers_is_reported_mute() -> None:
@@ -119,7 +119,7 @@ def test_node_that_stops_reporting_is_no_longer_flagged() -> None:
     gray = GrayFailures()
     run_reports(gray, range(10), SLOW)
     run_reports(gray, range(10, 40), {node: fsync for node, fsync in SLOW.items() if node != 3})
-    assert gray.avoid(39 * SECOND) == ()
+    assert gray.nodes_to_avoid(39 * SECOND) == ()
 
 
 def test_invalid_reports_are_dropped() -> None:

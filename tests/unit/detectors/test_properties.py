@@ -18,7 +18,7 @@ from comity.detectors import (
     SwimOptions,
     Update,
 )
-from comity.detectors.dissemination import UpdateBuffer, size, times_to_send
+from comity.detectors.dissemination import UpdateBuffer, encoded_size, times_to_send
 from comity.detectors.membership import overrides
 from comity.detectors.messages import Ack, Heartbeat, Message, Nack, Ping, PingRequest
 from comity.detectors.suspicion import timeout
@@ -82,7 +82,7 @@ def test_piggyback_respects_size_limit_and_retransmit_count(
     sent: list[Update] = []
     for _ in range(1000):
         picked = buffer.pick((), times)
-        assert sum(map(size, picked)) <= max_bytes
+        assert sum(map(encoded_size, picked)) <= max_bytes
         if not picked:
             break
         sent += picked

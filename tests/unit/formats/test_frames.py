@@ -20,8 +20,8 @@ from comity.formats.frames import (
     Message,
     MessageAssembler,
     encode_frame,
+    encode_frame_buffers,
     encode_parts,
-    frame_pieces,
 )
 
 GOLDEN_FRAME = bytes.fromhex(
@@ -42,7 +42,7 @@ def test_frame_matches_golden_bytes() -> None:
 @pytest.mark.parametrize("size", [0, ZERO_COPY_BYTES - 1, ZERO_COPY_BYTES, 3 * ZERO_COPY_BYTES])
 def test_zero_copy_pieces_equal_encoded_frame(size: int) -> None:
     messages: list[Message] = [(1, 2, b"abc"), (70000, 3, b"x" * size)]
-    assert b"".join(frame_pieces(messages)) == encode_frame(messages)
+    assert b"".join(encode_frame_buffers(messages)) == encode_frame(messages)
     assert FrameParser().feed(encode_frame(messages)) == [messages]
 
 

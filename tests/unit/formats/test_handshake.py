@@ -12,8 +12,8 @@ from comity.formats.errors import FrameError
 from comity.formats.frames import FrameParser, Message
 from comity.formats.handshake import (
     DIALLER,
-    HANDSHAKE_BYTES,
     LISTENER,
+    MAX_HANDSHAKE_BYTES,
     Challenge,
     Hello,
     decode_challenge,
@@ -66,7 +66,7 @@ CHALLENGE_OF_FORMAT_1 = bytes.fromhex("0000000f a85b19c4 91 93 00 ccfe c4 08 94 
 
 
 def only_frame(data: bytes) -> list[Message]:
-    (frame,) = FrameParser(HANDSHAKE_BYTES).feed(data)
+    (frame,) = FrameParser(MAX_HANDSHAKE_BYTES).feed(data)
     return frame
 
 

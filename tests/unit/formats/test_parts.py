@@ -19,7 +19,7 @@ def test_consecutive_messages_are_reassembled(wholes: list[tuple[bytes, int]]) -
             for offset in range(0, len(whole), length)
         ]
         assert found == [*[None] * (len(found) - 1), whole]
-        assert not parts.missing
+        assert not parts.missing_bytes
 
 
 @pytest.mark.parametrize(

@@ -339,7 +339,7 @@ def test_a_long_line_byte_by_byte_is_searched_once_per_byte() -> None:
     parser = RequestParser()
     for length in range(1, 65537):
         parser.feed(b"x")
-        assert parser._searched == length
+        assert parser._searched_offset == length
     assert parser.error is None
     parser.feed(b"x")
     assert str(parser.error) == "Protocol error: too big inline request"

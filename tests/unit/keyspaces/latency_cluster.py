@@ -107,7 +107,7 @@ class LatencyCluster:
         cells = DictCells()
         if isinstance(self.protocol, KeyedProtocol):
             self.semantics = Semantics(self.protocol.semantics)
-            core: Any = self.protocol.build(context, chosen, cells, self.semantics.meaning)
+            core: Any = self.protocol.build(context, chosen, cells, self.semantics.implementation)
         else:
             core = self.protocol.build(context, chosen, Recovered())
         return Replica(number, core, cells)

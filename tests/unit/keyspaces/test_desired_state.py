@@ -31,7 +31,7 @@ def test_pending_keyspaces_count_towards_limit() -> None:
 
 def test_keyspace_dropped_with_keys_kept_can_be_recreated_at_limit() -> None:
     catalogue = migrations.drop_keeping_keys(full(), "there1")
-    assert not catalogue.has("there1")
+    assert not catalogue.has_keyspace("there1")
     assert "there1" in migrations.with_desired_state(catalogue, "there1", DESIRED).desired
 
 

@@ -13,7 +13,7 @@ from comity.keyspaces.command_support import KEY_BY_KEY, possible_commands
 from comity.keyspaces.explain import as_text, explain
 from comity.keyspaces.options import LEVELS, checked_options, chosen_level, find_protocol
 from comity.protocols import load
-from comity.store.command_table import TABLE, names_with
+from comity.store.command_table import TABLE, names_with_flag
 from comity.store.crdt import rejection
 
 PROTOCOLS = load()
@@ -158,7 +158,7 @@ def test_gossip_supports_counters_but_not_conditional_writes() -> None:
 
 
 def test_per_key_command_list_matches_command_table() -> None:
-    assert {name.upper().encode() for name in KEY_BY_KEY} == names_with("per_key")
+    assert {name.upper().encode() for name in KEY_BY_KEY} == names_with_flag("per_key")
 
 
 def test_linearizable_paxos_limits_multi_key_commands_to_one_key() -> None:

@@ -19,7 +19,7 @@ def test_key_in_range_falls_in_subrange_of_its_shard(
     starts: list[bytes], start: bytes, end: bytes, key: bytes
 ) -> None:
     shards = initial_shards(RANGE, range(len(starts) + 1), starts)
-    parts = shards.between(start, end)
+    parts = shards.split_key_range(start, end)
     assert (parts[0][1], parts[-1][2]) == (start, end)
     assert all(left[2] == right[1] for left, right in pairwise(parts))
     found = [group for group, first, last in parts if first <= key < last]

@@ -64,7 +64,9 @@ def accepted(name: str, options: dict[str, Any]) -> tuple[str, ...]:
         view=View(1, NODES),
         wall_ms=lambda: 1_700_000_000_000,
     )
-    core = protocol.build(context, msgspec.convert(options, protocol.options), DictCells(), semantics.meaning)
+    core = protocol.build(
+        context, msgspec.convert(options, protocol.options), DictCells(), semantics.implementation
+    )
     core.start(0)
     core.take(0)
     found = []

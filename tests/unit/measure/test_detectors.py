@@ -29,7 +29,7 @@ from comity.measure.detectors import (
     plot,
     traffic,
 )
-from comity.measure.detectors.report import number
+from comity.measure.detectors.report import format_number
 from comity.measure.detectors.scenarios import skip_window
 
 SECOND = 1_000_000_000
@@ -92,7 +92,7 @@ def test_per_link_simulation_matches_whole_cluster_simulation(
     for observer in range(1, 7):
         for subject in range(1, 7):
             if subject != observer:
-                alone += links.watch(observer, (subject,))
+                alone += links.simulate_observer(observer, (subject,))
     assert sorted(alone, key=key) == sorted(whole.seen, key=key)
     assert links.traffic() == (whole.messages, whole.size)
     assert scenario is CRASH or len(whole.seen) > 10
@@ -177,7 +177,7 @@ def test_table_and_plot_include_every_row() -> None:
 
 
 def test_numbers_are_formatted_to_two_significant_digits() -> None:
-    assert [number(value) for value in (0, 0.001, 0.314, 4.21, 57.3, 999, 123456.0)] == [
+    assert [format_number(value) for value in (0, 0.001, 0.314, 4.21, 57.3, 999, 123456.0)] == [
         "0",
         "0",
         "0.31",

@@ -65,7 +65,7 @@ def test_proxied_command_waits_while_its_only_replica_restarts() -> None:
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICAS", 1), within_ms=2000) == b"+OK\r\n"
     cluster.run(1000)
-    (replica,) = cluster.hosts[1].control.catalogue.keyspaces["k"].nodes
+    (replica,) = cluster.hosts[1].metadata_group.catalogue.keyspaces["k"].nodes
     other = replica % 3 + 1
     cluster.hosts[replica].stop()
     assert cluster.call(other, ("INCR", "k:n")) == b""

@@ -33,14 +33,17 @@ def test_port_in_use_low_file_limit_and_leftovers_are_found_before_start(tmp_pat
 
 def test_slow_disk_is_reported_after_few_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.monotonic", count(step=0.25).__next__)
-    *_, speed = machine.disk(tmp_path / "not" / "yet")
+    *_, speed = machine.check_disk(tmp_path / "not" / "yet")
     assert speed.level == "warning"
     assert "median 250.0 ms, max 250.0 ms (4 samples)" in speed.text
 
 
 def test_clock_skew_is_reported_but_slow_reply_is_not() -> None:
-    assert "node 2 is 899 ms ahead of that of node 1" in cluster.clocks({1: (0, 1), 2: (900, 901)}).text
-    assert cluster.clocks({1: (0, 1), 2: (-5, 1800)}).level == "ok"
+    assert (
+        "node 2 is 899 ms ahead of that of node 1"
+        in cluster.check_clock_skew({1: (0, 1), 2: (900, 901)}).text
+    )
+    assert cluster.check_clock_skew({1: (0, 1), 2: (-5, 1800)}).level == "ok"
 
 
 def test_version_mismatch_and_one_way_link_are_reported() -> None:
@@ -49,8 +52,8 @@ def test_version_mismatch_and_one_way_link_are_reported() -> None:
         NodeStatus(1, "", {"version": "8.0.0", "addresses": addresses, "links": {"2": False}}),
         NodeStatus(2, "", {"version": "9.0.0", "addresses": addresses, "links": {"1": True}}),
     ]
-    assert [each.level for each in cluster.versions(seen)] == ["warning"]
-    problems = [each.text for each in cluster.links(seen) if each.level == "problem"]
+    assert [each.level for each in cluster.check_versions(seen)] == ["warning"]
+    problems = [each.text for each in cluster.check_links(seen) if each.level == "problem"]
     assert problems == ["node 1 cannot reach node 2 at host2:1"]
 
 
@@ -60,6 +63,6 @@ def test_node_with_an_empty_directory_is_advised_to_rebuild_and_not_to_open_port
     health = "node 1 refuses this node: node 2 is back with an empty data directory"
     emptied = {"addresses": addresses, "links": {"1": False}, "ready": False, "health": health}
     seen = [NodeStatus(1, "", healthy), NodeStatus(2, "", emptied)]
-    findings = [*cluster.nodes(seen), *cluster.links(seen)]
+    findings = [*cluster.check_nodes(seen), *cluster.check_links(seen)]
     (remedy,) = [each.remedy for each in findings if each.level == "problem"]
     assert "comity rebuild 2" in remedy

@@ -12,7 +12,7 @@ import redis
 from comity.chaos.cluster import connect
 from comity.checkers.history import Outcome
 from comity.client.errors import reply_code
-from comity.ops.outcomes import connection_usable, outcome_of, unexpected
+from comity.ops.outcomes import connection_usable, outcome_of, unexpected_error_text
 
 
 class Scripted:
@@ -77,13 +77,13 @@ def test_rejection_reply_is_definite_failure(server: Scripted, code: str) -> Non
     error = raised_by(server, f"-{code} not now\r\n".encode())
     assert reply_code(error) == code
     assert outcome_of(error) is Outcome.FAIL
-    assert unexpected(error) is None
+    assert unexpected_error_text(error) is None
 
 
 def test_indeterminate_reply_keeps_connection_usable(server: Scripted) -> None:
     error = raised_by(server, b"-INDETERMINATE the leader was lost\r\n")
     assert outcome_of(error) is Outcome.INFO
-    assert unexpected(error) is None
+    assert unexpected_error_text(error) is None
     assert connection_usable(error)
 
 
@@ -103,9 +103,9 @@ def test_timeout_is_indeterminate(server: Scripted) -> None:
 def test_other_error_reply_is_indeterminate_and_unexpected(server: Scripted) -> None:
     error = raised_by(server, b"-ERR something broke\r\n")
     assert outcome_of(error) is Outcome.INFO
-    assert unexpected(error) == "ERR something broke"
+    assert unexpected_error_text(error) == "ERR something broke"
     wrong_type = raised_by(server, b"-WRONGTYPE Operation against a key\r\n")
-    assert unexpected(wrong_type) == "WRONGTYPE Operation against a key"
+    assert unexpected_error_text(wrong_type) == "WRONGTYPE Operation against a key"
 
 
 def compare_and_set(server: Scripted, *answers: bytes | None) -> Exception:

@@ -69,7 +69,7 @@ def test_stale_reads_are_detected_and_history_is_saved(pool: ThreadPoolExecutor,
     reading = open_history(str(probe.history_path))
     analysis = analyse(reading.history, "register", models=["linearizable"])
     assert analysis.models["linearizable"] is Status.VIOLATION
-    assert probe.stale_ms > 0
+    assert probe.max_staleness_ms > 0
 
 
 def test_correct_store_causes_no_false_alarm(pool: ThreadPoolExecutor, tmp_path: Path) -> None:

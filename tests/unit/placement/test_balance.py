@@ -32,7 +32,7 @@ def utilization(groups: Sequence[GroupLoad], speeds: dict[int, float]) -> dict[i
     work = dict.fromkeys(speeds, 0.0)
     for group in groups:
         for node in group.nodes:
-            work[node] += group.work(node)
+            work[node] += group.weighted_command_rate(node)
     return {node: work[node] / speeds[node] / 1000 for node in speeds}
 
 

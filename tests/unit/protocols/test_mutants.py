@@ -24,7 +24,7 @@ from comity.checkers import UnsuitableHistory
 from comity.protocols.chain.leases import Leases
 from comity.replica import ReplicaError
 from comity.simulator.mutants import MUTANTS, mutant_named
-from comity.simulator.mutants.mutation import always, replaced
+from comity.simulator.mutants.mutation import always, patched_attributes
 
 SEEDS = 100
 FaultRun = Callable[[int], object]
@@ -196,7 +196,7 @@ def catches(fault_run: FaultRun, seed: int) -> bool:
 @pytest.mark.parametrize("name", CAUGHT_BY)
 def test_fault_run_catches_mutant(name: str) -> None:
     fault_run, first = CAUGHT_BY[name]
-    with replaced(mutant_named(name).replacements):
+    with patched_attributes(mutant_named(name).replacements):
         assert any(catches(fault_run, seed) for seed in (first, *range(SEEDS)))
 
 
@@ -206,7 +206,7 @@ def test_chain_takeover_without_known_lease_grants_must_wait() -> None:
     The controller makes a node the whole chain only after it has shared a view with the old tail, and one
     heartbeat from that tail reveals the lease grants. This test issues arbitrary views.
     """
-    with replaced(((Leases, "knows_all_grants", always(True)),)):
+    with patched_attributes(((Leases, "knows_all_grants", always(True)),)):
         assert any(catches(scenarios.takeover, seed) for seed in range(SEEDS))
 
 

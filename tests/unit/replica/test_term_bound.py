@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.replica.term_bound import ALWAYS_PLAUSIBLE_STEP, EARLIEST_MS, within_reach
+from comity.replica.term_bound import ALWAYS_PLAUSIBLE_STEP, MIN_PLAUSIBLE_WALL_MS, within_reach
 
 NOW_MS = 1_767_225_600_000
 """2026-01-01 00:00:00 UTC."""
@@ -30,7 +30,7 @@ def test_elections_continue_after_largest_accepted_bogus_term() -> None:
 
 def test_reset_clock_does_not_block_plausible_terms() -> None:
     assert within_reach(NOW_MS + 1, NOW_MS, wall_ms=0)
-    assert within_reach(EARLIEST_MS, 0, wall_ms=0)
+    assert within_reach(MIN_PLAUSIBLE_WALL_MS, 0, wall_ms=0)
 
 
 def test_small_steps_take_centuries_to_exhaust_term_range() -> None:

@@ -12,7 +12,7 @@ from tests.support.memory_cluster import Cluster, encode
 from comity.formats.errors import FrameError
 from comity.formats.frames import FrameParser, encode_frame
 from comity.formats.handshake import (
-    HANDSHAKE_BYTES,
+    MAX_HANDSHAKE_BYTES,
     Hello,
     decode_hello,
     decode_proof,
@@ -128,7 +128,7 @@ def peer(rng: random.Random, inputs: int) -> None:
     for _ in range(inputs):
         data = mutate(rng, rng.choice(known), known)
         try:
-            for frame in FrameParser(HANDSHAKE_BYTES).feed(data):
+            for frame in FrameParser(MAX_HANDSHAKE_BYTES).feed(data):
                 decode_hello(frame)
         except FrameError:
             pass

@@ -108,7 +108,7 @@ def test_encryption_continues_after_nonce_counter_overflow() -> None:
     """No nonce is reused after the overflow."""
     many = cipher()
     before = many.encrypt(b"value")
-    many._count = count((1 << 32) - 1)
+    many._nonce_counter = count((1 << 32) - 1)
     encrypted = [many.encrypt(b"value") for _ in range(3)]
     assert len({before, *encrypted}) == 4
     assert {cipher().decrypt(each) for each in encrypted} == {b"value"}

@@ -46,7 +46,7 @@ class TlsNode:
             await self.node.wait_until_ready()
             await self.node.open_admin()
             self._ready.set()
-            await self.node.ended()
+            await self.node.wait_until_ended()
             await self.node.close()
 
         self.loop.run_until_complete(main())
@@ -89,7 +89,7 @@ class TlsNode:
         """Open a TLS connection, optionally with a client certificate and a maximum TLS version."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
-        context.load_verify_locations(self.path / "secrets" / tls.AUTHORITY)
+        context.load_verify_locations(self.path / "secrets" / tls.CA_CERTIFICATE_FILE)
         if max_version is not None:
             context.minimum_version = ssl.TLSVersion.TLSv1
             context.maximum_version = max_version

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from comity.node.auth.acl import DEFAULT
+from comity.node.auth.acl import DEFAULT_USER_NAME
 from comity.replica import Done
 from comity.security.rights import Permissions
 from comity.security.users import DEFAULT_USER
@@ -30,14 +30,14 @@ class Admin:
     def __init__(self) -> None:
         self.operations: list[Any] = []
         host = SimpleNamespace(
-            access=SimpleNamespace(users={DEFAULT: Permissions(DEFAULT, DEFAULT_USER)}),
+            access=SimpleNamespace(users={DEFAULT_USER_NAME: Permissions(DEFAULT_USER_NAME, DEFAULT_USER)}),
             health=lambda: (True, "ready"),
             status=lambda: {"node": 1},
             router=SimpleNamespace(by_name={b"default": None}),
             administer=self.administer,
             authenticator=SimpleNamespace(
                 check_credentials=lambda *who: SimpleNamespace(
-                    rejection="", argon2_hashes=None, rights=Permissions(DEFAULT, DEFAULT_USER)
+                    rejection="", argon2_hashes=None, rights=Permissions(DEFAULT_USER_NAME, DEFAULT_USER)
                 ),
                 record_attempt=lambda *who, matched: None,
             ),

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from comity.server.ballast import SMALL_BYTES, BallastFile
+from comity.server.ballast import SMALL_WRITE_BYTES, BallastFile
 
 FULL_BYTES = 1 << 20
 
@@ -20,7 +20,7 @@ def test_ballast_shrinks_by_halves_and_keeps_last_part_for_small_writes(tmp_path
     assert ballast.fill()
     assert path.stat().st_blocks * 512 >= FULL_BYTES
     sizes = []
-    while ballast.shrink(SMALL_BYTES + 1):
+    while ballast.shrink(SMALL_WRITE_BYTES + 1):
         sizes.append(path.stat().st_size)
     assert sizes == [FULL_BYTES // 2, FULL_BYTES // 4, FULL_BYTES // 8]
     while ballast.shrink():

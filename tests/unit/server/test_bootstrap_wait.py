@@ -13,7 +13,7 @@ def new_node():
     cluster.elect()
     host = cluster.hosts[3]
     host.peers.config = msgspec.structs.replace(host.peers.config, directory="third")
-    host.peers.read = {3: host.peers.read[3]}
+    host.peers.formats_by_node = {3: host.peers.formats_by_node[3]}
     return cluster, host
 
 

@@ -73,7 +73,7 @@ class Port:
         self.port = ClientPort(cast("HostLoop", driver))
 
     def client(self) -> tuple[Client, Socket]:
-        client, transport = self.port._accepted(), Socket()
+        client, transport = self.port._new_client(), Socket()
         client.connection_made(cast("asyncio.Transport", transport))
         return client, transport
 

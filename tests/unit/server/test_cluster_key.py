@@ -36,7 +36,7 @@ def test_configured_key_takes_precedence_and_is_not_stored(tmp_path: Path) -> No
     given.write_text(KEY + "\n")
     secret = ClusterKeyFile(str(given))
     secret.use_directory(str(tmp_path))
-    assert (secret.text, secret.path, secret.configured) == (KEY, "", True)
+    assert (secret.text, secret.path, secret.is_from_settings) == (KEY, "", True)
 
 
 @pytest.mark.parametrize(

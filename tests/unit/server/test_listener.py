@@ -14,7 +14,7 @@ import pytest
 from comity.server import listener
 from comity.server.errors import StartError
 from comity.server.listener import (
-    MAX_TABLES,
+    MAX_OPEN_TABLE_FILES,
     FdBudget,
     Listener,
     PendingConnections,
@@ -30,7 +30,7 @@ from comity.server.listener import (
         (1024, -1, FdBudget(10_704, 10_000)),
         (-1, -1, FdBudget(10_704, 10_000)),
         (1 << 20, 1 << 20, FdBudget(10_704, 10_000)),
-        (1024, 4096, FdBudget(4096, 3392, MAX_TABLES)),
+        (1024, 4096, FdBudget(4096, 3392, MAX_OPEN_TABLE_FILES)),
         (1024, 1024, FdBudget(1024, 608, 224)),
         (100, 256, FdBudget(256, 80, 32)),
     ],

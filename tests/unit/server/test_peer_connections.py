@@ -15,7 +15,7 @@ import uvloop
 from comity.formats.frames import FrameParser, Message, encode_frame
 from comity.formats.handshake import (
     DIALLER,
-    HANDSHAKE_BYTES,
+    MAX_HANDSHAKE_BYTES,
     Hello,
     decode_challenge,
     decode_proof,
@@ -109,7 +109,7 @@ class Node:
             deliver=lambda handler, *args: handler(*args),
         )
         secret = ClusterKeyFile()
-        secret.text, secret.configured = key, given
+        secret.text, secret.is_from_settings = key, given
         self.port = PeerPort(cast("HostLoop", driver), secret, "")
         self.number = number
         self.address = f"127.0.0.1:{self.port.listen(address)}"
@@ -145,7 +145,7 @@ def run(body: Callable[[], Awaitable[None]]) -> None:
                 await body()
             finally:
                 for node in made:
-                    node.port.shut()
+                    node.port.shut_down()
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:  # Servers use uvloop too.
         runner.run(main())
@@ -156,7 +156,7 @@ class RawPeer:
 
     def __init__(self, node: Node) -> None:
         self.node = node
-        self.parser = FrameParser(HANDSHAKE_BYTES)
+        self.parser = FrameParser(MAX_HANDSHAKE_BYTES)
 
     async def dial(self) -> RawPeer:
         host, _, port = self.node.address.rpartition(":")
@@ -287,7 +287,7 @@ def test_node_that_once_presented_key_is_rejected_without_it() -> None:
         one.add_peers(two)
         two.add_peers(one)
         await until(lambda: one.port.auth.authenticated and two.port.auth.authenticated)
-        two.port.shut()
+        two.port.shut_down()
         impostor = Node(2)
         impostor.add_peers(one)
         one.add_peers(impostor)
@@ -348,7 +348,7 @@ def test_proof_cannot_be_replayed_for_another_challenge() -> None:
         (encode_hello(hello_of(2)) + encode_proof(b""), "has no address for it"),
         (encode_hello(hello_of(2)) + encode_proof(b"") * 2, "unexpected handshake message"),
         (encode_frame([(0, 0, b"")]), "did not start with a handshake"),
-        (encode_frame([(0, 0, bytes(2 * HANDSHAKE_BYTES))])[:8], "is over the limit of 1024"),
+        (encode_frame([(0, 0, bytes(2 * MAX_HANDSHAKE_BYTES))])[:8], "is over the limit of 1024"),
         (b"GET / HTTP/1.1\r\n\r\n", "is over the limit of 1024"),
     ],
 )
@@ -374,7 +374,7 @@ def test_idle_unauthenticated_connections_do_not_block_peers(monkeypatch: pytest
         silent = [await RawPeer(one).dial() for _ in range(3 * peer_server.MAX_UNAUTHENTICATED)]
         two.add_peers(one)
         await until(lambda: two.peers.up)
-        assert len(one.port.pending) <= peer_server.MAX_UNAUTHENTICATED
+        assert len(one.port.unauthenticated_connections) <= peer_server.MAX_UNAUTHENTICATED
         assert await silent[0].frame() == []
 
     run(body)
@@ -442,7 +442,7 @@ def test_messages_queued_behind_large_one_are_dropped_over_buffer_limit(
         await until(lambda: two.peers.up)
         for number in range(4):
             two.port.send([(1, [(number, 7, b"x" * (2 << 20))])])
-        assert two.port.auth.dropped == 2
+        assert two.port.auth.frames_dropped == 2
         await until(lambda: len(one.peers.received) == 2)
         two.port.send([(1, [(9, 7, b"x" * (50 << 20))])])
         await until(lambda: len(one.peers.received) == 3)
@@ -571,14 +571,14 @@ def test_message_sent_as_link_breaks_is_dropped_without_error(
         one, two = Node(1, KEY), Node(2, KEY)
         one.add_peers(two)
         link = one.port.links[2]
-        await until(lambda: link.current)
+        await until(lambda: link.transport)
         lost = peer_client.Outbound.connection_lost
         dropped: list[int | Exception] = []
 
         def send() -> None:
             try:
                 assert not link.admit([(0, 0, b"x")])
-                dropped.append(one.port.auth.dropped)
+                dropped.append(one.port.auth.frames_dropped)
             except RuntimeError as error:
                 dropped.append(error)
 
@@ -588,8 +588,8 @@ def test_message_sent_as_link_breaks_is_dropped_without_error(
             lost(outbound, exc)
 
         monkeypatch.setattr(peer_client.Outbound, "connection_lost", losing)
-        assert link.current is not None
-        link.current.abort()
+        assert link.transport is not None
+        link.transport.abort()
         await until(lambda: dropped)
         assert dropped == [1]
 

@@ -15,7 +15,7 @@ from comity.replica import (
     ReplaceMembers,
     TransferLeadership,
 )
-from comity.server.admin import _operation
+from comity.server.admin import _parse_member_operation
 from comity.server.errors import AddressError
 from comity.server.listener import bind, split_address
 
@@ -57,7 +57,7 @@ def test_bind_error_names_the_port() -> None:
     ],
 )
 def test_membership_request_is_parsed(body: dict[str, Any], operation: Operation) -> None:
-    assert _operation(body) == operation
+    assert _parse_member_operation(body) == operation
 
 
 @pytest.mark.parametrize(
@@ -75,4 +75,4 @@ def test_membership_request_is_parsed(body: dict[str, Any], operation: Operation
 )
 def test_invalid_membership_request_is_rejected(body: dict[str, Any]) -> None:
     with pytest.raises((KeyError, ValueError, TypeError)):
-        _operation(body)
+        _parse_member_operation(body)

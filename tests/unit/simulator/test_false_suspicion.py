@@ -27,7 +27,7 @@ def views(simulation: Simulation) -> list[View]:
     def poll_views() -> None:
         for process in cluster.processes.values():
             if process.host is not None:
-                found = process.host.control.catalogue.keyspaces.get("t")
+                found = process.host.metadata_group.catalogue.keyspaces.get("t")
                 if found is not None:
                     seen.setdefault(found.view.epoch, found.view)
         cluster.world.after(10_000_000, poll_views)
@@ -71,7 +71,7 @@ def test_gossip_sessions_move_between_nodes_without_losing_increments() -> None:
     assert simulation.run().violation is None
     moved = [number for number, home in homes.items() if simulation.clients[number].node != home]
     assert len(moved) >= 3
-    assert sum(certain for certain, _ in simulation.cluster.totals.values()) > 5
+    assert sum(certain for certain, _ in simulation.cluster.increment_counts.values()) > 5
 
 
 @pytest.mark.parametrize("seed", [12, 15])

@@ -20,7 +20,7 @@ import comity
 from comity.protocols.plugins import read
 from comity.simulator import mutants
 from comity.simulator.mutants import MUTANTS, Mutant, inserted
-from comity.simulator.mutants.mutation import StaleTargetError, always, replaced, replacements_of
+from comity.simulator.mutants.mutation import StaleTargetError, always, patched_attributes, replacements_of
 from comity.simulator.sim_profiles import trial_of
 
 ROOT = Path(__file__).parents[3]
@@ -111,7 +111,7 @@ def defects(owner, name, value):
 
 def problems_of(replacements):
     try:
-        with replaced(replacements):
+        with patched_attributes(replacements):
             pass
     except StaleTargetError as error:
         return [str(error)]
@@ -211,7 +211,10 @@ class Holder:
 
 @pytest.mark.parametrize(("owner", "name"), [(Child, "gone"), (Child, "register"), (json, "gone")])
 def test_missing_target_raises_and_replaces_nothing(owner, name):
-    with pytest.raises(StaleTargetError, match=name), replaced(((Parent, "step", 1), (owner, name, 2))):
+    with (
+        pytest.raises(StaleTargetError, match=name),
+        patched_attributes(((Parent, "step", 1), (owner, name, 2))),
+    ):
         pass
     assert Child().step(0) == "original"
     assert name not in vars(owner)
@@ -224,14 +227,16 @@ def test_unaudited_class_without_a_check_raises():
 
 
 def test_inherited_repeated_and_none_attributes_are_restored():
-    with replaced(((Child, "step", always(1)), (Child, "step", always(2)), (Parent, "optional", 3))):
+    with patched_attributes(
+        ((Child, "step", always(1)), (Child, "step", always(2)), (Parent, "optional", 3))
+    ):
         assert (Child().step(0), Parent().step(0), Parent.optional) == (2, "original", 3)
     assert "step" not in vars(Child)
     assert Parent.optional is None
 
 
 def test_failed_assignment_undoes_earlier_replacements():
-    with pytest.raises(TypeError), replaced(((Parent, "step", 1), (int, "real", 2))):
+    with pytest.raises(TypeError), patched_attributes(((Parent, "step", 1), (int, "real", 2))):
         pass
     assert Parent().step(0) == "original"
 

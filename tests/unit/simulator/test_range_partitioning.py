@@ -44,8 +44,8 @@ def test_ordered_index_matches_stored_keys(monkeypatch: pytest.MonkeyPatch, prot
     for process in simulations[0].cluster.processes.values():
         for group in process.host.router.replicas.values() if process.host is not None else ():
             context = group.machine.context if group.has_log else None
-            if context is not None and context.order is not None:
+            if context is not None and context.ordered_index is not None:
                 keys = sorted((place[HASH_BYTES:], cell[2]) for place, cell in context.walk())
-                assert list(context.order.between(b"", b"\xff", backwards=False)) == keys
+                assert list(context.ordered_index.between(b"", b"\xff", backwards=False)) == keys
                 found += len(keys)
     assert found

@@ -15,7 +15,7 @@ from comity.simulator import schedule_text
 from comity.simulator.campaign import Plan, run_seed
 from comity.simulator.diagrams.recording import record
 from comity.simulator.generate import run_case
-from comity.simulator.scenario import FAMILIES, SELECTABLE_KINDS
+from comity.simulator.scenario import FAMILIES, SELECTABLE_FAULT_KINDS
 from comity.simulator.settings import Case
 
 PLAN = Plan(nodes=0, per_second=1)
@@ -23,16 +23,16 @@ COMMANDS = {"set": "set", "get": "get"}
 
 
 def cases(**options: str) -> list[Case]:
-    return list(map(ScenarioOptions(**options).applied(PLAN).case, range(30)))
+    return list(map(ScenarioOptions(**options).apply_to(PLAN).case, range(30)))
 
 
 def test_every_kind_of_fault_is_in_one_family() -> None:
-    assert all(sum(kind in family for family in FAMILIES.values()) == 1 for kind in SELECTABLE_KINDS)
+    assert all(sum(kind in family for family in FAMILIES.values()) == 1 for kind in SELECTABLE_FAULT_KINDS)
 
 
 def test_only_selected_fault_kinds_are_injected() -> None:
     chosen = cases(faults="crash,partition", without="flap")
-    wanted = {*FAMILIES["crash"], *FAMILIES["partition"]} & set(SELECTABLE_KINDS) - {"flap"}
+    wanted = {*FAMILIES["crash"], *FAMILIES["partition"]} & set(SELECTABLE_FAULT_KINDS) - {"flap"}
     assert {fault.kind for case in chosen for fault in case.faults} == wanted
     assert all(case.faults for case in chosen)
     assert all(case.settings.loss and not case.faults for case in cases(faults="loss"))
@@ -55,7 +55,7 @@ def test_excluding_fault_kind_leaves_rest_of_case_unchanged() -> None:
 def test_frame_latency_follows_topology() -> None:
     case = (
         ScenarioOptions(faults="none", topology="three-regions")
-        .applied(replace(PLAN, duration_ms=1000))
+        .apply_to(replace(PLAN, duration_ms=1000))
         .case(0)
     )
     over_the_ocean = [each for each in record(case).frames if {each.source, each.target} == {1, 3}]
@@ -65,7 +65,7 @@ def test_frame_latency_follows_topology() -> None:
 
 def test_example_schedule_fails_only_with_its_mutant() -> None:
     options = ScenarioOptions(schedule=str(CASES / "new-then-old.story"))
-    case = options.applied(Plan(protocol="abd", source=saved_case(ABD).source, nodes=0)).case(7)
+    case = options.apply_to(Plan(protocol="abd", source=saved_case(ABD).source, nodes=0)).case(7)
     sound, broken = run_case(case), record(replace(case, mutant=ABD))
     assert sound.violation is None
     assert broken.result.faults == {"isolate": 1, "loss of Store": 2}
@@ -81,9 +81,12 @@ def test_documented_schedule_lines_round_trip_and_cover_every_fault(tmp_path: Pa
         case = Case(seed=0, faults=(*read.faults,), delays=(*read.delays,), operations=(*read.operations,))
         assert schedule_text.describe_case(case) == [line]
     (tmp_path / "all").write_text("\n".join(lines))
-    result = run_case(ScenarioOptions(schedule=str(tmp_path / "all")).applied(PLAN).case(0))
+    result = run_case(ScenarioOptions(schedule=str(tmp_path / "all")).apply_to(PLAN).case(0))
     assert result.violation is None
-    assert {name.split()[0] for name in result.faults} == {*schedule_text.FAULTS, *schedule_text.DELAYS}
+    assert {name.split()[0] for name in result.faults} == {
+        *schedule_text.FAULT_TEMPLATES,
+        *schedule_text.DELAY_TEMPLATES,
+    }
 
 
 @pytest.mark.parametrize(
@@ -131,7 +134,7 @@ def test_invalid_scenario_options_are_rejected(
 
 def test_wide_area_run_settles_and_is_unaffected_by_recording() -> None:
     plan = Plan(protocol="paxos", nodes=0, duration_ms=2000, per_second=15)
-    plan = ScenarioOptions(topology="five-regions", faults="crash").applied(plan)
+    plan = ScenarioOptions(topology="five-regions", faults="crash").apply_to(plan)
     alone = run_case(plan.case(2))
     assert (alone.violation, alone.simulated_ms < 20_000) == (None, True)
     assert alone.trace_hash == run_seed(plan, 2)[0].trace_hash == record(plan.case(2)).result.trace_hash

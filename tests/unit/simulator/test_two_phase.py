@@ -10,7 +10,7 @@ import typer
 from typer.testing import CliRunner
 
 from comity.cli.simulate import simulate
-from comity.cli.simulate_2pc import KINDS
+from comity.cli.simulate_2pc import TWO_PHASE_MODES
 from comity.protocols.two_phase.classic import Coordinator, Outcome, Participant, Prepare, Vote
 from comity.simulator import two_phase
 
@@ -18,10 +18,10 @@ SEEDS = range(300)
 
 
 def test_cli_lists_every_two_phase_variant() -> None:
-    assert set(KINDS) == set(two_phase.KINDS)
+    assert set(TWO_PHASE_MODES) == set(two_phase.SCENARIO_BY_PROTOCOL)
 
 
-@pytest.mark.parametrize("protocol", two_phase.KINDS)
+@pytest.mark.parametrize("protocol", two_phase.SCENARIO_BY_PROTOCOL)
 def test_commit_is_atomic_whenever_coordinator_crashes(protocol: str) -> None:
     assert all(result.committed is not None for result in two_phase.run(protocol, SEEDS))
 

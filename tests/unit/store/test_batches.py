@@ -207,18 +207,21 @@ def test_internal_error_in_command_becomes_error_reply(
     def broken(ctx: object, args: list[bytes]) -> bytes:
         raise TypeError("a mistake in a command")
 
-    monkeypatch.setitem(execution.IN_LOG, b"INCR", (broken, 2, 2, True))
+    monkeypatch.setitem(execution.LOG_DISPATCH, b"INCR", (broken, 2, 2, True))
     replica = replica_with()
     answer = propose(replica, batch(1, "INCR n"), batch(2, "SET k v", after=1))[0]
     assert answer.replies is not None
     assert answer.replies[0].startswith(b"-ERR this command failed")
-    assert (replica.machine.faults, replica.machine.read([words("GET k")], 2)) == (1, [b"$1\r\nv\r\n"])
+    assert (replica.machine.command_exception_count, replica.machine.read([words("GET k")], 2)) == (
+        1,
+        [b"$1\r\nv\r\n"],
+    )
 
 
 def test_memory_error_in_command_propagates(monkeypatch: pytest.MonkeyPatch) -> None:
     def starved(ctx: object, args: list[bytes]) -> bytes:
         raise MemoryError
 
-    monkeypatch.setitem(execution.IN_LOG, b"INCR", (starved, 2, 2, True))
+    monkeypatch.setitem(execution.LOG_DISPATCH, b"INCR", (starved, 2, 2, True))
     with pytest.raises(MemoryError):
         propose(replica_with(), batch(1, "INCR n"))

@@ -72,7 +72,7 @@ def test_geo_command_on_infinite_score_causes_no_internal_error(command: str) ->
     replica.run(words("ZADD z inf a"))
     (reply,) = replica.run(words(command))
     assert b"nobody expected" not in reply
-    assert replica.machine.faults == 0
+    assert replica.machine.command_exception_count == 0
 
 
 def test_spop_of_most_members_keeps_the_rest_and_the_ttl() -> None:

@@ -19,7 +19,7 @@ from comity.store import replies
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.keyed_store import CLIENT
-from comity.store.scan import count_cells, keyspace_of, keyspace_of_pattern
+from comity.store.scan import count_visible_keys, keyspace_of, keyspace_of_pattern
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def list_cells(args, cells):
     except CommandError as error:
         return replies.error(error.text)
     while True:
-        request = PageRequest(1, 1, 1, walk.position, walk.count, walk.pattern)
+        request = PageRequest(1, 1, 1, walk.position, walk.records_per_page, walk.pattern)
         page = read_page(SimpleNamespace(peek_walk=cells.walk), request, describe)
         if reply := walk.on_page(*merge_pages([page], 0)):
             return reply
@@ -145,8 +145,8 @@ def test_malformed_scan_gives_redis_error(args: tuple[bytes, ...], error: str) -
 
 def test_key_count_is_exact_below_limit_and_estimated_above() -> None:
     cells = Cells(10_000)
-    assert count_cells(cells.walk, is_live, limit=20_000) == (9_000, True)
-    estimated, exact = count_cells(cells.walk, is_live, limit=2_000)
+    assert count_visible_keys(cells.walk, is_live, limit=20_000) == (9_000, True)
+    estimated, exact = count_visible_keys(cells.walk, is_live, limit=2_000)
     assert not exact
     assert abs(estimated - 9_000) < 500
-    assert count_cells(Cells(0).walk, is_live) == (0, True)
+    assert count_visible_keys(Cells(0).walk, is_live) == (0, True)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.store.long_double import Infinite, Value, add, parse, text_of
+from comity.store.long_double import Infinite, Value, add, format_long_double, parse
 
 
 def exactly(value: Value) -> Fraction:
@@ -45,7 +45,7 @@ def test_adding_rounds_to_the_nearest(left: Decimal, right: Decimal) -> None:
 @given(decimals)
 def test_formatting_rounds_to_seventeen_decimals(number: Decimal) -> None:
     value = parse(str(number).encode())
-    text = text_of(value).decode()
+    text = format_long_double(value).decode()
     with localcontext() as context:
         context.prec = 200
         exact = Decimal(value[0]) * Decimal(2) ** value[1]
@@ -72,7 +72,7 @@ def test_formatting_rounds_to_seventeen_decimals(number: Decimal) -> None:
     ],
 )
 def test_sums_match_redis(left: str, right: str, total: str) -> None:
-    assert text_of(add(parse(left.encode()), parse(right.encode()))) == total.encode()
+    assert format_long_double(add(parse(left.encode()), parse(right.encode()))) == total.encode()
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_infinity_and_overflow_raise_infinite() -> None:
 
 def test_largest_value_round_trips_and_subnormal_prints_as_zero() -> None:
     largest = parse(b"1.18973149535723176502e4932")
-    assert len(text_of(largest)) == 4933
-    assert exactly(parse(text_of(largest))) == exactly(largest)
+    assert len(format_long_double(largest)) == 4933
+    assert exactly(parse(format_long_double(largest))) == exactly(largest)
     assert parse(b"1e-4940")[0] > 0
-    assert text_of(parse(b"1e-4940")) == b"0"
+    assert format_long_double(parse(b"1e-4940")) == b"0"

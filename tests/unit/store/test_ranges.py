@@ -104,7 +104,7 @@ def test_range_matches_model_across_flushes_crashes_and_snapshots(
     between = sorted(key for key in expected if bounds[0] <= key < bounds[1])
     assert list_range(replica, *bounds, limit) == between
     assert list_range(replica, *bounds, limit, backwards=True) == between[::-1]
-    order = replica.machine.context.order
+    order = replica.machine.context.ordered_index
     assert order is not None
     assert len(order) == replica.machine.stats()["keys"]
 
@@ -196,5 +196,5 @@ def test_unordered_keyspace_stores_no_index() -> None:
     replica = Replica(Log())
     replica.run([b"SET", b"a", b"v"])
     replica.flush()
-    assert replica.machine.context.order is None
+    assert replica.machine.context.ordered_index is None
     assert not [key for key, _ in replica.engine.scan(b"", b"\xff" * 8) if key[6] == 8]

@@ -70,7 +70,7 @@ def test_registers_retain_no_per_key_state() -> None:
         registers.change(payload_of(2, [[b"SET", key, b"x" * 100]], key), None, 1)
         registers.change(payload_of(2, [[b"GET", key]], key), None, 1)
     context = registers._context
-    assert not [*context.created.places(b"\0")]
+    assert not [*context.created_keys.hashed_keys_from(b"\0")]
     assert len(context.dirty) + len(context.hot) + len(context.cold) + len(context.flushing) <= 1
 
 

@@ -8,7 +8,7 @@ from comity.store.types import elements, lists
 
 LIMIT = 200
 SIZE = 300
-REJECTED = b"-" + elements.TOO_MANY + b"\r\n"
+REJECTED = b"-" + elements.TOO_MANY_ELEMENTS + b"\r\n"
 
 
 def filled(monkeypatch, entry_format):

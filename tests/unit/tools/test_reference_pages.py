@@ -45,7 +45,7 @@ def test_every_setting_is_described_with_its_default(struct: type[msgspec.Struct
 def test_every_runtime_setting_is_described_with_its_default() -> None:
     page = (PAGES / "configuration.md").read_text()
     for name, setting in SETTINGS.items():
-        if name.encode() not in encodings.LIMITS | encodings.IGNORED:
+        if name.encode() not in encodings.LIMITS | encodings.IGNORED_SETTINGS:
             star = "*" if setting.per_keyspace else "†" if setting.per_node else ""
             assert f"| `{name}`{star} | {setting.default or '(empty)'} | {setting.summary} |" in page
 

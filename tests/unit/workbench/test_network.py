@@ -23,7 +23,7 @@ def test_delay_and_loss_match_settings_and_do_not_affect_clients(distribution: s
     network.loss = 0.25
     lines = [encode_line("n0", "n1", {"number": number}) for number in range(2000)]
     network.send(0, "n0", lines)
-    assert mean(each.due_ns for each in network.journal) == pytest.approx(1e7, rel=0.06)
+    assert mean(each.due_ns for each in network.recorded_messages) == pytest.approx(1e7, rel=0.06)
     network.send(0, "n0", [encode_line("n0", "c1", {})] * 50)
     assert (len(network.deliver(0)), len(network.inboxes["n1"])) == (50, 0)
     network.deliver(10**9)
@@ -36,7 +36,7 @@ def test_delay_and_loss_match_settings_and_do_not_affect_clients(distribution: s
 @pytest.mark.parametrize("one_way", [False, True])
 def test_partition_ignores_src_field_of_message(one_way: bool) -> None:
     network = Network(Settings(), ["c1"])
-    network.cut = cut_links(Fault("partition", 0, 1, ("n0",), ("n1",), one_way), Settings().names)
+    network.cut_links = cut_links(Fault("partition", 0, 1, ("n0",), ("n1",), one_way), Settings().names)
     for sender, receiver in (("n0", "n1"), ("n1", "n0"), ("n0", "n2")):
         network.send(0, sender, [encode_line("c1", receiver, {})])
     network.deliver(0)

@@ -61,7 +61,7 @@ def test_command_gives_same_result_on_dask_as_locally(
 
 def test_nothing_runs_when_no_worker_has_matching_code(cluster: Any, tmp_path: Path) -> None:
     with closing(Dask(1, cluster.scheduler_address, silent)) as workers:
-        workers.code = "comity 99"
+        workers.local_code_version = "comity 99"
         with pytest.raises(
             BackendMissing, match=f"no worker has comity 99; one has comity {comity.__version__}"
         ):

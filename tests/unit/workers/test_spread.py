@@ -130,7 +130,7 @@ class VanishingBackend:
 def leave(monkeypatch: pytest.MonkeyPatch, done: int, away: int) -> VanishingBackend:
     cluster = VanishingBackend(done, away)
     monkeypatch.setattr(workers, "workers_of", lambda *_: cluster)
-    monkeypatch.setattr(workers, "TICK_S", 0.001)
+    monkeypatch.setattr(workers, "POLL_INTERVAL_S", 0.001)
     return cluster
 
 

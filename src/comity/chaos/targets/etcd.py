@@ -23,7 +23,7 @@ _LOOP_LOCK = threading.Lock()
 class Etcd(Target):
     """A local etcd cluster. `Etcd(3)` has three members."""
 
-    choices: ClassVar = {"reads": ("linearizable", "serializable")}
+    setting_choices: ClassVar = {"reads": ("linearizable", "serializable")}
 
     @classmethod
     def missing_dependency(cls) -> str:

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from comity.chaos.cluster import NotConverged
-from comity.chaos.faults import Families, Fault
+from comity.chaos.faults import Fault, FaultFamilies
 from comity.chaos.servers import Servers
 from comity.chaos.targets.target import (
     ANSWER_TIMEOUT_S,
@@ -54,7 +54,7 @@ out.
 """
 
 
-def programs() -> Path | None:
+def find_bin_directory() -> Path | None:
     """Return PostgreSQL's bin directory: the one in PATH, or else Debian's newest."""
     if found := shutil.which("initdb"):
         return Path(found).resolve().parent
@@ -62,7 +62,7 @@ def programs() -> Path | None:
     return max(folders, key=lambda folder: float(folder.parent.name), default=None)
 
 
-def _parent(process: int) -> int | None:
+def _parent_pid(process: int) -> int | None:
     """Return the parent's process ID, or None if the process has exited."""
     try:
         state, parent = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[:2]
@@ -85,33 +85,35 @@ class Postmaster(Member):
         assert pid is not None
         with suppress(ChildProcessError):
             os.waitid(os.P_PID, pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-        children = [int(name) for name in os.listdir("/proc") if name.isdigit() and _parent(int(name)) == pid]
+        children = [
+            int(name) for name in os.listdir("/proc") if name.isdigit() and _parent_pid(int(name)) == pid
+        ]
         for child in children:
             with suppress(ProcessLookupError):
                 os.kill(child, number)
         if number is signal.SIGKILL:  # The server cannot restart while a child holds its shared memory.
-            wait_until(lambda: not any(map(_parent, children)), STOP_TIMEOUT_S, f"the end of {self.name}")
+            wait_until(lambda: not any(map(_parent_pid, children)), STOP_TIMEOUT_S, f"the end of {self.name}")
         return super()._signal(number)
 
 
 class PostgreSQL(Target):
     """A local PostgreSQL cluster. `PostgreSQL(3, replication="synchronous")` has two standbys."""
 
-    choices: ClassVar = {
+    setting_choices: ClassVar = {
         "replication": ("asynchronous", "synchronous", "remote_apply"),
         "confirm": ("one", "all"),
         "reads": ("primary", "standby"),
         "timeout": ("disconnect", "cancel"),
     }
-    member = Postmaster
+    member_class = Postmaster
     primary: Member
-    _deposed: Member | None = None
+    _former_primary: Member | None = None
     """The former primary, until it has been rebuilt as a standby."""
     _cut_off_standbys: frozenset[Member] = frozenset()
 
     @classmethod
     def missing_dependency(cls) -> str:
-        if programs() is None:
+        if find_bin_directory() is None:
             return "PostgreSQL is not installed; on Debian: apt-get install postgresql"
         found = importlib.util.find_spec("psycopg")
         return "" if found else "psycopg is not installed: pip install 'psycopg[binary]'"
@@ -133,17 +135,27 @@ class PostgreSQL(Target):
         """Initialize the first node as the primary, and clone the others from it."""
         self.primary = self.nodes[0]
         for name in ("replication", "reads"):
-            if not self.standbys and self.settings[name] != self.choices[name][0]:
+            if not self.standbys and self.settings[name] != self.setting_choices[name][0]:
                 raise Unusable(f"{name}={self.settings[name]} needs a standby: use at least two nodes")
         configuration = CONFIGURATION | self._replication_settings()
-        for folder in (self.directory, *map(_socket, self.nodes)):
+        for folder in (self.directory, *map(_socket_directory, self.nodes)):
             folder.mkdir(exist_ok=True)
             if os.geteuid() == 0:
                 shutil.chown(folder, "nobody")
         for node in self.nodes:
             node.command = [
                 *self.network.command_prefix(node.number),
-                *_command("postgres", "-D", node.data, "-h", node.host, "-p", node.port, "-k", _socket(node)),
+                *_command(
+                    "postgres",
+                    "-D",
+                    node.data,
+                    "-h",
+                    node.host,
+                    "-p",
+                    node.port,
+                    "-k",
+                    _socket_directory(node),
+                ),
                 f"--cluster_name=node{node.number}",
             ]
         data = self.primary.data
@@ -198,7 +210,7 @@ class PostgreSQL(Target):
         try:
             with psycopg.connect(
                 "user=postgres dbname=postgres connect_timeout=10 options=--synchronous_commit=local",
-                host=str(_socket(node)),
+                host=str(_socket_directory(node)),
                 port=node.port,
                 autocommit=True,
             ) as connection:
@@ -226,24 +238,29 @@ class PostgreSQL(Target):
         return Client(node, cancels=self.settings["timeout"] == "cancel")
 
     @classmethod
-    def faults(cls) -> Families:
+    def faults(cls) -> FaultFamilies:
         """Return the standard fault families, plus replication and failover faults."""
         return {
             **super().faults(),
-            "replication": (_fault("cut one standby off", cut=1), _fault("cut replication", cut=None)),
-            "failover": (
-                _fault("fail over", cut=0, deaths=1),
-                _fault("fail over with one standby cut off", cut=1, deaths=1),
-                _fault("fail over with replication cut", cut=None, deaths=1),
+            "replication": (
+                _replication_fault("cut one standby off", cut=1),
+                _replication_fault("cut replication", cut=None),
             ),
-            "crash-loop": (_fault("restart and fail over with replication cut", cut=None, deaths=2),),
+            "failover": (
+                _replication_fault("fail over", cut=0, deaths=1),
+                _replication_fault("fail over with one standby cut off", cut=1, deaths=1),
+                _replication_fault("fail over with replication cut", cut=None, deaths=1),
+            ),
+            "crash-loop": (
+                _replication_fault("restart and fail over with replication cut", cut=None, deaths=2),
+            ),
         }
 
-    def cut_off(self, standbys: Sequence[Member]) -> None:
+    def stop_replication_to(self, standbys: Sequence[Member]) -> None:
         """Stop replication to these standbys, which keep serving reads. This changes a setting, so it needs
         no root.
         """
-        self._replace_deposed()
+        self._rebuild_former_primary()
         self._cut_off_standbys |= set(standbys)
         for node in standbys:
             self._set_primary_conninfo(node, "")
@@ -257,23 +274,23 @@ class PostgreSQL(Target):
 
     def fail_over(self) -> None:
         """Kill the primary, promote the most up-to-date standby, and point the other standbys at it."""
-        self._replace_deposed()
+        self._rebuild_former_primary()
         self.primary.kill()
-        self.cut_off(self.standbys)
+        self.stop_replication_to(self.standbys)
         best = max(self.standbys, key=lambda node: self._wait_for(REPLAY_POSITION_QUERY, node))
         self.sql("SELECT pg_promote()", best)
-        self._deposed, self.primary = self.primary, best
-        self._reconnect()
+        self._former_primary, self.primary = self.primary, best
+        self._reconnect_standbys()
 
     def restore(self) -> None:
         """Undo all faults, and reconnect every standby to the primary."""
-        self._reconnect()
-        self._replace_deposed()
+        self._reconnect_standbys()
+        self._rebuild_former_primary()
         super().restore()
 
-    def _replace_deposed(self) -> None:
+    def _rebuild_former_primary(self) -> None:
         """Rebuild the former primary as a standby of the current one, discarding its unreplicated writes."""
-        node, self._deposed = self._deposed, None
+        node, self._former_primary = self._former_primary, None
         if node is None:
             return
         self.network.heal()
@@ -290,7 +307,7 @@ class PostgreSQL(Target):
                 path.unlink()
         self._clone_primary(node)
 
-    def _reconnect(self) -> None:
+    def _reconnect_standbys(self) -> None:
         nodes, self._cut_off_standbys = self._cut_off_standbys - {self.primary}, frozenset()
         for node in nodes:
             self._set_primary_conninfo(node, self.url)
@@ -323,7 +340,7 @@ class PostgreSQL(Target):
         super().close()
 
 
-def _fault(kind: str, cut: int | None, deaths: int = 0) -> Fault:
+def _replication_fault(kind: str, cut: int | None, deaths: int = 0) -> Fault:
     """Return a fault that stops replication to `cut` standbys (None: all) and kills the primary `deaths`
     times.
 
@@ -337,7 +354,7 @@ def _fault(kind: str, cut: int | None, deaths: int = 0) -> Fault:
                 f"the fault '{kind}' needs a standby: use at least two nodes, or pass --faults kill,pause"
             )
         victims = rng.sample(cluster.standbys, len(cluster.standbys))[:cut]
-        cluster.cut_off(victims)
+        cluster.stop_replication_to(victims)
         if not deaths:
             return ", ".join(node.name for node in victims)
         for _ in range(deaths - 1):
@@ -409,7 +426,7 @@ class Client:
                 self._socket.shutdown(socket.SHUT_RDWR)
 
 
-def _socket(node: Member) -> Path:
+def _socket_directory(node: Member) -> Path:
     """Return the directory of the node's Unix socket. It is outside the data directory, so that the socket's
     lock file is not cloned.
     """
@@ -424,7 +441,7 @@ def _command(program: str, *arguments: object) -> list[str]:
     """Return the command line for a PostgreSQL program. Under root, which PostgreSQL rejects, it runs as
     `nobody`.
     """
-    command = [f"{programs()}/{program}", *map(str, arguments)]
+    command = [f"{find_bin_directory()}/{program}", *map(str, arguments)]
     if os.geteuid() != 0:
         return command
     user = pwd.getpwnam("nobody")

@@ -50,17 +50,17 @@ class Clients:
         self._stop_requested = threading.Event()
 
     @contextmanager
-    def working(self) -> Iterator[None]:
+    def running(self) -> Iterator[None]:
         """Run the clients for the duration of the `with` block, and re-raise any client's exception."""
         with ThreadPoolExecutor(len(self._rngs), "client") as pool:
             try:
-                ends = pool.map(self._work, self._rngs, itertools.cycle((False, True)))
+                ends = pool.map(self._run_client, self._rngs, itertools.cycle((False, True)))
                 yield
             finally:
                 self._stop_requested.set()
             list(ends)
 
-    def _work(self, rng: random.Random, reader: bool) -> None:
+    def _run_client(self, rng: random.Random, reader: bool) -> None:
         step = self._read if reader else self._write
         while not self._stop_requested.wait(RECONNECT_PAUSE_S):
             with suppress(ConnectionError), closing(self._target.connect(rng, reader)) as connection:
@@ -140,7 +140,7 @@ class TargetRun(Run):
         target = self.cluster
         settings = " ".join(f"{name}={value}" for name, value in target.settings.items())
         self.console.print(f"{target.version()} with {settings}")
-        self.announce()
+        self.print_configuration()
         with self.history_file.open("wb") as stream, self.progress() as progress:
             recorder = Recorder(JsonLinesWriter(stream).write)
             task = progress.add_task("chaos", total=seconds, status="")
@@ -153,7 +153,7 @@ class TargetRun(Run):
             clients = Clients(target, recorder, self.clients, self.rate, self.seed)
             nemesis = Nemesis(target, self.families, self.seed, note, target.faults())
             self.events = nemesis.events
-            with clients.working():
+            with clients.running():
                 began = time.monotonic()
                 nemesis.start()
                 try:
@@ -164,7 +164,7 @@ class TargetRun(Run):
                     nemesis.finish()
                 if nemesis.error is not None:
                     raise nemesis.error
-                missed = nemesis.recoveries_missed + self.settle()
+                missed = nemesis.recoveries_missed + self.wait_for_recovery()
                 time.sleep(COOLDOWN_S)
             progress.add_task("reading every key and checking the history", total=None, status="")
             final = clients.read_everything()

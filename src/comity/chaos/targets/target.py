@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import ClassVar, Protocol, Self
 
 from comity.chaos.cluster import NotConverged
-from comity.chaos.faults import FAMILIES, Families
+from comity.chaos.faults import FAULT_FAMILIES, FaultFamilies
 from comity.chaos.network import Endpoint, Loopback, Network
 from comity.chaos.servers import Server, Servers
 from comity.ops.processes import wait_until
@@ -74,24 +74,26 @@ class Target(Servers):
     and removes the directory unless `keep` is set.
     """
 
-    choices: ClassVar[Mapping[str, Sequence[str]]] = {}
+    setting_choices: ClassVar[Mapping[str, Sequence[str]]] = {}
     """The allowed values of each setting. The first is the default."""
-    member: ClassVar[type[Member]] = Member
+    member_class: ClassVar[type[Member]] = Member
     nodes: list[Member]
 
     def __init__(self, nodes: int = 3, network: Network | None = None, /, **settings: str) -> None:
         for name, value in settings.items():
-            if value not in self.choices.get(name, ()):
-                offered = ", ".join(f"{each}={'|'.join(values)}" for each, values in self.choices.items())
+            if value not in self.setting_choices.get(name, ()):
+                offered = ", ".join(
+                    f"{each}={'|'.join(values)}" for each, values in self.setting_choices.items()
+                )
                 raise Unusable(f"{name}={value} is not a setting of this target: choose from {offered}")
         if missing := self.missing_dependency():
             raise Unusable(missing)
-        self.settings = {name: values[0] for name, values in self.choices.items()} | settings
+        self.settings = {name: values[0] for name, values in self.setting_choices.items()} | settings
         numbers = range(1, nodes + 1)
         self.network = network or Loopback(numbers)
         self.keep = False
         self.directory = Path(tempfile.mkdtemp(prefix="comity-target-"))
-        self.nodes = [self.member(self.network.endpoint(number), self.directory) for number in numbers]
+        self.nodes = [self.member_class(self.network.endpoint(number), self.directory) for number in numbers]
 
     @classmethod
     @abc.abstractmethod
@@ -124,9 +126,9 @@ class Target(Servers):
         """
 
     @classmethod
-    def faults(cls) -> Families:
+    def faults(cls) -> FaultFamilies:
         """Return the groups of faults that `--faults` can select for this system. `restore` undoes them."""
-        return {name: FAMILIES[name] for name in ("kill", "pause", "cut")}
+        return {name: FAULT_FAMILIES[name] for name in ("kill", "pause", "cut")}
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S, nodes: Sequence[Member] = ()) -> None:
         """Wait until the given nodes (default: all) are healthy. Raise `NotConverged` or `ProcessFailed`

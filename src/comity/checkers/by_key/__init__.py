@@ -22,8 +22,8 @@ from comity.checkers.by_key.spill import Bucket, SpillFile
 from comity.checkers.datatypes import TRANSACTION_TYPES, data_type_named
 from comity.checkers.errors import UnsuitableHistory
 from comity.checkers.history import Operation, Outcome
-from comity.checkers.linearizability import DETAILED_VIOLATIONS, MODEL, explain_violation, statistics_of
-from comity.checkers.linearizability.decision import decide, rounds
+from comity.checkers.linearizability import MAX_EXPLAINED_VIOLATIONS, MODEL, explain_violation, statistics_of
+from comity.checkers.linearizability.decision import decide, state_budgets
 from comity.checkers.linearizability.problem import problem_of
 from comity.checkers.parallel import open_workers
 from comity.checkers.semantics import Semantics
@@ -34,7 +34,7 @@ PART_BYTES = 128 << 20
 """Maximum estimated in-memory size of the buckets that are combined into one worker task (a few MB
 serialized).
 """
-WHOLE_HINT = "pass --whole to load the entire history into memory"
+WHOLE_FLAG_HINT = "pass --whole to load the entire history into memory"
 
 Progress = Callable[[int], AbstractContextManager[Callable[[int, str], None]]]
 """A progress bar factory: takes the total work and yields a callback `(work done since last call, label)`."""
@@ -63,18 +63,19 @@ class ByKey:
     ) -> None:
         if data_type in (*TRANSACTION_TYPES, "multi-register"):
             raise UnsuitableHistory(
-                f"{data_type} cannot be checked key by key because its operations span keys: {WHOLE_HINT}"
+                f"{data_type} cannot be checked key by key because its operations span keys: "
+                f"{WHOLE_FLAG_HINT}"
             )
         if others := [model for model in models or () if model != MODEL]:
             raise UnsuitableHistory(
-                f"only {MODEL} can be checked key by key, not {', '.join(others)}: {WHOLE_HINT}"
+                f"only {MODEL} can be checked key by key, not {', '.join(others)}: {WHOLE_FLAG_HINT}"
             )
         self.data_type = data_type_named(data_type, semantics)
         self.semantics = semantics
         self.limits = replace(limits, memory_bytes=limits.memory_bytes // jobs)
         self.jobs = jobs
         self.outcomes = Counter({outcome.value: 0 for outcome in Outcome})
-        self._tested = False
+        self._has_informative_operation = False
         self._tally = Tally(statistics=Counter(statistics_of(())))
         self._parts: list[list[Bucket]] = []
 
@@ -94,16 +95,18 @@ class ByKey:
                 workers = None if alone else stack.enter_context(open_workers(backend, self.jobs, notify))
                 self._divide_into_parts(spill, batches)
                 began_ns = self.limits.clock_ns()
-                self._decide(spill, workers, notify, progress)
+                self._check_parts(spill, workers, notify, progress)
             tally = self._tally
-            verdicts = [self._explain_violation(spill, each) for each in tally.violated[:DETAILED_VIOLATIONS]]
-        rest = tally.violated[DETAILED_VIOLATIONS:] + tally.unknown
+            verdicts = [
+                self._explain_violation(spill, each) for each in tally.violated[:MAX_EXPLAINED_VIOLATIONS]
+            ]
+        rest = tally.violated[MAX_EXPLAINED_VIOLATIONS:] + tally.unknown
         verdicts += [each.beside_violation if tally.violated else each.verdict for each in rest]
         return analysis_of(
             self.data_type.name,
             {MODEL: verdicts[0].status if verdicts else Status.VALID},
             verdicts,
-            tested=self._tested,
+            tested=self._has_informative_operation,
             operations=self.outcomes.total(),
             keys=tally.keys.total(),
             seconds=(self.limits.clock_ns() - began_ns) / 1e9,
@@ -118,7 +121,9 @@ class ByKey:
     def _count_outcomes(self, batches: Iterable[list[Operation]]) -> Iterator[list[Operation]]:
         for batch in batches:
             self.outcomes.update(map(attrgetter("outcome"), batch))
-            self._tested = self._tested or any(is_informative(each, self.semantics) for each in batch)
+            self._has_informative_operation = self._has_informative_operation or any(
+                is_informative(each, self.semantics) for each in batch
+            )
             yield batch
 
     def _divide_into_parts(self, spill: SpillFile, batches: Iterable[list[Operation]]) -> None:
@@ -159,7 +164,9 @@ class ByKey:
         taken = sum(bucket.memory_bytes for bucket in self._parts[number])
         return replace(self.limits, memory_bytes=self.limits.memory_bytes - taken)
 
-    def _decide(self, spill: SpillFile, workers: Workers | None, notify: Notify, progress: Progress) -> None:
+    def _check_parts(
+        self, spill: SpillFile, workers: Workers | None, notify: Notify, progress: Progress
+    ) -> None:
         """Run all worker tasks in rounds with growing limits on cached search states, as `decide_all` does,
         so that a hard key does not delay finding an easy violation in another task.
         """
@@ -175,7 +182,7 @@ class ByKey:
             only = {each.verdict.key for each in hard[number].unknown} if number in hard else None
             return Part(number, list(spill.chunks(self._parts[number])), self.data_type, limits, only)
 
-        for states in rounds(self.limits.states):
+        for states in state_budgets(self.limits.states):
             label = f"operations rechecked with {states:,} states" if hard else "operations checked"
             with progress(sum(sizes[number] for number in waiting)) as advance:
                 for decided in (

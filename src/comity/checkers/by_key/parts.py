@@ -114,10 +114,11 @@ def _decide(part: Part) -> PartResult:
             verdict = brief_violation(data_type, key, len(operations))
             tally.violated.append(Finding(rank, number, verdict, verdict, limits.states))
         else:
-            assert answer.found is not None
+            assert answer.search_result is not None
             tally.keys[Status.UNKNOWN] += 1
             alone, beside = (
-                unknown_verdict(data_type, key, operations, answer.found, each) for each in (False, True)
+                unknown_verdict(data_type, key, operations, answer.search_result, each)
+                for each in (False, True)
             )
             tally.unknown.append(Finding(rank, number, alone, beside))
     del settled.violated[MAX_LISTED_KEYS:], settled.unknown[MAX_LISTED_KEYS:]

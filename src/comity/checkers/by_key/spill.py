@@ -27,7 +27,7 @@ class Bucket:
 
     def __init__(self, key: Hashable) -> None:
         self.key = key
-        self.mixed = False
+        self.has_several_keys = False
         self.offsets = array("q")
         self.lengths = array("q")
         self.operations = 0
@@ -69,11 +69,11 @@ class SpillFile:
                 if bucket is None:
                     bucket = buckets[place] = Bucket(key)
                 elif depth < HASHED_ROUNDS and key != bucket.key:
-                    bucket.mixed = True
+                    bucket.has_several_keys = True
                 groups[bucket].append(operation)
             self._write(groups)
         for bucket in buckets.values():
-            if bucket.mixed and bucket.memory_bytes > memory_bytes:
+            if bucket.has_several_keys and bucket.memory_bytes > memory_bytes:
                 yield from self.partition(self._reread(bucket), memory_bytes, depth + 1)
             else:
                 yield bucket

@@ -70,8 +70,8 @@ class Queue(DataType):
     """A FIFO queue with enqueue and dequeue. Dequeuing from an empty queue returns null."""
 
     name = "queue"
-    puts = "enqueue"
-    takes = "dequeue"
+    put_operation = "enqueue"
+    take_operation = "dequeue"
 
     def initial(self) -> tuple[Any, ...]:
         return ()
@@ -80,16 +80,22 @@ class Queue(DataType):
         return operation.outcome is not Outcome.FAIL
 
     def observes(self, operation: Operation) -> bool:
-        return operation.f == self.takes and operation.outcome is Outcome.OK and operation.result is None
+        return (
+            operation.f == self.take_operation
+            and operation.outcome is Outcome.OK
+            and operation.result is None
+        )
 
     def effect(self, operation: Operation) -> Hashable:
         return operation.f, operation.value
 
     def step(self, state: Any, operation: Operation) -> Any:
-        if operation.f == self.puts:
+        if operation.f == self.put_operation:
             return (*state, operation.value)
-        if operation.f != self.takes:
-            raise self.unsuitable(operation, f"a {self.name} has {self.puts} and {self.takes}")
+        if operation.f != self.take_operation:
+            raise self.unsuitable(
+                operation, f"a {self.name} has {self.put_operation} and {self.take_operation}"
+            )
         known = operation.outcome is Outcome.OK
         if not state:
             return state if not known or operation.result is None else REFUSED
@@ -105,8 +111,8 @@ class Stack(Queue):
     """A LIFO stack with push and pop. Popping an empty stack returns null."""
 
     name = "stack"
-    puts = "push"
-    takes = "pop"
+    put_operation = "push"
+    take_operation = "pop"
 
     def take(self, state: tuple[Any, ...]) -> tuple[Any, tuple[Any, ...]]:
         return state[-1], state[:-1]

@@ -18,7 +18,7 @@ Apply = Callable[[Any], tuple[Any, Any]]
 READ_COMMANDS = frozenset({"GET", "STRLEN", "EXISTS"})
 
 _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,18}")
-_LOWEST, _HIGHEST = -(1 << 63), (1 << 63) - 1
+_INT64_MIN, _INT64_MAX = -(1 << 63), (1 << 63) - 1
 
 
 class ErrorReply(Exception):
@@ -44,7 +44,7 @@ def as_integer(text: Any) -> int | None:
     """Parse `text` as a 64-bit integer by Redis's rules, or return None."""
     if isinstance(text, str) and _INTEGER.fullmatch(text):
         number = int(text)
-        if _LOWEST <= number <= _HIGHEST:
+        if _INT64_MIN <= number <= _INT64_MAX:
             return number
     return None
 
@@ -170,7 +170,7 @@ def _exists(_: list[str]) -> Apply:
 def _add(amount: int) -> Apply:
     def apply(state: Any) -> tuple[Any, Any]:
         number = 0 if state is None else as_integer(state)
-        if number is None or not _LOWEST <= number + amount <= _HIGHEST:
+        if number is None or not _INT64_MIN <= number + amount <= _INT64_MAX:
             raise ErrorReply
         return str(number + amount), number + amount
 

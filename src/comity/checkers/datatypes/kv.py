@@ -37,9 +37,9 @@ from comity.checkers.datatypes.commands import (
     transaction,
 )
 from comity.checkers.datatypes.kv_effects import (
+    COMMANDS_RETURNING_OLD_VALUE,
     DELETES,
     INCREMENTS,
-    RETURNS_OLD,
     Observations,
     arguments_of,
     goal_of,
@@ -143,13 +143,13 @@ class KeyValue(DataType):
                 raise self.unsuitable(operation, f"cas takes [from, to], not {show(value)}")
             return compare_and_set(operation)
         if f == "txn":
-            return Action(self._transaction(operation), False)
+            return Action(self._transaction_step(operation), False)
         try:
-            return self._command(operation)
+            return self._command_action(operation)
         except BadArguments as error:
             raise self.unsuitable(operation, str(error)) from None
 
-    def _command(self, operation: Operation) -> Action:
+    def _command_action(self, operation: Operation) -> Action:
         known = operation.outcome is Outcome.OK
         arguments = arguments_of(operation)
         if operation.f == "EXEC":
@@ -174,7 +174,7 @@ class KeyValue(DataType):
             return _read(text_of(reply))
         if operation.f == "SET" and len(arguments) == 1:
             return _write(text_of(arguments[0]))
-        if operation.f in RETURNS_OLD or "GET" in set_options(operation):
+        if operation.f in COMMANDS_RETURNING_OLD_VALUE or "GET" in set_options(operation):
             reply = text_of(reply)
         return Action(
             _expect_reply(apply, reply) if known else _ignore_reply(apply), self.observes(operation)
@@ -189,7 +189,7 @@ class KeyValue(DataType):
             raise self.unsuitable(operation, "txn takes [[f, key, value], ...], where f is r, w or append")
         return micros
 
-    def _transaction(self, operation: Operation) -> Step:
+    def _transaction_step(self, operation: Operation) -> Step:
         known = operation.outcome is Outcome.OK
         invoked = self._micro_operations(operation)
         filled = operation.result if known else invoked

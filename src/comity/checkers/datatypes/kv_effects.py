@@ -18,8 +18,8 @@ from comity.checkers.history import Operation, Outcome
 DELETES = frozenset({"delete", "del", "remove"})
 INCREMENTS = frozenset({"INCR", "DECR", "INCRBY", "DECRBY"})
 APPENDS = frozenset({"append", "APPEND"})
-RETURNS_OLD = frozenset({"GET", "GETSET", "GETDEL"})
-SEARCH_BUDGET = 2_000_000
+COMMANDS_RETURNING_OLD_VALUE = frozenset({"GET", "GETSET", "GETDEL"})
+MAX_SUBSTRING_SEARCH_COST = 2_000_000
 
 
 def arguments_of(operation: Operation) -> tuple[Any, ...]:
@@ -61,7 +61,7 @@ def use_of(operation: Operation) -> Use:
     if f == "APPEND":
         return _use_of_append(text_of(arguments[0]))
     # The remaining commands write their argument or delete the key, and may return the old value.
-    returns_old = f in RETURNS_OLD or "GET" in set_options(operation)
+    returns_old = f in COMMANDS_RETURNING_OLD_VALUE or "GET" in set_options(operation)
     makes = text_of(arguments[0]) if f in {"SET", "SETNX", "GETSET"} else None
     return Use(text_of(result) if known and returns_old else ANYTHING, "value", makes)
 
@@ -98,20 +98,20 @@ def goal_of(operation: Operation) -> Goal | None:
     if f in WRITES or f in DELETES:
         return None
     if f in READS:
-        return _grows_into(result)
+        return _can_become_value(result)
     if f == "cas" and operation.outcome is Outcome.OK:
-        return _grows_into(operation.value[0])
+        return _can_become_value(operation.value[0])
     if not f.isupper() or f == "EXEC" or is_error(result):
         return _always
     options = set_options(operation)
-    if f in RETURNS_OLD or "GET" in options:
-        return _grows_into(text_of(result))
+    if f in COMMANDS_RETURNING_OLD_VALUE or "GET" in options:
+        return _can_become_value(text_of(result))
     if f == "SET" and not options & {"NX", "XX"}:
         return None
     if f == "APPEND":
-        return _grows_to(result - len(arguments_of(operation)[0].encode()))
+        return _can_reach_length(result - len(arguments_of(operation)[0].encode()))
     if f == "STRLEN":
-        return _grows_to(result)
+        return _can_reach_length(result)
     if f in INCREMENTS:
         return lambda state: state is None or as_integer(state) is not None
     absent = (
@@ -128,7 +128,7 @@ def _always(_: Any) -> bool:
     return True
 
 
-def _grows_into(value: Any) -> Goal:
+def _can_become_value(value: Any) -> Goal:
     """Return a predicate that accepts every state that equals `value` or could become it through appends and
     increments. It may accept other states too.
     """
@@ -143,7 +143,7 @@ def _grows_into(value: Any) -> Goal:
     return goal
 
 
-def _grows_to(length: int) -> Goal:
+def _can_reach_length(length: int) -> Goal:
     def goal(state: Any) -> bool:
         return not isinstance(state, str) or len(state.encode()) <= length or _is_integer_text(state)
 
@@ -165,7 +165,7 @@ class Observations(msgspec.Struct):
     """Maps each value that may have been observed to the last event index at which that can have happened."""
     presence_observed_until: int | float
     """The last event index at which the mere existence or the length of a value may have been observed."""
-    numbers: bool
+    has_increments: bool
     has_appends: bool
     """True if any operation appends to the value."""
     within_budget: bool
@@ -182,7 +182,7 @@ class Observations(msgspec.Struct):
             if known and operation.completed is not None:
                 until = operation.completed
             indeterminate += not known
-            seen.numbers |= f in INCREMENTS
+            seen.has_increments |= f in INCREMENTS
             seen.has_appends |= f in APPENDS
             if f == "cas":
                 seen.add(operation.value[0], until)
@@ -192,13 +192,13 @@ class Observations(msgspec.Struct):
                 # The effect of these depends on the current value, whatever their outcome.
                 seen.presence_observed_until = float("inf")
             elif known:
-                if f in READS or f in RETURNS_OLD or "GET" in set_options(operation):
+                if f in READS or f in COMMANDS_RETURNING_OLD_VALUE or "GET" in set_options(operation):
                     seen.add(operation.result, until)
                 if not _observes_only_whole_value(operation):
                     seen.presence_observed_until = max(seen.presence_observed_until, until)
         if seen.has_appends:
             lengths = sum(len(value) for value in seen.values if isinstance(value, str))
-            seen.within_budget = indeterminate * (lengths + 1) <= SEARCH_BUDGET
+            seen.within_budget = indeterminate * (lengths + 1) <= MAX_SUBSTRING_SEARCH_COST
         return seen
 
     def add(self, value: Any, until: int | float) -> None:
@@ -212,7 +212,7 @@ class Observations(msgspec.Struct):
         if left is None or self.presence_observed_until > operation.invoked or not self.within_budget:
             return False
         text = str(left) if isinstance(left, int) else left
-        if self.numbers and (text == "" or as_integer(text) is not None or self.has_appends):
+        if self.has_increments and (text == "" or as_integer(text) is not None or self.has_appends):
             return False
         if not self.has_appends:
             return self.values.get(text, -1) < operation.invoked

@@ -68,7 +68,7 @@ class Register(DataType):
 
     def needless(self, operations: Sequence[Operation]) -> set[int]:
         # An unread write can only be followed by another write or by nothing, so dropping it is safe.
-        seen_until = last_seen(operations)
+        seen_until = last_observed_at(operations)
         return {
             place
             for place, operation in enumerate(operations)
@@ -78,7 +78,7 @@ class Register(DataType):
         }
 
     def goals(self, required: Sequence[Operation], optional: Sequence[Operation]) -> list[Goal | None] | None:
-        origins = _origins(optional)
+        origins = _cas_predecessors(optional)
         return [_goal(operation, origins) for operation in required]
 
     def use(self, operation: Operation) -> Use:
@@ -141,7 +141,7 @@ class CasRegister(Register):
         if any(operation.f == "cas" and operation.outcome is Outcome.FAIL for operation in operations):
             # Any other value explains a failed comparison, even one that is never read.
             return set()
-        seen_until = last_seen(operations)
+        seen_until = last_observed_at(operations)
         return {
             place
             for place, operation in enumerate(operations)
@@ -170,7 +170,7 @@ def compare_and_set(operation: Operation) -> Action:
     return Action(failed, True) if operation.outcome is Outcome.FAIL else Action(unknown, False)
 
 
-def last_seen(operations: Sequence[Operation]) -> dict[Hashable, int | float]:
+def last_observed_at(operations: Sequence[Operation]) -> dict[Hashable, int | float]:
     """Map each value to the last event index at which an ok read or a cas may have observed it."""
     seen: dict[Hashable, int | float] = {}
     for operation in operations:
@@ -188,7 +188,7 @@ def last_seen(operations: Sequence[Operation]) -> dict[Hashable, int | float]:
     return seen
 
 
-def _origins(optional: Sequence[Operation]) -> Callable[[Any], frozenset[Any]]:
+def _cas_predecessors(optional: Sequence[Operation]) -> Callable[[Any], frozenset[Any]]:
     """Return a function that maps a value to the set of itself and all values that the indeterminate
     (`optional`) cas operations can turn into it.
     """

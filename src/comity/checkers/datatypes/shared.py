@@ -210,7 +210,7 @@ class Kafka(DataType):
     def step(self, state: Any, operation: Operation) -> Any:
         log = {key: dict(entries) for key, entries in state}
         if operation.f == "send":
-            sent = self._sent(operation)
+            sent = self._sent_entry(operation)
             if sent is None:
                 return state
             key, offset, value = sent
@@ -226,7 +226,7 @@ class Kafka(DataType):
             raise self.unsuitable(operation, "kafka supports send and poll")
         return tuple((key, tuple(sorted(entries.items()))) for key, entries in sorted(log.items()))
 
-    def _sent(self, operation: Operation) -> tuple[Any, int, Any] | None:
+    def _sent_entry(self, operation: Operation) -> tuple[Any, int, Any] | None:
         if operation.outcome is not Outcome.OK:
             return None
         argument, result = operation.value, operation.result

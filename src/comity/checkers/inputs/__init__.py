@@ -48,7 +48,7 @@ ALIASES |= {"knossos": "knossos-edn", "jepsen": "jepsen-edn"}
 SNIFF_BYTES = 16384
 BATCH_BYTES = 8 << 20
 """Input bytes per batch when a history is streamed."""
-PROGRESS_EVERY = 10_000
+PROGRESS_INTERVAL_EVENTS = 10_000
 STANDARD_INPUT = "-"
 GZIP_ERRORS = (EOFError, gzip.BadGzipFile, zlib.error)
 
@@ -96,7 +96,7 @@ class _PeekedStream:
         self._stream = stream
         self.head = stream.read(SNIFF_BYTES)
         self._unread_head = self.head
-        self.passed = 0
+        self.bytes_read = 0
         """The bytes of the lines read after the one in which `head` ends, since the caller last reset this
         counter.
         """
@@ -105,7 +105,7 @@ class _PeekedStream:
         """Read one line, like `BinaryIO.readline`."""
         if not self._unread_head:
             line = self._stream.readline(limit)
-            self.passed += len(line)
+            self.bytes_read += len(line)
             return line
         end = self._unread_head.find(b"\n") + 1
         if end:
@@ -151,7 +151,7 @@ def _numbered_events(
     try:
         for count, located in enumerate(chosen.events(cast(BinaryIO, peeked)), start=1):
             yield located
-            if progress is not None and count % PROGRESS_EVERY == 0:
+            if progress is not None and count % PROGRESS_INTERVAL_EVENTS == 0:
                 progress(_position(stream))
     except HistoryError as error:
         raise error.at(source, error.line) from None
@@ -215,8 +215,8 @@ def stream_history(
                     builder.add(event)
                 except HistoryError as error:
                     raise error.at(source, number) from None
-                if peeked.passed > BATCH_BYTES:
-                    peeked.passed = 0
+                if peeked.bytes_read > BATCH_BYTES:
+                    peeked.bytes_read = 0
                     yield builder.take()
             yield list(builder.build().operations)
 

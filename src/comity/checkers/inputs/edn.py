@@ -46,7 +46,7 @@ _CHARACTERS = {
 }
 _CONSTANTS: dict[str, Any] = {"nil": None, "true": True, "false": False}
 _SPECIAL = {"##Inf": math.inf, "##-Inf": -math.inf, "##NaN": math.nan}
-_CLOSES = {"[": "]", "(": ")", "{": "}", "#{": "}"}
+_CLOSING_BRACKETS = {"[": "]", "(": ")", "{": "}", "#{": "}"}
 
 
 class Form(NamedTuple):
@@ -59,13 +59,13 @@ class Form(NamedTuple):
 class _OpenCollection:
     """A collection that is not closed yet."""
 
-    __slots__ = ("items", "kind", "line", "pending")
+    __slots__ = ("items", "kind", "line", "pending_prefixes")
 
     def __init__(self, kind: str, line: int) -> None:
         self.kind = kind
         self.line = line
         self.items: list[Any] = []
-        self.pending: list[str] = []
+        self.pending_prefixes: list[str] = []
         """Tags and discard markers (`#_`) that apply to the next value."""
 
 
@@ -89,7 +89,7 @@ class EdnReader:
             text = held + line
             if held and len(text) > FORM_LIMIT_BYTES:
                 raise HistoryError("unterminated string", "", held_line)
-            rest = yield from self._line(text, number)
+            rest = yield from self._parse_line(text, number)
             if rest and not held:
                 held_line = number
             held = rest
@@ -98,10 +98,10 @@ class EdnReader:
         open_one = self._stack[-1]
         if len(self._stack) > 1:
             raise HistoryError(f"unterminated {open_one.kind}: the file may be truncated", "", open_one.line)
-        if open_one.pending:
-            raise HistoryError(f"{open_one.pending[-1]} is not followed by a value", "", number)
+        if open_one.pending_prefixes:
+            raise HistoryError(f"{open_one.pending_prefixes[-1]} is not followed by a value", "", number)
 
-    def _line(self, text: str, number: int) -> Generator[Form, None, str]:
+    def _parse_line(self, text: str, number: int) -> Generator[Form, None, str]:
         """Yield the forms that one line completes, and return any unterminated string at its end."""
         match = _TOKEN.match
         position, end = 0, len(text)
@@ -123,7 +123,7 @@ class EdnReader:
                     value = atoms[token]
                 except KeyError:
                     if token[0] == "#":
-                        self._stack[-1].pending.append(token)
+                        self._stack[-1].pending_prefixes.append(token)
                         continue
                     value = self._atom(token, number)
             elif kind == "open":
@@ -151,7 +151,7 @@ class EdnReader:
             elif kind == "text":
                 value = _unescape(token[1:-1], number) if "\\" in token else token[1:-1]
             elif kind == "discard":
-                self._stack[-1].pending.append(token)
+                self._stack[-1].pending_prefixes.append(token)
                 continue
             elif kind == "character":
                 name = token[1:]
@@ -163,7 +163,7 @@ class EdnReader:
             else:
                 value = _SPECIAL[token]
             top = self._stack[-1]
-            if top.pending and self._drop_pending():
+            if top.pending_prefixes and self._drop_pending():
                 continue
             if len(self._stack) == 1:
                 yield Form(number, value)
@@ -183,7 +183,7 @@ class EdnReader:
         """Consume the pending tags, which are ignored, and return True if the current value is discarded by
         `#_`.
         """
-        pending = self._stack[-1].pending
+        pending = self._stack[-1].pending_prefixes
         while pending and pending[-1] != "#_":
             pending.pop()
         if pending:
@@ -195,12 +195,12 @@ class EdnReader:
         if len(self._stack) == 1:
             raise HistoryError(f"unmatched {token}", "", number)
         begun = self._stack.pop()
-        if _CLOSES[begun.kind] != token:
+        if _CLOSING_BRACKETS[begun.kind] != token:
             raise HistoryError(
                 f"{token} does not match the {begun.kind} opened on line {begun.line}", "", number
             )
-        if begun.pending:
-            raise HistoryError(f"{begun.pending[-1]} is not followed by a value", "", number)
+        if begun.pending_prefixes:
+            raise HistoryError(f"{begun.pending_prefixes[-1]} is not followed by a value", "", number)
         return begun
 
     def _collection(self, begun: _OpenCollection, number: int) -> Any:

@@ -24,7 +24,7 @@ class _EventConverter:
         self._pending_unnamed: list[str] = []
         self._unnamed_count = 0
 
-    def of(self, fields: Any) -> Iterator[Event]:
+    def convert(self, fields: Any) -> Iterator[Event]:
         """Yield the event for one map, preceded by an invocation if only the completion was recorded."""
         if not isinstance(fields, Mapping):
             raise HistoryError(f"an event must be a map, not {str(fields)[:60]!r}")
@@ -90,7 +90,7 @@ def _events(strict: bool) -> Any:
         maker = _EventConverter(strict)
         for form in EdnReader().forms(text_lines(stream)):
             try:
-                yield from ((form.line, event) for event in maker.of(form.value))
+                yield from ((form.line, event) for event in maker.convert(form.value))
             except HistoryError as error:
                 raise error.at("", form.line) from None
 

@@ -24,7 +24,7 @@ from comity.checkers.linearizability.zones import failing_prefix_length, has_ord
 from comity.checkers.verdict import Limits, Report, Status, Verdict
 
 MODEL = "linearizable"
-DETAILED_VIOLATIONS = 3
+MAX_EXPLAINED_VIOLATIONS = 3
 """Number of violated keys that get a minimal failing prefix and an explanation. The rest are only listed."""
 PREFIX_STATES = 100_000
 """The limit on cached search states for finding the shortest failing prefix, on top of the states that the
@@ -47,7 +47,7 @@ algorithm decided.
 _NO_HINTS: Mapping[int, Any] = {}
 
 __all__ = [
-    "DETAILED_VIOLATIONS",
+    "MAX_EXPLAINED_VIOLATIONS",
     "MODEL",
     "brief_violation",
     "check",
@@ -85,14 +85,14 @@ def check(
     violated = [key for key, answer in answers.items() if answer.linearizable is False]
     violations = [
         explain_violation(data_type, key, objects[key], answers[key], limits, deadline_ns)
-        if number < DETAILED_VIOLATIONS
+        if number < MAX_EXPLAINED_VIOLATIONS
         else brief_violation(data_type, key, len(objects[key]))
         for number, key in enumerate(violated)
     ]
     unknown = [
-        unknown_verdict(data_type, key, objects[key], answer.found, bool(violated))
+        unknown_verdict(data_type, key, objects[key], answer.search_result, bool(violated))
         for key, answer in answers.items()
-        if answer.linearizable is None and answer.found is not None
+        if answer.linearizable is None and answer.search_result is not None
     ]
     return Report(
         status=Status.VIOLATION if violated else Status.UNKNOWN if unknown else Status.VALID,
@@ -112,9 +112,9 @@ def statistics_of(answers: Iterable[KeyResult]) -> dict[str, int]:
     statistics = {"nodes": 0, "states": 0, "by_zones": 0, "by_rules": 0, "by_search": 0}
     for answer in answers:
         statistics[f"by_{answer.method}"] += 1
-        if answer.found is not None:
-            statistics["nodes"] += answer.found.nodes
-            statistics["states"] += answer.found.states
+        if answer.search_result is not None:
+            statistics["nodes"] += answer.search_result.nodes
+            statistics["states"] += answer.search_result.states
     return statistics
 
 
@@ -134,11 +134,11 @@ def explain_violation(
     few operations that fail on their own. If the budget runs out, a longer prefix is reported.
     """
     count = len(operations)
-    reached = 0 if answer.found is None else answer.found.reached
+    reached = 0 if answer.search_result is None else answer.search_result.furthest_event
     by_rules = answer.method == "rules"
-    if answer.part is not None:
-        operations = answer.part
-    left = PREFIX_STATES + (0 if answer.found is None else answer.found.states)
+    if answer.failing_operations is not None:
+        operations = answer.failing_operations
+    left = PREFIX_STATES + (0 if answer.search_result is None else answer.search_result.states)
     hints = {o.index: o.result for o in operations if o.outcome is Outcome.OK} if by_rules else _NO_HINTS
 
     def has_one(some: Sequence[Operation], hints: Mapping[int, Any] = _NO_HINTS) -> bool | None:
@@ -151,7 +151,7 @@ def explain_violation(
         tried = decide(
             problem_of(data_type, some), msgspec.structs.replace(limits, states=budget), deadline_ns, hints
         )
-        left -= 0 if tried.found is None else tried.found.states
+        left -= 0 if tried.search_result is None else tried.search_result.states
         return tried.linearizable
 
     ends = [o.completed + 1 for o in operations if o.outcome is not Outcome.INFO and o.completed is not None]
@@ -198,7 +198,7 @@ def explain_violation(
             low = middle + 1
     witness = prefix_of(data_type, operations, ends[high])
     core = witness
-    if by_rules or answer.part is not None:
+    if by_rules or answer.failing_operations is not None:
 
         def fails_alone(some: Sequence[Operation]) -> bool:
             late = deadline_ns is not None and limits.clock_ns() >= deadline_ns
@@ -264,9 +264,11 @@ def _longest_order(problem: Problem, limits: Limits, deadline_ns: int | None) ->
         found = search(problem, modest, deadline_ns, ahead=ahead)
         if found.impossible_operation is not None:
             return found, Reason.IMPOSSIBLE_RESULT
-        if found.ending is StopReason.NONE:
+        if found.stop_reason is StopReason.NONE:
             # Search again, now recording the orders that get this far.
-            return search(problem, modest, deadline_ns, furthest_from=found.reached, ahead=ahead), reason
+            return search(
+                problem, modest, deadline_ns, furthest_from=found.furthest_event, ahead=ahead
+            ), reason
     return found, Reason.LIMIT
 
 
@@ -290,10 +292,10 @@ def unknown_verdict(
     short.
     """
     completed = [o.completed for o in operations if o.outcome is not Outcome.INFO and o.completed is not None]
-    reached = sum(end < found.reached for end in completed)
+    reached = sum(end < found.furthest_event for end in completed)
     where = "the history" if key is None else f"key {key!r}"
-    why = f"the {found.ending.value} was reached after {found.states} cached states"
-    if violated and found.ending is StopReason.STATES:
+    why = f"the {found.stop_reason.value} was reached after {found.states} cached states"
+    if violated and found.stop_reason is StopReason.STATES:
         why = "the search stopped because another key is not linearizable"
     return Verdict(
         status=Status.UNKNOWN,
@@ -305,7 +307,7 @@ def unknown_verdict(
             f"{where}: {why}; the first {reached} of {len(completed)} completed operations are "
             "linearizable, and the rest are undecided."
         ),
-        statistics={**_statistics(found, "search"), "limit": found.ending.value, "established": reached},
+        statistics={**_statistics(found, "search"), "limit": found.stop_reason.value, "established": reached},
     )
 
 

@@ -63,13 +63,13 @@ class AppendPruner:
         found = {
             action.view.value for action in actions if action.view is not None and not action.view.writes
         }
-        self._read = sorted(text for text in found if isinstance(text, str) and text)
-        self.placeholder = (self._read[-1] if self._read else "") + "."
+        self._read_strings = sorted(text for text in found if isinstance(text, str) and text)
+        self.placeholder = (self._read_strings[-1] if self._read_strings else "") + "."
         self._start_states_by_read: dict[str, list[str | None]] = {}
         self._reads_starting_with_append: list[str] = []
         seen: set[str] = set()
         places = Counter[str]()
-        for text, following in pairwise([*self._read, ""]):
+        for text, following in pairwise([*self._read_strings, ""]):
             parts = self._parts(text)
             self._start_states_by_read[text] = [parts[0]] if parts[0] in written else []
             if parts[0] in appended:
@@ -78,13 +78,13 @@ class AppendPruner:
             if not following.startswith(text):
                 seen.update(parts)
                 places.update(parts[1:] if parts[0] in written else parts)
-        self.unseen: list[bool] = []
+        self.is_never_read: list[bool] = []
         self._is_append_observed: list[bool] = []
         for action in actions:
             tail, view = action.appends, action.view
             self._is_append_observed.append(tail is not None and places[tail] >= appended[tail])
             left = view.value if view is not None and view.writes else tail
-            self.unseen.append(left is not None and left not in seen)
+            self.is_never_read.append(left is not None and left not in seen)
 
     def _parts(self, text: str) -> list[str]:
         """Split `text` into written and appended strings. An unexplainable remainder becomes the
@@ -103,15 +103,15 @@ class AppendPruner:
         """Return the strings that were read and that `state` could grow into."""
         if not state:
             return self._reads_starting_with_append
-        first = bisect_left(self._read, state)
-        return takewhile(lambda text: text.startswith(state), islice(self._read, first, None))
+        first = bisect_left(self._read_strings, state)
+        return takewhile(lambda text: text.startswith(state), islice(self._read_strings, first, None))
 
     def is_unobservable(self, state: Any) -> bool:
         """Return True if no remaining read returns `state` or an extension of it."""
         needed = self._lookahead.is_needed
         return not needed(state) and not any(map(needed, self._reads_extending(state)))
 
-    def target(self, state: Any) -> str | None:
+    def required_extension(self, state: Any) -> str | None:
         """Return a string that a remaining read needs and that can only be reached by extending `state`, if
         any.
         """

@@ -97,19 +97,19 @@ def _minimal_subset(
 def _items(data_type: DataType, operations: Sequence[Operation]) -> list[Hashable]:
     """Return the item (value, element or lock hold) of each operation; None if it has no single item."""
     if isinstance(data_type, Mutex):
-        return _holds(operations)
+        return _lock_hold_items(operations)
     if isinstance(data_type, Queue):
-        return [_value(operation, data_type) for operation in operations]
+        return [_queue_item(operation, data_type) for operation in operations]
     return [None if operation.f == "read" else ("element", operation.value) for operation in operations]
 
 
-def _value(operation: Operation, data_type: Queue) -> Hashable:
-    if operation.f == data_type.puts:
+def _queue_item(operation: Operation, data_type: Queue) -> Hashable:
+    if operation.f == data_type.put_operation:
         return ("value", operation.value)
     return ("value", operation.result) if operation.result is not None else None
 
 
-def _holds(operations: Sequence[Operation]) -> list[Hashable]:
+def _lock_hold_items(operations: Sequence[Operation]) -> list[Hashable]:
     numbers: dict[Process, int] = {}
     holds: list[Hashable] = []
     for operation in operations:

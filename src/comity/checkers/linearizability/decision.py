@@ -12,7 +12,7 @@ import msgspec
 from comity.checkers.datatypes import DataType
 from comity.checkers.history import Operation
 from comity.checkers.linearizability.problem import NEVER, Problem, problem_of
-from comity.checkers.linearizability.rules import decide_by_rules, parts_of
+from comity.checkers.linearizability.rules import decide_by_rules, split_set_by_element
 from comity.checkers.linearizability.search import SearchResult, StopReason, search
 from comity.checkers.linearizability.zones import has_order
 from comity.checkers.verdict import Limits
@@ -33,9 +33,9 @@ class KeyResult(NamedTuple):
 
     linearizable: bool | None
     method: str
-    found: SearchResult | None = None
+    search_result: SearchResult | None = None
     """The search result, if the search ran."""
-    part: Sequence[Operation] | None = None
+    failing_operations: Sequence[Operation] | None = None
     """The failing subset of the operations, if the key was decomposed into independent parts."""
     problem: Problem | None = None
     """The preprocessed history, set only for the first non-linearizable key and kept for its explanation."""
@@ -43,7 +43,11 @@ class KeyResult(NamedTuple):
     @property
     def hit_state_limit(self) -> bool:
         """Return True if the search hit the state limit, so that a larger budget might decide the key."""
-        return self.linearizable is None and self.found is not None and self.found.ending is StopReason.STATES
+        return (
+            self.linearizable is None
+            and self.search_result is not None
+            and self.search_result.stop_reason is StopReason.STATES
+        )
 
 
 Objects = Mapping[Hashable, Sequence[Operation]]
@@ -66,13 +70,13 @@ def decide(
     fits = decide_by_rules(problem, hints)
     if fits is not None:
         return KeyResult(fits, "rules")
-    parts = parts_of(problem)
+    parts = split_set_by_element(problem)
     if parts:
         return _decide_parts(problem.data_type, parts, limits, deadline_ns)
     found = search(problem, limits, deadline_ns)
-    if found.ending is StopReason.FOUND:
+    if found.stop_reason is StopReason.FOUND:
         return KeyResult(True, "search", found)
-    return KeyResult(False if found.ending is StopReason.NONE else None, "search", found)
+    return KeyResult(False if found.stop_reason is StopReason.NONE else None, "search", found)
 
 
 def _decide_parts(
@@ -83,12 +87,12 @@ def _decide_parts(
     for part in parts:
         answer = decide(problem_of(data_type, part), limits, deadline_ns)
         if answer.linearizable is False:
-            return answer._replace(part=part)
-        found = answer.found
+            return answer._replace(failing_operations=part)
+        found = answer.search_result
         if found is not None:
             nodes += found.nodes
             states += found.states
-            if answer.linearizable is None and (open_ is None or found.reached < open_.reached):
+            if answer.linearizable is None and (open_ is None or found.furthest_event < open_.furthest_event):
                 open_ = found
     if open_ is not None:
         return KeyResult(None, "search", msgspec.structs.replace(open_, nodes=nodes, states=states))
@@ -124,7 +128,7 @@ def decide_all(
     began_ns = limits.clock_ns()
     answers: dict[Hashable, KeyResult] = {}
     waiting = sorted(objects, key=lambda key: len(objects[key]))
-    for states in rounds(limits.states):
+    for states in state_budgets(limits.states):
         share = msgspec.structs.replace(limits, states=states)
         if limits.time_ns is not None:
             left_ns = limits.time_ns - (limits.clock_ns() - began_ns)
@@ -136,7 +140,7 @@ def decide_all(
     return answers
 
 
-def rounds(states: int) -> Iterator[int]:
+def state_budgets(states: int) -> Iterator[int]:
     """Yield each round's limit on cached search states per key, ending with `states`."""
     share = FIRST_ROUND_STATES
     while share < states:

@@ -9,8 +9,8 @@ from typing import Any
 from comity.checkers.datatypes import REFUSED, DataType
 from comity.checkers.history import Operation, Outcome
 
-LAST_SHOWN = 6
-CORE_SHOWN = 20
+MAX_ORDER_TAIL_SHOWN = 6
+MAX_SUBSET_SHOWN = 20
 
 
 class Reason(enum.Enum):
@@ -67,7 +67,7 @@ def explanation(
         breaking = max((o for o in witness if o.outcome is not Outcome.INFO), key=lambda o: o.completed or 0)
         lines.append(f"The history is linearizable until event {breaking.completed}, the response to:")
         lines.append(f"  {describe(data_type, breaking)}")
-    if CORE_SHOWN < len(core) < len(witness):
+    if MAX_SUBSET_SHOWN < len(core) < len(witness):
         lines.append(f"A subset of {len(core)} operations is enough to show the violation.")
     elif len(core) < len(witness):
         lines.append(f"These {len(core)} operations are enough to show the violation:")
@@ -83,9 +83,9 @@ def explanation(
         return "\n".join(lines)
     if order:
         lines.append(f"The longest valid order has {len(order)} of these operations and ends with:")
-        if len(order) > LAST_SHOWN:
+        if len(order) > MAX_ORDER_TAIL_SHOWN:
             lines.append("  ...")
-        lines.extend(f"  {describe(data_type, operation)}" for operation in order[-LAST_SHOWN:])
+        lines.extend(f"  {describe(data_type, operation)}" for operation in order[-MAX_ORDER_TAIL_SHOWN:])
     state = data_type.describe_state(state_after(data_type, order))
     if reason is Reason.STUCK:
         lines.append(f"The state is then {state}. These operations must come next, but conflict with it:")
@@ -93,7 +93,7 @@ def explanation(
         lines.append(
             f"The state is then {state}. Applying these operations next makes a later response impossible:"
         )
-    lines.extend(f"  {describe(data_type, operation)}" for operation in stuck[:LAST_SHOWN])
-    if len(stuck) > LAST_SHOWN:
-        lines.append(f"  and {len(stuck) - LAST_SHOWN} more")
+    lines.extend(f"  {describe(data_type, operation)}" for operation in stuck[:MAX_ORDER_TAIL_SHOWN])
+    if len(stuck) > MAX_ORDER_TAIL_SHOWN:
+        lines.append(f"  and {len(stuck) - MAX_ORDER_TAIL_SHOWN} more")
     return "\n".join(lines)

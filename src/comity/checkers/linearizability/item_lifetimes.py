@@ -51,11 +51,11 @@ class Lifetimes(msgspec.Struct, frozen=True):
     taken: list[ItemLifetime]
     untaken: list[ItemLifetime]
     """Values that no take returned, in order of put invocation."""
-    empty: list[Span]
+    empty_takes: list[Span]
     """The spans of the takes that found the collection empty."""
     indeterminate_takes: list[int]
     """The invocation indices of the indeterminate takes, sorted."""
-    hinted: list[tuple[int, int]]
+    hinted_takes: list[tuple[int, int]]
     """Pairs (position in `indeterminate_takes`, position in `untaken`) for takes whose eventual result is
     known.
     """

@@ -23,16 +23,16 @@ class Lookahead:
     """Counts of the operations not yet linearized, by the state they need and the states they produce."""
 
     def __init__(self, required: Sequence[Use], optional: Sequence[Use]) -> None:
-        self._need_of = [use.needs for use in required]
+        self._needed_states = [use.needs for use in required]
         self._optional_from = len(required)
         self.overwrites = [use.kind in {"value", "nothing"} for use in required]
-        self._needed: dict[Any, int] = {}
+        self._need_counts: dict[Any, int] = {}
         self._producers_by_value: dict[Any, int] = {}
         self._producers_by_suffix: dict[str, int] = {}
         self._producers_by_predicate: dict[Callable[[Any], bool], int] = {}
-        for needed in self._need_of:
+        for needed in self._needed_states:
             if needed is not ANYTHING:
-                self._needed[needed] = self._needed.get(needed, 0) + 1
+                self._need_counts[needed] = self._need_counts.get(needed, 0) + 1
         uses = (*required, *optional)
         growths = {use.grows for use in uses if use.grows}
         self._growth = growths.pop() if len(growths) == 1 else ""
@@ -41,15 +41,15 @@ class Lookahead:
         texts = [(len(use.needs), place) for place, use in enumerate(required) if isinstance(use.needs, str)]
         self._longest_need_position = max(texts)[1] if texts else -1
         self._longest_placed = False
-        self._counts: list[tuple[dict[Any, int], Any]] = []
+        self._producer_counters: list[tuple[dict[Any, int], Any]] = []
         for use in uses:
-            counts, key = self._entry(use)
+            counts, key = self._producer_counter(use)
             counts[key] = counts.get(key, 0) + 1
-            self._counts.append((counts, key))
-        self._needed_strings = sorted(needed for needed in self._needed if isinstance(needed, str))
-        self._ending_lengths = sorted({len(ending) for ending in self._producers_by_suffix})
+            self._producer_counters.append((counts, key))
+        self._needed_strings = sorted(needed for needed in self._need_counts if isinstance(needed, str))
+        self._suffix_lengths = sorted({len(ending) for ending in self._producers_by_suffix})
 
-    def _entry(self, use: Use) -> tuple[dict[Any, int], Any]:
+    def _producer_counter(self, use: Use) -> tuple[dict[Any, int], Any]:
         if use.kind == "value":
             return self._producers_by_value, use.makes
         if use.kind == "ending":
@@ -60,10 +60,10 @@ class Lookahead:
 
     def place_required(self, place: int) -> None:
         """Record that the required operation at `place` has been linearized."""
-        needed = self._need_of[place]
+        needed = self._needed_states[place]
         if needed is not ANYTHING:
-            self._needed[needed] -= 1
-        counts, key = self._counts[place]
+            self._need_counts[needed] -= 1
+        counts, key = self._producer_counters[place]
         counts[key] -= 1
         self._resets_left -= self._resets[place]
         if place == self._longest_need_position:
@@ -71,10 +71,10 @@ class Lookahead:
 
     def unplace_required(self, place: int) -> None:
         """Undo `place_required`."""
-        needed = self._need_of[place]
+        needed = self._needed_states[place]
         if needed is not ANYTHING:
-            self._needed[needed] += 1
-        counts, key = self._counts[place]
+            self._need_counts[needed] += 1
+        counts, key = self._producer_counters[place]
         counts[key] += 1
         self._resets_left += self._resets[place]
         if place == self._longest_need_position:
@@ -82,19 +82,19 @@ class Lookahead:
 
     def place_optional(self, place: int) -> None:
         """Record that the optional operation at `place` has been linearized."""
-        counts, key = self._counts[self._optional_from + place]
+        counts, key = self._producer_counters[self._optional_from + place]
         counts[key] -= 1
         self._resets_left -= self._resets[self._optional_from + place]
 
     def unplace_optional(self, place: int) -> None:
         """Undo `place_optional`."""
-        counts, key = self._counts[self._optional_from + place]
+        counts, key = self._producer_counters[self._optional_from + place]
         counts[key] += 1
         self._resets_left += self._resets[self._optional_from + place]
 
     def is_needed(self, state: Any) -> bool:
         """Return True if a remaining operation is legal only in `state`."""
-        return self._needed.get(state, 0) > 0
+        return self._need_counts.get(state, 0) > 0
 
     def is_written_later(self, state: Any) -> bool:
         """Return True if a remaining operation writes exactly `state`."""
@@ -104,7 +104,7 @@ class Lookahead:
         """Return how many remaining operations are legal only in `state` and so must be linearized before it
         changes. Return 0 if `state` can be produced again.
         """
-        wanted = self._needed.get(state, 0)
+        wanted = self._need_counts.get(state, 0)
         return 0 if wanted and self._resets_left and self.is_producible(state) else wanted
 
     def has_overshot(self, state: Any, window: Iterable[int]) -> bool:
@@ -125,7 +125,7 @@ class Lookahead:
         return any(self._outgrown(state, place) for place in window)
 
     def _outgrown(self, state: Any, place: int) -> bool:
-        needed = self._need_of[place]
+        needed = self._needed_states[place]
         if needed is ANYTHING or needed == state:
             return False
         if not isinstance(needed, str) or not isinstance(state, str):
@@ -140,7 +140,7 @@ class Lookahead:
         The result only affects the order in which the search tries operations, so at most `MAX_PREFIX_SCAN`
         strings are examined.
         """
-        if self._needed.get(state, 0):
+        if self._need_counts.get(state, 0):
             return True
         if not isinstance(state, str):
             return False
@@ -148,13 +148,13 @@ class Lookahead:
         for text in self._needed_strings[first : first + MAX_PREFIX_SCAN]:
             if not text.startswith(state):
                 break
-            if self._needed[text]:
+            if self._need_counts[text]:
                 return True
         return False
 
     def needs(self, place: int, state: Any) -> bool:
         """Return True if the required operation at `place` is legal only in `state`."""
-        needed = self._need_of[place]
+        needed = self._needed_states[place]
         return needed is not ANYTHING and bool(needed == state)
 
     def is_producible(self, state: Any) -> bool:
@@ -162,7 +162,7 @@ class Lookahead:
         if self._producers_by_value.get(state, 0):
             return True
         if isinstance(state, str):
-            for length in self._ending_lengths:
+            for length in self._suffix_lengths:
                 if length > len(state):
                     break
                 if self._producers_by_suffix.get(state[len(state) - length :], 0):
@@ -171,7 +171,9 @@ class Lookahead:
 
     def impossible_operations(self, initial: Any) -> Iterable[int]:
         """Return the positions of required operations that need a state which nothing produces."""
-        hopeless = {needed for needed in self._needed if needed != initial and not self.is_producible(needed)}
+        hopeless = {
+            needed for needed in self._need_counts if needed != initial and not self.is_producible(needed)
+        }
         if not hopeless:
             return ()
-        return (place for place, needed in enumerate(self._need_of) if needed in hopeless)
+        return (place for place, needed in enumerate(self._needed_states) if needed in hopeless)

@@ -32,7 +32,7 @@ class Problem(msgspec.Struct, frozen=True):
     is parallel to it, and the field after that groups the positions of those with equal effects.
     """
     optional_actions: list[Action]
-    groups: list[list[int]]
+    same_effect_groups: list[list[int]]
     dropped: int
     """Number of indeterminate operations dropped because their effect cannot have been observed."""
 
@@ -67,7 +67,7 @@ def problem_of(data_type: DataType, operations: Sequence[Operation], bare: bool 
             [a for a, o in zip(actions, operations, strict=True) if o.outcome is not Outcome.INFO]
         )
         problem.optional_actions.extend([actions[place] for place in optional])
-    problem.groups.extend(groups.values())
+    problem.same_effect_groups.extend(groups.values())
     return problem
 
 

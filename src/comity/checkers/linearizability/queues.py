@@ -35,7 +35,7 @@ values falls back to the general search.
 
 def has_queue_order(problem: Problem) -> bool | None:
     """Return whether the queue history is linearizable, or None if this algorithm does not apply."""
-    lifetimes = lifetimes_of(problem, Queue.puts, Queue.takes)
+    lifetimes = lifetimes_of(problem, Queue.put_operation, Queue.take_operation)
     if lifetimes is None or lifetimes is False:
         return lifetimes
     late = lifetimes.indeterminate_takes
@@ -50,11 +50,11 @@ def has_queue_order(problem: Problem) -> bool | None:
     if not meets_deadlines(late, sorted(deadline for _, deadline in waiting if deadline < NEVER)):
         return False
     occupied = [lifetime.present_span() for lifetime in lifetimes.taken]
-    if lifetimes.empty and waiting:
+    if lifetimes.empty_takes and waiting:
         if len(late) > MAX_INDETERMINATE_TAKES:
             return None
-        occupied += _never_empty(waiting, late)
-    return each_span_has_gap(lifetimes.empty, occupied)
+        occupied += _spans_never_empty(waiting, late)
+    return each_span_has_gap(lifetimes.empty_takes, occupied)
 
 
 def _deadlines(lifetimes: list[ItemLifetime]) -> list[int]:
@@ -74,7 +74,7 @@ def _deadlines(lifetimes: list[ItemLifetime]) -> list[int]:
     return deadlines
 
 
-def _never_empty(waiting: list[tuple[int, int]], late: list[int]) -> list[Span]:
+def _spans_never_empty(waiting: list[tuple[int, int]], late: list[int]) -> list[Span]:
     """Return the spans in which a never-returned value is in the queue however the indeterminate dequeues are
     assigned.
 

@@ -17,8 +17,8 @@ from comity.checkers.linearizability.sets import has_set_order
 from comity.checkers.linearizability.stacks import has_stack_order
 
 _SUPPORTED_OPERATIONS = {
-    Queue: frozenset({Queue.puts, Queue.takes}),
-    Stack: frozenset({Stack.puts, Stack.takes}),
+    Queue: frozenset({Queue.put_operation, Queue.take_operation}),
+    Stack: frozenset({Stack.put_operation, Stack.take_operation}),
     Set: frozenset({"add", "remove", "contains", "read"}),
     Mutex: ACQUIRES | RELEASES,
 }
@@ -41,7 +41,7 @@ def decide_by_rules(problem: Problem, hints: Mapping[int, Any]) -> bool | None:
     return has_set_order(problem) if isinstance(data_type, Set) else has_lock_order(problem)
 
 
-def parts_of(problem: Problem) -> list[list[Operation]]:
+def split_set_by_element(problem: Problem) -> list[list[Operation]]:
     """Split a set history into one sub-history per element, if it never reads the whole set.
 
     Return an empty list if the problem cannot be split.

@@ -40,7 +40,7 @@ from comity.checkers.linearizability.lookahead import Lookahead
 from comity.checkers.linearizability.problem import NEVER, Problem
 from comity.checkers.verdict import Limits
 
-CLOCK_EVERY = 1024
+LIMIT_CHECK_INTERVAL = 1024
 MAX_FORCED_STEPS = 64
 MAX_UNHASHED_LENGTH = 200
 CONFIGURATION_BYTES = 250
@@ -60,8 +60,8 @@ class StopReason(enum.Enum):
 class SearchResult(msgspec.Struct, frozen=True):
     """The result of a linearizability search."""
 
-    ending: StopReason
-    reached: int
+    stop_reason: StopReason
+    furthest_event: int
     """The history before this event index is linearizable, however the search ended."""
     nodes: int
     states: int
@@ -81,16 +81,16 @@ class _Frame(msgspec.Struct, gc=False):
     """
 
     state: Any
-    low: int
-    mask: int
-    used: int
+    first_unplaced: int
+    placed_mask: int
+    used_optional: int
     horizon: int
     depth: int
     options: list[tuple[int, Any]]
     optional_tried: bool
-    before: Any
-    last: int
-    window: list[int]
+    state_before_optional: Any
+    last_optional: int
+    candidates: list[int]
 
 
 def search(
@@ -118,7 +118,7 @@ class _Search:
         self.limits = limits
         self.deadline_ns = deadline_ns
         self.furthest_from = furthest_from
-        self.ahead = ahead
+        self.use_lookahead = ahead
         count = len(problem.required)
         self.count = count
         self.steps = [action.step for action in problem.actions]
@@ -127,21 +127,21 @@ class _Search:
         self.returned = problem.returned
         self.goals = problem.data_type.goals(problem.required, problem.optional) if problem.optional else None
         self.lookahead = _lookahead_of(problem)
-        self.appends = None if self.lookahead is None else append_pruner_of(problem, self.lookahead)
+        self.append_pruner = None if self.lookahead is None else append_pruner_of(problem, self.lookahead)
         # Circular doubly linked list of the remaining operations, in invocation order. `count` is the
         # sentinel.
         self.following = [*range(1, count + 1), 0]
         self.preceding = [count, *range(count)]
-        self.used_per_group = [0] * len(problem.groups)
+        self.used_per_group = [0] * len(problem.same_effect_groups)
         # The partial linearization: a required operation's position, or -1 - group for an optional one.
         self.order: list[int] = []
-        self.placed = 0
-        self.failed: dict[tuple[int, int, Any], list[int]] = {}
+        self.placed_count = 0
+        self.failed_configurations: dict[tuple[int, int, Any], list[int]] = {}
         self.states = 0
         self.bytes = 0
         self.nodes = 0
-        self.reached = -1
-        self.best: tuple[int, ...] = ()
+        self.furthest_event = -1
+        self.best_order: tuple[int, ...] = ()
         self.best_score = (-1, -1, 0)
 
     # -- placing and undoing
@@ -152,7 +152,7 @@ class _Search:
         self.following[left] = after
         self.preceding[after] = left
         self.order.append(place)
-        self.placed += 1
+        self.placed_count += 1
         if self.lookahead is not None:
             self.lookahead.place_required(place)
 
@@ -165,18 +165,18 @@ class _Search:
             if item >= 0:
                 following[preceding[item]] = item
                 preceding[following[item]] = item
-                self.placed -= 1
+                self.placed_count -= 1
                 if lookahead is not None:
                     lookahead.unplace_required(item)
             else:
                 group = -1 - item
                 taken[group] -= 1
                 if lookahead is not None:
-                    lookahead.unplace_optional(self.problem.groups[group][taken[group]])
+                    lookahead.unplace_optional(self.problem.same_effect_groups[group][taken[group]])
 
     # -- one configuration
 
-    def enter(
+    def enter_configuration(
         self, state: Any, low: int, mask: int, used: int, before: Any = REFUSED, last: int = 0
     ) -> _Frame:
         """Place all forced operations from this configuration on, and return a frame with the remaining
@@ -186,7 +186,7 @@ class _Search:
         is. If an optional operation led here, `last` is its position and `before` the preceding state;
         otherwise `before` is `REFUSED`.
         """
-        following, order, lookahead, appends = self.following, self.order, self.lookahead, self.appends
+        following, order, lookahead, appends = self.following, self.order, self.lookahead, self.append_pruner
         invoked, returned, steps, observes = self.invoked, self.returned, self.steps, self.observes
         end = self.count
         forced = 0
@@ -198,7 +198,7 @@ class _Search:
             place = following[end]
             unseen = None
             if appends is not None and appends.is_unobservable(state):
-                state, unseen = appends.placeholder, appends.unseen
+                state, unseen = appends.placeholder, appends.is_never_read
             while invoked[place] < horizon:
                 after = following[place]
                 if (observes[place] and steps[place](state) is not REFUSED) or (unseen and unseen[place]):
@@ -222,7 +222,7 @@ class _Search:
                 if lookahead.has_overshot(state, window):
                     return _Frame(state, low, mask, used, horizon, len(order), [], True, before, last, window)
                 held = lookahead.pinned_by(state)
-            aim = None if appends is None else appends.target(state)
+            aim = None if appends is None else appends.required_extension(state)
             options: list[tuple[int, Any]] = []
             for place in window:
                 if observes[place]:
@@ -230,7 +230,7 @@ class _Search:
                 next_state = steps[place](state)
                 if next_state is REFUSED:
                     continue
-                if held and next_state != state and not self.releases(held, place, state):
+                if held and next_state != state and not self.may_leave_state(held, place, state):
                     continue
                 if appends is not None and appends.is_dead_end(place, aim, next_state):
                     continue
@@ -247,11 +247,11 @@ class _Search:
             low, mask = _normalize(low, mask | 1 << (place - low))
             before = REFUSED
         if len(options) > 1:
-            self.rank(options, first, state)
+            self.sort_options(options, first, state)
         depth = len(order)
         return _Frame(state, low, mask, used, horizon, depth, options, held > 0, before, last, window)
 
-    def releases(self, held: int, place: int, state: Any) -> bool:
+    def may_leave_state(self, held: int, place: int, state: Any) -> bool:
         """Return True if the operation at `place` may change `state` because it is the only remaining
         operation that needs it. `held` is the number of remaining operations that do.
         """
@@ -266,7 +266,7 @@ class _Search:
             return without is not REFUSED
         return bool(self.problem.optional_actions[last].step(without) == target)
 
-    def rank(self, options: list[tuple[int, Any]], first: int, state: Any) -> None:
+    def sort_options(self, options: list[tuple[int, Any]], first: int, state: Any) -> None:
         """Sort `options` with the most promising last: those that enable operation `first`, then by earliest
         completion.
         """
@@ -279,7 +279,7 @@ class _Search:
     def has_optional(self, horizon: int) -> bool:
         """Return True if an unused indeterminate operation was invoked before `horizon`."""
         optional, taken = self.problem.optional, self.used_per_group
-        for group, members in enumerate(self.problem.groups):
+        for group, members in enumerate(self.problem.same_effect_groups):
             if taken[group] == len(members):
                 continue
             if optional[members[taken[group]]].invoked < horizon:
@@ -300,7 +300,7 @@ class _Search:
             helps = self.open_goals(frame)
             if not helps:
                 return []
-        for group, members in enumerate(problem.groups):
+        for group, members in enumerate(problem.same_effect_groups):
             if taken[group] == len(members):
                 continue
             place = members[taken[group]]
@@ -312,14 +312,14 @@ class _Search:
             after = step(state)
             if after is REFUSED or after == state:
                 continue
-            if frame.before is not REFUSED:
-                without = step(frame.before)
+            if frame.state_before_optional is not REFUSED:
+                without = step(frame.state_before_optional)
                 if without == after:
                     continue
-                swaps = without is not REFUSED and place < frame.last
-                if swaps and problem.optional_actions[frame.last].step(without) == after:
+                swaps = without is not REFUSED and place < frame.last_optional
+                if swaps and problem.optional_actions[frame.last_optional].step(without) == after:
                     continue
-            if self.appends is not None and self.appends.is_unobservable(after):
+            if self.append_pruner is not None and self.append_pruner.is_unobservable(after):
                 continue
             if helps is not None and not any(goal(after) for goal in helps):
                 continue
@@ -338,7 +338,7 @@ class _Search:
         """
         assert self.goals is not None
         found: list[Goal] = []
-        for place in frame.window:
+        for place in frame.candidates:
             goal = self.goals[place]
             if goal is None:
                 continue
@@ -354,18 +354,18 @@ class _Search:
         if self.lookahead is not None:
             for place in self.lookahead.impossible_operations(self.problem.initial):
                 return SearchResult(StopReason.NONE, -1, 0, 0, (), self.problem.required[place])
-        if not self.ahead:
-            self.lookahead = self.appends = None
+        if not self.use_lookahead:
+            self.lookahead = self.append_pruner = None
         stack: list[_Frame] = []
-        frame = self.enter(self.problem.initial, 0, 0, 0)
+        frame = self.enter_configuration(self.problem.initial, 0, 0, 0)
         while True:
-            if self.placed == self.count:
-                return self.found(StopReason.FOUND, NEVER)
+            if self.placed_count == self.count:
+                return self.build_result(StopReason.FOUND, NEVER)
             self.nodes += 1
-            if self.nodes % CLOCK_EVERY == 0:
+            if self.nodes % LIMIT_CHECK_INTERVAL == 0:
                 limit = self.over_limit(len(stack))
                 if limit is not None:
-                    return self.found(limit, max(self.reached, frame.horizon))
+                    return self.build_result(limit, max(self.furthest_event, frame.horizon))
             if self.known_to_fail(frame):
                 frame.options = []
                 frame.optional_tried = True
@@ -375,9 +375,9 @@ class _Search:
                 self.record_dead_end(frame)
                 stack.pop()
                 if not stack:
-                    return self.found(StopReason.NONE, self.reached)
+                    return self.build_result(StopReason.NONE, self.furthest_event)
                 if self.states >= self.limits.states:
-                    return self.found(StopReason.STATES, self.reached)
+                    return self.build_result(StopReason.STATES, self.furthest_event)
                 frame = stack[-1]
                 self.undo_to(frame.depth)
                 entered = self.take_next_choice(frame)
@@ -398,38 +398,47 @@ class _Search:
         if item < 0:
             self.order.append(item)
             group = -1 - item
-            member = self.problem.groups[group][self.used_per_group[group]]
+            member = self.problem.same_effect_groups[group][self.used_per_group[group]]
             self.used_per_group[group] += 1
             if self.lookahead is not None:
                 self.lookahead.place_optional(member)
-            return self.enter(state, frame.low, frame.mask, frame.used | 1 << member, frame.state, member)
+            return self.enter_configuration(
+                state,
+                frame.first_unplaced,
+                frame.placed_mask,
+                frame.used_optional | 1 << member,
+                frame.state,
+                member,
+            )
         self.place_required(item)
-        low, mask = _normalize(frame.low, frame.mask | 1 << (item - frame.low))
-        return self.enter(state, low, mask, frame.used)
+        low, mask = _normalize(frame.first_unplaced, frame.placed_mask | 1 << (item - frame.first_unplaced))
+        return self.enter_configuration(state, low, mask, frame.used_optional)
 
     def known_to_fail(self, frame: _Frame) -> bool:
-        if not self.failed:
+        if not self.failed_configurations:
             return False
-        earlier = self.failed.get((frame.low, frame.mask, _cache_key(frame.state)))
-        return earlier is not None and any(used & ~frame.used == 0 for used in earlier)
+        earlier = self.failed_configurations.get(
+            (frame.first_unplaced, frame.placed_mask, _cache_key(frame.state))
+        )
+        return earlier is not None and any(used & ~frame.used_optional == 0 for used in earlier)
 
     def record_dead_end(self, frame: _Frame) -> None:
         """Cache the exhausted configuration `frame` as failed, and record how far it got."""
         if frame.horizon >= self.furthest_from:
             # Prefer orders with the most required operations and the fewest optional ones.
-            merit = (frame.horizon, self.placed, -frame.depth)
+            merit = (frame.horizon, self.placed_count, -frame.depth)
             if merit > self.best_score:
                 self.best_score = merit
-                self.best = self.members(frame.depth)
-        self.reached = max(self.reached, frame.horizon)
+                self.best_order = self.resolved_order(frame.depth)
+        self.furthest_event = max(self.furthest_event, frame.horizon)
         if self.known_to_fail(frame):
             return
-        key = (frame.low, frame.mask, _cache_key(frame.state))
-        self.failed.setdefault(key, []).append(frame.used)
+        key = (frame.first_unplaced, frame.placed_mask, _cache_key(frame.state))
+        self.failed_configurations.setdefault(key, []).append(frame.used_optional)
         self.states += 1
-        self.bytes += CONFIGURATION_BYTES + frame.mask.bit_length() // 8 + sys.getsizeof(key[2])
+        self.bytes += CONFIGURATION_BYTES + frame.placed_mask.bit_length() // 8 + sys.getsizeof(key[2])
 
-    def members(self, depth: int) -> tuple[int, ...]:
+    def resolved_order(self, depth: int) -> tuple[int, ...]:
         """Return the first `depth` entries of the partial order. An optional operation is encoded as `-1 -
         position` instead of by its group.
         """
@@ -440,7 +449,7 @@ class _Search:
                 named.append(item)
             else:
                 group = -1 - item
-                named.append(-1 - self.problem.groups[group][counts[group]])
+                named.append(-1 - self.problem.same_effect_groups[group][counts[group]])
                 counts[group] += 1
         return tuple(named)
 
@@ -451,10 +460,10 @@ class _Search:
             return StopReason.MEMORY
         return None
 
-    def found(self, ending: StopReason, reached: int) -> SearchResult:
+    def build_result(self, ending: StopReason, reached: int) -> SearchResult:
         order = tuple(
             self.problem.required[item] if item >= 0 else self.problem.optional[-1 - item]
-            for item in self.best
+            for item in self.best_order
         )
         return SearchResult(ending, reached, self.nodes, self.states, order)
 

@@ -18,7 +18,7 @@ from comity.checkers.history import History, Operation, Outcome, Process
 from comity.checkers.verdict import Limits, Status, Verdict
 
 MODEL = "sequential"
-CLOCK_EVERY = 512
+DEADLINE_CHECK_INTERVAL = 512
 STATE_BYTES = 400
 MIN_ATTEMPT_STATES = 16
 MAX_ATTEMPT_STATES = 2_000
@@ -47,16 +47,16 @@ class _Search:
         self.operations: list[Operation] = []
         self.actions: list[Action] = []
         self.objects: list[Hashable] = []
-        self.chains: list[list[int]] = []
+        self.program_orders: list[list[int]] = []
         self.optional: list[tuple[int, int, int]] = []
         """For each indeterminate operation: (position, process number, count of the process's earlier
         operations).
         """
-        self.failed: set[Any] = set()
+        self.failed_configurations: set[Any] = set()
         """Configurations known to fail, shared by all attempts."""
         self.bytes = 0
         self.steps = 0
-        self.best = 0
+        self.most_ordered = 0
         """The largest number of required operations ordered so far."""
         self._index_operations(history, data_type)
 
@@ -72,8 +72,8 @@ class _Search:
         numbers: dict[Process, int] = {}
         for operation, key in counted:
             number = numbers.setdefault(operation.process, len(numbers))
-            if number == len(self.chains):
-                self.chains.append([])
+            if number == len(self.program_orders):
+                self.program_orders.append([])
             if operation.index in unseen:
                 continue
             place = len(self.operations)
@@ -81,9 +81,9 @@ class _Search:
             self.actions.append(data_type.action(operation))
             self.objects.append(key)
             if operation.outcome is Outcome.INFO:
-                self.optional.append((place, number, len(self.chains[number])))
+                self.optional.append((place, number, len(self.program_orders[number])))
             else:
-                self.chains[number].append(place)
+                self.program_orders[number].append(place)
 
     def _unobserved_indices(self, operations: list[Operation]) -> set[int]:
         """Return the indices of indeterminate operations that cannot have been observed, whenever they took
@@ -106,7 +106,7 @@ class _Search:
 
         The first short search follows completion order, and each further one prioritizes a different process.
         """
-        processes = [number for number, chain in enumerate(self.chains) if chain]
+        processes = [number for number, chain in enumerate(self.program_orders) if chain]
         small = max(MIN_ATTEMPT_STATES, min(MAX_ATTEMPT_STATES, self.limits.states // (1 + len(processes))))
         try:
             for first in (-1, *processes):
@@ -115,14 +115,14 @@ class _Search:
                     return verdict
             verdict = self._attempt(-1, sys.maxsize)
         except _TimeUp:
-            return self._unknown("time limit", self.best, sum(map(len, self.chains)))
+            return self._unknown("time limit", self.most_ordered, sum(map(len, self.program_orders)))
         assert verdict is not None
         return verdict
 
     def _count_step(self) -> None:
         """Count one step, and raise `_TimeUp` if a periodic check finds that the deadline has passed."""
         self.steps += 1
-        if self.steps % CLOCK_EVERY == 0 and self._is_past_deadline():
+        if self.steps % DEADLINE_CHECK_INTERVAL == 0 and self._is_past_deadline():
             raise _TimeUp
 
     def _attempt(self, first: int, effort: int) -> Verdict | None:
@@ -131,13 +131,13 @@ class _Search:
         """
         states: dict[Hashable, Any] = {}
         initial = self.data_type.initial()
-        chains, actions, objects = self.chains, self.actions, self.objects
+        chains, actions, objects = self.program_orders, self.actions, self.objects
         at = [0] * len(chains)
         used = 0
         total = sum(map(len, chains))
         done = 0
         order: list[tuple[int, int, Any]] = []
-        failed = self.failed
+        failed = self.failed_configurations
         acting = [number for number, chain in enumerate(chains) if chain]
         tried = 0
 
@@ -207,7 +207,7 @@ class _Search:
         settle()
         while done < total:
             tried += 1
-            self.best = max(self.best, done)
+            self.most_ordered = max(self.most_ordered, done)
             if tried > effort:
                 return None
             self._count_step()
@@ -219,9 +219,9 @@ class _Search:
                 failed.add(key)
                 self.bytes += STATE_BYTES + sum(map(sys.getsizeof, (*key, *states.values())))
                 if len(failed) >= self.limits.states or self.bytes > self.limits.memory_bytes:
-                    return self._unknown("limit on cached states", self.best, total)
+                    return self._unknown("limit on cached states", self.most_ordered, total)
                 if not stack:
-                    return self._violation(self.best, total)
+                    return self._violation(self.most_ordered, total)
                 take_back(stack[-1][0])
             place(*chosen)
             settle()

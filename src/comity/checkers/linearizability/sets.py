@@ -26,7 +26,7 @@ def has_set_order(problem: Problem) -> bool | None:
     queries: list[tuple[int, Any, bool]] = []
     refused = False
     for place, operation in enumerate(problem.required):
-        node = graph.node(problem.invoked[place], problem.returned[place])
+        node = graph.add_node(problem.invoked[place], problem.returned[place])
         if operation.f == "read":
             reads[place] = read_elements(operation.result)
         elif operation.f == "contains":
@@ -41,13 +41,13 @@ def has_set_order(problem: Problem) -> bool | None:
         if operation.f != "add" or operation.value in adds:
             return None
         # An unobserved indeterminate add can be ordered last.
-        adds[operation.value] = graph.node(operation.invoked, NEVER)
+        adds[operation.value] = graph.add_node(operation.invoked, NEVER)
     if refused:
         return False
     for node, element, found in queries:
         if element in adds:
             source, target = (adds[element], node) if found else (node, adds[element])
-            graph.before(source, target)
+            graph.add_edge(source, target)
         elif found:
             return False
     ordered = _by_inclusion(reads)
@@ -60,28 +60,28 @@ class _Graph:
     def __init__(self) -> None:
         self.invoked: list[int] = []
         self.returned: list[int] = []
-        self.after: list[list[int]] = []
-        self.waits_for: list[int] = []
+        self.successors: list[list[int]] = []
+        self.in_degrees: list[int] = []
 
-    def node(self, invoked: int = -1, returned: int = NEVER) -> int:
+    def add_node(self, invoked: int = -1, returned: int = NEVER) -> int:
         """Add a node for an operation, or an auxiliary barrier node if no event indices are given."""
         self.invoked.append(invoked)
         self.returned.append(returned)
-        self.after.append([])
-        self.waits_for.append(0)
-        return len(self.after) - 1
+        self.successors.append([])
+        self.in_degrees.append(0)
+        return len(self.successors) - 1
 
-    def before(self, source: int, target: int) -> None:
-        self.after[source].append(target)
-        self.waits_for[target] += 1
+    def add_edge(self, source: int, target: int) -> None:
+        self.successors[source].append(target)
+        self.in_degrees[target] += 1
 
     def has_cycle(self) -> bool:
         """Return True if a topological sort (Kahn's algorithm) cannot remove every node."""
-        count = len(self.after)
+        count = len(self.successors)
         by_invocation = sorted(range(count), key=self.invoked.__getitem__)
         by_return = sorted(range(count), key=self.returned.__getitem__)
         # One extra dependency stands for real time: it clears once all earlier completions are removed.
-        waits_for = [waits + 1 for waits in self.waits_for]
+        waits_for = [waits + 1 for waits in self.in_degrees]
         taken = [False] * count
         left, come, gone = count, 0, 0
         ready: list[int] = []
@@ -101,7 +101,7 @@ class _Graph:
                 node = ready.pop()
                 taken[node] = True
                 left -= 1
-                for target in self.after[node]:
+                for target in self.successors[node]:
                     waits_for[target] -= 1
                     if not waits_for[target]:
                         ready.append(target)
@@ -142,19 +142,19 @@ def _link_adds_and_reads(graph: _Graph, ordered: list[tuple[int, set[Any]]], add
 
     Return False if a read returned an element that was never added.
     """
-    opens, closes = graph.node(), graph.node()
+    opens, closes = graph.add_node(), graph.add_node()
     unseen = dict(adds)
     for place, fresh in ordered:
         if fresh:
-            opens, closed, closes = graph.node(), closes, graph.node()
+            opens, closed, closes = graph.add_node(), closes, graph.add_node()
             for element in fresh:
                 node = unseen.pop(element, None)
                 if node is None:
                     return False
-                graph.before(closed, node)
-                graph.before(node, opens)
-        graph.before(opens, place)
-        graph.before(place, closes)
+                graph.add_edge(closed, node)
+                graph.add_edge(node, opens)
+        graph.add_edge(opens, place)
+        graph.add_edge(place, closes)
     for node in unseen.values():
-        graph.before(closes, node)
+        graph.add_edge(closes, node)
     return True

@@ -38,22 +38,23 @@ def has_stack_order(problem: Problem, hints: Mapping[int, Any]) -> bool | None:
 
     `hints` maps the indices of indeterminate pops to their eventual results.
     """
-    lifetimes = lifetimes_of(problem, Stack.puts, Stack.takes, hints)
+    lifetimes = lifetimes_of(problem, Stack.put_operation, Stack.take_operation, hints)
     if lifetimes is None or lifetimes is False:
         return lifetimes
     if not lifetimes.indeterminate_takes or not lifetimes.untaken:
-        return _fits(lifetimes, lifetimes.untaken)
+        return _is_linearizable_with(lifetimes, lifetimes.untaken)
     needed = _pop_deadlines(lifetimes)
     if not meets_deadlines(
         lifetimes.indeterminate_takes, sorted(deadline for deadline in needed if deadline < NEVER)
     ):
         return False
     # Necessary under every assignment: no such value is popped before the first indeterminate pop starts.
-    if not _fits(
-        lifetimes, [_popped(value, lifetimes.indeterminate_takes[0]) for value in lifetimes.untaken]
+    if not _is_linearizable_with(
+        lifetimes,
+        [_with_pop_invoked_at(value, lifetimes.indeterminate_takes[0]) for value in lifetimes.untaken],
     ):
         return False
-    hinted = dict(lifetimes.hinted)
+    hinted = dict(lifetimes.hinted_takes)
     left = set(range(len(lifetimes.untaken))) - set(hinted.values())
     for by_need in (False, True):
         if hinted or by_need:
@@ -63,26 +64,28 @@ def has_stack_order(problem: Problem, hints: Mapping[int, Any]) -> bool | None:
                 urgent = sorted(left, key=lambda place: (needed[place], place))
                 given.update(zip(urgent, free, strict=False))
             popped = [
-                _popped(value, lifetimes.indeterminate_takes[given[place]]) if place in given else value
+                _with_pop_invoked_at(value, lifetimes.indeterminate_takes[given[place]])
+                if place in given
+                else value
                 for place, value in enumerate(lifetimes.untaken)
             ]
-            if _fits(lifetimes, popped):
+            if _is_linearizable_with(lifetimes, popped):
                 return True
     return None
 
 
-def _popped(value: ItemLifetime, invoked: int) -> ItemLifetime:
+def _with_pop_invoked_at(value: ItemLifetime, invoked: int) -> ItemLifetime:
     return ItemLifetime(value.put_invoked, value.put_returned, max(invoked, value.put_invoked), NEVER)
 
 
-def _fits(lifetimes: Lifetimes, untaken: list[ItemLifetime]) -> bool:
+def _is_linearizable_with(lifetimes: Lifetimes, untaken: list[ItemLifetime]) -> bool:
     values = [*lifetimes.taken, *untaken]
     room = (
-        each_span_has_gap(lifetimes.empty, (value.present_span() for value in values))
-        if lifetimes.empty
+        each_span_has_gap(lifetimes.empty_takes, (value.present_span() for value in values))
+        if lifetimes.empty_takes
         else True
     )
-    return room and _nests([value for value in values if value.put_returned < value.take_invoked])
+    return room and _can_nest_lifo([value for value in values if value.put_returned < value.take_invoked])
 
 
 def _pop_deadlines(lifetimes: Lifetimes) -> list[int]:
@@ -92,7 +95,7 @@ def _pop_deadlines(lifetimes: Lifetimes) -> list[int]:
     events = sorted({value.take_invoked for value in lifetimes.taken})
     soonest = [NEVER] * (len(events) + 1)
     below = sorted(lifetimes.taken, key=lambda value: value.put_returned)
-    empty = sorted(lifetimes.empty)
+    empty = sorted(lifetimes.empty_takes)
     emptied = [NEVER] * (len(empty) + 1)
     for place in range(len(empty) - 1, -1, -1):
         emptied[place] = min(empty[place][1], emptied[place + 1])
@@ -193,7 +196,7 @@ class _MinTree:
             self.minima[node] = min(self.minima[2 * node], self.minima[2 * node + 1])
             node //= 2
 
-    def before(self, start: int, end: int, event: int) -> list[int]:
+    def invoked_before(self, start: int, end: int, event: int) -> list[int]:
         """Return the intervals in [start, end) whose push was invoked before `event`."""
         found: list[int] = []
         pending = [(1, 0, self.size)]
@@ -225,7 +228,7 @@ class _NextRemaining(msgspec.Struct, gc=False):
         return place
 
 
-def _nests(values: list[ItemLifetime]) -> bool:
+def _can_nest_lifo(values: list[ItemLifetime]) -> bool:
     """Return True if the values, whose pushes and pops do not overlap, can be nested in LIFO order."""
     if not values:
         return True
@@ -267,7 +270,7 @@ def _nests(values: list[ItemLifetime]) -> bool:
             pending.append((low, gap + 1))
             continue
         below: list[tuple[int, ItemLifetime]] = []
-        for place in pushes.before(start, end, events[start]):
+        for place in pushes.invoked_before(start, end, events[start]):
             candidate = begins[place]
             assert candidate is not None
             if candidate.take_returned >= events[end]:

@@ -29,10 +29,10 @@ from comity.checkers.linearizability.problem import NEVER, Problem
 class _Cluster(msgspec.Struct, gc=False):
     """A write and the reads that returned its value."""
 
-    begun: int
+    write_invoked: int
     first_return: int
     last_invocation: int
-    known: int
+    known_at_event: int
     """The event index from which `last_invocation` is known to belong to this cluster."""
 
 
@@ -56,7 +56,7 @@ def failing_prefix_length(problem: Problem) -> int:
         return clusters + 1
     conflict = _conflict(clusters.values()) if clusters is not None else None
     assert conflict is not None
-    return max(max(cluster.first_return, cluster.known) for cluster in conflict) + 1
+    return max(max(cluster.first_return, cluster.known_at_event) for cluster in conflict) + 1
 
 
 def _clusters(problem: Problem, events: int) -> dict[Any, _Cluster] | int | None:
@@ -89,12 +89,12 @@ def _clusters(problem: Problem, events: int) -> dict[Any, _Cluster] | int | None
         clusters[action.view.value] = _Cluster(invoked, NEVER, invoked, invoked)
     for value, invoked, returned in reads:
         cluster = clusters.get(value)
-        if cluster is None or returned < cluster.begun:
+        if cluster is None or returned < cluster.write_invoked:
             return returned
         cluster.first_return = min(cluster.first_return, returned)
         if invoked > cluster.last_invocation:
             cluster.last_invocation = invoked
-            cluster.known = returned
+            cluster.known_at_event = returned
     return clusters
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from comity.checkers.history import History, Operation
-from comity.checkers.models import ON_REQUEST, SINGLE_OBJECT
+from comity.checkers.models import OPT_IN_MODELS, SINGLE_OBJECT
 from comity.checkers.registers.describe import describe_operation, value_of
 from comity.checkers.registers.problem import INITIAL, RegisterHistory, applies, in_order
 from comity.checkers.registers.regular import wrong_read
@@ -93,7 +93,7 @@ class _Check:
         verdicts: dict[str, Verdict] = {}
         broken: Verdict | None = None
         unknown = ""
-        if any(model not in ON_REQUEST for model in models):
+        if any(model not in OPT_IN_MODELS for model in models):
             try:
                 broken = self.check_base()
             except LimitReached as error:
@@ -101,7 +101,7 @@ class _Check:
         # Check sequential consistency last: only it can take exponential time, so it gets the leftover
         # budget.
         for model in sorted(models, key="sequential".__eq__):
-            if model in ON_REQUEST:
+            if model in OPT_IN_MODELS:
                 verdicts[model] = self.check_regular(model)
                 continue
             if broken is not None:
@@ -110,14 +110,14 @@ class _Check:
             try:
                 if unknown:
                     raise LimitReached(unknown)
-                verdicts[model] = self.model(model)
+                verdicts[model] = self.check_model(model)
             except LimitReached as error:
                 verdicts[model] = self.verdict(
                     model, Status.UNKNOWN, f"the {error} was reached before {model} was decided."
                 )
         return {model: verdicts[model] for model in models}
 
-    def model(self, model: str) -> Verdict:
+    def check_model(self, model: str) -> Verdict:
         """Check one model, assuming that `check_base` found no violation."""
         problem, budget = self.problem, self.budget
         if model == "read-your-writes":
@@ -127,20 +127,20 @@ class _Check:
         if model == "monotonic-writes":
             return self.from_conflict(model, monotonic_writes(problem, budget))
         if model == "eventual":
-            return self.eventual()
+            return self.check_eventual()
         # The remaining models build bit sets of writes, so check the memory limit before allocating any.
         budget.check_memory(len(problem.writes) if model == "pram" else len(problem), len(problem.writes))
         if model == "writes-follow-reads":
-            return self.from_conflict(model, writes_follow_reads(problem, self.causal(), budget))
+            return self.from_conflict(model, writes_follow_reads(problem, self.causal_closure(), budget))
         if model == "causal-convergence":
-            return self.convergence()
+            return self.check_causal_convergence()
         if model in {"pram", "causal"}:
-            return self.views(model)
+            return self.check_process_views(model)
         if model == "sequential":
-            return self.sequential()
+            return self.check_sequential()
         raise ValueError(f"{model} is not a register model")
 
-    def causal(self) -> Closure:
+    def causal_closure(self) -> Closure:
         """Return the transitive closure of the causal order, which must be acyclic."""
         if self._causal is None:
             self._causal = causality(self.problem, self.budget)
@@ -153,7 +153,7 @@ class _Check:
         """Check what every model except regular and safe requires: no thin-air reads and no causal cycle.
         Return a violation or None.
         """
-        found = self.problem.thin_air
+        found = self.problem.thin_air_read
         if found is not None:
             reason = "was never written" if found.write is None else "was written by a write that failed"
             operations = (found.read,) if found.write is None else (found.write, found.read)
@@ -171,7 +171,7 @@ class _Check:
             return self.from_cycle("", closure.cycle, "causality cycle")
         return None
 
-    def eventual(self) -> Verdict:
+    def check_eventual(self) -> Verdict:
         """Check that all final reads of each key agree, if the history marks quiescence."""
         marks = [place for place, event in self.history.faults if event.f in QUIESCENT]
         if not marks:
@@ -196,12 +196,12 @@ class _Check:
                     )
         return self.verdict("eventual", Status.VALID)
 
-    def convergence(self) -> Verdict:
+    def check_causal_convergence(self) -> Verdict:
         """Check causal convergence: one total order of writes in which each read returns the last write of
         its causal past.
         """
         problem, model = self.problem, "causal-convergence"
-        causal = self.causal()
+        causal = self.causal_closure()
         reads = [place for place in range(len(problem)) if not problem.is_write[place]]
         closure = causality(problem, self.budget)
         for read in reads:
@@ -219,7 +219,7 @@ class _Check:
             return self.verdict(model, Status.VALID)
         return self.from_cycle(model, closure.cycle, "conflicting arbitration")
 
-    def views(self, model: str) -> Verdict:
+    def check_process_views(self, model: str) -> Verdict:
         """Check PRAM or causal memory: each process needs a legal order of its own operations and
         all writes.
         """
@@ -240,7 +240,7 @@ class _Check:
                 return self.from_initial_read(model, closure, *contradiction)
         return self.verdict(model, Status.VALID)
 
-    def sequential(self) -> Verdict:
+    def check_sequential(self) -> Verdict:
         """Check for one legal total order of all operations that respects program order."""
         model = "sequential"
         closure, cycle = saturated(self.problem, self.budget)
@@ -324,7 +324,7 @@ class _Check:
             Status.VIOLATION,
             f"process {late.process} read {value_of(late)}, the initial value, although "
             f"{describe_operation(early)} precedes the read: {self.describe_path(steps)}.",
-            self.members(steps),
+            self.operations_on_path(steps),
             "stale read",
             [
                 *self.edges(steps),
@@ -341,13 +341,13 @@ class _Check:
             model,
             Status.VIOLATION,
             f"these ordering constraints form a cycle: {self.describe_path(cycle)}.",
-            self.members(cycle),
+            self.operations_on_path(cycle),
             anomaly,
             self.edges(cycle),
             self.problem.keys[cycle[0].before] if cycle else None,
         )
 
-    def members(self, steps: Sequence[Step]) -> list[Operation]:
+    def operations_on_path(self, steps: Sequence[Step]) -> list[Operation]:
         """Return the operations on a path, plus the reads that justify its derived edges."""
         places = [place for step in steps for place in (step.before, step.after)]
         places += [step.via for step in steps if step.via >= 0]

@@ -44,31 +44,31 @@ class RegisterHistory:
         self.positions: list[int] = []
         self.by_process: dict[Process, list[int]] = {}
         self.readers: dict[int, list[int]] = {}
-        self.thin_air: ThinAirRead | None = None
+        self.thin_air_read: ThinAirRead | None = None
         self.writes: list[int] = []
         self.deleted: dict[int, Operation] = {}
-        self._fill(history, semantics)
+        self._index_operations(history, semantics)
 
-    def _fill(self, history: History, semantics: Semantics) -> None:
+    def _index_operations(self, history: History, semantics: Semantics) -> None:
         written: dict[tuple[Hashable, Any], Operation] = {}
         failed: dict[tuple[Hashable, Any], Operation] = {}
         for o in history.operations:
             if o.f in WRITES:
                 chosen = failed if o.outcome is Outcome.FAIL else written
-                chosen[o.key, typed(o.value)] = o
+                chosen[o.key, comparison_key(o.value)] = o
         read: set[int] = set()
-        initial = typed(semantics.initial)
+        initial = comparison_key(semantics.initial)
         sources: dict[int, Operation | None] = {}
         for o in history.operations:
             if o.f not in READS or o.outcome is not Outcome.OK:
                 continue
             if o.result is None and semantics.nil_read == "wildcard":
                 continue
-            value = typed(o.result)
+            value = comparison_key(o.result)
             source = written.get((o.key, value))
             if source is None and value != initial:
-                if self.thin_air is None:
-                    self.thin_air = ThinAirRead(o, failed.get((o.key, value)))
+                if self.thin_air_read is None:
+                    self.thin_air_read = ThinAirRead(o, failed.get((o.key, value)))
                 continue
             sources[o.index] = source
             if source is not None:
@@ -143,12 +143,12 @@ def applies(history: History, semantics: Semantics) -> bool:
     distinct.
     """
     seen: set[tuple[Hashable, Any]] = set()
-    initial = typed(semantics.initial)
+    initial = comparison_key(semantics.initial)
     for o in history.operations:
         if o.f in WRITES:
             if o.outcome is Outcome.FAIL:
                 continue
-            value = typed(o.value)
+            value = comparison_key(o.value)
             if value == initial or (o.key, value) in seen:
                 return False
             seen.add((o.key, value))
@@ -157,7 +157,7 @@ def applies(history: History, semantics: Semantics) -> bool:
     return True
 
 
-def typed(value: Any) -> Any:
+def comparison_key(value: Any) -> Any:
     """Return a comparison key under which True differs from 1, while 1.0 still equals 1."""
     return ("bool", value) if isinstance(value, bool) else value
 

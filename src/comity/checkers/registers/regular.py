@@ -17,11 +17,11 @@ from typing import NamedTuple
 
 from comity.checkers.history import Operation
 from comity.checkers.registers.describe import describe_operation, value_of
-from comity.checkers.registers.problem import typed
+from comity.checkers.registers.problem import comparison_key
 from comity.checkers.registers.saturation import Budget
 from comity.checkers.registers.timeline import BEFORE_ALL, NEVER, Timeline, returned
 
-CLOCK_EVERY = 4096
+DEADLINE_CHECK_INTERVAL = 4096
 
 
 class WrongRead(NamedTuple):
@@ -39,9 +39,9 @@ def wrong_read(lines: Iterable[Timeline], safe: bool, budget: Budget) -> WrongRe
         invocations = [write.invoked for write in line.writes]
         over = sorted((returned(write), write.index, write) for write in line.writes)
         ends = [end for end, _, _ in over]
-        latest = list(accumulate((write for _, _, write in over), _later))
+        latest = list(accumulate((write for _, _, write in over), _later_invoked))
         for count, read in enumerate(line.reads):
-            if count % CLOCK_EVERY == 0:
+            if count % DEADLINE_CHECK_INTERVAL == 0:
                 budget.check_deadline()
             assert read.completed is not None
             ended = bisect_left(ends, read.invoked)
@@ -53,7 +53,7 @@ def wrong_read(lines: Iterable[Timeline], safe: bool, budget: Budget) -> WrongRe
     return None
 
 
-def _later(write: Operation, other: Operation) -> Operation:
+def _later_invoked(write: Operation, other: Operation) -> Operation:
     return write if write.invoked > other.invoked else other
 
 
@@ -63,7 +63,7 @@ def _check_read(line: Timeline, read: Operation, latest: Operation | None) -> Wr
     try:
         source = line.source_of(read)
     except KeyError:
-        failed = line.failed.get(typed(read.result))
+        failed = line.failed_write_by_value.get(comparison_key(read.result))
         known = "was never written" if failed is None else "was written by a write that failed"
         return WrongRead(
             (read,) if failed is None else (failed, read),

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from comity.checkers.registers.problem import INITIAL, RegisterHistory
 from comity.checkers.verdict import Limits
 
-BASE_BYTES = 64
+BIT_SET_OVERHEAD_BYTES = 64
 
 
 class LimitReached(Exception):
@@ -37,7 +37,7 @@ class Budget:
 
     def check_memory(self, sets: int, members: int) -> None:
         """Raise `LimitReached` if `sets` bit sets of `members` bits each would exceed the memory limit."""
-        if sets * (members // 8 + BASE_BYTES) > self.memory_bytes:
+        if sets * (members // 8 + BIT_SET_OVERHEAD_BYTES) > self.memory_bytes:
             raise LimitReached("memory limit")
 
 
@@ -63,20 +63,20 @@ class Closure:
         self.problem = problem
         self.nodes = nodes
         self.budget = budget
-        self.before: dict[int, list[tuple[int, str, int]]] = {node: [] for node in nodes}
+        self.predecessors: dict[int, list[tuple[int, str, int]]] = {node: [] for node in nodes}
         self.preceding_writes: dict[int, int] = {}
         self.cycle: list[Step] = []
 
     def add(self, before: int, after: int, kind: str, via: int = -1) -> None:
         """Add the constraint that `before` precedes `after`."""
-        self.before[after].append((before, kind, via))
+        self.predecessors[after].append((before, kind, via))
 
     def close(self) -> bool:
         """Compute `preceding_writes` for every operation. If the relation is cyclic, set `cycle` and return
         False.
         """
         self.budget.check_deadline()
-        before = self.before
+        before = self.predecessors
         waiting = {node: len(steps) for node, steps in before.items()}
         following: dict[int, list[int]] = {node: [] for node in self.nodes}
         for node, steps in before.items():
@@ -109,14 +109,14 @@ class Closure:
         seen: set[int] = set()
         while node not in seen:
             seen.add(node)
-            node = next(earlier for earlier, _, _ in self.before[node] if earlier in left)
+            node = next(earlier for earlier, _, _ in self.predecessors[node] if earlier in left)
         return self._shortest_cycle_through(node, left)
 
     def _shortest_cycle_through(self, start: int, left: set[int]) -> list[Step]:
         reached: dict[int, Step] = {}
         queue = [start]
         for node in queue:
-            for earlier, kind, via in self.before[node]:
+            for earlier, kind, via in self.predecessors[node]:
                 if earlier not in left or earlier in reached:
                     continue
                 reached[earlier] = Step(earlier, node, kind, via)
@@ -143,13 +143,13 @@ class Closure:
                     continue
                 others = self.preceding_writes[read] & problem.key_masks[problem.keys[read]]
                 others &= ~(self.preceding_writes[source] | problem.bits[source])
-                for other in self.latest(others):
+                for other in self.maximal_writes(others):
                     self.add(other, source, "derived", read)
                     added = True
             if not added:
                 return True
 
-    def latest(self, writes: int) -> list[int]:
+    def maximal_writes(self, writes: int) -> list[int]:
         """Return the positions of those writes in the bit set `writes` that precede no other write in it.
         Constraints on the others follow by transitivity.
         """
@@ -178,7 +178,7 @@ class Closure:
         reached: dict[int, Step] = {}
         queue = [end]
         for node in queue:
-            for earlier, kind, via in self.before[node]:
+            for earlier, kind, via in self.predecessors[node]:
                 if earlier in reached:
                     continue
                 reached[earlier] = Step(earlier, node, kind, via)

@@ -12,7 +12,7 @@ from collections.abc import Hashable
 from comity.checkers.registers.problem import INITIAL, RegisterHistory
 from comity.checkers.registers.saturation import Budget, Closure, LimitReached, Step, causality
 
-CLOCK_EVERY = 1024
+DEADLINE_CHECK_INTERVAL = 1024
 
 
 def saturated(problem: RegisterHistory, budget: Budget) -> tuple[Closure, list[Step]]:
@@ -37,7 +37,7 @@ def saturated(problem: RegisterHistory, budget: Budget) -> tuple[Closure, list[S
         added = False
         for write in problem.writes:
             # Only the immediately preceding writes to the same key matter; the rest follow by transitivity.
-            for other in closure.latest(
+            for other in closure.maximal_writes(
                 closure.preceding_writes[write] & problem.key_masks[problem.keys[write]]
             ):
                 if (other, write) in derived:
@@ -56,9 +56,9 @@ def saturated(problem: RegisterHistory, budget: Budget) -> tuple[Closure, list[S
 def search(problem: RegisterHistory, closure: Closure, budget: Budget, states: int) -> list[int] | None:
     """Return a legal total order as a list of positions, or None if there is none. Raises `LimitReached`."""
     count = len(problem)
-    waiting = {node: len(steps) for node, steps in closure.before.items()}
+    waiting = {node: len(steps) for node, steps in closure.predecessors.items()}
     following: dict[int, list[int]] = {node: [] for node in closure.nodes}
-    for node, steps in closure.before.items():
+    for node, steps in closure.predecessors.items():
         for earlier, _, _ in steps:
             following[earlier].append(node)
     unread = {write: len(problem.readers.get(write, ())) for write in problem.writes}
@@ -123,7 +123,7 @@ def search(problem: RegisterHistory, closure: Closure, budget: Budget, states: i
     settle()
     while len(order) < count:
         tried += 1
-        if tried % CLOCK_EVERY == 0:
+        if tried % DEADLINE_CHECK_INTERVAL == 0:
             budget.check_deadline()
         key = (frozenset(ready), frozenset(holds.values()))
         stack.append((len(order), [] if key in failed else choices()))

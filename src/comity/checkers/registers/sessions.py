@@ -21,7 +21,7 @@ from comity.checkers.history import Process
 from comity.checkers.registers.problem import INITIAL, RegisterHistory
 from comity.checkers.registers.saturation import Budget, Closure
 
-CLOCK_EVERY = 4096
+DEADLINE_CHECK_INTERVAL = 4096
 
 
 class Conflict(NamedTuple):
@@ -51,7 +51,7 @@ def read_your_writes(problem: RegisterHistory, budget: Budget) -> Conflict | Non
                 return Conflict(
                     (own, place),
                     "lost own write",
-                    f"process {process} read the initial value after its own {_write(problem, own)}",
+                    f"process {process} read the initial value after its own {_describe_write(problem, own)}",
                 )
             theirs = problem.operations[source].process
             older = problem.positions[source] < problem.positions[own] and problem.is_acknowledged(source)
@@ -59,8 +59,9 @@ def read_your_writes(problem: RegisterHistory, budget: Budget) -> Conflict | Non
                 return Conflict(
                     (source, own, place),
                     "lost own write",
-                    f"process {process} read its older {_write(problem, source)} after its own newer "
-                    f"{_write(problem, own)}",
+                    f"process {process} read its older {_describe_write(problem, source)} after "
+                    "its own newer "
+                    f"{_describe_write(problem, own)}",
                 )
     return None
 
@@ -115,7 +116,8 @@ def _non_monotonic_read(
     return Conflict(
         tuple(dict.fromkeys(places)),
         "non-monotonic read",
-        f"process {process} {_read(problem, newer)} and then {_read(problem, older)}: {what}",
+        f"process {process} {_describe_read(problem, newer)} and then "
+        f"{_describe_read(problem, older)}: {what}",
     )
 
 
@@ -183,8 +185,9 @@ def _out_of_order(
     return Conflict(
         tuple(dict.fromkeys(places)),
         "writes out of order",
-        f"process {process} {_read(problem, newer)} and then {_read(problem, older)}, which misses the "
-        f"earlier {_write(problem, missed)} by process {author}",
+        f"process {process} {_describe_read(problem, newer)} and then "
+        f"{_describe_read(problem, older)}, which misses the "
+        f"earlier {_describe_write(problem, missed)} by process {author}",
     )
 
 
@@ -201,7 +204,7 @@ def writes_follow_reads(problem: RegisterHistory, causal: Closure, budget: Budge
     later_writes = _later_masks(problem)
     seen: dict[Process, tuple[int, int, int]] = {}
     for count, place in enumerate(causal.preceding_writes):  # Topological order of causality.
-        if count % CLOCK_EVERY == 0:
+        if count % DEADLINE_CHECK_INTERVAL == 0:
             budget.check_deadline()
         known, old = had_read[problem.session[place]], replaced[problem.session[place]]
         had_read[place], replaced[place] = known, old
@@ -261,17 +264,18 @@ def _missed_dependency(
     return Conflict(
         tuple(dict.fromkeys(places)),
         "write without what it followed",
-        f"process {process} {_read(problem, witness)}, which depends on the {_write(problem, missed)} "
-        f"by process {problem.operations[missed].process}, and then {_read(problem, read)}",
+        f"process {process} {_describe_read(problem, witness)}, which depends on the "
+        f"{_describe_write(problem, missed)} "
+        f"by process {problem.operations[missed].process}, and then {_describe_read(problem, read)}",
     )
 
 
-def _write(problem: RegisterHistory, place: int) -> str:
+def _describe_write(problem: RegisterHistory, place: int) -> str:
     o = problem.operations[place]
     return f"write of {'' if o.key is None else f'{o.key}='}{o.value!r}"
 
 
-def _read(problem: RegisterHistory, place: int) -> str:
+def _describe_read(problem: RegisterHistory, place: int) -> str:
     o = problem.operations[place]
     where = "" if o.key is None else f"{o.key}="
     return f"read {where}{'nothing' if o.result is None else repr(o.result)}"

@@ -47,7 +47,7 @@ class Staleness(msgspec.Struct, frozen=True):
 class Cluster(msgspec.Struct, gc=False):
     """A write and the reads that returned its value."""
 
-    begun: int
+    write_invoked: int
     first_completion: int
     """The earliest completion of the write or any of its reads."""
     last_read_invoked: int = BEFORE_ALL
@@ -79,7 +79,7 @@ def bounds(history: History, semantics: Semantics, budget: Budget) -> Staleness 
             budget.check_deadline()
             search = _Search(region, steps)
             low, high = search.narrow(max(low, lower), high)
-            steps = search.steps
+            steps = search.steps_left
         lower, upper_limit = max(lower, low), max(upper_limit, high)
     return Staleness(lower, max(lower, upper_limit))
 
@@ -98,7 +98,7 @@ def clusters_of(line: Timeline) -> list[Cluster] | None:
         except KeyError:
             return None
         cluster = initial if source is None else by_write[source.index]
-        if read.completed < cluster.begun:
+        if read.completed < cluster.write_invoked:
             return None
         if source is not None:
             cluster.first_completion = min(cluster.first_completion, read.completed)
@@ -111,7 +111,7 @@ def _regions(clusters: Sequence[Cluster]) -> Iterator[list[Cluster]]:
     region: list[Cluster] = []
     end = BEFORE_ALL
     for cluster in clusters:
-        if cluster.begun > end and region:
+        if cluster.write_invoked > end and region:
             if len(region) > 1:
                 yield region
             region = []
@@ -135,9 +135,9 @@ def _max_intervening_writes(region: Sequence[Cluster]) -> int:
     """Return the largest number of writes that lie, in real time, entirely between some write and its last
     read.
     """
-    begun = [cluster.begun for cluster in region]
-    events = [(cluster.begun, 0, cluster.begun, 0) for cluster in region]
-    events += [(cluster.first_completion, 1, cluster.begun, 0) for cluster in region]
+    begun = [cluster.write_invoked for cluster in region]
+    events = [(cluster.write_invoked, 0, cluster.write_invoked, 0) for cluster in region]
+    events += [(cluster.first_completion, 1, cluster.write_invoked, 0) for cluster in region]
     events += [
         (c.last_read_invoked, 2, c.first_completion, c.last_read_invoked)
         for c in region
@@ -231,7 +231,7 @@ def _inherited_urgency(by_completion: Sequence[Cluster]) -> Urgency:
     latest_reads = list(accumulate((cluster.last_read_invoked for cluster in by_completion), max))
     found = {}
     for cluster in by_completion:
-        ended = bisect_left(completions, cluster.begun)
+        ended = bisect_left(completions, cluster.write_invoked)
         found[id(cluster)] = max(cluster.last_read_invoked, latest_reads[ended - 1] if ended else BEFORE_ALL)
     return found
 
@@ -253,7 +253,7 @@ def _order_backwards(
     while len(backwards) < len(region):
         while id(region[begun_last]) in placed:
             begun_last -= 1
-        while ending >= 0 and by_completion[ending].first_completion >= region[begun_last].begun:
+        while ending >= 0 and by_completion[ending].first_completion >= region[begun_last].write_invoked:
             cluster = by_completion[ending]
             heapq.heappush(late, (-cluster.first_completion, ending, cluster))
             heapq.heappush(urgent, (-urgency[id(cluster)], ending, cluster))
@@ -276,13 +276,13 @@ class _Search:
 
     def __init__(self, region: Sequence[Cluster], steps: int) -> None:
         self.region = region
-        self.steps = steps
-        self.whole = (1 << len(region)) - 1
-        self.followers = [
-            sum(1 << n for n, other in enumerate(region) if other.begun > cluster.first_completion)
+        self.steps_left = steps
+        self.all_clusters_mask = (1 << len(region)) - 1
+        self.successor_masks = [
+            sum(1 << n for n, other in enumerate(region) if other.write_invoked > cluster.first_completion)
             for cluster in region
         ]
-        self.stale = [
+        self.made_stale_by = [
             sum(
                 1 << n
                 for n, other in enumerate(region)
@@ -295,7 +295,7 @@ class _Search:
     def narrow(self, low: int, high: int) -> tuple[int, int]:
         """Tighten the bounds on the k of k-atomicity until they meet or the search runs out of steps."""
         while low < high:
-            fits = self._fits(low)
+            fits = self._is_k_achievable(low)
             if fits is None:
                 break
             if fits:
@@ -304,7 +304,7 @@ class _Search:
                 low += 1
         return low, high
 
-    def _fits(self, k: int) -> bool | None:
+    def _is_k_achievable(self, k: int) -> bool | None:
         """Return whether some write order makes the region `k`-atomic, or None if the search runs out of
         steps.
         """
@@ -325,17 +325,17 @@ class _Search:
                 return False
             for n in order:
                 bit = 1 << n
-                if not left & bit or self.followers[n] & left:
+                if not left & bit or self.successor_masks[n] & left:
                     continue
-                self.steps -= 1
-                if self.steps < 0:
+                self.steps_left -= 1
+                if self.steps_left < 0:
                     return None
                 rest = left & ~bit
                 # Clusters that this write makes stale must be placed within the next k - 1 steps.
-                fits = extend(rest, (*due[1:], due[-1] | self.stale[n]))
+                fits = extend(rest, (*due[1:], due[-1] | self.made_stale_by[n]))
                 if fits is not False:
                     return fits
             failed.add(state)
             return False
 
-        return extend(self.whole, (0,) * k)
+        return extend(self.all_clusters_mask, (0,) * k)

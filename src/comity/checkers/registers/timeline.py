@@ -12,7 +12,7 @@ import msgspec
 
 from comity.checkers.datatypes.register import READS, WRITES
 from comity.checkers.history import History, Operation, Outcome
-from comity.checkers.registers.problem import typed
+from comity.checkers.registers.problem import comparison_key
 from comity.checkers.semantics import Semantics
 
 NEVER = 1 << 62
@@ -29,9 +29,9 @@ class Timeline(msgspec.Struct, gc=False):
     """Ok and indeterminate writes, in invocation order."""
     reads: list[Operation]
     """Ok reads, in invocation order."""
-    source: dict[Any, Operation]
+    write_by_value: dict[Any, Operation]
     """Maps each value to the write that wrote it."""
-    failed: dict[Any, Operation]
+    failed_write_by_value: dict[Any, Operation]
     """Maps each value to a failed write of it."""
     initial: Any
 
@@ -39,8 +39,8 @@ class Timeline(msgspec.Struct, gc=False):
         """Return the write that `read` observed, or None for the initial value. Raises `KeyError` if there is
         none.
         """
-        value = typed(read.result)
-        return None if value == self.initial else self.source[value]
+        value = comparison_key(read.result)
+        return None if value == self.initial else self.write_by_value[value]
 
 
 def returned(o: Operation) -> int:
@@ -51,7 +51,7 @@ def returned(o: Operation) -> int:
 def timelines(history: History, semantics: Semantics) -> Iterable[Timeline]:
     """Return one timeline per key. The history must satisfy `applies`."""
     lines: dict[Hashable, Timeline] = {}
-    initial = typed(semantics.initial)
+    initial = comparison_key(semantics.initial)
     wildcard = semantics.nil_read == "wildcard"
     for o in history.operations:
         line = lines.get(o.key)
@@ -59,10 +59,10 @@ def timelines(history: History, semantics: Semantics) -> Iterable[Timeline]:
             line = lines[o.key] = Timeline(o.key, [], [], {}, {}, initial)
         if o.f in WRITES:
             if o.outcome is Outcome.FAIL:
-                line.failed[typed(o.value)] = o
+                line.failed_write_by_value[comparison_key(o.value)] = o
             else:
                 line.writes.append(o)
-                line.source[typed(o.value)] = o
+                line.write_by_value[comparison_key(o.value)] = o
         elif o.f in READS and o.outcome is Outcome.OK and not (wildcard and o.result is None):
             line.reads.append(o)
     return lines.values()

@@ -29,7 +29,7 @@ MAX_WITNESS_OPERATIONS = 5_000
 """Maximum operations highlighted per witness or partial order, counted from the end, where the failure is."""
 MAX_CYCLE_EDGES = 40
 MAX_FAULTS = 10_000
-DATA_MARK: Final = "/*DATA*/"
+DATA_PLACEHOLDER: Final = "/*DATA*/"
 
 _OUTCOME_LETTERS: Final = {Outcome.OK: "o", Outcome.FAIL: "f", Outcome.INFO: "i"}
 _GENERAL_ANOMALY: Final = {"write-skew": "G2-item", "long-fork": "G-nonadjacent"}
@@ -60,7 +60,7 @@ def page(name: str, history: History, analysis: Analysis) -> str:
     text = json.dumps(page_data(name, history, analysis), separators=(",", ":"))
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
-    return PAGE.replace(DATA_MARK, text)
+    return PAGE.replace(DATA_PLACEHOLDER, text)
 
 
 def page_data(name: str, history: History, analysis: Analysis) -> dict[str, Any]:
@@ -286,7 +286,7 @@ def _format_value(value: Any) -> str:
     if isinstance(value, str):
         return value or '""'
     if isinstance(value, Table):
-        pairs = [f"{_inner(key)}: {_inner(item)}" for key, item in value[:MAX_ELEMENTS]]
+        pairs = [f"{_format_element(key)}: {_format_element(item)}" for key, item in value[:MAX_ELEMENTS]]
         return "{" + ", ".join(pairs + ["…"] * (len(value) > MAX_ELEMENTS)) + "}"
     if isinstance(value, frozenset):
         return "{" + " ".join(_format_elements(sorted(value, key=canonical))) + "}"
@@ -297,11 +297,15 @@ def _format_value(value: Any) -> str:
 
 def _format_elements(values: Sequence[Any]) -> list[str]:
     if len(values) <= MAX_ELEMENTS:
-        return [_inner(value) for value in values]
-    return [_inner(v) for v in values[:4]] + ["…"] + [_inner(v) for v in values[4 - MAX_ELEMENTS :]]
+        return [_format_element(value) for value in values]
+    return (
+        [_format_element(v) for v in values[:4]]
+        + ["…"]
+        + [_format_element(v) for v in values[4 - MAX_ELEMENTS :]]
+    )
 
 
-def _inner(value: Any) -> str:
+def _format_element(value: Any) -> str:
     """Format an element of a collection, quoting strings that would otherwise be ambiguous."""
     if isinstance(value, str) and (not value or any(c in " []{}:," or c.isspace() for c in value)):
         return json.dumps(value, ensure_ascii=False)

@@ -17,7 +17,7 @@ from comity.checkers.verdict import Status, Verdict
 SHOWN_VERDICTS = 4
 SHOWN_OPERATIONS = 16
 COLOURS = {Status.VALID: "green", Status.VIOLATION: "red", Status.UNKNOWN: "yellow"}
-MARKS = {Status.VALID: "holds", Status.VIOLATION: "violated", Status.UNKNOWN: "unknown"}
+STATUS_LABELS = {Status.VALID: "holds", Status.VIOLATION: "violated", Status.UNKNOWN: "unknown"}
 
 
 def show(
@@ -40,7 +40,7 @@ def show(
         return
     table = Table(box=None, padding=(0, 2), show_header=False)
     for model, status in analysis.models.items():
-        table.add_row(f"  {model}", f"[{COLOURS[status]}]{MARKS[status]}[/]")
+        table.add_row(f"  {model}", f"[{COLOURS[status]}]{STATUS_LABELS[status]}[/]")
     console.print(table)
     # Print a verdict only once even if several models share it.
     different = list({verdict.explanation: verdict for verdict in reversed(analysis.verdicts)}.values())[::-1]

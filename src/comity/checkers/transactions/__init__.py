@@ -26,17 +26,17 @@ from comity.checkers.transactions.facts import (
     find_fractured_read,
     find_g_cursor,
 )
-from comity.checkers.transactions.graph import NAMES, PROCESS, REAL_TIME, RW, WR, WW, Graph
+from comity.checkers.transactions.graph import EDGE_KIND_NAMES, PROCESS, REAL_TIME, RW, WR, WW, Graph
 from comity.checkers.transactions.orders import LimitReached, Step
 from comity.checkers.transactions.register import RegisterFacts, register_facts
 from comity.checkers.verdict import Edge, Limits, Status, Verdict
 
-__all__ = ["BREAKS", "Findings", "breaks", "check"]
+__all__ = ["MODELS_VIOLATED_BY_ANOMALY", "Findings", "breaks", "check"]
 
 MAX_FINDINGS_PER_ANOMALY = 20
 """Maximum number of findings reported per anomaly type."""
 
-BREAKS: dict[str, tuple[str, ...]] = {
+MODELS_VIOLATED_BY_ANOMALY: dict[str, tuple[str, ...]] = {
     "garbage-read": ("read-uncommitted",),
     "duplicate-elements": ("read-uncommitted",),
     "cyclic-versions": ("read-uncommitted",),
@@ -116,8 +116,8 @@ class _Check:
         self.deadline_ns = deadline_ns
         self.semantics = semantics
         self.anomalies: list[Verdict] = []
-        self.broken: set[str] = set()
-        self.undecided = ""
+        self.violated_models: set[str] = set()
+        self.limit_reached = ""
 
     def check_deadline(self) -> None:
         """Raise `_TimeUp` if the deadline has passed."""
@@ -138,24 +138,24 @@ class _Check:
             self.check_deadline()
             self._report_non_cycle_anomalies(facts)
             graph = facts.graph()
-            edges = sum(map(len, graph.out))
+            edges = sum(map(len, graph.out_edges))
             self.check_deadline()
             self._report_cycles(facts, graph)
             self.check_deadline()
             self._decide(facts, graph, statuses)
         except (_TimeUp, OverflowError) as error:
-            self.undecided = "time limit" if isinstance(error, _TimeUp) else str(error)
-        for model in violated_by(self.broken):
+            self.limit_reached = "time limit" if isinstance(error, _TimeUp) else str(error)
+        for model in violated_by(self.violated_models):
             if model in TRANSACTIONAL:
                 statuses[model] = Status.VIOLATION
-        left = Status.UNKNOWN if self.undecided else Status.VALID
+        left = Status.UNKNOWN if self.limit_reached else Status.VALID
         return Findings(
             models={model: statuses.get(model, left) for model in TRANSACTIONAL},
             anomalies=tuple(self.anomalies),
             statistics={
                 "transactions": len(facts.all),
                 "edges": edges,
-                **({"limit": self.undecided} if self.undecided else {}),
+                **({"limit": self.limit_reached} if self.limit_reached else {}),
             },
         )
 
@@ -178,8 +178,8 @@ class _Check:
                 self.anomalies.append(self._from_finding(finding))
 
     def _from_finding(self, finding: Finding) -> Verdict:
-        models = finding.breaks or BREAKS[finding.anomaly]
-        self.broken.update(models)
+        models = finding.violated_models or MODELS_VIOLATED_BY_ANOMALY[finding.anomaly]
+        self.violated_models.update(models)
         return Verdict(
             status=Status.VIOLATION,
             model=models[0],
@@ -195,7 +195,7 @@ class _Check:
         names = {verdict.anomaly for verdict in self.anomalies}
         for name, cycle in find_cycles(graph):
             for shown in dict.fromkeys((name, *_specific_names(name, cycle, graph))):
-                self.broken.update(BREAKS[shown])
+                self.violated_models.update(MODELS_VIOLATED_BY_ANOMALY[shown])
                 if shown not in names:
                     names.add(shown)
                     self.anomalies.append(self._from_cycle(shown, cycle, facts, graph))
@@ -213,12 +213,12 @@ class _Check:
             edges.append(_edge(facts, graph, source, target, kind))
         explanation = "; ".join(edge.reason for edge in edges)
         dirty = name == "G0" and all(
-            facts.all[place].known and edge.key not in facts.torn
+            facts.all[place].is_acknowledged and edge.key not in facts.unorderable_keys
             for place, edge in zip(places, edges, strict=True)
         )
         return Verdict(
             status=Status.VIOLATION,
-            model="read-uncommitted" if dirty else BREAKS[name][0],
+            model="read-uncommitted" if dirty else MODELS_VIOLATED_BY_ANOMALY[name][0],
             data_type=self.data_type,
             key=next((edge.key for edge in edges if edge.key is not None), None),
             operations=len(self.history),
@@ -233,18 +233,20 @@ class _Check:
     def _decide(self, facts: HistoryFacts, graph: Graph, statuses: dict[str, Status]) -> None:
         """Decide the models that the anomalies found so far do not rule out."""
         broken = _broken_models(facts, graph)
-        self.broken.update(broken)
-        left = set(TRANSACTIONAL) - violated_by(self.broken)
-        certain = not isinstance(facts, RegisterFacts) and all(len(t) < 2 for t in facts.tail.values())
+        self.violated_models.update(broken)
+        left = set(TRANSACTIONAL) - violated_by(self.violated_models)
+        certain = not isinstance(facts, RegisterFacts) and all(
+            len(t) < 2 for t in facts.unordered_versions.values()
+        )
         if not left or certain or not (self.anomalies or isinstance(facts, RegisterFacts)):
             return
         decision = decide(facts, graph, frozenset(left), self.check_deadline)
-        self.undecided = decision.limit
+        self.limit_reached = decision.limit
         statuses.update(dict.fromkeys(decision.valid, Status.VALID))
         for model, steps in decision.cycles.items():
             if not any(broken in decision.cycles for broken in weaker_than(model) - {model}):
                 self.anomalies.append(self._from_steps(model, steps, facts, graph))
-        self.broken.update(decision.violated)
+        self.violated_models.update(decision.violated)
 
     def _from_steps(self, model: str, steps: list[Step], facts: HistoryFacts, graph: Graph) -> Verdict:
         """Build the verdict for a model that no version order satisfies, showing the cycle of one
@@ -293,7 +295,7 @@ def _broken_models(facts: HistoryFacts, graph: Graph) -> frozenset[str]:
 
 def breaks(verdict: Verdict) -> tuple[str, ...]:
     """Return the weakest models that forbid the anomaly in `verdict`."""
-    models = BREAKS.get(verdict.anomaly, ())
+    models = MODELS_VIOLATED_BY_ANOMALY.get(verdict.anomaly, ())
     return models if verdict.model in models else (verdict.model,)
 
 
@@ -338,7 +340,7 @@ def _edge(
     elif chosen:
         explanation = f"{before.name} read {key!r} before {after.name}'s version of it (rw, in this order)"
     elif why is None:
-        explanation = f"{before.name} comes before {after.name} ({NAMES[kind]})"
+        explanation = f"{before.name} comes before {after.name} ({EDGE_KIND_NAMES[kind]})"
     elif kind == WW:
         explanation = f"{after.name} wrote {why.after!r} to {key!r} after {before.name}'s {why.before!r} (ww)"
     elif kind == WR:
@@ -347,7 +349,7 @@ def _edge(
         explanation = (
             f"{before.name} read {key!r} as {show(why.before)} before {after.name} wrote {why.after!r} (rw)"
         )
-    return Edge(before.operation, after.operation, NAMES[kind], explanation, key)
+    return Edge(before.operation, after.operation, EDGE_KIND_NAMES[kind], explanation, key)
 
 
 def _by_invocation(operations: list[Operation]) -> tuple[Operation, ...]:

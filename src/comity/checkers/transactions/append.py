@@ -32,11 +32,11 @@ class _AppendInference:
                     if (key, value) in self.author:
                         raise unsuitable(transaction, f"{value!r} is appended to key {key!r} more than once")
                     self.author[key, value] = transaction
-        self.longest: dict[Hashable, tuple[Any, ...]] = {}
+        self.longest_reads: dict[Hashable, tuple[Any, ...]] = {}
         self.longest_readers: dict[Hashable, Transaction] = {}
         happened = self._collect_longest_reads(transactions)
-        transactions.keep(happened)
-        self._fill()
+        transactions.add_observed(happened)
+        self._infer_facts()
 
     def _collect_longest_reads(self, transactions: Transactions) -> set[int]:
         """Record each key's longest read, and return the indices of indeterminate transactions whose appends
@@ -44,7 +44,7 @@ class _AppendInference:
         """
         unknown = {t.operation.index for t in transactions.unknown}
         happened: set[int] = set()
-        longest = self.longest
+        longest = self.longest_reads
         for transaction in transactions.all:
             for f, key, value in transaction.steps:
                 if f == READ:
@@ -66,23 +66,23 @@ class _AppendInference:
                     happened.add(author.operation.index)
         return happened
 
-    def _fill(self) -> None:
+    def _infer_facts(self) -> None:
         facts = self.facts
-        self.valid_prefix_lengths = {key: self._valid_prefix_length(key) for key in self.longest}
+        self.valid_prefix_lengths = {key: self._valid_prefix_length(key) for key in self.longest_reads}
         for key in {
             key for t in facts.all for f, key, _ in t.steps if f == READ
         } - self.valid_prefix_lengths.keys():
             self.valid_prefix_lengths[key] = 0
         self.place_of = {
             (key, element): place
-            for key, elements in self.longest.items()
+            for key, elements in self.longest_reads.items()
             for place, element in enumerate(elements)
         }
         for transaction in facts.all:
-            if transaction.known:
+            if transaction.is_acknowledged:
                 self._check_reads(transaction)
         committed = {t.operation.index for t in facts.all}
-        for key, elements in self.longest.items():
+        for key, elements in self.longest_reads.items():
             self._record_version_order(key, elements, committed)
         known = {key: frozenset(order) for key, order in facts.order.items()}
         for transaction in facts.all:
@@ -91,13 +91,13 @@ class _AppendInference:
                     facts.writer[key, value] = transaction.place
                     facts.last_write[transaction.place, key] = value
                     if value not in known.get(key, ()):
-                        facts.tail.setdefault(key, []).append(value)
-        for key in facts.tail:
+                        facts.unordered_versions.setdefault(key, []).append(value)
+        for key in facts.unordered_versions:
             facts.order.setdefault(key, [])
         self._check_own_append_order()
         for key in {f.key for f in facts.findings if f.anomaly == "incompatible-order"}:
             if self._has_no_version_order(key):
-                facts.torn.add(key)
+                facts.unorderable_keys.add(key)
         self._report_intermediate_reads()
         facts.findings.extend(lost_updates(facts))
 
@@ -106,12 +106,12 @@ class _AppendInference:
         duplicate elements.
         """
         seen: set[Any] = set()
-        for place, element in enumerate(self.longest[key]):
+        for place, element in enumerate(self.longest_reads[key]):
             author = self.author.get((key, element))
             if author is None or author.operation.outcome is Outcome.FAIL or element in seen:
                 return place
             seen.add(element)
-        return len(self.longest[key])
+        return len(self.longest_reads[key])
 
     def _has_own_append(self, transaction: Transaction, key: Hashable, length: int) -> bool:
         """Return True if one of the transaction's own appends is among the first `length` elements of the
@@ -188,7 +188,7 @@ class _AppendInference:
         which case the append order already implies its dependencies.
         """
         facts = self.facts
-        longest = self.longest.get(key, ())
+        longest = self.longest_reads.get(key, ())
         agrees = elements == longest[: len(elements)]
         if (
             agrees
@@ -240,7 +240,7 @@ class _AppendInference:
         found: dict[Hashable, dict[Any, Transaction]] = {}
         for (key, value), transaction in self.author.items():
             mine = found.setdefault(key, {})
-            if transaction.known:
+            if transaction.is_acknowledged:
                 mine[value] = transaction
         return found
 
@@ -249,7 +249,7 @@ class _AppendInference:
         """Map each key to the lists that ok transactions read."""
         found: dict[Hashable, list[tuple[Any, ...]]] = {}
         for transaction in self.facts.all:
-            for f, key, value in transaction.steps if transaction.known else ():
+            for f, key, value in transaction.steps if transaction.is_acknowledged else ():
                 if f == READ:
                     found.setdefault(key, []).append(value or ())
         return found
@@ -283,7 +283,7 @@ class _AppendInference:
         for transaction in facts.all:
             last: dict[Hashable, tuple[Any, int]] = {}
             for f, key, value in transaction.steps:
-                if f != APPEND or key not in self.longest:
+                if f != APPEND or key not in self.longest_reads:
                     continue
                 place = self.place_of.get((key, value), len(self.place_of) + 1)
                 before = last.get(key)

@@ -22,7 +22,7 @@ from comity.checkers.transactions.graph import (
     shortest_path,
 )
 
-SUFFIXES = {0: "", PROCESS: "-process", PROCESS | REAL_TIME: "-realtime"}
+VARIANT_SUFFIXES = {0: "", PROCESS: "-process", PROCESS | REAL_TIME: "-realtime"}
 CYCLE_CLASSES = ("G0", "G1c", "G-single", "G-nonadjacent", "G2-item")
 """The cycle classes, most severe first."""
 MAX_START_EDGES = 200
@@ -45,16 +45,16 @@ def find_cycles(graph: Graph) -> Iterator[tuple[str, Cycle]]:
         return
     suspects = graph.components(whole)
     seen: set[str] = set()
-    for order, suffix in SUFFIXES.items():
+    for order, suffix in VARIANT_SUFFIXES.items():
         for component in graph.components(WW | WR | RW | order, (n for c in suspects for n in c)):
             missing = {name for name in CYCLE_CLASSES if name + suffix not in seen}
             for name, cycle in _cycles_in_component(graph, component, order, missing):
-                if name + suffix not in seen and _is_new(name, order, cycle):
+                if name + suffix not in seen and _matches_variant(name, order, cycle):
                     seen.add(name + suffix)
                     yield name + suffix, cycle
 
 
-def _is_new(name: str, order: int, cycle: Cycle) -> bool:
+def _matches_variant(name: str, order: int, cycle: Cycle) -> bool:
     """Return False if `order` names process or real-time edges but the cycle uses none, so that it is not of
     that variant.
     """
@@ -92,7 +92,7 @@ def _edges(graph: Graph, nodes: Iterable[int], kind: int) -> list[tuple[int, int
     return [
         (node, target)
         for node in nodes
-        for target, kinds in graph.out[node].items()
+        for target, kinds in graph.out_edges[node].items()
         if kinds & kind and target in inside
     ]
 
@@ -107,7 +107,7 @@ def _cycle_through_edge(graph: Graph, part: list[int], kinds: int, needed: int, 
     for source, target in _edges(graph, part, order or needed)[:MAX_START_EDGES]:
 
         def following(node: int) -> list[int]:
-            return [n for n, kind in graph.out[node].items() if kind & kinds and n in inside]
+            return [n for n, kind in graph.out_edges[node].items() if kind & kinds and n in inside]
 
         path = shortest_path([target], lambda node, source=source: node == source, following)  # type: ignore[misc]
         if path is None:
@@ -121,7 +121,7 @@ def _cycle_through_edge(graph: Graph, part: list[int], kinds: int, needed: int, 
 
 
 def _preferred_kind(kind: int, graph: Graph, source: int, target: int) -> int:
-    known = graph.out[source][target] & kind
+    known = graph.out_edges[source][target] & kind
     return known & -known
 
 
@@ -145,7 +145,7 @@ def _find_g_single(graph: Graph, component: list[int], base: int, order: int) ->
         place, ordered = node
         return [
             (n, ordered or not kind & (WW | WR))
-            for n, kind in graph.out[place].items()
+            for n, kind in graph.out_edges[place].items()
             if kind & base and n in inside
         ]
 
@@ -172,7 +172,7 @@ def _find_g_nonadjacent(graph: Graph, component: list[int], base: int, order: in
     def following(node: int) -> list[int]:
         place, after_rw = divmod(node, 2)
         found = []
-        for target, kind in graph.out[place].items():
+        for target, kind in graph.out_edges[place].items():
             if target in inside:
                 if kind & base:
                     found.append(2 * target)
@@ -189,7 +189,7 @@ def _find_g_nonadjacent(graph: Graph, component: list[int], base: int, order: in
             state, count = node
             place, after_rw = divmod(state, 2)
             found = []
-            for target, kind in graph.out[place].items():
+            for target, kind in graph.out_edges[place].items():
                 if kind & base and 2 * target in members:
                     found.append((2 * target, count))
                 if kind & RW and not after_rw and 2 * target + 1 in members:
@@ -232,13 +232,15 @@ def _find_g2_item(graph: Graph, component: list[int], kinds: int, order: int) ->
         incoming.setdefault(target, []).append(source)
     tries = 0
     for middle, sources in incoming.items():
-        targets = [n for n, kind in graph.out[middle].items() if kind & RW and n in inside]
+        targets = [n for n, kind in graph.out_edges[middle].items() if kind & RW and n in inside]
         if not targets:
             continue
         ends = set(sources)
 
         def following(node: int, middle: int = middle) -> list[int]:
-            return [n for n, kind in graph.out[node].items() if kind & kinds and n in inside and n != middle]
+            return [
+                n for n, kind in graph.out_edges[node].items() if kind & kinds and n in inside and n != middle
+            ]
 
         tries += 1
         path = shortest_path(targets, ends.__contains__, following)
@@ -277,7 +279,7 @@ def has_g_nonadjacent(graph: Graph, order: int) -> bool:
     # Double each node by whether it was entered through an rw edge, then look for any cycle (Kahn's
     # algorithm).
     waiting = [0] * (2 * graph.nodes)
-    for out in graph.out:
+    for out in graph.out_edges:
         for target, kind in out.items():
             if kind & base:
                 waiting[2 * target] += 2
@@ -288,7 +290,7 @@ def has_g_nonadjacent(graph: Graph, order: int) -> bool:
     while ready:
         done += 1
         place, after_rw = divmod(ready.pop(), 2)
-        for target, kind in graph.out[place].items():
+        for target, kind in graph.out_edges[place].items():
             if kind & base:
                 waiting[2 * target] -= 1
                 if not waiting[2 * target]:

@@ -133,7 +133,7 @@ def _fractured_read_cycle(facts: HistoryFacts, graph: Graph, in_order: bool) -> 
     """Return a cycle among the ww and wr edges plus the version orders needed to avoid fractured reads, if
     any.
     """
-    after = [[target for target, kind in out.items() if kind & _DATA_EDGES] for out in graph.out]
+    after = [[target for target, kind in out.items() if kind & _DATA_EDGES] for out in graph.out_edges]
     order = topological_order(after, range(len(after)))
     assert order is not None, "G1c is found before"
     topology = TopologicalOrder(after, order)

@@ -18,7 +18,7 @@ class Finding(NamedTuple):
     transactions: tuple[Transaction, ...]
     explanation: str
     key: Hashable = None
-    breaks: tuple[str, ...] = ()
+    violated_models: tuple[str, ...] = ()
     """The weakest models that forbid this finding, if they differ from the default for its anomaly."""
 
 
@@ -60,11 +60,11 @@ class HistoryFacts:
         self.all: Sequence[Transaction] = transactions.all
         self.writer: dict[tuple[Hashable, Any], int] = {}
         self.order: dict[Hashable, list[Any]] = {}
-        self.tail: dict[Hashable, list[Any]] = {}
+        self.unordered_versions: dict[Hashable, list[Any]] = {}
         self.reads: list[ExternalRead] = []
         self.findings: list[Finding] = []
         self.last_write: dict[tuple[int, Hashable], Any] = {}
-        self.torn: set[Hashable] = set()
+        self.unorderable_keys: set[Hashable] = set()
         """Keys whose reads fit no single version order."""
 
     unordered_versions_unread = True
@@ -75,11 +75,11 @@ class HistoryFacts:
         found = []
         readers: dict[Hashable, list[int]] = {}
         for read in self.reads:
-            if read.key in self.tail:
+            if read.key in self.unordered_versions:
                 order = self.order.get(read.key)
                 if read.version == (order[-1] if order else None):
                     readers.setdefault(read.key, []).append(read.transaction)
-        for key, tail in self.tail.items():
+        for key, tail in self.unordered_versions.items():
             order = self.order.get(key)
             last = self.writer[key, order[-1]] if order else None
             writers = list(dict.fromkeys(self.writer[key, value] for value in tail))
@@ -93,22 +93,22 @@ class HistoryFacts:
         earlier.
         """
         for key, order in self.order.items():
-            if key not in self.torn:
+            if key not in self.unorderable_keys:
                 places = [self.writer[key, value] for value in order]
-                places = [place for place in places if self.all[place].known]
+                places = [place for place in places if self.all[place].is_acknowledged]
                 yield from pairwise(places)
-                for value in self.tail.get(key, ()) if places else ():
-                    if self.all[self.writer[key, value]].known:
+                for value in self.unordered_versions.get(key, ()) if places else ():
+                    if self.all[self.writer[key, value]].is_acknowledged:
                         yield places[-1], self.writer[key, value]
 
     def graph(self) -> Graph:
         """Build the dependency graph, including process and real-time edges."""
         graph = Graph(len(self.all))
-        self.add_versions(graph)
-        add_orders(graph, self.all)
+        self.add_dependency_edges(graph)
+        add_process_and_real_time_edges(graph, self.all)
         return graph
 
-    def add_versions(self, graph: Graph) -> None:
+    def add_dependency_edges(self, graph: Graph) -> None:
         """Add the ww, wr and rw edges that follow from the known version order."""
         position: dict[tuple[Hashable, Any], int] = {}
         for key, order in self.order.items():
@@ -117,7 +117,7 @@ class HistoryFacts:
             for before, after in pairwise(order):
                 graph.add(self.writer[key, before], self.writer[key, after], WW, Evidence(key, before, after))
             last = order[-1] if order else None
-            for value in self.tail.get(key, ()):
+            for value in self.unordered_versions.get(key, ()):
                 if last is not None:
                     graph.add(self.writer[key, last], self.writer[key, value], WW, Evidence(key, last, value))
         for read in self.reads:
@@ -136,7 +136,7 @@ class HistoryFacts:
                     read.transaction, self.writer[key, following], RW, Evidence(key, version, following)
                 )
             else:
-                for value in self.tail.get(key, ()):
+                for value in self.unordered_versions.get(key, ()):
                     graph.add(read.transaction, self.writer[key, value], RW, Evidence(key, version, value))
 
 
@@ -283,7 +283,7 @@ def _positions(facts: HistoryFacts) -> dict[tuple[Hashable, Any], int]:
     return {(key, value): place for key, order in facts.order.items() for place, value in enumerate(order)}
 
 
-def add_orders(graph: Graph, transactions: Sequence[Transaction]) -> None:
+def add_process_and_real_time_edges(graph: Graph, transactions: Sequence[Transaction]) -> None:
     """Add the process edges and a transitive reduction of the real-time order.
 
     When many transactions completed before an invocation, their edges go through one barrier node, which
@@ -291,11 +291,11 @@ def add_orders(graph: Graph, transactions: Sequence[Transaction]) -> None:
     """
     events: list[tuple[int, bool, int]] = []
     for transaction in transactions:
-        if transaction.session >= 0:
-            graph.add(transaction.session, transaction.place, PROCESS)
+        if transaction.previous_in_session >= 0:
+            graph.add(transaction.previous_in_session, transaction.place, PROCESS)
         operation = transaction.operation
         events.append((operation.invoked, False, transaction.place))
-        if transaction.known and operation.completed is not None:
+        if transaction.is_acknowledged and operation.completed is not None:
             events.append((operation.completed, True, transaction.place))
     events.sort()
     frontier: set[int] = set()

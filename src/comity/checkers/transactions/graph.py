@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 WW, WR, RW, PROCESS, REAL_TIME = 1, 2, 4, 8, 16
-NAMES = {WW: "ww", WR: "wr", RW: "rw", PROCESS: "process", REAL_TIME: "real-time"}
+EDGE_KIND_NAMES = {WW: "ww", WR: "wr", RW: "rw", PROCESS: "process", REAL_TIME: "real-time"}
 
 
 class Evidence(NamedTuple):
@@ -30,12 +30,12 @@ class Graph:
         self.nodes = nodes
         self.transactions = nodes
         """Number of transaction nodes, which come first. The remaining nodes are real-time barriers."""
-        self.out: list[dict[int, int]] = [{} for _ in range(nodes)]
+        self.out_edges: list[dict[int, int]] = [{} for _ in range(nodes)]
         self.evidence: dict[tuple[int, int, int], Evidence] = {}
 
     def add_barrier(self) -> int:
         """Add a real-time barrier node and return its index."""
-        self.out.append({})
+        self.out_edges.append({})
         self.nodes += 1
         return self.nodes - 1
 
@@ -43,7 +43,7 @@ class Graph:
         """Add an edge of the given kind, ignoring self-loops."""
         if source == target:
             return
-        edges = self.out[source]
+        edges = self.out_edges[source]
         known = edges.get(target, 0)
         if not known & kind:
             edges[target] = known | kind
@@ -52,7 +52,7 @@ class Graph:
 
     def components(self, kinds: int, among: Iterable[int] | None = None) -> list[list[int]]:
         """Return the strongly connected components with more than one node, using only edges of `kinds`."""
-        out = self.out
+        out = self.out_edges
         inside = None if among is None else set(among)
 
         def following(node: int) -> list[int]:
@@ -67,7 +67,7 @@ class Graph:
     def acyclic(self, kinds: int) -> bool:
         """Return True if the edges of `kinds` form no cycle."""
         waiting = [0] * self.nodes
-        for out in self.out:
+        for out in self.out_edges:
             for target, kind in out.items():
                 if kind & kinds:
                     waiting[target] += 1
@@ -75,7 +75,7 @@ class Graph:
         done = 0
         while ready:
             done += 1
-            for target, kind in self.out[ready.pop()].items():
+            for target, kind in self.out_edges[ready.pop()].items():
                 if kind & kinds:
                     waiting[target] -= 1
                     if not waiting[target]:
@@ -86,7 +86,7 @@ class Graph:
         """Return the preferred one of `kinds` on an edge (data dependencies before order edges), or 0 if
         none.
         """
-        known = self.out[source].get(target, 0) & kinds
+        known = self.out_edges[source].get(target, 0) & kinds
         return known & -known
 
 

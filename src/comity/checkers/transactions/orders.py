@@ -24,10 +24,10 @@ from comity.checkers.transactions.topology import TopologicalOrder, topological_
 
 MAX_BACKJUMPS = 100_000
 """Maximum number of backjumps before the search gives up."""
-CLOCK_EVERY = 64
+DEADLINE_CHECK_INTERVAL = 64
 
-Nodes = tuple[int, int]
-NO_LEVELS: frozenset[int] = frozenset()
+NodePair = tuple[int, int]
+NO_DECISION_LEVELS: frozenset[int] = frozenset()
 
 
 class Step(NamedTuple):
@@ -87,7 +87,7 @@ class VersionOrderSearch:
         self.kinds = kinds
         self.check_deadline = check_deadline
         self.split = split
-        self.choices = choices
+        self.max_backjumps = choices
         self.count = len(facts.all)
         self.ranks = [
             (
@@ -96,14 +96,14 @@ class VersionOrderSearch:
             )
             for t in facts.all
         ]
-        self.levels: dict[Nodes, frozenset[int]] = {}
-        self.keys: dict[Nodes, Hashable] = {}
-        self.made: list[_Choice] = []
-        self.touched: list[tuple[int, int]] = []
-        self.dirty: set[int] = set(range(len(groups)))
-        self.open: list[_Pair] = []
-        self.waiting: set[_Pair] = set()
-        self.passed: set[_Pair] = set()
+        self.decision_levels_by_edge: dict[NodePair, frozenset[int]] = {}
+        self.keys: dict[NodePair, Hashable] = {}
+        self.decisions: list[_Choice] = []
+        self.changed_groups: list[tuple[int, int]] = []
+        self.dirty_groups: set[int] = set(range(len(groups)))
+        self.deferred_pairs: list[_Pair] = []
+        self.deferred_set: set[_Pair] = set()
+        self.skipped_pairs: set[_Pair] = set()
         self.contradictions = 0
         self.cycle: list[int] = []
         self.groups_by_transaction: dict[int, list[int]] = {}
@@ -138,9 +138,9 @@ class VersionOrderSearch:
         rounds = 0
         while True:
             rounds += 1
-            if rounds % CLOCK_EVERY == 1:
+            if rounds % DEADLINE_CHECK_INTERVAL == 1:
                 self.check_deadline()
-            consistent = self._propagate() if self.dirty else self._choose()
+            consistent = self._propagate() if self.dirty_groups else self._choose()
             if consistent is None:
                 return None
             if not consistent:
@@ -152,10 +152,10 @@ class VersionOrderSearch:
         """
         graph, kinds = self.graph, self.kinds
         if not self.split:
-            after = [[t for t, kind in out.items() if kind & kinds] for out in graph.out]
+            after = [[t for t, kind in out.items() if kind & kinds] for out in graph.out_edges]
             return after, self._ranks([completed for _, completed in self.ranks])
         after = []
-        for place, out in enumerate(graph.out):
+        for place, out in enumerate(graph.out_edges):
             leads = [2 * t for t, kind in out.items() if kind & kinds]
             if place < self.count:
                 after.append([2 * place + 1, *(2 * t + 1 for t, kind in out.items() if kind & RW)])
@@ -166,7 +166,7 @@ class VersionOrderSearch:
         return after, self._ranks([rank for both in self.ranks for rank in both])
 
     def _ranks(self, known: list[int]) -> list[int]:
-        return known + [0] * (len(self.graph.out) * (2 if self.split else 1) - len(known))
+        return known + [0] * (len(self.graph.out_edges) * (2 if self.split else 1) - len(known))
 
     # -- conflicts with the current topological order
 
@@ -174,29 +174,29 @@ class VersionOrderSearch:
         """Recheck each key whose transactions have moved or gained edges, and order every two versions whose
         opposite order would close a cycle. Return False on a contradiction that backjumping cannot resolve.
         """
-        groups, self.dirty = sorted(self.dirty), set()
+        groups, self.dirty_groups = sorted(self.dirty_groups), set()
         for done, index in enumerate(groups):
-            if done % CLOCK_EVERY == 0:
+            if done % DEADLINE_CHECK_INTERVAL == 0:
                 self.check_deadline()
             for pair in self._conflicts(index):
-                if pair in self.waiting or not self._violated(pair):
+                if pair in self.deferred_set or not self._violated(pair):
                     continue
                 if not self._resolve(pair):
-                    self.dirty.update(groups[done:])
+                    self.dirty_groups.update(groups[done:])
                     return False
         self._mark_moved_groups_dirty()
         return True
 
     def _mark_moved_groups_dirty(self) -> None:
-        for node in self.topology.moved:
-            self.dirty.update(self.groups_by_transaction.get(self.transaction(node), ()))
-        self.topology.moved.clear()
+        for node in self.topology.moved_nodes:
+            self.dirty_groups.update(self.groups_by_transaction.get(self.transaction(node), ()))
+        self.topology.moved_nodes.clear()
 
     def _conflicts(self, index: int) -> list[_Pair]:
         """Return the pairs of adjacent versions in version group `index` whose implied edges contradict the
         current topological order.
         """
-        place = self.topology.place
+        place = self.topology.position_of
         group = self.groups[index]
         split = self.split
         if split:
@@ -217,14 +217,14 @@ class VersionOrderSearch:
         return found
 
     def _violated(self, pair: _Pair) -> bool:
-        place = self.topology.place
+        place = self.topology.position_of
         first, second = pair.first, pair.second
         if first != ROOT and place[self.commit(second)] < place[self.commit(first)]:
             first, second = second, first
         edges = self._edges(_Pair(pair.group, first, second))
         return any(place[source] > place[target] for source, target in edges)
 
-    def _edges(self, pair: _Pair) -> list[Nodes]:
+    def _edges(self, pair: _Pair) -> list[NodePair]:
         """Return the edges implied by ordering the pair's first version before its second."""
         group = self.groups[pair.group]
         end = self.commit(pair.second)
@@ -241,17 +241,17 @@ class VersionOrderSearch:
         """Try to add the edges implied by the order of two versions. If they close a cycle, roll back and
         return the decision levels that the cycle depends on; otherwise return None.
         """
-        count = len(self.topology.added)
+        count = len(self.topology.added_edges)
         for source, target in self._edges(pair):
-            if (source, target) in self.levels:
+            if (source, target) in self.decision_levels_by_edge:
                 continue
             path = self.topology.add(source, target)
             if path is not None:
                 self._record_cycle(path, pair)
-                for edge in self.topology.added[count:]:
+                for edge in self.topology.added_edges[count:]:
                     self.keys[edge] = self.groups[pair.group].key
                 self.topology.rollback(count)
-                return self._reason(path)
+                return self._decision_levels_of(path)
         return None
 
     def _record_cycle(self, path: list[int], pair: _Pair) -> None:
@@ -259,20 +259,22 @@ class VersionOrderSearch:
         self.cycle = path
         self.keys[path[-1], path[0]] = self.groups[pair.group].key
 
-    def _reason(self, path: list[int]) -> frozenset[int]:
+    def _decision_levels_of(self, path: list[int]) -> frozenset[int]:
         """Return the decision levels that the edges of `path` depend on."""
-        return NO_LEVELS.union(*(self.levels.get(edge, NO_LEVELS) for edge in pairwise(path)))
+        return NO_DECISION_LEVELS.union(
+            *(self.decision_levels_by_edge.get(edge, NO_DECISION_LEVELS) for edge in pairwise(path))
+        )
 
     def _keep_edges(self, pair: _Pair, count: int, levels: frozenset[int]) -> None:
         """Keep the edges added after the first `count`, recording that they depend on decision `levels`."""
         key = self.groups[pair.group].key
-        for edge in self.topology.added[count:]:
-            self.levels[edge] = levels
+        for edge in self.topology.added_edges[count:]:
+            self.decision_levels_by_edge[edge] = levels
             self.keys[edge] = key
-        self.touched.append((count, pair.group))
-        self.dirty.add(pair.group)
+        self.changed_groups.append((count, pair.group))
+        self.dirty_groups.add(pair.group)
 
-    def _forbidden(self, pair: _Pair) -> frozenset[int] | None:
+    def _levels_forbidding(self, pair: _Pair) -> frozenset[int] | None:
         """Return the decision levels that make one of the pair's edges close a cycle, or None if no single
         edge does.
 
@@ -282,7 +284,7 @@ class VersionOrderSearch:
             path = self.topology.path(target, source)
             if path is not None:
                 self._record_cycle(path, pair)
-                return self._reason(path)
+                return self._decision_levels_of(path)
         return None
 
     def _resolve(self, pair: _Pair) -> bool:
@@ -290,21 +292,21 @@ class VersionOrderSearch:
         on a contradiction that backjumping cannot resolve.
         """
         other = _Pair(pair.group, pair.second, pair.first)
-        against = NO_LEVELS if pair.first == ROOT else self._forbidden(other)
+        against = NO_DECISION_LEVELS if pair.first == ROOT else self._levels_forbidding(other)
         if against is not None:
             return self._force(pair, against)
-        reason = self._forbidden(pair)
+        reason = self._levels_forbidding(pair)
         if reason is not None:
             return self._force(other, reason)
-        self.open.append(pair)
-        self.waiting.add(pair)
+        self.deferred_pairs.append(pair)
+        self.deferred_set.add(pair)
         return True
 
     def _force(self, pair: _Pair, reason: frozenset[int]) -> bool:
         """Order two versions as the decisions in `reason` require, and backjump if that order closes a cycle
         too. Return False if backjumping fails.
         """
-        count = len(self.topology.added)
+        count = len(self.topology.added_edges)
         against = self._attempt(pair)
         if against is not None:
             return self._backjump(reason | against)
@@ -315,28 +317,28 @@ class VersionOrderSearch:
         """Choose an order for each pair of versions that could go either way. Return None if a valid version
         order has been found, False if none exists, and True if the search must continue.
         """
-        pairs, self.open = self.open, []
+        pairs, self.deferred_pairs = self.deferred_pairs, []
         pairs.sort(key=self._later_completion, reverse=True)
         while pairs:
             pair = pairs.pop()
-            self.waiting.discard(pair)
+            self.deferred_set.discard(pair)
             if not self._violated(pair):
                 # The current order satisfies the pair now. Skip it once, and decide it if it comes back.
-                self.dirty.add(pair.group)
-                if pair not in self.passed:
-                    self.passed.add(pair)
+                self.dirty_groups.add(pair.group)
+                if pair not in self.skipped_pairs:
+                    self.skipped_pairs.add(pair)
                     continue
             if self._rank(pair.first) > self._rank(pair.second):
                 pair = _Pair(pair.group, pair.second, pair.first)
-            count = len(self.topology.added)
+            count = len(self.topology.added_edges)
             reason = self._attempt(pair)
             if reason is None:
-                self.made.append(_Choice(count, pair))
-                self._keep_edges(pair, count, frozenset([len(self.made)]))
+                self.decisions.append(_Choice(count, pair))
+                self._keep_edges(pair, count, frozenset([len(self.decisions)]))
             elif not self._force(_Pair(pair.group, pair.second, pair.first), reason):
                 return False
         self._mark_moved_groups_dirty()
-        return True if self.dirty else None
+        return True if self.dirty_groups else None
 
     def _rank(self, place: int) -> int:
         return self.ranks[place][1] if place != ROOT else -1
@@ -350,13 +352,13 @@ class VersionOrderSearch:
         """
         while reason:
             self.contradictions += 1
-            if self.contradictions > self.choices:
+            if self.contradictions > self.max_backjumps:
                 raise LimitReached("choices of an order of versions")
-            if self.contradictions % CLOCK_EVERY == 0:
+            if self.contradictions % DEADLINE_CHECK_INTERVAL == 0:
                 self.check_deadline()
             level = max(reason)
-            count, pair = self.made[level - 1]
-            del self.made[level - 1 :]
+            count, pair = self.decisions[level - 1]
+            del self.decisions[level - 1 :]
             self._undo(count)
             reason -= {level}
             other = _Pair(pair.group, pair.second, pair.first)
@@ -369,11 +371,11 @@ class VersionOrderSearch:
         return False
 
     def _undo(self, count: int) -> None:
-        for edge in self.topology.added[count:]:
-            self.levels.pop(edge, None)
+        for edge in self.topology.added_edges[count:]:
+            self.decision_levels_by_edge.pop(edge, None)
         self.topology.rollback(count)
-        while self.touched and self.touched[-1][0] >= count:
-            self.dirty.add(self.touched.pop()[1])
+        while self.changed_groups and self.changed_groups[-1][0] >= count:
+            self.dirty_groups.add(self.changed_groups.pop()[1])
 
     # -- reporting
 
@@ -391,7 +393,7 @@ class VersionOrderSearch:
                 source = first
                 kind = self._kind(before, node)
             if second < self.count and source is not None:
-                chosen = (before, node) in self.keys and not self.graph.out[first].get(second, 0) & kind
+                chosen = (before, node) in self.keys and not self.graph.out_edges[first].get(second, 0) & kind
                 steps.append(Step(source, second, kind, self.keys.get((before, node)), chosen))
         return steps
 

@@ -25,11 +25,11 @@ class Transaction(msgspec.Struct, gc=False):
     operation: Operation
     steps: tuple[MicroOperation, ...]
     """The micro-operations, with read results filled in if known."""
-    session: int = -1
+    previous_in_session: int = -1
     """The position of the process's previous ok transaction, or -1."""
 
     @property
-    def known(self) -> bool:
+    def is_acknowledged(self) -> bool:
         """Return True if the transaction was acknowledged, so that its read results are known."""
         return self.operation.outcome is Outcome.OK
 
@@ -62,7 +62,7 @@ class Transactions:
             else:
                 self.unknown.append(transaction)
 
-    def keep(self, happened: set[int]) -> None:
+    def add_observed(self, happened: set[int]) -> None:
         """Add the indeterminate transactions whose indices are in `happened` to `all`, then give each
         transaction there its position and that of its process's previous ok transaction.
         """
@@ -72,8 +72,8 @@ class Transactions:
         for place, transaction in enumerate(self.all):
             transaction.place = place
             process = transaction.operation.process
-            transaction.session = last.get(process, -1)
-            if transaction.known:
+            transaction.previous_in_session = last.get(process, -1)
+            if transaction.is_acknowledged:
                 last[process] = place
 
 

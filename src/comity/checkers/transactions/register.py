@@ -23,7 +23,7 @@ from comity.checkers.transactions.facts import (
 from comity.checkers.transactions.graph import RW, WR, WW, Evidence, Graph
 from comity.checkers.transactions.problem import READ, WRITE, Transaction, Transactions, unsuitable
 
-EDGE_LIMIT = 10_000
+MAX_INITIAL_RW_EDGES_PER_KEY = 10_000
 
 
 class RegisterFacts(HistoryFacts):
@@ -35,13 +35,13 @@ class RegisterFacts(HistoryFacts):
 
     def __init__(self, transactions: Transactions) -> None:
         super().__init__(transactions)
-        self.after: dict[tuple[Hashable, Any], list[int]] = {}
-        self.first: dict[Hashable, list[int]] = {}
-        self.follows: dict[tuple[int, Hashable], Any] = {}
+        self.updaters_by_version: dict[tuple[Hashable, Any], list[int]] = {}
+        self.blind_writers: dict[Hashable, list[int]] = {}
+        self.predecessor_versions: dict[tuple[int, Hashable], Any] = {}
         self.versions: dict[Hashable, list[Any]] = {}
 
-    def add_versions(self, graph: Graph) -> None:
-        for (key, version), places in self.after.items():
+    def add_dependency_edges(self, graph: Graph) -> None:
+        for (key, version), places in self.updaters_by_version.items():
             for place in places:
                 why = Evidence(key, version, self.last_write[place, key])
                 graph.add(self.writer[key, version], place, WW, why)
@@ -49,12 +49,12 @@ class RegisterFacts(HistoryFacts):
         for read in self.reads:
             key, version = read.key, read.version
             if version is None:
-                nexts = [] if key in crowded else self.first.get(key, [])
+                nexts = [] if key in crowded else self.blind_writers.get(key, [])
             else:
                 if (key, version) not in self.writer:
                     continue
                 graph.add(self.writer[key, version], read.transaction, WR, Evidence(key, version, version))
-                nexts = self.after.get((key, version), [])
+                nexts = self.updaters_by_version.get((key, version), [])
             for place in nexts:
                 why = Evidence(key, version, self.last_write[place, key])
                 graph.add(read.transaction, place, RW, why)
@@ -68,7 +68,11 @@ class RegisterFacts(HistoryFacts):
         for read in self.reads:
             if read.version is None:
                 readers[read.key] = readers.get(read.key, 0) + 1
-        return {key for key, count in readers.items() if count * len(self.first.get(key, ())) > EDGE_LIMIT}
+        return {
+            key
+            for key, count in readers.items()
+            if count * len(self.blind_writers.get(key, ())) > MAX_INITIAL_RW_EDGES_PER_KEY
+        }
 
     unordered_versions_unread = False
 
@@ -84,9 +88,9 @@ class RegisterFacts(HistoryFacts):
         ]
 
     def certain_overwrites(self) -> Iterator[tuple[int, int]]:
-        for (key, version), places in self.after.items():
+        for (key, version), places in self.updaters_by_version.items():
             before = self.writer[key, version]
-            if self.all[before].known:
+            if self.all[before].is_acknowledged:
                 for place in places:
                     yield before, place
 
@@ -118,7 +122,7 @@ class _RegisterInference:
             for f, key, value in t.steps
             if f == READ and (key, value) in self.author
         }
-        transactions.keep(happened)
+        transactions.add_observed(happened)
         for transaction in self.facts.all:
             for f, key, value in transaction.steps:
                 if f == WRITE:
@@ -127,7 +131,7 @@ class _RegisterInference:
         for (_, key), value in self.facts.last_write.items():
             self.facts.versions.setdefault(key, []).append(value)
         for transaction in self.facts.all:
-            if transaction.known:
+            if transaction.is_acknowledged:
                 self._check_reads(transaction)
         self._order_writes_after_reads()
         self.facts.findings.extend(lost_updates(self.facts))
@@ -194,25 +198,25 @@ class _RegisterInference:
             if (read.transaction, read.step) in self.intermediate:
                 continue
             if read.version is not None:
-                facts.follows[read.transaction, read.key] = read.version
-                facts.after.setdefault((read.key, read.version), []).append(read.transaction)
+                facts.predecessor_versions[read.transaction, read.key] = read.version
+                facts.updaters_by_version.setdefault((read.key, read.version), []).append(read.transaction)
         for place, key in facts.last_write:
-            if (place, key) not in facts.follows:
-                facts.first.setdefault(key, []).append(place)
-        self._cyclic_versions()
+            if (place, key) not in facts.predecessor_versions:
+                facts.blind_writers.setdefault(key, []).append(place)
+        self._report_cyclic_versions()
 
-    def _cyclic_versions(self) -> None:
+    def _report_cyclic_versions(self) -> None:
         """Report cycles in the version order. Each version has at most one known predecessor, so walking back
         finds them.
         """
         facts = self.facts
         done: set[tuple[int, Hashable]] = set()
-        for start in facts.follows:
+        for start in facts.predecessor_versions:
             walk: dict[tuple[int, Hashable], int] = {}
             node = start
-            while node in facts.follows and node not in done and node not in walk:
+            while node in facts.predecessor_versions and node not in done and node not in walk:
                 walk[node] = len(walk)
-                node = (facts.writer[node[1], facts.follows[node]], node[1])
+                node = (facts.writer[node[1], facts.predecessor_versions[node]], node[1])
             if node in walk:
                 key = node[1]
                 involved = tuple(facts.all[place] for place, _ in list(walk)[walk[node] :])

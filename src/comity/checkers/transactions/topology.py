@@ -16,38 +16,38 @@ class TopologicalOrder:
     """
 
     def __init__(self, after: list[list[int]], order: Sequence[int]) -> None:
-        self.after = after
-        self.before: list[list[int]] = [[] for _ in after]
+        self.successors = after
+        self.predecessors: list[list[int]] = [[] for _ in after]
         for node, targets in enumerate(after):
             for target in targets:
-                self.before[target].append(node)
-        self.at = list(order)
-        self.place = [0] * len(after)
-        for place, node in enumerate(self.at):
-            self.place[node] = place
-        self.added: list[tuple[int, int]] = []
-        self.moved: list[int] = []
+                self.predecessors[target].append(node)
+        self.node_at = list(order)
+        self.position_of = [0] * len(after)
+        for place, node in enumerate(self.node_at):
+            self.position_of[node] = place
+        self.added_edges: list[tuple[int, int]] = []
+        self.moved_nodes: list[int] = []
         """Nodes moved since the caller last cleared this list."""
 
     def add(self, source: int, target: int) -> list[int] | None:
         """Add an edge and return None. If it would close a cycle, return the path from `target` to `source`
         instead.
         """
-        low = self.place[target]
-        if low < self.place[source]:
+        low = self.position_of[target]
+        if low < self.position_of[source]:
             came_from = {target: -1}
             path = self._search(target, source, came_from)
             if path is not None:
                 return path
             self._shift(source, low, came_from)
-        self.after[source].append(target)
-        self.before[target].append(source)
-        self.added.append((source, target))
+        self.successors[source].append(target)
+        self.predecessors[target].append(source)
+        self.added_edges.append((source, target))
         return None
 
     def path(self, start: int, end: int) -> list[int] | None:
         """Return a path from `start` to `end`, or None."""
-        if self.place[start] > self.place[end]:
+        if self.position_of[start] > self.position_of[end]:
             return None
         return self._search(start, end, {start: -1})
 
@@ -55,7 +55,7 @@ class TopologicalOrder:
         """Search depth-first from `start` to `end`, recording in `came_from` the parent of each
         visited node.
         """
-        place, after = self.place, self.after
+        place, after = self.position_of, self.successors
         high = place[end]
         stack = [start]
         while stack:
@@ -70,26 +70,26 @@ class TopologicalOrder:
 
     def _shift(self, source: int, low: int, forward: dict[int, int]) -> None:
         """Reorder the affected region so that `source` and its ancestors precede the nodes in `forward`."""
-        place = self.place
+        place = self.position_of
         backward = {source}
         stack = [source]
         while stack:
-            for earlier in self.before[stack.pop()]:
+            for earlier in self.predecessors[stack.pop()]:
                 if place[earlier] > low and earlier not in backward:
                     backward.add(earlier)
                     stack.append(earlier)
         nodes = sorted(backward, key=place.__getitem__) + sorted(forward, key=place.__getitem__)
         for free, node in zip(sorted([place[node] for node in nodes]), nodes, strict=True):
             place[node] = free
-            self.at[free] = node
-        self.moved.extend(nodes)
+            self.node_at[free] = node
+        self.moved_nodes.extend(nodes)
 
     def rollback(self, count: int) -> None:
         """Remove the newest added edges until `count` remain. The order stays valid."""
-        while len(self.added) > count:
-            source, target = self.added.pop()
-            self.after[source].pop()
-            self.before[target].pop()
+        while len(self.added_edges) > count:
+            source, target = self.added_edges.pop()
+            self.successors[source].pop()
+            self.predecessors[target].pop()
 
 
 def _path(came_from: dict[int, int], node: int, end: int) -> list[int]:

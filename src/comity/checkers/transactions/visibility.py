@@ -22,7 +22,7 @@ MAX_GUESSES = 4_000
 BITSET_WIDTH = 4096
 """Number of target nodes per bit set in `reachable_pairs`."""
 
-Nodes = tuple[int, int]
+NodePair = tuple[int, int]
 
 
 class _Violation(NamedTuple):
@@ -33,7 +33,7 @@ class _Violation(NamedTuple):
     reader: int
     writer: int
     path: list[int]
-    guesses: list[Nodes]
+    guesses: list[NodePair]
 
 
 class VisibilitySearch:
@@ -50,17 +50,17 @@ class VisibilitySearch:
         self.graph = graph
         self.groups = groups
         self.check_deadline = check_deadline
-        self.left = guesses
+        self.guesses_left = guesses
         self.count = len(facts.all)
-        after = [[t for t, kind in out.items() if kind & (WW | WR)] for out in graph.out]
+        after = [[t for t, kind in out.items() if kind & (WW | WR)] for out in graph.out_edges]
         ranks = [
             t.operation.invoked if t.operation.completed is None else t.operation.completed for t in facts.all
         ]
         order = topological_order(after, ranks + [0] * (len(after) - len(ranks)))
         assert order is not None, "G1c is found before"
         self.topology = TopologicalOrder(after, order)
-        self.key_of: dict[Nodes, Hashable] = {}
-        self.first: list[Step] | None = None
+        self.key_of: dict[NodePair, Hashable] = {}
+        self.first_cycle: list[Step] | None = None
 
     def refutation(self) -> list[Step] | None:
         """Return None if some version order has no G-single cycle, otherwise such a cycle from the first
@@ -68,20 +68,20 @@ class VisibilitySearch:
 
         Raises `LimitReached`, or whatever `check_deadline` raises.
         """
-        ways: list[tuple[int, list[list[Nodes]]]] = []
+        ways: list[tuple[int, list[list[NodePair]]]] = []
         while True:
             violation = self._violation()
             if violation is None:
                 return None
-            if self.first is None:
-                self.first = self._steps(violation)
-            ways.append((len(self.topology.added), _cycle_breaking_edge_sets(violation.guesses)))
-            while not self._advance(ways):
+            if self.first_cycle is None:
+                self.first_cycle = self._steps(violation)
+            ways.append((len(self.topology.added_edges), _cycle_breaking_edge_sets(violation.guesses)))
+            while not self._try_next_repair(ways):
                 ways.pop()
                 if not ways:
-                    return self.first
+                    return self.first_cycle
 
-    def _advance(self, ways: list[tuple[int, list[list[Nodes]]]]) -> bool:
+    def _try_next_repair(self, ways: list[tuple[int, list[list[NodePair]]]]) -> bool:
         """Add the next untried set of edges that could break the latest cycle found. Return False if none is
         left.
         """
@@ -95,12 +95,12 @@ class VisibilitySearch:
 
     def _violation(self) -> _Violation | None:
         """Return a G-single cycle of the current order, preferring one with few guessed edges, or None."""
-        self.left -= 1
-        if self.left < 0:
+        self.guesses_left -= 1
+        if self.guesses_left < 0:
             raise LimitReached("orders of versions that were tried")
         self.check_deadline()
         guessed, missed = self._guess()
-        after = self.topology.after
+        after = self.topology.successors
         more: dict[int, list[int]] = {}
         for source, target in guessed:
             more.setdefault(source, []).append(target)
@@ -115,24 +115,24 @@ class VisibilitySearch:
             return [*depends(node), *unseen[node]] if node in unseen else depends(node)
 
         for part in components(range(len(after)), every):
-            found = self._in_component(part, depends, guessed, missed, unseen)
+            found = self._violation_in_component(part, depends, guessed, missed, unseen)
             if found is not None:
                 return found
         return None
 
-    def _in_component(
+    def _violation_in_component(
         self,
         part: list[int],
         depends: Callable[[int], Sequence[int]],
-        guessed: dict[Nodes, Hashable],
-        missed: dict[Nodes, Nodes | None],
+        guessed: dict[NodePair, Hashable],
+        missed: dict[NodePair, NodePair | None],
         unseen: dict[int, list[int]],
     ) -> _Violation | None:
         inside = set(part)
         queries = [
             (writer, reader) for reader in part for writer in unseen.get(reader, ()) if writer in inside
         ]
-        order = sorted(part, key=self.topology.place.__getitem__)
+        order = sorted(part, key=self.topology.position_of.__getitem__)
         best: _Violation | None = None
 
         def within(node: int) -> list[int]:
@@ -149,14 +149,14 @@ class VisibilitySearch:
                 best = _Violation(reader, writer, path, guesses)
         return best
 
-    def _guess(self) -> tuple[dict[Nodes, Hashable], dict[Nodes, Nodes | None]]:
+    def _guess(self) -> tuple[dict[NodePair, Hashable], dict[NodePair, NodePair | None]]:
         """Return the ww edges that the current topological order implies but the history does not, and every
         rw edge with the one such guessed edge that it depends on, if any.
         """
-        place, after = self.topology.place, self.topology.after
-        guessed: dict[Nodes, Hashable] = {}
-        missed: dict[Nodes, Nodes | None] = {}
-        for reader, out in enumerate(self.graph.out):
+        place, after = self.topology.position_of, self.topology.successors
+        guessed: dict[NodePair, Hashable] = {}
+        missed: dict[NodePair, NodePair | None] = {}
+        for reader, out in enumerate(self.graph.out_edges):
             for writer, kind in out.items():
                 if kind & RW:
                     missed[reader, writer] = None
@@ -179,7 +179,7 @@ class VisibilitySearch:
         return steps
 
 
-def _cycle_breaking_edge_sets(guesses: list[Nodes]) -> list[list[Nodes]]:
+def _cycle_breaking_edge_sets(guesses: list[NodePair]) -> list[list[NodePair]]:
     """Return the alternative edge sets that could break a cycle, the one to try first at the end. Each keeps
     a prefix of the guessed edges and reverses the next one.
     """
@@ -191,11 +191,11 @@ def _cycle_breaking_edge_sets(guesses: list[Nodes]) -> list[list[Nodes]]:
 
 
 def reachable_pairs(
-    order: Sequence[int], following: Callable[[int], Iterable[int]], queries: Sequence[Nodes]
-) -> list[Nodes]:
+    order: Sequence[int], following: Callable[[int], Iterable[int]], queries: Sequence[NodePair]
+) -> list[NodePair]:
     """Return the (source, target) pairs in `queries` that are connected by a path. `order` is topological."""
     wanted = list(dict.fromkeys(target for _, target in queries))
-    found: list[Nodes] = []
+    found: list[NodePair] = []
     for begin in range(0, len(wanted), BITSET_WIDTH):
         bit = {target: 1 << number for number, target in enumerate(wanted[begin : begin + BITSET_WIDTH])}
         leads: dict[int, int] = {}

@@ -15,50 +15,50 @@ class Gossip(Run):
     `steps`.
     """
 
-    gives, takes = "state", "merge"
-    length = 40
+    send_method, receive_method = "state", "merge"
+    move_count = 40
 
     def start(self) -> None:
-        self.known: list[set[int]] = [set() for _ in self.nodes]
+        self.seen_events: list[set[int]] = [set() for _ in self.nodes]
         self.past: dict[int, frozenset[int]] = {}
         """The causal predecessors of each event."""
         self.events: dict[int, tuple[str, Any]] = {}
         self.sent_states: dict[int, tuple[Any, int]] = {}
         super().start()
 
-    def update(self, rng: SeededRng) -> tuple[Any, ...]:
+    def random_update(self, rng: SeededRng) -> tuple[Any, ...]:
         """Return a random update: the name of a solution method, followed by its arguments."""
         raise NotImplementedError
 
-    def judge(self, node: int, event: int, result: Any) -> None:
+    def check_event(self, node: int, event: int, result: Any) -> None:
         """Check a node's state after an event."""
         raise NotImplementedError
 
     def attack(self, rng: SeededRng) -> None:
-        for _ in range(self.length):
+        for _ in range(self.move_count):
             node = rng.pick(self.nodes)
             if rng.chance(0.4):
-                self.do("act", node, *self.update(rng))
+                self.make_move("act", node, *self.random_update(rng))
             elif not self.sent_states or rng.chance(0.4):
-                self.do("give", node)
+                self.make_move("give", node)
             else:
-                self.do("take", node, rng.pick(list(self.sent_states)[-rng.pick((1, 3, 99)) :]))
+                self.make_move("take", node, rng.pick(list(self.sent_states)[-rng.pick((1, 3, 99)) :]))
 
     def act(self, node: int, method: str, *arguments: Any, step: Step | None = None) -> Any:
         """Call a method of the solution as a new event on a node, check the outcome, and return the
         result.
         """
         event = len(self.steps)
-        self.past[event] = frozenset(self.known[node])
+        self.past[event] = frozenset(self.seen_events[node])
         self.events[event] = method, arguments[0] if arguments else None
-        self.known[node].add(event)
+        self.seen_events[node].add(event)
         result = self.call(node, method, *arguments, step=step)
-        self.judge(node, event, result)
+        self.check_event(node, event, result)
         return result
 
     def give(self, node: int) -> None:
         """Take a snapshot of a node's state, which the adversary may deliver later."""
-        self.sent_states[self.number] = self.act(node, self.gives), len(self.steps) - 1
+        self.sent_states[self.move_number] = self.act(node, self.send_method), len(self.steps) - 1
 
     def take(self, node: int, parcel: int) -> bool:
         """Deliver to a node the snapshot that move number `parcel` took. Return False if there is no such
@@ -67,6 +67,11 @@ class Gossip(Run):
         if parcel not in self.sent_states:
             return False
         value, event = self.sent_states[parcel]
-        self.known[node] |= {event, *self.past[event]}
-        self.act(node, self.takes, value, step=Step(node, f"{self.takes}({show(value)})", "receive", [event]))
+        self.seen_events[node] |= {event, *self.past[event]}
+        self.act(
+            node,
+            self.receive_method,
+            value,
+            step=Step(node, f"{self.receive_method}({show(value)})", "receive", [event]),
+        )
         return True

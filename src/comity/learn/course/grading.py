@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from comity.learn.course.run import LIMITS, Flaw, Move, Run, Step, Task
+from comity.learn.course.run import RESOURCE_LIMIT_RULE, Move, RuleViolation, Run, Step, Task
 from comity.learn.course.sandboxes import Sandboxes
 from comity.replica import SeededRng
 
@@ -29,7 +29,7 @@ class Grade(NamedTuple):
 class Failure(NamedTuple):
     """A run in which the solution violated a rule."""
 
-    flaw: Flaw
+    flaw: RuleViolation
     steps: list[Step]
     moves: list[Move]
     at_end: bool
@@ -45,13 +45,13 @@ def grade(task: Task, seats: Sandboxes, seed: int = 0, effort: int = 1) -> Grade
     """
     runs, failure = 0, None
     try:
-        seats.renew()
+        seats.kill_all()
         while not failure and runs < task.runs * effort:
             runs += 1
             run = task.kind(task, seats)
             failure = _play(run, SeededRng(seed, f"{task.name} {runs}"))
             if not failure and runs % task.runs == 0:
-                seats.renew()
+                seats.kill_all()
                 twin = task.kind(task, seats)
                 failure = _play(twin, SeededRng(seed, f"{task.name} {runs}"))
                 if not failure and _comparable_steps(twin) != _comparable_steps(run):
@@ -83,11 +83,11 @@ def _play(run: Run, plan: SeededRng | list[Move], to_end: bool = True) -> Failur
                 run.play(move)
         if to_end:
             hostile = list(run.moves)
-            run.calm()
+            run.run_fault_free_phase()
             moves, at_end = hostile, True
             run.finish()
-    except Flaw as flaw:
-        if flaw.rule == LIMITS:
+    except RuleViolation as flaw:
+        if flaw.rule == RESOURCE_LIMIT_RULE:
             run.sandboxes.close()
         return Failure(flaw, run.steps, moves, at_end)
     return None
@@ -98,11 +98,11 @@ def _shrunk(task: Task, seats: Sandboxes, failure: Failure) -> Failure:
     `SHRINKING_CALLS` calls to the solution.
     """
     budget, place, kept = seats.calls + SHRINKING_CALLS, 0, 0
-    while failure.flaw.rule != LIMITS and kept < len(failure.moves) and seats.calls < budget:
+    while failure.flaw.rule != RESOURCE_LIMIT_RULE and kept < len(failure.moves) and seats.calls < budget:
         place %= len(failure.moves)
         fewer = failure.moves[:place] + failure.moves[place + 1 :]
         other = _play(task.kind(task, seats), fewer, failure.at_end)
-        if other and other.flaw.rule == LIMITS:
+        if other and other.flaw.rule == RESOURCE_LIMIT_RULE:
             break
         if other and other.flaw.rule == failure.flaw.rule:
             failure, kept = other, 0

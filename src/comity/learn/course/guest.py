@@ -21,16 +21,26 @@ import time
 from types import CodeType, FrameType, ModuleType
 from typing import Any
 
-MODULES = (
+ALLOWED_MODULES = (
     *("__future__", "abc", "bisect", "collections", "collections.abc", "copy", "dataclasses", "enum"),
     *("functools", "heapq", "itertools", "json", "math", "operator", "random", "sys", "typing"),
 )
-REFUSED = ("open", "os.", "resource.", "signal.", "socket.", "ctypes.", "_thread.", "gc.", "builtins.input")
+FORBIDDEN_AUDIT_EVENTS = (
+    "open",
+    "os.",
+    "resource.",
+    "signal.",
+    "socket.",
+    "ctypes.",
+    "_thread.",
+    "gc.",
+    "builtins.input",
+)
 """Prefixes of the audit events that a solution may not trigger."""
 UNAUDITED = ("mkfifo", "mknod", "setsid", "setpgid", "setpgrp")
 """Functions of `os` that create files or leave the process group, but raise no audit event."""
-CALL_SECONDS, LIFE_SECONDS, MEMORY_BYTES, PRINTED = 2, 30, 512 << 20, 200
-FILE = "solution"
+CALL_SECONDS, PROCESS_CPU_SECONDS, MEMORY_BYTES, MAX_PRINTED_CHARS = 2, 30, 512 << 20, 200
+SOLUTION_MODULE_NAME = "solution"
 
 
 class World:
@@ -53,13 +63,13 @@ class World:
         self.effects["saved"] = _encoded(value)
 
 
-class Printed(io.TextIOBase):
+class OutputCapture(io.TextIOBase):
     """Captures the beginning of what the solution prints during one call."""
 
     words = ""
 
     def write(self, words: str) -> int:
-        self.words += words[: PRINTED - len(self.words)]
+        self.words += words[: MAX_PRINTED_CHARS - len(self.words)]
         return len(words)
 
 
@@ -71,8 +81,10 @@ def _send_reply(reply: dict[str, Any]) -> None:
 
 
 def _import(name: str, *more: Any, **named: Any) -> ModuleType:
-    if name not in MODULES:
-        raise ImportError(f"a solution cannot import {name}; allowed modules: {', '.join(MODULES[1:])}")
+    if name not in ALLOWED_MODULES:
+        raise ImportError(
+            f"a solution cannot import {name}; allowed modules: {', '.join(ALLOWED_MODULES[1:])}"
+        )
     return __import__(name, *more, **named)
 
 
@@ -98,7 +110,7 @@ def _on_cpu_timeout(_: int, frame: FrameType | None) -> None:
 def _describe_error(error: BaseException) -> str:
     where, trace = "", error.__traceback__
     while trace:
-        if trace.tb_frame.f_code.co_filename == FILE:
+        if trace.tb_frame.f_code.co_filename == SOLUTION_MODULE_NAME:
             where = f" in line {trace.tb_lineno}"
         trace = trace.tb_next
     return f"{type(error).__name__}{where}: {error}"[:400].removesuffix(": ")
@@ -106,11 +118,11 @@ def _describe_error(error: BaseException) -> str:
 
 @functools.cache
 def _compiled(source: bytes) -> CodeType:
-    return compile(source, FILE, "exec", dont_inherit=True)
+    return compile(source, SOLUTION_MODULE_NAME, "exec", dont_inherit=True)
 
 
 def _load_solution(source: bytes) -> ModuleType:
-    module = sys.modules[FILE] = ModuleType(FILE)
+    module = sys.modules[SOLUTION_MODULE_NAME] = ModuleType(SOLUTION_MODULE_NAME)
     vars(module)["__builtins__"] = {**vars(builtins), "__import__": _import}
     exec(_compiled(source), vars(module))  # noqa: S102  # Running the solution is this process's purpose.
     return module
@@ -119,13 +131,13 @@ def _load_solution(source: bytes) -> ModuleType:
 def _serve_calls(source: bytes) -> None:
     for limit in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC, resource.RLIMIT_FSIZE):
         resource.setrlimit(limit, (0, 0))
-    resource.setrlimit(resource.RLIMIT_CPU, (LIFE_SECONDS, LIFE_SECONDS))
+    resource.setrlimit(resource.RLIMIT_CPU, (PROCESS_CPU_SECONDS, PROCESS_CPU_SECONDS))
     signal.signal(signal.SIGPROF, _on_cpu_timeout)
-    _confine(REFUSED)
+    _confine(FORBIDDEN_AUDIT_EVENTS)
     node, world = None, World(None)
     for line in sys.stdin.buffer:
         method, arguments = json.loads(line)
-        sys.stdout = sys.stderr = printed = Printed()
+        sys.stdout = sys.stderr = printed = OutputCapture()
         signal.setitimer(signal.ITIMER_PROF, CALL_SECONDS)
         loading = method == "__init__"
         try:
@@ -149,7 +161,7 @@ def _serve_calls(source: bytes) -> None:
 
 def main() -> None:
     """Restart the node on each SIGUSR1, until a child process exits by itself."""
-    for name in MODULES:
+    for name in ALLOWED_MODULES:
         __import__(name)
     vars(time).clear()  # A shared clock would make several exercises trivial.
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
@@ -164,7 +176,7 @@ def main() -> None:
         if signal.sigwait(awaited) == signal.SIGCHLD:
             reasons = {
                 os.EX_OSERR: f"needs more than {MEMORY_BYTES >> 20} MB of memory",
-                -signal.SIGKILL: f"was killed; the CPU time limit is {LIFE_SECONDS} seconds per task",
+                -signal.SIGKILL: f"was killed; the CPU time limit is {PROCESS_CPU_SECONDS} seconds per task",
             }
             _send_reply(
                 {"fatal": reasons.get(os.waitstatus_to_exitcode(os.wait()[1]), "terminates its process")}

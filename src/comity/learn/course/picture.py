@@ -32,11 +32,11 @@ def _shown_steps(grade: Grade) -> list[tuple[int, Step]]:
 
 
 def _line(grade: Grade, step: Step) -> str:
-    who = "" if step.node is None else f"{grade.task.kind.lane} {step.node}: "
+    who = "" if step.node is None else f"{grade.task.kind.lane_label} {step.node}: "
     return printable(who + step.words + (" -> " if step.effects else "") + "; ".join(step.effects))
 
 
-def tell(grade: Grade) -> list[str]:
+def format_steps(grade: Grade) -> list[str]:
     """Return the run's steps as lines, numbered from 1."""
     return [f"{place + 1:3}  {_line(grade, step)}" for place, step in _shown_steps(grade)]
 
@@ -72,10 +72,10 @@ def draw(sheet: str, grade: Grade) -> str:
                 colour = RED if grade.steps[cause].kind == "fault" else GREY
                 back.append(_link(points[cause], point, step.kind == "end", colour))
             front.append(circle(*point, 4.5, fill=COLOURS[step.kind]))
-            if step.guilty:
+            if step.violates_rule:
                 front.append(circle(*point, 9, "breaks the rule", fill="none", stroke=RED, stroke_width=2))
         weight = 700 if any(each.startswith("outputs") for each in step.effects) else ""
-        ink, in_effects = RED if step.guilty else BLUE, False
+        ink, in_effects = RED if step.violates_rule else BLUE, False
         for row in wrap(_line(grade, step), COLUMNS):
             y += ROW
             cause_words, arrow, effects = ("", "", row) if in_effects else f" {row} ".partition(" -> ")
@@ -83,6 +83,6 @@ def draw(sheet: str, grade: Grade) -> str:
             after = element("tspan", arrow and " → ", effects, fill=ink, font_weight=weight)
             front.append(element("text", cause_words, after, x=left, y=y))
     for node in range(grade.task.nodes):
-        back.append(text(50 + LANE * node, top - 6, f"{grade.task.kind.lane} {node}", "head", "middle"))
+        back.append(text(50 + LANE * node, top - 6, f"{grade.task.kind.lane_label} {node}", "head", "middle"))
         back.insert(0, vertical_lane(50 + LANE * node, top, y + 8))
     return document(left + COLUMNS * CHARACTER_WIDTH, y + 28, title, [*back, *front], VIOLATION_STYLE)

@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 from comity.learn.course.sandboxes import Reply, Sandboxes
 from comity.replica import SeededRng
 
-LIMITS = "limits"
+RESOURCE_LIMIT_RULE = "limits"
 """The name of the rule that a solution violates by exceeding a resource limit. Such runs are not shrunk,
 because each attempt would hit the limit again.
 """
 MAX_STEPS = 5000
 
 
-class Flaw(Exception):
+class RuleViolation(Exception):
     """The solution violated a rule of its exercise."""
 
     def __init__(self, rule: str, why: str) -> None:
@@ -36,7 +36,7 @@ def show(*values: Any) -> str:
     return words if len(words) <= 160 else words[:160] + "..."
 
 
-def same(one: Any, other: Any) -> bool:
+def same_json(one: Any, other: Any) -> bool:
     """Compare two values as JSON, so that True differs from 1."""
     return json.dumps(one) == json.dumps(other)
 
@@ -79,7 +79,7 @@ class Step:
     """The indexes of the earlier steps that caused this one."""
     effects: list[str] = field(default_factory=list)
     """Descriptions of what the node did in this step, such as the messages that it sent."""
-    guilty: bool = False
+    violates_rule: bool = False
     """Whether this step's output violates a rule, alone or together with another step's."""
 
 
@@ -87,34 +87,34 @@ class Run:
     """The adversary and checker of one run of a student's solution.
 
     A run has four phases: the nodes start, the adversary makes its moves, a fault-free phase follows, and the
-    final conditions are checked. Each phase raises `Flaw` if the solution violates a rule.
+    final conditions are checked. Each phase raises `RuleViolation` if the solution violates a rule.
     """
 
-    entry = "Node"
+    solution_class_name = "Node"
     """The name of the solution's node class; empty if the solution consists of functions."""
-    lane = "node"
+    lane_label = "node"
     """The word that reports use for one participant, such as "node" or "client"."""
     networked = False
     """Whether the solution's node class takes an object for sending messages and saving state."""
 
     def __init__(self, task: Task, seats: Sandboxes) -> None:
-        self.hazards, self.nodes, self.sandboxes = task.hazards, tuple(range(task.nodes)), seats
+        self.enabled_faults, self.nodes, self.sandboxes = task.hazards, tuple(range(task.nodes)), seats
         self.moves: list[Move] = []
         self.steps: list[Step] = []
-        self.saved = dict.fromkeys(self.nodes, "null")
-        self.number = 0
+        self.saved_states = dict.fromkeys(self.nodes, "null")
+        self.move_number = 0
         """The number of the current move."""
 
     def start(self) -> None:
         """Create the solution's nodes."""
-        for node in self.nodes if self.entry else (0,):
+        for node in self.nodes if self.solution_class_name else (0,):
             self.boot(node)
 
     def attack(self, rng: SeededRng) -> None:
         """Make the adversary's moves, recording each one so that it can be replayed."""
         raise NotImplementedError
 
-    def calm(self) -> None:
+    def run_fault_free_phase(self) -> None:
         """Run the fault-free phase, after which the solution must have made progress."""
 
     def finish(self) -> None:
@@ -123,27 +123,36 @@ class Run:
     def observe(self, node: int, reply: Reply) -> None:
         """Record and check the effects of a node's last step."""
 
-    def do(self, kind: str, *arguments: Any) -> None:
+    def make_move(self, kind: str, *arguments: Any) -> None:
         """Record and execute a new adversary move: a call of this run's method named `kind`."""
-        self.play(Move(self.number + 1, kind, arguments))
+        self.play(Move(self.move_number + 1, kind, arguments))
 
     def play(self, move: Move) -> None:
         """Execute a move. A move whose method returns False was impossible, and is not recorded."""
-        self.number = move.number
+        self.move_number = move.number
         self.moves.append(move)
         if getattr(self, move.kind)(*move.arguments) is False:
             self.moves.pop()
 
     def boot(self, node: int, *more: Any, step: Step | None = None) -> None:
         """Create a node. The report shows this only if `step` is given or the constructor has effects."""
-        given, life = (node, len(self.nodes), *more), f"{node} {self.number}"
+        given, life = (node, len(self.nodes), *more), f"{node} {self.move_number}"
         boot_step = step or Step(node, "starts")
-        self.call(node, "__init__", self.entry, given, self.networked, self.saved[node], life, step=boot_step)
+        self.call(
+            node,
+            "__init__",
+            self.solution_class_name,
+            given,
+            self.networked,
+            self.saved_states[node],
+            life,
+            step=boot_step,
+        )
         if not step and not boot_step.effects:
             self.steps.pop()
 
     def call(self, node: int, method: str, *arguments: Any, step: Step | None = None) -> Any:
-        """Call a method of a solution's node and return its result. Raise `Flaw` if the call fails.
+        """Call a method of a solution's node and return its result. Raise `RuleViolation` if the call fails.
 
         `step` is the call's line in the report. Pass the latest step to extend that line instead of adding
         one.
@@ -152,15 +161,19 @@ class Run:
         if not self.steps or step is not self.steps[-1]:
             self.steps.append(step)
         if len(self.steps) > MAX_STEPS:
-            raise Flaw(LIMITS, f"after {MAX_STEPS:,} steps the nodes are still sending messages")
+            raise RuleViolation(
+                RESOURCE_LIMIT_RULE, f"after {MAX_STEPS:,} steps the nodes are still sending messages"
+            )
         reply = self.sandboxes.call(node, method, arguments)
         if reply.printed:
             step.effects.append(f"prints {printable(reply.printed)}")
-        who = f"{method} of node {node}" if self.entry else "the solution"
+        who = f"{method} of node {node}" if self.solution_class_name else "the solution"
         if reply.fatal:
-            raise Flaw(LIMITS, f"{who} {reply.fatal}")
+            raise RuleViolation(RESOURCE_LIMIT_RULE, f"{who} {reply.fatal}")
         if reply.error:
-            raise Flaw("error", f"{'loading the file' if reply.loading else who} raises {reply.error}")
+            raise RuleViolation(
+                "error", f"{'loading the file' if reply.loading else who} raises {reply.error}"
+            )
         if reply.result is not None:
             step.effects.append(f"{method} returns {show(reply.result)}")
         self.observe(node, reply)

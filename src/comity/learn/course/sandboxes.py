@@ -64,7 +64,7 @@ class Sandboxes:
         os.kill(self._guests[node][0].pid, signal.SIGUSR1)
         self._exchange(node)
 
-    def renew(self) -> None:
+    def kill_all(self) -> None:
         """Kill every node, so that each one's next call goes to a fresh process."""
         for node in self._guests:
             self.kill(node)

@@ -14,7 +14,7 @@ SKEW = {1: 0, 2: 6, 3: -6}
 """The offset of each node's wall clock. One event happens per unit of time."""
 
 
-class Stamped(NamedTuple):
+class TimestampedEvent(NamedTuple):
     """An event with its timestamp from each kind of clock."""
 
     node: int
@@ -27,12 +27,12 @@ class Stamped(NamedTuple):
     """For a receive event, the index of the matching send event."""
 
 
-def talk(seed: int, length: int) -> list[Stamped]:
+def generate_events(seed: int, length: int) -> list[TimestampedEvent]:
     """Generate `length` random send and receive events."""
     stream = SeededRng(seed, "talk")
-    last = {node: Stamped(node, 0, LamportTime(0, node), VectorClock()) for node in NODES}
+    last = {node: TimestampedEvent(node, 0, LamportTime(0, node), VectorClock()) for node in NODES}
     mail: dict[int, list[int]] = {node: [] for node in NODES}
-    events: list[Stamped] = []
+    events: list[TimestampedEvent] = []
     for now in range(length):
         node = stream.pick(NODES)
         own = last[node]
@@ -40,16 +40,18 @@ def talk(seed: int, length: int) -> list[Stamped]:
             sent = mail[node].pop(0)
             cause = events[sent]
             stamps = own.lamport.receive(cause.lamport), own.vector.receive(node, cause.vector)
-            last[node] = Stamped(node, now + SKEW[node], *stamps, own.past | cause.past | {now}, sent)
+            last[node] = TimestampedEvent(
+                node, now + SKEW[node], *stamps, own.past | cause.past | {now}, sent
+            )
         else:
             mail[stream.pick([other for other in NODES if other != node])].append(now)
             stamps = own.lamport.tick(), own.vector.tick(node)
-            last[node] = Stamped(node, now + SKEW[node], *stamps, own.past | {now})
+            last[node] = TimestampedEvent(node, now + SKEW[node], *stamps, own.past | {now})
         events.append(last[node])
     return events
 
 
-def judge(events: list[Stamped], clock: str) -> dict[str, int | str]:
+def count_ordering_errors(events: list[TimestampedEvent], clock: str) -> dict[str, int | str]:
     """Count the causal event pairs whose cause `clock` (wall, lamport or vector) does not order first, and
     the concurrent pairs that it orders anyway.
     """
@@ -69,7 +71,7 @@ def judge(events: list[Stamped], clock: str) -> dict[str, int | str]:
     }
 
 
-def panel(events: list[Stamped]) -> Panel:
+def panel(events: list[TimestampedEvent]) -> Panel:
     """Return a diagram panel that labels each event with its logical timestamps."""
     shown = Panel("Each event shows its Lamport timestamp and its vector clock", [], [])
     for now, each in enumerate(events):

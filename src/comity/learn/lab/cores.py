@@ -45,7 +45,7 @@ class Rounds(abc.ABC):
 
     def __init__(self, node: int, value: int, seed: int) -> None:
         self.node, self.value, self.seed = node, value, seed
-        self.round, self.awaited = 0, ""
+        self.round, self.awaited_kind = 0, ""
         self.inbox: tuple[Message, ...] = ()
         self.decided = False
         self.deadline_ns = NEVER
@@ -75,11 +75,11 @@ class Rounds(abc.ABC):
         self.inbox += (message,)
         self.advance_until_blocked(now_ns)
 
-    def heard(self) -> list[Message]:
+    def awaited_messages(self) -> list[Message]:
         """Return the received messages of the current round and the awaited kind."""
-        return [each for each in self.inbox if each.round == self.round and each.kind == self.awaited]
+        return [each for each in self.inbox if each.round == self.round and each.kind == self.awaited_kind]
 
-    def tell(self, nodes: tuple[int, ...], kind: str, value: int | None, adopted: int = 0) -> None:
+    def send_to(self, nodes: tuple[int, ...], kind: str, value: int | None, adopted: int = 0) -> None:
         """Queue a message of the current round for `nodes`. A message to this node goes straight into its
         inbox.
         """
@@ -94,7 +94,7 @@ class Rounds(abc.ABC):
         if not self.decided:
             self.decided, self.deadline_ns = True, NEVER
             self.effects.apply.append(Committed(1, self.round, EntryKind.COMMAND, bytes([value])))
-            self.tell(NODES, "decision", value)
+            self.send_to(NODES, "decision", value)
 
     def take(self, now_ns: int) -> Effects:
         """Return and clear the accumulated effects."""
@@ -116,18 +116,18 @@ class BenOr(Rounds):
     def start(self, now_ns: int) -> None:
         """Begin the next round by reporting this node's value to all nodes."""
         super().start(now_ns)
-        self.awaited = "report"
-        self.tell(NODES, "report", self.value)
+        self.awaited_kind = "report"
+        self.send_to(NODES, "report", self.value)
 
     def advance(self, now_ns: int) -> bool:
         """Propose a value that a majority reports, and decide one that a majority proposes."""
-        values = [each.value for each in self.heard()]
+        values = [each.value for each in self.awaited_messages()]
         if len(values) < MAJORITY:
             return False
         common = next((bit for bit in (0, 1) if values.count(bit) >= MAJORITY), None)
-        if self.awaited == "report":
-            self.awaited = "proposal"
-            self.tell(NODES, "proposal", common)
+        if self.awaited_kind == "report":
+            self.awaited_kind = "proposal"
+            self.send_to(NODES, "proposal", common)
         elif common is not None:
             self.decide(common)
         else:
@@ -169,15 +169,15 @@ class ChandraToueg(Rounds):
     def start(self, now_ns: int) -> None:
         """Phase 1: send the estimate to the coordinator."""
         super().start(now_ns)
-        self.tell((self.coordinator,), "estimate", self.value, self.adopted)
+        self.send_to((self.coordinator,), "estimate", self.value, self.adopted)
         leads = self.node == self.coordinator
-        self.awaited = "estimate" if leads else "proposal"
+        self.awaited_kind = "estimate" if leads else "proposal"
         self.deadline_ns = NEVER if leads else now_ns + 20 * MILLISECOND_NS
 
     def wake(self, now_ns: int) -> None:
         """Phase 3: if the timeout has expired, send the coordinator a negative acknowledgement."""
         if now_ns >= self.deadline_ns:
-            self.tell((self.coordinator,), "answer", None)
+            self.send_to((self.coordinator,), "answer", None)
             self.start(now_ns)
         self.advance_until_blocked(now_ns)
 
@@ -185,16 +185,16 @@ class ChandraToueg(Rounds):
         """Run the next of phases 2 to 4 if its messages have arrived: propose the latest estimate, adopt the
         proposal, or decide it once a majority has adopted it.
         """
-        heard = self.heard()
-        if len(heard) < (1 if self.awaited == "proposal" else MAJORITY):
+        heard = self.awaited_messages()
+        if len(heard) < (1 if self.awaited_kind == "proposal" else MAJORITY):
             return False
-        if self.awaited == "estimate":
-            self.awaited = "proposal"
-            self.tell(NODES, "proposal", self.latest(heard).value)
-        elif self.awaited == "proposal":
+        if self.awaited_kind == "estimate":
+            self.awaited_kind = "proposal"
+            self.send_to(NODES, "proposal", self.latest_estimate(heard).value)
+        elif self.awaited_kind == "proposal":
             assert heard[0].value is not None
-            self.value, self.adopted, self.awaited = heard[0].value, self.round, "answer"
-            self.tell((self.coordinator,), "answer", self.value)
+            self.value, self.adopted, self.awaited_kind = heard[0].value, self.round, "answer"
+            self.send_to((self.coordinator,), "answer", self.value)
             if self.node != self.coordinator:
                 self.start(now_ns)
         elif sum(each.value is not None for each in heard) >= MAJORITY:
@@ -203,7 +203,7 @@ class ChandraToueg(Rounds):
             self.start(now_ns)
         return True
 
-    def latest(self, estimates: list[Message]) -> Message:
+    def latest_estimate(self, estimates: list[Message]) -> Message:
         """Return the most recently adopted estimate, which some node may already have decided."""
         return max(estimates, key=lambda each: each.adopted)
 

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from comity.lanes import BLUE, GREY, RED
-from comity.learn.lab.adversary import Bivalent, look
+from comity.learn.lab.adversary import Bivalent, find_witnesses
 from comity.learn.lab.cores import NODES, BenOr, ChandraToueg, Deterministic, FixedRaft, Raft, Rounds
 from comity.learn.lab.pictures import Arrow, Mark, Panel
 from comity.learn.lab.system import Event, Refuted, System
@@ -24,9 +24,9 @@ MAX_WAIT_STEPS = 200
 """A run forces the delivery of an event that has waited this many steps, except under the `Bivalent`
 adversary, which is already fair.
 """
-DRAWN = 6
+DIAGRAM_STEPS = 6
 """The number of a run's last steps that a diagram shows before the schedule that reaches a decision."""
-BOUND_NS = 50 * MILLISECOND_NS
+DELAY_BOUND_NS = 50 * MILLISECOND_NS
 """Once delays are bounded, no event may overtake one that was due more than this much earlier."""
 
 
@@ -36,36 +36,38 @@ class Experiment(msgspec.Struct, frozen=True):
     summary: str
     core: type[Rounds | Raft]
     """The class that implements one node of the protocol."""
-    way_out: bool = False
+    expects_decision: bool = False
     """Whether the protocol is expected to reach a decision."""
     secret_coins: bool = False
     """Whether the protocol's future coin tosses are hidden from the adversary."""
-    calm: tuple[int, int] | None = None
+    stabilization_range: tuple[int, int] | None = None
     """The range from which a run draws its stabilization step. From that step on, the failure detector is
     accurate or Raft's delays are bounded. None if that never happens.
     """
 
     @property
-    def provable(self) -> bool:
+    def flp_applies(self) -> bool:
         """Whether the FLP theorem applies: the protocol has no secret randomness and no timing assumption."""
-        return not self.secret_coins and self.calm is None
+        return not self.secret_coins and self.stabilization_range is None
 
 
 EXPERIMENTS = {
     "deterministic": Experiment("Ben-Or's protocol with 0 in place of the coin", Deterministic),
-    "coins": Experiment("Ben-Or's protocol", BenOr, way_out=True, secret_coins=True),
+    "coins": Experiment("Ben-Or's protocol", BenOr, expects_decision=True, secret_coins=True),
     "coins-foreseen": Experiment("Ben-Or's protocol; the adversary knows future coin tosses", BenOr),
     "detector": Experiment(
         "Chandra and Toueg's protocol with an eventually accurate failure detector",
         ChandraToueg,
-        way_out=True,
-        calm=(20, 100),
+        expects_decision=True,
+        stabilization_range=(20, 100),
     ),
     "detector-wrong": Experiment("the failure detector never becomes accurate", ChandraToueg),
-    "raft": Experiment("Raft with eventually bounded delays", Raft, way_out=True, calm=(20, 40)),
+    "raft": Experiment(
+        "Raft with eventually bounded delays", Raft, expects_decision=True, stabilization_range=(20, 40)
+    ),
     "raft-unbounded": Experiment("Raft with unbounded delays", Raft),
     "raft-fixed": Experiment(
-        "Raft with bounded delays and identical election timeouts", FixedRaft, calm=(0, 0)
+        "Raft with bounded delays and identical election timeouts", FixedRaft, stabilization_range=(0, 0)
     ),
 }
 
@@ -76,7 +78,7 @@ def bivalent_initial_system(experiment: Experiment, seed: int) -> System:
     """
     for inputs in SeededRng(seed, "inputs").shuffled(list(itertools.product((0, 1), repeat=len(NODES)))):
         system = System(experiment.core, inputs, seed, even=issubclass(experiment.core, Raft))
-        if len(look(_adversary_view(system, experiment, seed), {})) == 2:
+        if len(find_witnesses(_adversary_view(system, experiment, seed), {})) == 2:
             return system
     raise Refuted("no bivalent initial state was found")
 
@@ -92,17 +94,21 @@ class Run:
     def __init__(self, experiment: Experiment, seed: int, adversary: Adversary) -> None:
         self.experiment, self.seed, self.adversary = experiment, seed, adversary
         self.system = bivalent_initial_system(experiment, seed)
-        self.calm = SeededRng(seed, "calm").between(*experiment.calm) if experiment.calm else None
+        self.stabilization_step = (
+            SeededRng(seed, "calm").between(*experiment.stabilization_range)
+            if experiment.stabilization_range
+            else None
+        )
         self.schedule: list[Event] = []
-        self.waiting = [(0, event) for event in self.system.pending]
+        self.pending_events = [(0, event) for event in self.system.pending]
         """The pending events, oldest first, each with the step that created it."""
-        self.undecided = 0
+        self.undecided_steps = 0
         """The number of steps so far at whose end no node had decided."""
-        self.proved = 0 if experiment.provable and isinstance(adversary, Bivalent) else None
+        self.bivalent_steps = 0 if experiment.flp_applies and isinstance(adversary, Bivalent) else None
         """The number of steps so far at whose end both 0 and 1 were verified to be reachable; None unless the
         FLP theorem applies and the adversary is `Bivalent`.
         """
-        self.overruled = 0
+        self.overruled_choices = 0
         """The number of times that the run replaced the adversary's choice to enforce fairness or bounded
         delays.
         """
@@ -121,36 +127,43 @@ class Run:
             event = self._choose()
             self.schedule.append(event)
             step = len(self.schedule)
-            sent = next((sent for sent, each in self.waiting if each.message is not None), step)
+            sent = next((sent for sent, each in self.pending_events if each.message is not None), step)
             self.longest_delay = max(self.longest_delay, step - sent)
-            self.waiting += [(step, each) for each in system.step(event)]
-            if step == self.calm and self.experiment.core is ChandraToueg:
+            self.pending_events += [(step, each) for each in system.step(event)]
+            if step == self.stabilization_step and self.experiment.core is ChandraToueg:
                 system.end_timeouts()
-            self.waiting = [each for each in self.waiting if each[1] in system.pending]
-            self.undecided += system.decision is None
-            if isinstance(self.adversary, Bivalent) and self.proved is not None:
+            self.pending_events = [each for each in self.pending_events if each[1] in system.pending]
+            self.undecided_steps += system.decision is None
+            if isinstance(self.adversary, Bivalent) and self.bivalent_steps is not None:
                 witnesses = self.adversary.witnesses
-                self.proved += all(system.outcome(witnesses.get(bit, ())) == bit for bit in (0, 1))
+                self.bivalent_steps += all(system.outcome(witnesses.get(bit, ())) == bit for bit in (0, 1))
             stepped()
         return self
 
     def _choose(self) -> Event:
-        if not self.waiting:
+        if not self.pending_events:
             raise Refuted("no events are pending, but some nodes have not decided")
         step, oldest = len(self.schedule), min(self.system.pending)
         event = wanted = self.adversary(_adversary_view(self.system, self.experiment, self.seed))
-        bounded = self.calm is not None and step >= self.calm and issubclass(self.experiment.core, Raft)
-        if step - self.waiting[0][0] >= MAX_WAIT_STEPS and not isinstance(self.adversary, Bivalent):
-            event = self.waiting[0][1]
-        if bounded and event.due_ns > oldest.due_ns + BOUND_NS:
+        bounded = (
+            self.stabilization_step is not None
+            and step >= self.stabilization_step
+            and issubclass(self.experiment.core, Raft)
+        )
+        if step - self.pending_events[0][0] >= MAX_WAIT_STEPS and not isinstance(self.adversary, Bivalent):
+            event = self.pending_events[0][1]
+        if bounded and event.due_ns > oldest.due_ns + DELAY_BOUND_NS:
             event = oldest
-        self.overruled += event != wanted
+        self.overruled_choices += event != wanted
         return event
 
 
 def tally(name: str, runs: Iterable[Run]) -> dict[str, Any]:
     """Summarize the runs of one experiment. Steps and delays are the maximum over all runs."""
-    rows = [(run.decided, run.undecided, run.proved, run.longest_delay, run.overruled) for run in runs]
+    rows = [
+        (run.decided, run.undecided_steps, run.bivalent_steps, run.longest_delay, run.overruled_choices)
+        for run in runs
+    ]
     decided, undecided, proved, delays, overruled = zip(*rows, strict=True)
     return {
         "experiment": name,
@@ -168,7 +181,7 @@ def replay(run: Run, witness: list[Event]) -> tuple[dict[int, int], Panel]:
     diagram panel.
     """
     system, fork = bivalent_initial_system(run.experiment, run.seed), len(run.schedule)
-    first = max(0, fork - DRAWN)
+    first = max(0, fork - DIAGRAM_STEPS)
     sent: dict[tuple[int, int], int] = {}
     arrows, marks = [], []
     for step, event in enumerate(run.schedule + witness, 1):

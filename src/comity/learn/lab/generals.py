@@ -16,7 +16,7 @@ def attacks(first: Rule, second: Rule, arrived: int) -> tuple[bool, bool]:
     return first[arrived // 2], second[(arrived + 1) // 2]
 
 
-def try_all(messengers: int) -> dict[str, int]:
+def count_rule_pairs(messengers: int) -> dict[str, int]:
     """Count the pairs of rules that are safe, useful, and both.
 
     A pair is safe if neither general ever attacks alone. It is useful if both attack when all messengers

@@ -15,7 +15,7 @@ RULES: dict[str, Callable[[bytes, int], int]] = {
 }
 
 
-def grow(rule: str, nodes: int) -> dict[str, str | int]:
+def count_moved_keys(rule: str, nodes: int) -> dict[str, str | int]:
     """Add one node to a cluster of `nodes` nodes, and count the keys that move."""
     place, keys = RULES[rule], (b"%d" % number for number in range(KEYS))
     targets = [now for key in keys if (now := place(key, nodes + 1)) != place(key, nodes)]

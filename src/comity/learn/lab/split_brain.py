@@ -11,26 +11,26 @@ from comity.learn.lab.pictures import Arrow, Mark, Panel
 from comity.replica import SeededRng
 from comity.simulator.runtime.event_loop import EventLoop
 
-LEASE = 10
+LEASE_DURATION = 10
 TURNS = 4
-STORE = 2
+STORE_LANE = 2
 LANES = ("worker A", "store", "worker B")
 
 
-class Play:
+class LeaseRun:
     """One run of the lease experiment. With fencing, the store rejects a write whose token is below the
     highest that any read has carried.
     """
 
     def __init__(self, seed: int, fencing: bool) -> None:
-        self.world, self.fencing = EventLoop(), fencing
-        self.counter = self.highest = self.acknowledged = self.refused = 0
+        self.event_loop, self.fencing = EventLoop(), fencing
+        self.counter = self.highest_token = self.acknowledged = self.refused = 0
         self.panel = Panel("With fencing" if fencing else "Without fencing", [], [], LANES)
         stream = SeededRng(seed, "pauses")
         for token in range(1, TURNS + 1):
-            pause = stream.between(1, LEASE + 4) if stream.chance(0.3) else 0
-            self.world.at((token - 1) * LEASE, self._begin, 1 if token % 2 else 3, token, pause)
-        self.world.run_until((TURNS + 2) * LEASE)
+            pause = stream.between(1, LEASE_DURATION + 4) if stream.chance(0.3) else 0
+            self.event_loop.at((token - 1) * LEASE_DURATION, self._begin, 1 if token % 2 else 3, token, pause)
+        self.event_loop.run_until((TURNS + 2) * LEASE_DURATION)
 
     @property
     def lost(self) -> int:
@@ -38,31 +38,31 @@ class Play:
         return self.acknowledged - self.counter
 
     def _begin(self, worker: int, token: int, pause: int) -> None:
-        now = self.world.now_ns
-        self.highest = max(self.highest, token)
-        self.panel.arrows.append(Arrow(now, STORE, now + 1, worker))
+        now = self.event_loop.now_ns
+        self.highest_token = max(self.highest_token, token)
+        self.panel.arrows.append(Arrow(now, STORE_LANE, now + 1, worker))
         self.panel.marks.append(Mark(now + 1, worker, f"lease {token}: reads {self.counter}"))
         if pause > 2:
             self.panel.marks.append(Mark(now + 3 + pause, worker, "resumes", RED))
-        self.world.after(4 + pause, self._write, worker, token, self.counter + 1)
+        self.event_loop.after(4 + pause, self._write, worker, token, self.counter + 1)
 
     def _write(self, worker: int, token: int, value: int) -> None:
-        now = self.world.now_ns
-        if self.fencing and token < self.highest:
+        now = self.event_loop.now_ns
+        if self.fencing and token < self.highest_token:
             self.refused += 1
             words, colour = "rejected", BLUE
         else:
             words, colour = f"{self.counter} → {value}", GREY if value > self.counter else RED
             self.counter, self.acknowledged = value, self.acknowledged + 1
-        self.panel.arrows.append(Arrow(now - 1, worker, now, STORE, colour))
-        self.panel.marks.append(Mark(now, STORE, words, colour))
+        self.panel.arrows.append(Arrow(now - 1, worker, now, STORE_LANE, colour))
+        self.panel.marks.append(Mark(now, STORE_LANE, words, colour))
 
 
-def count(seeds: range, fencing: bool) -> dict[str, int]:
+def count_increments(seeds: range, fencing: bool) -> dict[str, int]:
     """Total the acknowledged, rejected and lost increments over all seeds."""
     counts = {"fencing": fencing, "runs": len(seeds), "acknowledged": 0, "refused": 0, "lost": 0}
     for seed in seeds:
-        play = Play(seed, fencing)
+        play = LeaseRun(seed, fencing)
         for name in ("acknowledged", "refused", "lost"):
             counts[name] += getattr(play, name)
     return counts

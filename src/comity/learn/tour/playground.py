@@ -23,7 +23,7 @@ NODES = (1, 2, 3)
 READY_TIMEOUT_S = 60.0
 ANSWER_TIMEOUT_S = 30.0
 COMMAND_TIMEOUT_S = 180.0
-STREAMS = ("monitor", "subscribe", "psubscribe", "ssubscribe")
+STREAMING_COMMANDS = ("monitor", "subscribe", "psubscribe", "ssubscribe")
 """Redis commands that stream more than one reply."""
 LONG_RUNNING_COMMANDS = (["up"], ["backup", "start"])
 """comity commands that could leave a process running after the tour."""
@@ -63,7 +63,7 @@ class Playground:
         """
         for node in NODES:
             self._disconnect(node)
-        self.proxy.cut.clear()
+        self.proxy.partitioned_nodes.clear()
         self._start()
         wait_until(self._leader, READY_TIMEOUT_S, "a leader", 0.1)
 
@@ -80,23 +80,25 @@ class Playground:
         try:
             match shlex.split(line):
                 case ["comity", *words]:
-                    return self._comity(words, captured)
+                    return self._run_comity_command(words, captured)
                 case ["kill", which]:
                     return self._kill(self._node(which))
                 case ["start"]:
                     return self._start()
                 case ["cut", which]:
-                    self.proxy.cut.add(node := self._node(which))
+                    self.proxy.partitioned_nodes.add(node := self._node(which))
                     return f"node {node} is partitioned from the others; clients can still reach it"
                 case ["heal"]:
-                    self.proxy.cut.clear()
+                    self.proxy.partitioned_nodes.clear()
                     return "the network is healed"
                 case ["kill" | "start" | "cut" | "heal", *_]:
                     raise ValueError("expected kill NODE, start, cut NODE or heal")
                 case [at, *words] if at.startswith("@"):
-                    return self._redis(self._node(at[1:]), words)
+                    return self._run_redis_command(self._node(at[1:]), words)
                 case words:
-                    return self._redis(min(self.running, key=self.proxy.cut.__contains__, default=1), words)
+                    return self._run_redis_command(
+                        min(self.running, key=self.proxy.partitioned_nodes.__contains__, default=1), words
+                    )
         except (ValueError, subprocess.TimeoutExpired) as error:
             return f"(error) {error}"
 
@@ -127,11 +129,11 @@ class Playground:
         for node in dead:
             self._disconnect(node)
             self.cluster.node(node).start()
-        if not self.proxy.cut:
+        if not self.proxy.partitioned_nodes:
             wait_until(lambda: all(map(_is_ready, self.cluster.nodes)), READY_TIMEOUT_S, "the nodes")
         return "\n".join(f"node {node} restarted" for node in dead) or "all nodes are running"
 
-    def _comity(self, words: list[str], captured: bool) -> str:
+    def _run_comity_command(self, words: list[str], captured: bool) -> str:
         if any(words[: len(each)] == each for each in LONG_RUNNING_COMMANDS):
             raise ValueError("that command could outlive the tour; run it in another terminal")
         done = subprocess.run(
@@ -147,14 +149,14 @@ class Playground:
         )
         return (done.stdout or "").strip("\n")
 
-    def _redis(self, node: int, words: Sequence[str]) -> str:
+    def _run_redis_command(self, node: int, words: Sequence[str]) -> str:
         """Send a command and format the reply. This avoids redis-py, which rewords errors and hides lost
         connections.
         """
         host, port = self.endpoints[node].host, self.endpoints[node].redis_port
         if not words:
             raise ValueError(f"expected a command, as in @{node} PING")
-        if words[0].lower() in STREAMS:
+        if words[0].lower() in STREAMING_COMMANDS:
             raise ValueError(f"run that command in another terminal: redis-cli -p {port}")
         if node not in self.running:
             raise ValueError(f"node {node} is down; type start to restart it")

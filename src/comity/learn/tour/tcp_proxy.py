@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from comity.formats.errors import FrameError
 from comity.formats.frames import FrameParser
-from comity.formats.handshake import HANDSHAKE_BYTES, decode_hello
+from comity.formats.handshake import MAX_HANDSHAKE_BYTES, decode_hello
 
 HOST = "127.0.0.1"
 CHUNK_BYTES = 1 << 16
@@ -22,7 +22,7 @@ class PartitionProxy:
     """Forwards traffic between nodes. `ports` maps each node ID to its real peer port."""
 
     def __init__(self, ports: Mapping[int, int]) -> None:
-        self.cut: set[int] = set()
+        self.partitioned_nodes: set[int] = set()
         """The partitioned nodes. Traffic to or from them is silently dropped."""
         self._listeners = {node: socket.create_server((HOST, 0)) for node in ports}
         for node, port in ports.items():
@@ -51,15 +51,15 @@ class PartitionProxy:
                 end.settimeout(TIMEOUT_S)
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             # The handshake is sent in one write. If it arrives split, close, and the node reconnects.
-            frames = FrameParser(HANDSHAKE_BYTES).feed(dialler.recv(HANDSHAKE_BYTES, socket.MSG_PEEK))
+            frames = FrameParser(MAX_HANDSHAKE_BYTES).feed(dialler.recv(MAX_HANDSHAKE_BYTES, socket.MSG_PEEK))
             if not frames:
                 return
             nodes, torn = {node, decode_hello(frames[0]).node}, False
             # A stream that has dropped bytes is corrupt, so close it once the partition heals.
-            while not torn or nodes & self.cut:
+            while not torn or nodes & self.partitioned_nodes:
                 for end in select.select(list(other), [], [], POLL_S)[0]:
                     if not (data := end.recv(CHUNK_BYTES)):
                         return
-                    torn = torn or bool(nodes & self.cut)
+                    torn = torn or bool(nodes & self.partitioned_nodes)
                     if not torn:
                         other[end].sendall(data)

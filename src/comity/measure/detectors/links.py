@@ -29,9 +29,9 @@ class Links:
         self.seed = seed
         self.faults = NodeFaults(scenario, nodes, duration_ns, seed)
         self.network = RandomNetwork(scenario, seed, by_link=True)
-        self._sent: dict[NodeId, list[tuple[int, Any]]] = {}
+        self._heartbeats_by_node: dict[NodeId, list[tuple[int, Any]]] = {}
 
-    def watch(self, observer: NodeId, subjects: Sequence[NodeId]) -> list[StatusChange]:
+    def simulate_observer(self, observer: NodeId, subjects: Sequence[NodeId]) -> list[StatusChange]:
         """Simulate one observer, and return the status changes that it sees for `subjects`."""
         detector = self.contender.build(observer, subjects, SeededRng(self.seed, f"node {observer}"))
         pauses = self.faults.pauses(observer)
@@ -57,16 +57,16 @@ class Links:
                     for change in detector.drain(now_ns).transitions
                 )
 
-    def sent(self, node: NodeId) -> list[tuple[int, Any]]:
+    def heartbeats_of(self, node: NodeId) -> list[tuple[int, Any]]:
         """Return a node's heartbeats as (departure time, message). All peers get the same ones."""
-        departures = self._sent.get(node)
+        departures = self._heartbeats_by_node.get(node)
         if departures is None:
-            departures = self._sent[node] = self._departures(node)
+            departures = self._heartbeats_by_node[node] = self._departures(node)
         return departures
 
     def traffic(self) -> tuple[int, int]:
         """Return the total messages and bytes that the whole group sends."""
-        sent = [message for node in range(1, self.nodes + 1) for _, message in self.sent(node)]
+        sent = [message for node in range(1, self.nodes + 1) for _, message in self.heartbeats_of(node)]
         return len(sent) * (self.nodes - 1), sum(len(CODEC.encode(each)) for each in sent) * (self.nodes - 1)
 
     def _departures(self, node: NodeId) -> list[tuple[int, Any]]:
@@ -76,7 +76,7 @@ class Links:
         other = 1 if node != 1 else 2
         detector = self.contender.build(node, (other,), SeededRng(self.seed, f"node {node}"))
         detector.start(0)
-        pauses, blocks = self.faults.pauses(node), self.faults.blocks(node)
+        pauses, blocks = self.faults.pauses(node), self.faults.message_holds(node)
         end_ns = min(self.duration_ns, self.faults.crashes.get(node, NEVER) - 1)
         departures: list[tuple[int, Any]] = []
         while (now_ns := skip_window(pauses, detector.deadline_ns)) <= end_ns:
@@ -90,7 +90,7 @@ class Links:
     ) -> list[tuple[int, int, NodeId, Any]]:
         arrivals = []
         for subject in subjects:
-            for leaves_ns, message in self.sent(subject):
+            for leaves_ns, message in self.heartbeats_of(subject):
                 delay_ns = self.network.delay(subject, observer)
                 if delay_ns is None:
                     continue

@@ -159,7 +159,7 @@ def detections(
         fates = links.faults
         victims = tuple(fates.crashes)[:MAX_VICTIMS]
         observers = [node for node in range(1, nodes + 1) if fates.survives(node)]
-        seen = [each for observer in observers for each in links.watch(observer, victims)]
+        seen = [each for observer in observers for each in links.simulate_observer(observer, victims)]
     else:
         world = DetectorCluster(contender, scenario, nodes, duration_ns, seed)
         fates = world.faults
@@ -248,5 +248,5 @@ def _simulate_sampled_links(
         others = [node for node in healthy if node != observer]
         subjects = stream.shuffled(others)[:MAX_SUBJECTS]
         simulated = len(subjects)
-        seen.extend(links.watch(observer, sorted(subjects)))
+        seen.extend(links.simulate_observer(observer, sorted(subjects)))
     return seen, (len(healthy) - 1) / max(1, simulated), len(observers)

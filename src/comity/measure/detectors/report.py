@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from comity.measure.detectors.measure import Row
 from comity.svg import Markup, circle, document, path, text
 
-HEAD = (
+TABLE_HEADER = (
     "| nodes | detector | first detection: median, p99 | full detection: median, p99 | messages/s | "
     "bytes/s | loss: suspected, dead | bytes/s | pauses: suspected, dead | slow member: suspected, dead |"
 )
@@ -16,7 +16,7 @@ HEAD = (
 
 def markdown(rows: Sequence[Row]) -> str:
     """Format the measurements as a Markdown table."""
-    lines = [HEAD, "|" + "---:|---|" + "---:|" * 8]
+    lines = [TABLE_HEADER, "|" + "---:|---|" + "---:|" * 8]
     for row in rows:
         wrong = row.wrong
         cells = [
@@ -25,18 +25,18 @@ def markdown(rows: Sequence[Row]) -> str:
             f"{row.first.median_ms / 1000:.1f}, {row.first.p99_ms / 1000:.1f} s",
             f"{row.everyone.median_ms / 1000:.1f}, {row.everyone.p99_ms / 1000:.1f} s"
             + (f" ({row.missed} of {row.crashes} not)" if row.missed else ""),
-            number(row.messages),
-            number(row.size),
-            f"{number(wrong['loss'].suspicions)}, {number(wrong['loss'].deaths)}",
-            number(wrong["loss"].size),
-            f"{number(wrong['pauses'].suspicions)}, {number(wrong['pauses'].deaths)}",
-            f"{number(wrong['slow'].suspicions)}, {number(wrong['slow'].deaths)}",
+            format_number(row.messages),
+            format_number(row.size),
+            f"{format_number(wrong['loss'].suspicions)}, {format_number(wrong['loss'].deaths)}",
+            format_number(wrong["loss"].size),
+            f"{format_number(wrong['pauses'].suspicions)}, {format_number(wrong['pauses'].deaths)}",
+            f"{format_number(wrong['slow'].suspicions)}, {format_number(wrong['slow'].deaths)}",
         ]
         lines.append("| " + " | ".join(cells) + " |")
     return "\n".join(lines) + "\n"
 
 
-def number(value: float) -> str:
+def format_number(value: float) -> str:
     """Format a number with about two significant digits: 0, 0.31, 4.2, 57, 12,000."""
     if value < 0.005:
         return "0"
@@ -121,5 +121,5 @@ def _panel(rows: Sequence[Row], title: str, value: Value, x: int, y: int) -> Ite
         line = "L".join(f"{at_x(nodes):.1f} {at_y(amount):.1f}" for nodes, amount in points)
         yield path(f"M{line}", fill="none", stroke=colour, stroke_width=3.4 - 0.7 * place)
         for nodes, amount in points:
-            tooltip = f"{name}, {nodes:,} nodes: {number(amount)}"
+            tooltip = f"{name}, {nodes:,} nodes: {format_number(amount)}"
             yield circle(at_x(nodes), at_y(amount), 4.4 - 0.6 * place, tooltip, fill=colour)

@@ -114,7 +114,7 @@ class NodeFaults:
         """Return the intervals in which `node` is paused."""
         return self._pauses.get(node, self._no_windows)
 
-    def blocks(self, node: int) -> Windows:
+    def message_holds(self, node: int) -> Windows:
         """Return the intervals in which the messages to and from `node` are held back."""
         return self._blocks.get(node, self._no_windows)
 
@@ -162,7 +162,7 @@ class RandomNetwork:
         self._by_link = by_link
         self._loss = scenario.loss
         self._min_ns, max_ns = scenario.delay_ns
-        self._spread = max_ns - self._min_ns + 1
+        self._delay_range_ns = max_ns - self._min_ns + 1
 
     def delay(self, source: int, target: int) -> int | None:
         """Return the delay of the next message on a link, or None if it is lost."""
@@ -172,4 +172,4 @@ class RandomNetwork:
             stream = self._streams[key] = SeededRng(self._seed, f"luck {key}")
         if self._loss and stream.unit() < self._loss:
             return None
-        return self._min_ns + stream.below(self._spread)
+        return self._min_ns + stream.below(self._delay_range_ns)

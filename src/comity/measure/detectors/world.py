@@ -55,14 +55,14 @@ class DetectorCluster:
         self.faults = NodeFaults(scenario, nodes, duration_ns, seed)
         self.network = RandomNetwork(scenario, seed, by_link=by_link)
         self.duration_ns = duration_ns
-        self.audit = audit
+        self.checks_invariants = audit
         everyone = tuple(range(1, nodes + 1))
         self.detectors: dict[NodeId, Detector] = {
             node: contender.build(node, everyone, SeededRng(seed, f"node {node}")) for node in everyone
         }
         self.run = Run([])
         self._crash_times_ns = {node: self.faults.crashes.get(node, NEVER) for node in everyone}
-        self._alarms = dict.fromkeys(everyone, NEVER)
+        self._timer_due_ns = dict.fromkeys(everyone, NEVER)
         self._events: list[_Event] = []
         self._event_sequence = 0
 
@@ -82,13 +82,13 @@ class DetectorCluster:
             if kind == DELIVER:
                 detector.receive(now_ns, source, message)
             else:
-                if self._alarms[node] == now_ns:
-                    self._alarms[node] = NEVER
+                if self._timer_due_ns[node] == now_ns:
+                    self._timer_due_ns[node] = NEVER
                 if now_ns < detector.deadline_ns:
                     self._set_alarm(node, detector)
                     continue
                 detector.on_timer(now_ns)
-            if self.audit:
+            if self.checks_invariants:
                 detector.check()
             self._after_turn(now_ns, node, detector)
         return self.run
@@ -102,7 +102,7 @@ class DetectorCluster:
             self.run.seen.append(StatusChange(now_ns, node, change.node, change.status))
         if not taken.send:
             return
-        leaves_ns = skip_window(self.faults.blocks(node), now_ns)
+        leaves_ns = skip_window(self.faults.message_holds(node), now_ns)
         last: object = None
         size = 0
         for send in taken.send:
@@ -122,8 +122,8 @@ class DetectorCluster:
 
     def _set_alarm(self, node: NodeId, detector: Detector) -> None:
         due_ns = skip_window(self.faults.pauses(node), detector.deadline_ns)
-        if due_ns < self._alarms[node]:
-            self._alarms[node] = due_ns
+        if due_ns < self._timer_due_ns[node]:
+            self._timer_due_ns[node] = due_ns
             self._push(due_ns, WAKE, due_ns, node, 0, None)
 
     def _push(
@@ -137,4 +137,4 @@ def delivery_time(fates: NodeFaults, node: NodeId, arrives_ns: int) -> int:
     """Return when `node` handles a message that arrives at `arrives_ns`, waiting out pauses and held
     messages.
     """
-    return skip_window(fates.blocks(node), skip_window(fates.pauses(node), arrives_ns))
+    return skip_window(fates.message_holds(node), skip_window(fates.pauses(node), arrives_ns))

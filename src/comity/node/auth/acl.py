@@ -25,9 +25,9 @@ from comity.store import replies
 from comity.store.command import Command
 from comity.store.command_table import TABLE
 
-DEFAULT = b"default"
+DEFAULT_USER_NAME = b"default"
 MONITOR = TABLE[b"MONITOR"]
-NO_RIGHTS = Permissions(b"(unknown)", User())
+NO_PERMISSIONS = Permissions(b"(unknown)", User())
 NOT_LOGGED_IN = Denial(AUTH, b"", "NOAUTH Authentication required.")
 LEASE_EXPIRED = Denial(
     AUTH,
@@ -50,7 +50,7 @@ class AccessControl:
         redirect: Callable[[Connection, CommandInfo, list[bytes]], Denial | None],
         acl_log: AclLog,
     ) -> None:
-        self.redirect = redirect
+        self.slot_redirection = redirect
         """Returns the Redis Cluster redirection for a command whose hash slot another node owns, otherwise
         None.
         """
@@ -93,19 +93,19 @@ class AccessControl:
                 )
                 user = User()
             self.users[name] = Permissions(name, user)
-        if DEFAULT not in self.users:
-            self.users[DEFAULT] = Permissions(DEFAULT, DEFAULT_USER)
+        if DEFAULT_USER_NAME not in self.users:
+            self.users[DEFAULT_USER_NAME] = Permissions(DEFAULT_USER_NAME, DEFAULT_USER)
         for connection in list(self.clients.connections.values()):
-            self._refresh(connection)
+            self._refresh_permissions(connection)
 
-    def _refresh(self, connection: Connection) -> None:
+    def _refresh_permissions(self, connection: Connection) -> None:
         """Update a connection's permissions. Close it if its user was deleted, or may no longer use one of
         its subscriptions or its MONITOR stream.
         """
-        if connection.rights is None:
+        if connection.permissions is None:
             return
-        rights = self.users.get(connection.rights.name)
-        if rights is connection.rights:
+        rights = self.users.get(connection.permissions.name)
+        if rights is connection.permissions:
             return
         monitor = connection.number in self.clients.monitor.monitors
         revoked = (
@@ -115,7 +115,7 @@ class AccessControl:
             )
             or (monitor and rights.denial(MONITOR, [MONITOR.name]) is not None)
         )
-        connection.rights = rights
+        connection.permissions = rights
         self._update_restricted(connection)
         if revoked:
             self.clients.close(connection)
@@ -127,42 +127,46 @@ class AccessControl:
         connection.certificate_user = certified
         rights = self.users.get(certified)
         if rights is None or not rights.user.enabled:
-            rights = self.users[DEFAULT]
+            rights = self.users[DEFAULT_USER_NAME]
             if not (rights.user.enabled and rights.user.nopass):
                 rights = None
-        connection.rights = rights
+        connection.permissions = rights
         if rights is None:
-            connection.parser.limit(UNAUTHENTICATED_BYTES, UNAUTHENTICATED_ARGUMENTS, unauthenticated=True)
+            connection.parser.set_limits(
+                UNAUTHENTICATED_BYTES, UNAUTHENTICATED_ARGUMENTS, unauthenticated=True
+            )
         self._update_restricted(connection)
 
     def log_in(self, connection: Connection, rights: Permissions) -> None:
         """Switch a connection to an authenticated user, lifting the limits on unauthenticated requests."""
-        if connection.rights is None:
+        if connection.permissions is None:
             bounds = self.context.bounds
-            connection.parser.limit(bounds.request_bytes, bounds.request_arguments, unauthenticated=False)
-        connection.rights = rights
+            connection.parser.set_limits(
+                bounds.request_bytes, bounds.request_arguments, unauthenticated=False
+            )
+        connection.permissions = rights
         self._update_restricted(connection)
 
     def _update_restricted(self, connection: Connection) -> None:
         """Recompute whether the connection's commands must be checked one by one, or may skip the
         ACL check.
         """
-        rights = connection.rights
+        rights = connection.permissions
         free = rights is not None and rights.unrestricted and not self.lease_expired
-        connection.restricted = not free or connection.clustered
+        connection.needs_acl_check = not free or connection.on_cluster_port
 
     # -- commands
 
     def denial(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Denial | None:
         """Return why a client may not run a command, or None if it may."""
-        rights = connection.rights
+        rights = connection.permissions
         if rights is None:
             return None if "no_auth" in info.command.flags else NOT_LOGGED_IN
         denied = rights.denial(info.command, args)
         if denied is None and self.lease_expired and not self._allowed_without_lease(info, args):
             return LEASE_EXPIRED
-        if denied is None and connection.clustered:
-            return self.redirect(connection, info, args)
+        if denied is None and connection.on_cluster_port:
+            return self.slot_redirection(connection, info, args)
         return denied
 
     def _allowed_without_lease(self, info: CommandInfo, args: list[bytes]) -> bool:
@@ -181,7 +185,7 @@ class AccessControl:
 
         `where` is the ACL LOG context: toplevel, multi or lua.
         """
-        rights = connection.rights
+        rights = connection.permissions
         if denied.missing == READY_REPLY:
             return denied.name
         if denied.missing == SLOT and info.name == "exec":
@@ -194,7 +198,7 @@ class AccessControl:
 
     def script_rejection(self, connection: Connection, command: Command, words: list[bytes]) -> bytes | None:
         """Return the error if a client's script may not run a command, or None if it may."""
-        rights = connection.rights
+        rights = connection.permissions
         if rights is None or rights.unrestricted:
             return None
         denied = rights.denial(command, words)

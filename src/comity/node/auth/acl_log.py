@@ -15,9 +15,9 @@ MERGE_WINDOW_MS = 60_000
 """An identical denial within this time increments the existing entry."""
 MERGE_SEARCH_DEPTH = 10
 """The number of recent entries that are searched for an identical denial."""
-NAME_BYTES = 256
+MAX_NAME_BYTES = 256
 AUTH = "auth"
-KINDS = (AUTH, "command", "key", "channel")
+DENIAL_REASONS = (AUTH, "command", "key", "channel")
 SLOT, READY_REPLY = "slot", "told"
 """Values of `Denial.missing` that occur only on the Redis Cluster port. They are not permission failures and
 are not logged. The first means that another node owns the hash slot, the second that `Denial.name` holds the
@@ -47,13 +47,13 @@ class AclLog:
     """A bounded log of denials, newest first."""
 
     def __init__(self, context: NodeContext, describe: Callable[[Connection], str]) -> None:
-        self.describe = describe
+        self.describe_client = describe
         """Returns a connection's line of CLIENT LIST."""
         self.context = context
         self.entries: deque[Entry] = deque()
-        self.counts = dict.fromkeys(KINDS, 0)
+        self.counts = dict.fromkeys(DENIAL_REASONS, 0)
         """The number of denials by reason since this node started."""
-        self._number = 0
+        self._next_entry_id = 0
 
     def add(self, connection: Connection, reason: str, context: str, name: bytes, user: bytes) -> None:
         """Record a denial, merging it into a recent identical entry if there is one."""
@@ -61,7 +61,7 @@ class AclLog:
         limit, now_ms = self.context.settings.number("acllog-max-len"), self.context.wall_ms
         if not limit:
             return
-        name, client = name[:NAME_BYTES], self.describe(connection)
+        name, client = name[:MAX_NAME_BYTES], self.describe_client(connection)
         for entry in list(islice(self.entries, MERGE_SEARCH_DEPTH)):
             same = (entry.reason, entry.context, entry.name, entry.user) == (reason, context, name, user)
             if same and now_ms - entry.updated_ms <= MERGE_WINDOW_MS:
@@ -71,8 +71,8 @@ class AclLog:
                 self.entries.appendleft(entry)
                 return
         self.entries.appendleft(
-            Entry(self._number, reason, context, name, user, now_ms, now_ms, client=client)
+            Entry(self._next_entry_id, reason, context, name, user, now_ms, now_ms, client=client)
         )
-        self._number += 1
+        self._next_entry_id += 1
         while len(self.entries) > limit:
             self.entries.pop()

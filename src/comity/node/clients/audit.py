@@ -20,7 +20,7 @@ from comity.node.runtime.timers import TimerId
 from comity.protocols.engine.options import has_password
 from comity.replica import NEVER
 from comity.security.chain import Line
-from comity.security.names import name_of, named_by
+from comity.security.names import commands_named_by, name_of
 from comity.security.users import redact_rule
 from comity.store.command_table import find_subcommand, keys_of
 from comity.store.glob import matcher
@@ -29,7 +29,7 @@ START, LOGIN, DENIED, ADMINISTRATION = "start", "login", "denied", "administrati
 COMMAND, HEAD, LOST = "command", "head", "lost"
 MAX_PENDING_LINES = 20_000
 """The limit on lines that wait to be written. Further lines are only counted as lost."""
-TEXT_BYTES = 512
+MAX_TEXT_LENGTH = 512
 MAX_DENIALS_PER_S = 20
 """The limit on logged denials per second and client host."""
 HEAD_INTERVAL_NS = SECOND_NS
@@ -56,8 +56,8 @@ class AuditTrail:
     selects the keys to audit.
     """
     _pending_lines: int = 0
-    _lost: int = 0
-    _head: tuple[int, str] = (0, "")
+    _lost_lines: int = 0
+    _chain_head: tuple[int, str] = (0, "")
     """The line number and digest of the last line written to the hash chain."""
     _denials_second: int = 0
     _denials: Counter[str] = field(default_factory=Counter)
@@ -83,7 +83,7 @@ class AuditTrail:
         for word in self.context.settings.text("comity-audit-commands").split():
             names, _, pattern = word.lower().partition("=")
             matches = matcher((word[len(names) + 1 :] if pattern else "*").encode())
-            self.audited_commands.update(dict.fromkeys(named_by(names), matches))
+            self.audited_commands.update(dict.fromkeys(commands_named_by(names), matches))
 
     @property
     def rejects_commands(self) -> bool:
@@ -92,14 +92,14 @@ class AuditTrail:
 
     # -- recording
 
-    def begin(self) -> None:
+    def record_start(self) -> None:
         """Record the start of this node."""
         self.record(START, b"", "", f"node {self.context.node}")
 
     def record(self, kind: str, user: bytes, address: str, what: str, *, allowed: bool = True) -> None:
         """Add a line to the audit log. Denials are rate-limited for each client host."""
         if self.enabled and (allowed or not address or self._count_denial(address)):
-            self._add(kind, user, address, what, allowed)
+            self._add_line(kind, user, address, what, allowed)
 
     def _count_denial(self, address: str) -> bool:
         """Count a denial and return whether to log it. The limit keeps a flood from displacing
@@ -117,20 +117,20 @@ class AuditTrail:
         """Log one summary line for each host whose denials exceeded the limit, and reset the counts."""
         for host, count in self._denials.items():
             if count > MAX_DENIALS_PER_S:
-                self._add(DENIED, b"", host, f"{count - MAX_DENIALS_PER_S} more", allowed=False)
+                self._add_line(DENIED, b"", host, f"{count - MAX_DENIALS_PER_S} more", allowed=False)
         self._denials = Counter()
 
-    def _add(self, kind: str, user: bytes, address: str, what: str, allowed: bool) -> None:
+    def _add_line(self, kind: str, user: bytes, address: str, what: str, allowed: bool) -> None:
         if self._pending_lines >= MAX_PENDING_LINES:
-            self._lost += 1
+            self._lost_lines += 1
             return
-        if self._lost:
-            lost, self._lost = self._lost, 0
-            self._add(LOST, b"", "", f"{lost} lines could not be written to disk", allowed=False)
+        if self._lost_lines:
+            lost, self._lost_lines = self._lost_lines, 0
+            self._add_line(LOST, b"", "", f"{lost} lines could not be written to disk", allowed=False)
         self._pending_lines += 1
         self._has_own_lines = self._has_own_lines or kind != HEAD
         name = _printable(user)
-        self.lines.append(Line(self.context.wall_ms, kind, name, address, what[:TEXT_BYTES], allowed))
+        self.lines.append(Line(self.context.wall_ms, kind, name, address, what[:MAX_TEXT_LENGTH], allowed))
 
     def record_commands(self, request: ClientRequest) -> None:
         """Log the commands of a request that `comity-audit-commands` selects, before they are executed."""
@@ -144,7 +144,7 @@ class AuditTrail:
             if matches is not None:
                 keys = keys_of(request.info.command, args)
                 if not keys or any(matches(key) for key in keys):
-                    self._record_for(connection, COMMAND, " ".join([name, *map(_printable, keys)]))
+                    self._record_for_connection(connection, COMMAND, " ".join([name, *map(_printable, keys)]))
 
     def record_admin_command(
         self, connection: Connection, info: CommandInfo, args: list[bytes]
@@ -163,13 +163,13 @@ class AuditTrail:
                 if connection is self._backup_connection:
                     return None
                 self._backup_connection, args = connection, args[:1]
-            self._record_for(
-                connection, ADMINISTRATION, " ".join(_redacted_words(name_of(command, args), args))
+            self._record_for_connection(
+                connection, ADMINISTRATION, " ".join(_redacted_args(name_of(command, args), args))
             )
         return None
 
-    def _record_for(self, connection: Connection, kind: str, what: str) -> None:
-        user = connection.rights.name if connection.rights is not None else b""
+    def _record_for_connection(self, connection: Connection, kind: str, what: str) -> None:
+        user = connection.permissions.name if connection.permissions is not None else b""
         self.record(kind, user, connection.address, what)
 
     # -- writing, and exchanging heads with peers
@@ -192,9 +192,9 @@ class AuditTrail:
         self.context.admission_epoch += 1
         if error:
             self.context.metrics.audit_failures += 1
-            self._lost += count
+            self._lost_lines += count
             return
-        self._head = head
+        self._chain_head = head
         if self._has_own_lines and self.timer.deadline_ns == NEVER:
             self.timer.set(self.context.now_ns + HEAD_INTERVAL_NS)
 
@@ -205,14 +205,14 @@ class AuditTrail:
         self._summarize_denials()
         self.timer.set(NEVER)
         self._has_own_lines = False
-        number, digest = self._head
+        number, digest = self._chain_head
         if number > self._announced_line_number:
             self._announced_line_number = number
             head = messages.encode(messages.AuditHead(number, digest))
             for peer in self.peers():
                 self.context.send(peer, 0, messages.KIND_AUDIT, head)
 
-    def on_head(self, peer: int, number: int, head: messages.AuditHead) -> None:
+    def on_peer_chain_head(self, peer: int, number: int, head: messages.AuditHead) -> None:
         """Record the head of a peer's hash chain in this node's log."""
         self.record(HEAD, b"", f"node {peer}", f"{head.number} {head.digest[:64]}")
 
@@ -221,7 +221,7 @@ def _printable(word: bytes) -> str:
     return word[:128].decode("utf-8", "backslashreplace")
 
 
-def _redacted_words(name: str, args: list[bytes]) -> list[str]:
+def _redacted_args(name: str, args: list[bytes]) -> list[str]:
     """Return the words to log for an administrative command, without passwords or script bodies."""
     rest = args[2:] if "|" in name else args[1:]
     if name == "acl|setuser":

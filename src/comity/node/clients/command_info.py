@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.formats.versions import FIRST, REQUIRES_FINALIZE
-from comity.store.command import RANGED
+from comity.store.command import RANGE_SCAN_TIP
 from comity.store.command_table import TABLE, Command
 
 LOCAL = 0
@@ -27,14 +27,14 @@ class CommandInfo:
         "failed",
         "first_key",
         "has_nested_replies",
+        "is_range_command",
         "kind",
         "max_args",
         "may_block",
         "min_args",
         "name",
-        "ranged",
         "rejected",
-        "scripted",
+        "runs_script",
         "single_key",
     )
 
@@ -45,12 +45,12 @@ class CommandInfo:
         self.max_args = command.arity if command.arity > 0 else 1 << 62
         self.first_key = command.first_key
         alone = command.last_key == command.first_key and "stores" not in command.flags
-        self.ranged = command.tips == (RANGED,)
+        self.is_range_command = command.tips == (RANGE_SCAN_TIP,)
         """Whether the command operates on a range of keys."""
-        self.single_key = command.first_key > 0 and alone and not self.ranged
+        self.single_key = command.first_key > 0 and alone and not self.is_range_command
         """Whether the command's only key is the argument at `first_key`."""
         self.may_block = "blocking" in command.flags
-        self.scripted = "script" in command.flags
+        self.runs_script = "script" in command.flags
         self.has_nested_replies = command.name == b"EXEC"
         """Whether its reply contains the replies of other commands."""
         self.calls = 0

@@ -82,7 +82,7 @@ class Connection(msgspec.Struct, eq=False):
     address: str
     parser: RequestParser
     connected_ns: int
-    last_ns: int = 0
+    last_input_ns: int = 0
     """The time at which the client last sent data."""
     partial_bytes: int = 0
     """The buffered bytes of an incomplete request."""
@@ -98,7 +98,7 @@ class Connection(msgspec.Struct, eq=False):
     """The number of commands that were dispatched and are not yet answered. Never negative."""
     output: list[bytes] = []
     """The replies to send at the end of this turn."""
-    touched: bool = False
+    flush_scheduled: bool = False
     """Whether the connection is on the list whose output `ClientManager.collect` hands to the I/O driver in
     this turn.
     """
@@ -108,13 +108,13 @@ class Connection(msgspec.Struct, eq=False):
     """
     protocol: int = 2
     """The RESP version, 2 or 3."""
-    rights: Permissions | None = None
+    permissions: Permissions | None = None
     """The permissions of the authenticated user, or None before authentication."""
     certificate_user: bytes = b""
     """The user named in the client's TLS certificate."""
-    restricted: bool = False
+    needs_acl_check: bool = False
     """Whether each command must pass `AccessControl.denial`. If false, that check is skipped."""
-    clustered: bool = False
+    on_cluster_port: bool = False
     """Whether the client uses the Redis Cluster port, where commands for other nodes' slots are
     redirected.
     """
@@ -127,11 +127,11 @@ class Connection(msgspec.Struct, eq=False):
     name: bytes = b""
     library: dict[bytes, bytes] = {}
     """The client library's name and version, from CLIENT SETINFO."""
-    queued: list[tuple[CommandInfo, list[bytes]]] | None = None
+    multi_commands: list[tuple[CommandInfo, list[bytes]]] | None = None
     """The commands queued since MULTI, or None outside a transaction."""
-    queued_bytes: int = 0
+    multi_bytes: int = 0
     """The size of the commands queued since MULTI, plus that of the watched keys."""
-    queued_error: bool = False
+    multi_failed: bool = False
     """Whether a command was rejected since MULTI, so that EXEC must abort."""
     watches: dict[tuple[int, bytes], tuple[int, int]] = {}
     # Whether the connection will be closed once its outstanding commands are answered.
@@ -144,7 +144,7 @@ class Connection(msgspec.Struct, eq=False):
     writable: bool = True
     final_error: bytes | None = None
     """The error to send before closing, once all earlier commands are answered. No more input is read."""
-    tokens: dict[int, bytes] = {}
+    session_tokens: dict[int, bytes] = {}
     """The session token for each replication group ID. A token records which of the group's writes the client
     has observed, so that later reads are not older.
     """
@@ -158,7 +158,7 @@ class Connection(msgspec.Struct, eq=False):
     """
     maybe_executed: list[list[bytes]] = []
     """The commands in `queue` that were proxied before, and that another node may have executed."""
-    requeued: int = 0
+    requeued_count: int = 0
     """The number of requeued commands at the head of `queue`. Commands requeued later go behind them."""
     serial_reads: bool = False
     """Whether pipelined reads are sent to one shard at a time instead of in parallel, because their replies
@@ -170,7 +170,7 @@ class Connection(msgspec.Struct, eq=False):
     """
     catalogue_refreshed: bool = False
     """Whether the command is being retried after a refresh of the catalogue, which may have been stale."""
-    importing: bool = False
+    is_internal: bool = False
     """Whether the connection carries internal commands, such as the keys that a migration copies."""
     original_command: list[bytes] | None = None
     """The command as the client sent it, while a part or a rewritten form of it is outstanding.
@@ -194,11 +194,11 @@ class Connection(msgspec.Struct, eq=False):
     """The number of upcoming replies to discard, see CLIENT REPLY."""
     pushes_after_reply: list[bytes] = []
     """Push messages that the client's own command caused. They are sent after its reply."""
-    command: str = ""
+    last_command: str = ""
     """The name of the last dispatched command."""
     received_bytes: int = 0
     sent_bytes: int = 0
-    commands: int = 0
+    answered_commands: int = 0
     """The number of commands answered on this connection."""
     trace: ActiveSpan | None = None
     """The span of the command that is being traced."""
@@ -209,7 +209,7 @@ class Connection(msgspec.Struct, eq=False):
     in which the connection was answered.
     """
 
-    def begin(self, mode: int, group_id: int, count: int = 1) -> None:
+    def add_outstanding(self, mode: int, group_id: int, count: int = 1) -> None:
         """Record that `count` more commands of kind `mode` (`LOG` or `READ`) are outstanding in a replication
         group.
         """
@@ -217,7 +217,7 @@ class Connection(msgspec.Struct, eq=False):
         self.group_id = group_id
         self.outstanding += count
 
-    def end(self) -> None:
+    def close_internal(self) -> None:
         """Close an internal connection, and break its reference cycle through the `on_output` callback."""
         self.closed, self.on_output = True, None
 
@@ -244,14 +244,14 @@ class Connection(msgspec.Struct, eq=False):
 
     def discard_transaction(self) -> None:
         """Leave MULTI and unwatch all keys."""
-        self.queued = None
-        self.queued_bytes = 0
-        self.queued_error = False
+        self.multi_commands = None
+        self.multi_bytes = 0
+        self.multi_failed = False
         self.watches.clear()
 
     def unwatch(self) -> None:
         """Unwatch all keys."""
-        self.queued_bytes -= sum(len(key) for _, key in self.watches)
+        self.multi_bytes -= sum(len(key) for _, key in self.watches)
         self.watches.clear()
 
     def settle_retired_replica(self) -> None:
@@ -265,7 +265,7 @@ class Connection(msgspec.Struct, eq=False):
     @property
     def buffered_bytes(self) -> int:
         """The size of undispatched input: a partial request, an open transaction and queued commands."""
-        return self.partial_bytes + self.queued_bytes + (self.queue_bytes if self.queue else 0)
+        return self.partial_bytes + self.multi_bytes + (self.queue_bytes if self.queue else 0)
 
 
 class ClientRequest(msgspec.Struct, eq=False):

@@ -18,10 +18,10 @@ MIN_SAMPLES = 5
 """The number of samples below which a key is never reported as hot."""
 HOT_SHARE = 0.02
 """The fraction of the sampled commands that must access a key for it to be reported as hot."""
-LARGE_BYTES = 64 << 10
+LARGE_KEY_BYTES = 64 << 10
 LARGE_KEY_TTL_NS = 600 * SECOND_NS
 """How long a large key is reported after it was last sampled."""
-MAX_REPORTED = 10
+MAX_REPORTED_KEYS = 10
 MAX_KEY_CHARACTERS = 200
 """The length to which reported keys are truncated."""
 
@@ -33,7 +33,7 @@ class HotKeys:
         self.key_size = key_size
         """Returns the approximate size of a key in bytes, or 0 if this node does not store the key."""
         self.context = context
-        self.large: dict[bytes, tuple[int, int]] = {}
+        self.large_keys: dict[bytes, tuple[int, int]] = {}
         """The (size, time of the sample) of the largest keys."""
         self._counts: dict[bytes, int] = {}
         self._samples = 0
@@ -60,12 +60,12 @@ class HotKeys:
             rarest = min(counts, key=counts.__getitem__)
             counts[key] = counts.pop(rarest) + 1
         size = self.key_size(key)
-        if size >= LARGE_BYTES:
-            self.large[key] = size, self.context.now_ns
-            if len(self.large) > MAX_REPORTED:
-                del self.large[min(self.large, key=self.large.__getitem__)]
-        elif self.large:
-            self.large.pop(key, None)
+        if size >= LARGE_KEY_BYTES:
+            self.large_keys[key] = size, self.context.now_ns
+            if len(self.large_keys) > MAX_REPORTED_KEYS:
+                del self.large_keys[min(self.large_keys, key=self.large_keys.__getitem__)]
+        elif self.large_keys:
+            self.large_keys.pop(key, None)
 
     def _rotate_window(self) -> None:
         now_ns = self.context.now_ns
@@ -79,17 +79,17 @@ class HotKeys:
         self._rotate_window()
         # Large keys age out. Reading them all to see whether they still exist would be too slow.
         oldest_ns = self.context.now_ns - LARGE_KEY_TTL_NS
-        self.large = {key: seen for key, seen in self.large.items() if seen[1] >= oldest_ns}
+        self.large_keys = {key: seen for key, seen in self.large_keys.items() if seen[1] >= oldest_ns}
         counts, seen = self._previous_window
         hot = {
             key: count / seen for key, count in counts.items() if count >= max(HOT_SHARE * seen, MIN_SAMPLES)
         }
-        chosen = dict.fromkeys((*nlargest(MAX_REPORTED, hot, key=hot.__getitem__), *self.large))
+        chosen = dict.fromkeys((*nlargest(MAX_REPORTED_KEYS, hot, key=hot.__getitem__), *self.large_keys))
         return [
             HotKey(
                 key[:MAX_KEY_CHARACTERS].decode("utf-8", "backslashreplace")[:MAX_KEY_CHARACTERS],
                 round(hot.get(key, 0.0), 3),
-                self.large.get(key, (0, 0))[0],
+                self.large_keys.get(key, (0, 0))[0],
             )
             for key in chosen
         ]

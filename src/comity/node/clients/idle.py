@@ -36,8 +36,8 @@ class IdleReaper:
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
-        self._idle_ns = self.context.settings.number("timeout") * SECOND_NS
-        self._login_ns = self.context.settings.number("comity-login-seconds") * SECOND_NS
+        self._idle_timeout_ns = self.context.settings.number("timeout") * SECOND_NS
+        self._login_timeout_ns = self.context.settings.number("comity-login-seconds") * SECOND_NS
         self._schedule()
 
     def _schedule(self) -> None:
@@ -45,18 +45,20 @@ class IdleReaper:
         applies.
         """
         now_ns = self.context.now_ns
-        self.timer.set(now_ns + max(self._idle_ns // 4, SECOND_NS) if self._idle_ns else NEVER)
+        self.timer.set(
+            now_ns + max(self._idle_timeout_ns // 4, SECOND_NS) if self._idle_timeout_ns else NEVER
+        )
         if self.unauthenticated:
             first_ns = next(iter(self.unauthenticated.values()))
             self.timer.advance(max(first_ns, now_ns + SECOND_NS))
 
-    def begin(self, connection: Connection) -> None:
+    def start_login_timeout(self, connection: Connection) -> None:
         """Start the authentication timeout of a new connection."""
-        self.unauthenticated[connection.number] = self.context.now_ns + self._login_ns
+        self.unauthenticated[connection.number] = self.context.now_ns + self._login_timeout_ns
         if self.timer.deadline_ns == NEVER:
             self._schedule()
 
-    def end(self, number: int) -> None:
+    def cancel_login_timeout(self, number: int) -> None:
         """Cancel the authentication timeout of a connection."""
         self.unauthenticated.pop(number, None)
 
@@ -75,7 +77,7 @@ class IdleReaper:
         """Return the oldest unauthenticated connection, dropping the entries of those that have logged in."""
         while self.unauthenticated:
             oldest = self.connections[next(iter(self.unauthenticated))]
-            if oldest.rights is None:
+            if oldest.permissions is None:
                 return oldest
             del self.unauthenticated[oldest.number]
         return None
@@ -91,8 +93,8 @@ class IdleReaper:
             oldest.number
         ] <= now_ns:
             self._evict(oldest)
-        if self._idle_ns:
+        if self._idle_timeout_ns:
             for connection in self.connections.values():
-                if connection.last_ns <= now_ns - self._idle_ns and not self.busy(connection):
+                if connection.last_input_ns <= now_ns - self._idle_timeout_ns and not self.busy(connection):
                     self.close(connection)
         self._schedule()

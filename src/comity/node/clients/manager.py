@@ -51,7 +51,7 @@ class ClientManager:
         self.bounds = context.bounds
         self.monitor = Monitor(context, self.push)
         self.pause = Pause(context, self._mark_resumable)
-        self.limits = RateLimiter(context, self._end_rate_limit)
+        self.rate_limiter = RateLimiter(context, self._end_rate_limit)
         self.connections: dict[int, Connection] = {}
         self.idle_reaper = IdleReaper(context, self.connections, self.close, self._busy)
         self.resumable: dict[int, Connection] = {}
@@ -64,7 +64,7 @@ class ClientManager:
         """The connections that exceeded `UNCOUNTED_INPUT_BYTES` at the last check."""
         self._connections_to_flush: list[Connection] = []
         self.parked = ParkedClients(context, self._mark_resumable, self.answer)
-        self.sampler = TraceSampler(context, self.parked.since_ns, key_size)
+        self.sampler = TraceSampler(context, self.parked.parked_since_ns, key_size)
         self._read_budget_exhausted = False
         """Whether the previous turn deferred a connection, usually because it reached
         `READ_BYTES_PER_TURN`.
@@ -78,8 +78,8 @@ class ClientManager:
         connection = self.connections.pop(number, None)
         if connection is not None:
             connection.closed = True
-            self.limits.on_disconnect(connection.address)
-            self.idle_reaper.end(number)
+            self.rate_limiter.on_disconnect(connection.address)
+            self.idle_reaper.cancel_login_timeout(number)
             self.context.metrics.received_bytes += connection.received_bytes
             self.context.metrics.sent_bytes += connection.sent_bytes
             for callback in connection.close_callbacks:
@@ -95,7 +95,7 @@ class ClientManager:
         connection.closing = True
         connection.discard_input()
         if not connection.outstanding:
-            self._touch(connection)
+            self._schedule_flush(connection)
 
     def exceeds_input_limit(self, connection: Connection) -> bool:
         """Record that `connection` has buffered more input. Return whether the undispatched input of all
@@ -133,23 +133,27 @@ class ClientManager:
 
         Pass the command as `rejected` if it was rejected before execution.
         """
-        connection.commands += 1
+        connection.answered_commands += 1
         if connection.suppressed_replies:
             connection.suppressed_replies -= 1
             return
         if reply[:1] == b"-":
             self.context.metrics.error(reply)
-            name = rejected.name if rejected else connection.command
+            name = rejected.name if rejected else connection.last_command
             self.sampler.on_error(connection, name, self.context.now_ns, reply)
             if rejected:
                 rejected.rejected += 1
-            elif info := self.command_index.find(connection.command.encode()):
+            elif info := self.command_index.find(connection.last_command.encode()):
                 info.failed += 1
             # Only real clients get reworded errors. Peers compare the original bytes.
             if connection.number in self.connections:
                 reply = reworded(reply)
         tracking = connection.tracking
-        if tracking is not None and connection.queued is None and not connection.command.startswith("client"):
+        if (
+            tracking is not None
+            and connection.multi_commands is None
+            and not connection.last_command.startswith("client")
+        ):
             tracking.caching = None  # CLIENT CACHING applies to one command only.
         connection.output.append(reply)
         if connection.pushes_after_reply:
@@ -157,13 +161,13 @@ class ClientManager:
         self.read_bytes += len(reply)
         if self.read_bytes >= READ_BYTES_PER_TURN:
             self.defer(connection)
-        self._touch(connection)
+        self._schedule_flush(connection)
 
     def push(self, connection: Connection, message: bytes) -> None:
         """Send an out-of-band message, which may overtake the replies to outstanding commands."""
         if not (connection.closed or connection.closing):
             connection.output.append(message)
-            self._touch(connection)
+            self._schedule_flush(connection)
 
     def _flush_pushes(self, connection: Connection) -> None:
         """Send the push messages that were waiting for a reply."""
@@ -211,14 +215,14 @@ class ClientManager:
                 own_replies = finished
             connection = request.connection
             connection.outstanding -= request.count
-            connection.commands += request.count
+            connection.answered_commands += request.count
             if (
                 failed or request.finish is not None or request.info.has_nested_replies
             ) and connection.number in self.connections:
                 own_replies = list(
                     map(reworded_within if request.info.has_nested_replies else reworded, own_replies)
                 )
-            if not connection.importing:  # Commands that nodes send each other are not client traffic.
+            if not connection.is_internal:  # Commands that nodes send each other are not client traffic.
                 took_ns = now - request.arrived_ns
                 if request.info is not info:
                     info = request.info
@@ -260,7 +264,7 @@ class ClientManager:
         """Deliver the replies to reads served synchronously, and requeue the reads that have no reply."""
         self.context.metrics.local_reads += len(commands)
         self.read_bytes += sum(map(len, replies))
-        connection.commands += len(replies)
+        connection.answered_commands += len(replies)
         if self._count_errors(replies) and connection.number in self.connections:
             replies = list(map(reworded, replies))
         connection.output += (
@@ -268,7 +272,7 @@ class ClientManager:
         )
         if connection.tracking is not None:
             self.on_tracked_reply(connection, commands[: len(replies)], 0)
-        self._touch(connection)
+        self._schedule_flush(connection)
         if len(replies) < len(commands):
             self._defer_reads(connection, commands[len(replies) :])
 
@@ -283,7 +287,7 @@ class ClientManager:
     def _defer_reads(self, connection: Connection, commands: list[list[bytes]]) -> None:
         if connection.closed or connection.closing:
             if not connection.outstanding:
-                self._touch(connection)
+                self._schedule_flush(connection)
             return
         whole, connection.original_command = connection.original_command, None
         connection.queue.extendleft(reversed(commands) if whole is None else [whole])
@@ -332,12 +336,12 @@ class ClientManager:
         connection.covered_reads = 0
         whole, connection.original_command = connection.original_command, None
         if not (connection.closed or connection.closing):
-            at = connection.requeued
+            at = connection.requeued_count
             for command in commands if whole is None else [whole]:
                 connection.queue.insert(at, command)
                 at += 1
             if first:
-                connection.requeued = at
+                connection.requeued_count = at
         self._on_answered(connection)
         if hold and connection.queue:
             self.resumable.pop(connection.number, None)
@@ -375,16 +379,16 @@ class ClientManager:
         if not connection.outstanding:
             connection.mode = IDLE
             connection.original_command = connection.pending_reads = None
-            connection.requeued = 0
+            connection.requeued_count = 0
             if connection.queue or connection.paused or connection.final_error is not None:
                 self.resumable[connection.number] = connection
         elif connection.paused:
             self.resumable[connection.number] = connection
-        self._touch(connection)
+        self._schedule_flush(connection)
 
-    def _touch(self, connection: Connection) -> None:
-        if not connection.touched:
-            connection.touched = True
+    def _schedule_flush(self, connection: Connection) -> None:
+        if not connection.flush_scheduled:
+            connection.flush_scheduled = True
             self._connections_to_flush.append(connection)
 
     @property
@@ -394,12 +398,12 @@ class ClientManager:
             self._connections_to_flush or self.resumable or self._deferred or self._connections_to_unpause
         )
 
-    def collect(self, turn: Turn) -> None:
+    def collect_output(self, turn: Turn) -> None:
         """Add to `turn` the pending replies and the connections to close or to resume reading from, and reset
         the per-turn state.
         """
         for connection in self._connections_to_flush:
-            connection.touched = False
+            connection.flush_scheduled = False
             if connection.trace is not None:
                 self.sampler.on_reply(connection)
             if connection.closed:
@@ -426,7 +430,7 @@ class ClientManager:
         if self._connections_to_unpause:
             turn.resume, self._connections_to_unpause = self._connections_to_unpause, []
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Assert the invariants of all connections."""
         for connection in self.connections.values():
             assert connection.outstanding >= 0, f"connection {connection.number} was answered too often"

@@ -8,16 +8,16 @@ from typing import NamedTuple
 
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.latency import COMMAND, NEVER_NS
+from comity.node.runtime.latency import COMMAND_EVENT, NEVER_NS
 from comity.protocols.engine.options import has_password
-from comity.store.command_table import INTERNAL, names_with
+from comity.store.command_table import INTERNAL, names_with_flag
 
 MAX_ARGUMENTS = 32
 MAX_ARGUMENT_BYTES = 128
 """The limits on the arguments of a slow log entry, and on the size of each."""
 MONITOR_ARGUMENT_BYTES = 4096
 """The size to which MONITOR truncates each argument."""
-SECRET_COMMANDS = names_with("secret")
+SECRET_COMMANDS = names_with_flag("secret")
 """The commands whose arguments may be passwords. CONFIG SET requirepass is handled separately."""
 _NODE_CLIENT_ID = b"node:"
 """The prefix of the CLIENT ONCE client IDs that a node generates to deduplicate the writes that it
@@ -48,7 +48,7 @@ class Monitor:
         self.context = context
         self.push = push
         self.monitors: dict[int, Connection] = {}
-        self.slow: deque[SlowLogEntry] = deque()
+        self.slow_log: deque[SlowLogEntry] = deque()
         """The slow log, newest first."""
         self.threshold_ns = NEVER_NS
         """The lower of the slow log and LATENCY thresholds. Faster commands need not be reported."""
@@ -59,7 +59,7 @@ class Monitor:
         settings = self.context.settings
         slower_us, limit = settings.number("slowlog-log-slower-than"), settings.number("slowlog-max-len")
         self._slow_ns = slower_us * 1000 if slower_us >= 0 else NEVER_NS
-        self.slow = deque(list(self.slow)[:limit], maxlen=limit)
+        self.slow_log = deque(list(self.slow_log)[:limit], maxlen=limit)
         spikes_ns = settings.number("latency-monitor-threshold") * 1_000_000 or NEVER_NS
         self.threshold_ns = min(self._slow_ns, spikes_ns)
 
@@ -71,7 +71,7 @@ class Monitor:
         """Send a request's commands to all monitors, unless they are administrative."""
         if "admin" not in request.info.command.flags:
             for words in request.commands:
-                self.broadcast_command(request.connection.address, _as_sent(request, words))
+                self.broadcast_command(request.connection.address, _as_client_sent(request, words))
 
     def broadcast_command(self, address: str, words: list[bytes]) -> None:
         """Send one command to all monitors."""
@@ -85,9 +85,9 @@ class Monitor:
         """Record a request's time from arrival to reply in the latency monitor and the slow log."""
         if request.info.may_block:
             return  # A blocking command is slow by design.
-        self.context.latency.record(COMMAND, took_ns, self.context.wall_ms)
-        if took_ns >= self._slow_ns and self.slow.maxlen and request.commands:
-            words, more = _redacted(_as_sent(request, request.commands[0])), request.count - 1
+        self.context.latency.record(COMMAND_EVENT, took_ns, self.context.wall_ms)
+        if took_ns >= self._slow_ns and self.slow_log.maxlen and request.commands:
+            words, more = _redacted(_as_client_sent(request, request.commands[0])), request.count - 1
             shown = [_shortened(word) for word in words[: MAX_ARGUMENTS - 1]]
             if len(words) >= MAX_ARGUMENTS:
                 shown.append(b"... (%d more arguments)" % (len(words) - MAX_ARGUMENTS + 1))
@@ -97,11 +97,11 @@ class Monitor:
             slow = SlowLogEntry(
                 self._next_slowlog_id, wall_s, took_ns // 1000, shown, connection.address, connection.name
             )
-            self.slow.appendleft(slow)
+            self.slow_log.appendleft(slow)
             self._next_slowlog_id += 1
 
 
-def _as_sent(request: ClientRequest, words: list[bytes]) -> list[bytes]:
+def _as_client_sent(request: ClientRequest, words: list[bytes]) -> list[bytes]:
     """Return a command as MONITOR and SLOWLOG show it: without a CLIENT ONCE wrapper that a node added, and
     as just the client's command name if it is in an internal form.
     """

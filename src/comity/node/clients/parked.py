@@ -35,7 +35,7 @@ class ParkedClients:
     """
 
     def __post_init__(self) -> None:
-        self.timer = self.context.timers.register(TimerId.PARKED_CLIENTS, self.release)
+        self.timer = self.context.timers.register(TimerId.PARKED_CLIENTS, self.retry_all)
 
     def park(self, connection: Connection) -> None:
         """Suspend a connection until the next retry, or reject the command at the head of its queue if it has
@@ -53,20 +53,20 @@ class ParkedClients:
             self.resume(connection)
             return
         connection.deferred = True
-        self._waiting[connection.number] = (connection, since_ns, now_ns, connection.commands)
+        self._waiting[connection.number] = (connection, since_ns, now_ns, connection.answered_commands)
         self.timer.advance(now_ns + RETRY_NS)
 
-    def since_ns(self, connection: Connection) -> int:
+    def parked_since_ns(self, connection: Connection) -> int:
         """Return when the connection's current command was first parked, or 0 if it never was."""
         _, since_ns, _, commands = self._waiting.get(connection.number, (connection, 0, 0, 0))
-        return since_ns if commands == connection.commands else 0
+        return since_ns if commands == connection.answered_commands else 0
 
     def requeue_and_park(self, connection: Connection, args: list[bytes]) -> None:
         """Requeue a command that was already dequeued, and park its connection."""
         connection.queue.appendleft(args)
         self.park(connection)
 
-    def release(self) -> None:
+    def retry_all(self) -> None:
         """Let all parked connections retry."""
         self.timer.set(NEVER)
         for number, (connection, _, last_ns, _) in list(self._waiting.items()):

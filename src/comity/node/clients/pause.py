@@ -23,7 +23,7 @@ class Pause:
     until_ns: int = 0
     """The end of the pause, or 0 if there is none."""
     writes_only: bool = False
-    held: dict[int, Connection] = field(default_factory=dict)
+    paused_connections: dict[int, Connection] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.CLIENT_PAUSE, self.end)
@@ -35,7 +35,7 @@ class Pause:
         self.until_ns = max(self.until_ns, self.context.now_ns + wait_ns)
         self.timer.set(self.until_ns or NEVER)
 
-    def holds(self, connection: Connection, find: Callable[[bytes], CommandInfo | None]) -> bool:
+    def hold_if_paused(self, connection: Connection, find: Callable[[bytes], CommandInfo | None]) -> bool:
         """Return whether the connection's next command must wait for the end of the pause, and if so remember
         to resume the connection. Commands that the node answers itself never wait.
         """
@@ -43,14 +43,14 @@ class Pause:
         info = find((nested_command(args) or args)[0])
         if info is None or info.kind == LOCAL or (self.writes_only and info.kind == READ):
             return False
-        self.held[connection.number] = connection
+        self.paused_connections[connection.number] = connection
         return True
 
     def end(self) -> None:
         """End the pause and resume the connections that it held."""
         self.until_ns = 0
         self.timer.set(NEVER)
-        held, self.held = self.held, {}
+        held, self.paused_connections = self.paused_connections, {}
         for connection in held.values():
             if not connection.closed:
                 self.resume(connection)

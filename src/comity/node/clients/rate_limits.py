@@ -15,12 +15,16 @@ import msgspec
 from comity.node.clients.connection import Connection
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.dynamic_config import networks
+from comity.node.runtime.dynamic_config import parse_networks
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 
-NOT_ALLOWED = b"-NOPERM connections from your address are not allowed: see the setting comity-allow\r\n"
-TOO_MANY = b"-ERR max number of clients reached for your address: see comity-connections-per-address\r\n"
+ADDRESS_NOT_ALLOWED = (
+    b"-NOPERM connections from your address are not allowed: see the setting comity-allow\r\n"
+)
+TOO_MANY_CONNECTIONS = (
+    b"-ERR max number of clients reached for your address: see comity-connections-per-address\r\n"
+)
 
 
 MAX_BUCKETS = 10_000
@@ -29,8 +33,8 @@ MAX_BUCKETS = 10_000
 class TokenBucket(msgspec.Struct, eq=False):
     """A user's remaining requests and bytes as of `at_ns`. While either is negative, the user must wait."""
 
-    requests: float
-    size: float
+    remaining_requests: float
+    remaining_bytes: float
     at_ns: int
 
 
@@ -48,29 +52,33 @@ class RateLimiter:
         self._buckets: dict[bytes, TokenBucket] = {}
         self._resume_heap: list[tuple[int, int]] = []
         self.timer = context.timers.register(TimerId.RATE_LIMITS, self.on_timer)
-        self._connections: Counter[str] = Counter()
+        self._connections_by_host: Counter[str] = Counter()
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
         settings = self.context.settings
-        self._allowed_networks = networks(settings.text("comity-allow"))
+        self._allowed_networks = parse_networks(settings.text("comity-allow"))
         self._max_per_address = settings.number("comity-connections-per-address")
-        self._requests = settings.number("comity-requests-per-user")
-        self._bytes = settings.number("comity-bytes-per-user")
-        self.has_rate_limits = bool(self._requests or self._bytes)
+        self._requests_per_s = settings.number("comity-requests-per-user")
+        self._bytes_per_s = settings.number("comity-bytes-per-user")
+        self.has_rate_limits = bool(self._requests_per_s or self._bytes_per_s)
 
     # -- connection limits
 
     def admit(self, address: str) -> bytes | None:
         """Count a new connection, and return an error if it must be rejected. Loopback clients are exempt."""
         host = address.rpartition(":")[0]
-        self._connections[host] += 1
+        self._connections_by_host[host] += 1
         found = _remote_address(host)
         if found is None:
             return None
         if not self.allows(host):
-            return NOT_ALLOWED
-        return TOO_MANY if self._max_per_address and self._connections[host] > self._max_per_address else None
+            return ADDRESS_NOT_ALLOWED
+        return (
+            TOO_MANY_CONNECTIONS
+            if self._max_per_address and self._connections_by_host[host] > self._max_per_address
+            else None
+        )
 
     def allows(self, host: str) -> bool:
         """Return whether the allowlist permits connections from `host`."""
@@ -80,28 +88,32 @@ class RateLimiter:
     def on_disconnect(self, address: str) -> None:
         """Stop counting a closed connection."""
         host = address.rpartition(":")[0]
-        self._connections[host] -= 1
-        if self._connections[host] <= 0:
-            del self._connections[host]
+        self._connections_by_host[host] -= 1
+        if self._connections_by_host[host] <= 0:
+            del self._connections_by_host[host]
 
     # -- rate limits
 
     def charge(self, connection: Connection, requests: int, size: int) -> bool:
         """Charge a client's input to its user, and return whether reading must pause until a timer fires."""
-        name = connection.rights.name if connection.rights is not None else b""
+        name = connection.permissions.name if connection.permissions is not None else b""
         now = self.context.now_ns
         bucket = self._buckets.get(name)
         if bucket is None:
             if len(self._buckets) >= MAX_BUCKETS:
                 self._buckets.clear()  # Most of these belong to users that are no longer active.
-            bucket = self._buckets[name] = TokenBucket(self._requests, self._bytes, now)
+            bucket = self._buckets[name] = TokenBucket(self._requests_per_s, self._bytes_per_s, now)
         elapsed_s = (now - bucket.at_ns) / SECOND_NS
         bucket.at_ns = now
-        bucket.requests = min(self._requests, bucket.requests + elapsed_s * self._requests) - requests
-        bucket.size = min(self._bytes, bucket.size + elapsed_s * self._bytes) - size
+        bucket.remaining_requests = (
+            min(self._requests_per_s, bucket.remaining_requests + elapsed_s * self._requests_per_s) - requests
+        )
+        bucket.remaining_bytes = (
+            min(self._bytes_per_s, bucket.remaining_bytes + elapsed_s * self._bytes_per_s) - size
+        )
         wait_s = max(
-            -bucket.requests / self._requests if self._requests else 0.0,
-            -bucket.size / self._bytes if self._bytes else 0.0,
+            -bucket.remaining_requests / self._requests_per_s if self._requests_per_s else 0.0,
+            -bucket.remaining_bytes / self._bytes_per_s if self._bytes_per_s else 0.0,
         )
         if wait_s <= 0:
             return False

@@ -32,23 +32,23 @@ class TraceSampler:
         """Returns when a connection's current command began to wait for migrating or locked keys, or 0 if it
         never waited.
         """
-        self.keys = HotKeys(context, key_size)
+        self.hot_keys = HotKeys(context, key_size)
         self.countdown = 0
         """The commands left until `sample` must be called. The caller decrements it."""
-        self._since_trace = 0
+        self._commands_since_trace = 0
         """The number of commands since the last sampled trace."""
-        self._since_key_sample = 0
+        self._commands_since_key_sample = 0
         self._rate_limiter = EventRateLimiter()
         context.settings.watch(self._configure)
 
     def _configure(self) -> None:
         self._trace_one_in = self.context.settings.number("comity-trace-one-in")
-        self._step = min(KEY_SAMPLE_INTERVAL, self._trace_one_in or KEY_SAMPLE_INTERVAL)
-        self.countdown = min(self.countdown, self._step)
+        self._countdown_start = min(KEY_SAMPLE_INTERVAL, self._trace_one_in or KEY_SAMPLE_INTERVAL)
+        self.countdown = min(self.countdown, self._countdown_start)
 
     def on_disconnect(self, connection: Connection) -> None:
         """End the span of a closed connection, if it has one."""
-        self._end(connection, "client disconnected")
+        self._end_span(connection, "client disconnected")
 
     def sample(self, request: ClientRequest) -> None:
         """Before a request executes, count it for hot key detection if a sample is due, and start its span if
@@ -56,13 +56,13 @@ class TraceSampler:
         """
         connection = request.connection
         if self.countdown <= 0:
-            passed, self.countdown = self._step - self.countdown, self._step
-            self._since_trace += passed
-            self._since_key_sample += passed
+            passed, self.countdown = self._countdown_start - self.countdown, self._countdown_start
+            self._commands_since_trace += passed
+            self._commands_since_key_sample += passed
             # Key sampling costs more than a trace, so a higher trace rate does not increase it.
-            if self._since_key_sample >= KEY_SAMPLE_INTERVAL:
-                self._since_key_sample %= KEY_SAMPLE_INTERVAL
-                self.keys.sample(request)
+            if self._commands_since_key_sample >= KEY_SAMPLE_INTERVAL:
+                self._commands_since_key_sample %= KEY_SAMPLE_INTERVAL
+                self.hot_keys.sample(request)
         # Internal connections inherit the span of their client.
         if connection.number < 0:
             return
@@ -71,21 +71,21 @@ class TraceSampler:
             request.follows_traced = True
             return
         parent, connection.trace_parent = connection.trace_parent, None
-        due = 0 < self._trace_one_in <= self._since_trace
+        due = 0 < self._trace_one_in <= self._commands_since_trace
         if due:
-            self._since_trace = 0
+            self._commands_since_trace = 0
         if due or parent is not None:
             since_ns = self.parked_since(connection)
-            span = self._begin(connection, request.info.name, since_ns or request.arrived_ns, parent)
-            span.until += connection.outstanding + request.count
+            span = self._begin_span(connection, request.info.name, since_ns or request.arrived_ns, parent)
+            span.ends_at_answered_commands += connection.outstanding + request.count
             if since_ns:
                 self.tracer.record("blocked", span.context, since_ns)
 
-    def _begin(
+    def _begin_span(
         self, connection: Connection, name: str, began_ns: int, parent: SpanContext | None = None
     ) -> ActiveSpan:
         span = self.tracer.begin(name.upper(), parent, began_ns, client=connection.address or "local")
-        span.until = connection.commands
+        span.ends_at_answered_commands = connection.answered_commands
         connection.trace = span
         return span
 
@@ -94,7 +94,7 @@ class TraceSampler:
         connection, info = request.connection, request.info
         untraced = connection.trace is None and connection.number >= 0 and not connection.closed
         if untraced and not info.may_block and self._may_trace("slow"):
-            self._begin(connection, info.name, request.arrived_ns)
+            self._begin_span(connection, info.name, request.arrived_ns)
 
     def on_error(self, connection: Connection, name: str, began_ns: int, reply: bytes) -> None:
         """Mark the connection's span as failed. If it has none, start one if the client supplied a parent
@@ -104,7 +104,7 @@ class TraceSampler:
             parent, connection.trace_parent = connection.trace_parent, None
             if connection.number < 0 or connection.closed or not (parent or self._may_trace("failed")):
                 return
-            self._begin(connection, name, began_ns, parent)
+            self._begin_span(connection, name, began_ns, parent)
         assert connection.trace is not None
         word = reply[1:].partition(b" ")[0]
         # Record only a plain error code: a script's error text may contain keys.
@@ -115,10 +115,13 @@ class TraceSampler:
 
     def on_reply(self, connection: Connection) -> None:
         """End the connection's span if the traced command has been answered."""
-        if connection.trace is not None and connection.commands >= connection.trace.until:
-            self._end(connection)
+        if (
+            connection.trace is not None
+            and connection.answered_commands >= connection.trace.ends_at_answered_commands
+        ):
+            self._end_span(connection)
 
-    def _end(self, connection: Connection, failed: str = "") -> None:
+    def _end_span(self, connection: Connection, failed: str = "") -> None:
         if connection.trace is not None and connection.number >= 0:
             self.tracer.end(connection.trace, failed)
             connection.trace = None

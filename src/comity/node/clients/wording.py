@@ -22,7 +22,7 @@ _REPLY_DROPPED = b"INDETERMINATE the command was executed once, but its reply is
 REWORDED: dict[bytes, bytes] = {
     errors.MOVED: b"TRYAGAIN the keyspace has been reconfigured: nothing was done; try again",
     errors.HELD: _MIGRATING,
-    errors.BEHIND: b"TRYAGAIN this node is catching up: nothing was done; use another node",
+    errors.REPLICA_BEHIND: b"TRYAGAIN this node is catching up: nothing was done; use another node",
     errors.REPLY_NOT_STORED: _REPLY_DROPPED,
     b"INDETERMINATE the command was carried out, and its answer is too large to be brought from the node "
     b"that holds the keyspace: ask that node, see KEYSPACE INFO": (
@@ -73,7 +73,7 @@ REWORDED: dict[bytes, bytes] = {
         b"ERR with key '%b', the command would read more than %d bytes across keyspaces or shards: nothing "
         b"was done; use a hash tag to put its keys in one shard"
     ),
-    ranges.NO_ORDER: (
+    ranges.NOT_RANGE_PARTITIONED_ERROR: (
         b"ERR keyspace '%b' does not store its keys in order: if it is log-replicated, run KEYSPACE ALTER %b "
         b"PARTITION range, and follow the progress with KEYSPACE INFO %b"
     ),

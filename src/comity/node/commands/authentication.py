@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.node.auth.acl import DEFAULT, AccessControl
+from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.auth.acl_log import AUTH
 from comity.node.clients.audit import LOGIN
 from comity.node.clients.command_info import LOG
@@ -57,7 +57,7 @@ class AuthResult(NamedTuple):
     lockout.
     """
 
-    rights: Permissions | None
+    permissions: Permissions | None
     argon2_hashes: tuple[str, ...] = ()
     token: tokens.Token | None = None
     rejection: bytes = b""
@@ -145,7 +145,7 @@ class Authenticator:
     def _check_token(self, name: bytes, password: bytes) -> AuthResult:
         catalogue = self.control.catalogue
         token = tokens.read(catalogue.token_key, password, self.context.wall_ms)
-        if token is None or token.number in catalogue.revoked or name not in (token.user, DEFAULT):
+        if token is None or token.number in catalogue.revoked or name not in (token.user, DEFAULT_USER_NAME):
             return AuthResult(None)
         if token.issued_ms < tokens.user_deleted_at_ms(catalogue.revoked, token.user):
             return AuthResult(None)
@@ -194,8 +194,8 @@ class Authenticator:
             and len(self._pending_verifications) >= MAX_PENDING_VERIFICATIONS
         ):
             return TOO_MANY_LOGINS
-        connection.begin(LOG, NO_GROUP)
-        info = self.admission.command_index.by_name[connection.command.upper().encode()]
+        connection.add_outstanding(LOG, NO_GROUP)
+        info = self.admission.command_index.by_name[connection.last_command.upper().encode()]
         request = ClientRequest(
             connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
         )
@@ -224,7 +224,7 @@ class Authenticator:
     def _finish_login(
         self, connection: Connection, name: bytes, result: AuthResult, then: Callable[[], bytes]
     ) -> bytes:
-        rights = result.rights
+        rights = result.permissions
         self.clients.audit.record(LOGIN, name, connection.address, "", allowed=rights is not None)
         if not result.rejection:
             self.record_attempt(host_of(connection), name, matched=rights is not None)

@@ -28,7 +28,7 @@ from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Answered, Outcome
 from comity.store.commands.migration import decode_give_reply
-from comity.store.digest import sample_of
+from comity.store.digest import sampled_digest_of
 from comity.store.errors import CommandError, StoreError
 from comity.store.keyed_store import CLIENT
 from comity.store.snapshots import SnapshotChunkData, SnapshotSender
@@ -72,9 +72,9 @@ class BackupCommands(Commands):
             backup_messages.Sample: self._sample_state,
             backup_messages.Changed: self._list_changed_keys,
             backup_messages.ScanKeys: self._scan_keys,
-            backup_messages.Read: self._read,
+            backup_messages.Read: self._read_values,
         }
-        self._run_id = ""
+        self._backup_run_id = ""
         self._backup_connection: Connection | None = None
         self._progress, self._progress_ns = Progress(), 0
         self._last_changed_request: dict[int, int] = {}
@@ -87,12 +87,12 @@ class BackupCommands(Commands):
 
     def _configure(self) -> None:
         run_id, tails = self.context.settings.text(SESSION_ID_SETTING), self.context.backup_buffer
-        if run_id == self._run_id:
+        if run_id == self._backup_run_id:
             return
         # A new run inherits the old progress, or a backup process that keeps restarting would look healthy.
-        if not self._run_id:
+        if not self._backup_run_id:
             self._progress, self._progress_ns = Progress(), self.context.now_ns
-        self._run_id, self._backup_connection, tails.enabled = run_id, None, bool(run_id)
+        self._backup_run_id, self._backup_connection, tails.enabled = run_id, None, bool(run_id)
         self._last_changed_request.clear()
         for number, group in self.router.replicas.items():
             tails.drop(number)
@@ -103,7 +103,7 @@ class BackupCommands(Commands):
         """Return the backup's last reported progress, with the time since that report added to its age; None
         if backups are disabled.
         """
-        if not self._run_id:
+        if not self._backup_run_id:
             return None
         silent_ms = (self.context.now_ns - self._progress_ns) // MILLISECOND_NS
         trouble = "the backup process is not responding" if silent_ms > 10_000 else self._progress.trouble
@@ -117,7 +117,7 @@ class BackupCommands(Commands):
             request = backup_messages.decode_request(args[1])
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             return resp.error("ERR syntax error: use COMITY.BACKUP without arguments, or run `comity backup`")
-        if connection.command == "exec" or not self.control.ready:
+        if connection.last_command == "exec" or not self.control.ready:
             return resp.error(
                 "ERR COMITY.BACKUP is not allowed in a transaction or while the node is starting"
             )
@@ -131,7 +131,7 @@ class BackupCommands(Commands):
         return None if answer is REPLY_LATER else resp.bulk(backup_messages.encode(answer))
 
     def _defer_reply(self, connection: Connection) -> Callable[[object], None]:
-        connection.begin(LOG, NO_GROUP)
+        connection.add_outstanding(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[b"COMITY.BACKUP"]
         request = ClientRequest(
             connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
@@ -140,7 +140,7 @@ class BackupCommands(Commands):
 
     def _local_replica(self, number: int, kind: type[_Replica]) -> _Replica:
         group = self.router.replicas.get(number)
-        if not isinstance(group, kind) or group.installing:
+        if not isinstance(group, kind) or group.installing_snapshot:
             raise CommandError(b"ERR this node no longer has a replica of that shard")
         return group
 
@@ -157,7 +157,7 @@ class BackupCommands(Commands):
 
     def _get_catalogue(self, connection: Connection, request: backup_messages.GetCatalogue) -> Greeting:
         context, version = self.context, self.control.version
-        if self._run_id and request.run == self._run_id:
+        if self._backup_run_id and request.run == self._backup_run_id:
             reported, before = request.progress, self.progress() or Progress()
             if not reported.newest_ms:
                 reported = msgspec.structs.replace(reported, newest_ms=before.newest_ms, age_ms=before.age_ms)
@@ -165,17 +165,25 @@ class BackupCommands(Commands):
             for number in context.backup_buffer.tails:
                 context.backup_buffer.trim(number, request.fetched.get(number, 0))
         addresses = {member.node: member.redis for member in self.router.default.known_members()}
-        groups = self.groups() if version >= request.version and not self.router.unsupported else None
+        groups = (
+            self.describe_groups() if version >= request.version and not self.router.unsupported else None
+        )
         reachable = [
             peer
             for peer, at_ns in self.peers.last_contact_ns.items()
             if context.now_ns - at_ns < PEER_TIMEOUT_NS
         ]
         return Greeting(
-            context.node, context.incarnation, self._run_id, version, addresses, groups, tuple(reachable)
+            context.node,
+            context.incarnation,
+            self._backup_run_id,
+            version,
+            addresses,
+            groups,
+            tuple(reachable),
         )
 
-    def groups(self) -> dict[int, Group]:
+    def describe_groups(self) -> dict[int, Group]:
         """Describe the replication groups to back up, local or remote, by ID. Groups in external backends are
         left out.
         """
@@ -187,7 +195,7 @@ class BackupCommands(Commands):
             if each.space:
                 found.pop(each.number, None)
                 continue
-            group = self.router.serving(each.number)
+            group = self.router.serving_handle(each.number)
             nodes = each.view.nodes if group.uses_views else ()
             replica_count = 0 if group.has_log else group.guarantees.replication_factor
             if replica_count and (old := each.view.outgoing):  # The new replicas may still be empty.
@@ -220,10 +228,10 @@ class BackupCommands(Commands):
         bytes_left = MAX_REPLY_BYTES
         for number, (position, last) in request.wanted.items():
             group = self.router.replicas.get(number)
-            if group is not None and group.has_log and not group.installing:
+            if group is not None and group.has_log and not group.installing_snapshot:
                 applied = group.machine.applied_term, group.machine.applied
                 tail = self.context.backup_buffer.tails.get(number) or Tail(applied)
-                entries = found[number] = tail.after(position, last, bytes_left)
+                entries = found[number] = tail.entries_after(position, last, bytes_left)
                 bytes_left -= sum([len(entry.payload) + ENTRY_BYTES for entry in entries or ()])
         return found
 
@@ -231,7 +239,7 @@ class BackupCommands(Commands):
         self, connection: Connection, request: backup_messages.Sample
     ) -> tuple[backup_messages.Position, bytes]:
         machine = self._local_replica(request.group, LogReplica).machine
-        return (machine.applied_term, machine.applied), sample_of(machine.context, machine.applied)
+        return (machine.applied_term, machine.applied), sampled_digest_of(machine.context, machine.applied)
 
     def _read_snapshot(self, connection: Connection, request: backup_messages.ReadSnapshot) -> object:
         context, machine = self.context, self._local_replica(request.group, LogReplica).machine
@@ -272,7 +280,9 @@ class BackupCommands(Commands):
     def _list_changed_keys(
         self, connection: Connection, request: backup_messages.Changed
     ) -> list[bytes] | None:
-        keys: list[bytes] | None = self._local_replica(request.group, KeyedReplica).machine.take_unsaved()
+        keys: list[bytes] | None = self._local_replica(
+            request.group, KeyedReplica
+        ).machine.take_keys_since_backup()
         before, self._last_changed_request[request.group] = (
             self._last_changed_request.get(request.group),
             request.number,
@@ -295,7 +305,7 @@ class BackupCommands(Commands):
                 found.append((position.to_bytes(8, "big"), name[1:]))
         return found, None
 
-    def _read(self, connection: Connection, request: backup_messages.Read) -> object:
+    def _read_values(self, connection: Connection, request: backup_messages.Read) -> object:
         group = self._local_replica(request.group, KeyedReplica)
         keys: dict[bytes, None] = {}
         size = 0

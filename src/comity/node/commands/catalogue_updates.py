@@ -16,7 +16,7 @@ from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import TOO_OLD
+from comity.node.runtime.errors import FORMAT_TOO_OLD
 
 
 @dataclass(eq=False)
@@ -52,7 +52,7 @@ class CatalogueUpdates:
         only removes data, so a full disk does not prevent it.
         """
         if self.context.format < since:
-            return TOO_OLD
+            return FORMAT_TOO_OLD
         if begun is None and holds(self.control.catalogue):
             return answer
 
@@ -83,8 +83,8 @@ class CatalogueUpdates:
         rejection = self.admission.rejection(self.router.default, write=True, removes=removes)
         if rejection is not None:
             return rejection
-        connection.begin(LOG, NO_GROUP)
-        info = self.admission.command_index.by_name[connection.command.upper().encode()]
+        connection.add_outstanding(LOG, NO_GROUP)
+        info = self.admission.command_index.by_name[connection.last_command.upper().encode()]
         request = ClientRequest(
             connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
         )

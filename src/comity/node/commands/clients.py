@@ -9,7 +9,7 @@ from comity.node.clients.connection import Connection
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
-from comity.store.commands.arguments import integer, positive, syntax_error
+from comity.store.commands.arguments import integer, integer_at_least, syntax_error
 from comity.store.errors import CommandError
 
 CLIENT_TYPES = {b"NORMAL": "normal", b"PUBSUB": "pubsub", b"MASTER": "", b"REPLICA": "", b"SLAVE": ""}
@@ -26,7 +26,7 @@ MAX_PAUSE_MS = 1 << 53
 class ClientCommands(Commands):
     """The CLIENT subcommands that list, close, unblock and pause connections."""
 
-    blocked: BlockedClients
+    blocked_clients: BlockedClients
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
@@ -50,8 +50,8 @@ class ClientCommands(Commands):
         pending = connection.parser.pending_bytes
         flags = {
             "P": bool(channels),
-            "x": connection.queued is not None,
-            "b": connection.number in self.blocked.waiters,
+            "x": connection.multi_commands is not None,
+            "b": connection.number in self.blocked_clients.waiters,
             "t": tracking is not None,
             "R": tracking is not None and tracking.redirect_broken,
             "B": tracking is not None and bool(tracking.prefixes),
@@ -64,18 +64,18 @@ class ClientCommands(Commands):
             "fd": connection.number,
             "name": connection.name.decode("latin-1"),
             "age": (now - connection.connected_ns) // SECOND_NS,
-            "idle": (now - connection.last_ns) // SECOND_NS,
+            "idle": (now - connection.last_input_ns) // SECOND_NS,
             "flags": "".join(flag for flag, given in flags.items() if given) or "N",
             "db": 0,
             "sub": kinds.get("", 0),
             "psub": kinds.get("p", 0),
             "ssub": kinds.get("s", 0),
-            "multi": len(connection.queued) if connection.queued is not None else -1,
+            "multi": len(connection.multi_commands) if connection.multi_commands is not None else -1,
             "watch": len(connection.watches),
             "qbuf": pending,
             "qbuf-free": 0,
             "argv-mem": 0,
-            "multi-mem": connection.queued_bytes,
+            "multi-mem": connection.multi_bytes,
             "rbs": 0,
             "rbp": 0,
             "obl": 0,
@@ -83,15 +83,15 @@ class ClientCommands(Commands):
             "omem": 0,
             "tot-mem": connection.buffered_bytes,
             "events": "r",
-            "cmd": connection.command or "NULL",
-            "user": connection.rights.name.decode("latin-1") if connection.rights else "(none)",
+            "cmd": connection.last_command or "NULL",
+            "user": connection.permissions.name.decode("latin-1") if connection.permissions else "(none)",
             "redir": -1 if tracking is None else tracking.redirect,
             "resp": connection.protocol,
             "lib-name": connection.library.get(b"LIB-NAME", b"").decode("latin-1"),
             "lib-ver": connection.library.get(b"LIB-VER", b"").decode("latin-1"),
             "tot-net-in": connection.received_bytes,
             "tot-net-out": connection.sent_bytes,
-            "tot-cmds": connection.commands,
+            "tot-cmds": connection.answered_commands,
             "level": connection.level or "default",
         }
         return " ".join(f"{name}={value}" for name, value in fields.items())
@@ -103,9 +103,9 @@ class ClientCommands(Commands):
         return known.get(self.context.node, "") or "?:0"
 
     def _list(self, connection: Connection, args: list[bytes]) -> bytes:
-        connection.command = "client|list"
+        connection.last_command = "client|list"
         if len(args) > 3 and args[2].upper() == b"ID":
-            numbers = {positive(word, b"ERR Invalid client ID") for word in args[3:]}
+            numbers = {integer_at_least(word, b"ERR Invalid client ID") for word in args[3:]}
             chosen = [other for number, other in self.clients.connections.items() if number in numbers]
         elif len(args) == 4 and args[2].upper() == b"TYPE":
             chosen = self._connections_of_type(args[3])
@@ -124,7 +124,7 @@ class ClientCommands(Commands):
         return [other for other in self.clients.connections.values() if bool(other.subscriptions) is wanted]
 
     def _info(self, connection: Connection, args: list[bytes]) -> bytes:
-        connection.command = "client|info"
+        connection.last_command = "client|info"
         return resp.verbatim((self.describe(connection) + "\n").encode(), connection.protocol)
 
     # -- closing and unblocking
@@ -139,7 +139,7 @@ class ClientCommands(Commands):
         if options[b"SKIPME"].lower() == b"yes":
             chosen = [other for other in chosen if other is not connection]
         for other in chosen:
-            self.blocked.unblock(other.number, b"")
+            self.blocked_clients.unblock(other.number, b"")
             self.clients.close(other)
         if len(args) > 3:
             return resp.integer(len(chosen))
@@ -150,7 +150,7 @@ class ClientCommands(Commands):
         chosen = list(self.clients.connections.values())
         for option, value in options.items():
             if option == b"ID":
-                number = positive(value, BAD_ID)
+                number = integer_at_least(value, BAD_ID)
                 if not number:
                     raise CommandError(BAD_ID)
                 chosen = [other for other in chosen if other.number == number]
@@ -160,7 +160,7 @@ class ClientCommands(Commands):
             elif option == b"USER":
                 if value not in self.admission.access.users:
                     raise CommandError(b"ERR No such user '%b'" % value[:128])
-                chosen = [other for other in chosen if other.rights and other.rights.name == value]
+                chosen = [other for other in chosen if other.permissions and other.permissions.name == value]
             elif option == b"ADDR":
                 chosen = [other for other in chosen if other.address.encode() == value]
             elif option == b"LADDR":
@@ -179,7 +179,9 @@ class ClientCommands(Commands):
         how = args[3].upper() if len(args) == 4 else b"TIMEOUT"
         if how not in (b"TIMEOUT", b"ERROR") or len(args) > 4:
             return resp.error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-        return resp.integer(self.blocked.unblock(integer(args[2]), UNBLOCKED if how == b"ERROR" else b""))
+        return resp.integer(
+            self.blocked_clients.unblock(integer(args[2]), UNBLOCKED if how == b"ERROR" else b"")
+        )
 
     # -- pausing
 

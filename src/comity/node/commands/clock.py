@@ -49,5 +49,5 @@ class ClockCommands(Commands):
         for log in logs:
             context.log_event("log time reset proposed", keyspace=log.name, ahead_ms=log.clock_lead_ms())
             log.core.propose(context.now_ns, context.next_request_id(), entry)
-            context.dirty[log.key] = None
+            context.dirty_groups[log.key] = None
         return resp.integer(len(logs))

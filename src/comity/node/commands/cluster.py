@@ -19,7 +19,7 @@ from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.layout import HASH_BYTES
 
-NO_CLUSTER = b"-ERR This instance has cluster support disabled\r\n"
+CLUSTER_SUPPORT_DISABLED = b"-ERR This instance has cluster support disabled\r\n"
 MAX_SCANNED_KEYS = 10_000
 """The maximum number of keys in a group that is scanned for the keys of a slot. Keys are not
 indexed by slot.
@@ -57,8 +57,8 @@ class ClusterCommands(Commands):
         """
 
         def reply(connection: Connection, args: list[bytes]) -> bytes:
-            if not connection.clustered:
-                return NO_CLUSTER
+            if not connection.on_cluster_port:
+                return CLUSTER_SUPPORT_DISABLED
             self.slots.refresh()
             return answer(connection, args)
 
@@ -101,7 +101,7 @@ class ClusterCommands(Commands):
         host, port = self.slots.addresses[node]
         more = resp.mapping([], connection.protocol)
         return resp.array(
-            [resp.bulk(host.encode()), resp.integer(port), resp.bulk(self.slots.id_of(node)), more]
+            [resp.bulk(host.encode()), resp.integer(port), resp.bulk(self.slots.redis_node_id(node)), more]
         )
 
     def _shards(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -117,7 +117,7 @@ class ClusterCommands(Commands):
     def _describe_node(self, node: int, owns: bool, protocol: int) -> bytes:
         host, port = self.slots.addresses[node]
         fields = {
-            b"id": resp.bulk(self.slots.id_of(node)),
+            b"id": resp.bulk(self.slots.redis_node_id(node)),
             b"port": resp.integer(port),
             b"ip": resp.bulk(host.encode()),
             b"endpoint": resp.bulk(host.encode()),
@@ -137,11 +137,11 @@ class ClusterCommands(Commands):
             peer = addresses.get(node, {}).get("peer", "").rpartition(":")[2] or "0"
             flags = ["myself"] * (node == self.context.node) + ["master" if master is None else "slave"]
             words = [
-                slots.id_of(node).decode(),
+                slots.redis_node_id(node).decode(),
                 f"{host}:{port}@{peer}",
                 ",".join(flags + ["fail"] * (not up)),
-                "-" if master is None else slots.id_of(master).decode(),
-                f"0 {self.context.wall_ms} {self.context.version}",
+                "-" if master is None else slots.redis_node_id(master).decode(),
+                f"0 {self.context.wall_ms} {self.context.catalogue_version}",
                 "connected" if up else "disconnected",
                 *(f"{first}-{last}" if first < last else str(first) for first, last in owned.get(node, ())),
             ]
@@ -157,8 +157,8 @@ class ClusterCommands(Commands):
             "cluster_slots_fail": 0,
             "cluster_known_nodes": len(self.slots.addresses),
             "cluster_size": len(self._ranges_by_owner()),
-            "cluster_current_epoch": self.context.version,
-            "cluster_my_epoch": self.context.version,
+            "cluster_current_epoch": self.context.catalogue_version,
+            "cluster_my_epoch": self.context.catalogue_version,
             "cluster_stats_messages_sent": 0,
             "cluster_stats_messages_received": 0,
             "total_cluster_links_buffer_limit_exceeded": 0,
@@ -167,26 +167,26 @@ class ClusterCommands(Commands):
         return resp.verbatim(text.encode(), connection.protocol)
 
     def _myid(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.bulk(self.slots.id_of(self.context.node))
+        return resp.bulk(self.slots.redis_node_id(self.context.node))
 
     def _myshardid(self, connection: Connection, args: list[bytes]) -> bytes:
         here = self.context.node
         owner = next((owner for owner, nodes in self._replicas_by_owner().items() if here in nodes), here)
-        return resp.bulk(hex_id(f"shard of {self.slots.id_of(owner).decode()}"))
+        return resp.bulk(hex_id(f"shard of {self.slots.redis_node_id(owner).decode()}"))
 
     # -- the keys of a slot
 
     def _count_keys(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.integer(sum(1 for _ in self._keys(_parse_slot(args[2]))))
+        return resp.integer(sum(1 for _ in self._keys_in_slot(_parse_slot(args[2]))))
 
     def _list_keys(self, connection: Connection, args: list[bytes]) -> bytes:
         slot, limit = _parse_slot(args[2]), integer(args[3])
         if limit < 0:
             raise CommandError(b"ERR Invalid slot or number of keys")
-        found = self._keys(slot)
+        found = self._keys_in_slot(slot)
         return resp.array([resp.bulk(key) for _, key in zip(range(limit), found, strict=False)])
 
-    def _keys(self, slot: int) -> Iterator[bytes]:
+    def _keys_in_slot(self, slot: int) -> Iterator[bytes]:
         """Yield the keys of a hash slot in this node's log-replicated groups. Raises `CommandError` if a
         group has too many keys to scan.
         """
@@ -196,7 +196,7 @@ class ClusterCommands(Commands):
             context = group.machine.context
             if context.keys > MAX_SCANNED_KEYS:
                 raise CommandError(b"ERR this node has too many keys to search by slot: use SCAN")
-            for place, _ in context.live():
+            for place, _ in context.walk_unexpired():
                 key = place[HASH_BYTES:]
                 if slot_of(key) == slot and self.router.route_key(key) is group:
                     yield key

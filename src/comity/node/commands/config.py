@@ -9,14 +9,14 @@ from fnmatch import fnmatchcase
 import msgspec
 
 from comity.formats import resp
-from comity.formats.versions import WITH_ELEMENTS, WITH_REVISIONS
+from comity.formats.versions import WITH_COLLECTIONS, WITH_SETTINGS_HISTORY
 from comity.keyspaces.catalogue import KeyspaceError, Revision
 from comity.keyspaces.config_history import ALL_NODES, differing_settings, find_revision, with_revision
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.dispatch.local import Commands, Handler, always, printable
+from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.node.runtime.dynamic_config import SETTINGS, SettingError, parse_setting, setting_of
-from comity.node.runtime.errors import TOO_OLD
+from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.store.commands import encodings
 from comity.store.commands.arguments import integer
 
@@ -43,9 +43,9 @@ class ConfigCommands(Commands):
             "config|seton": self._set_on,
             "config|reset": self._reset,
             "config|undo": self._undo,
-            "config|describe": always(self._describe),
-            "config|history": always(self._history),
-            "config|rewrite": always(lambda: resp.OK),
+            "config|describe": ignoring_arguments(self._describe),
+            "config|history": ignoring_arguments(self._history),
+            "config|rewrite": ignoring_arguments(lambda: resp.OK),
             "config|resetstat": self._resetstat,
         }
 
@@ -98,7 +98,9 @@ class ConfigCommands(Commands):
         catalogue, found = self.updates.control.catalogue, {}
         for name in sorted({*SETTINGS, *catalogue.settings}):
             setting = SETTINGS.get(name.rpartition(":")[2])
-            if setting is not None and (name.encode() not in encodings.IGNORED or name in catalogue.settings):
+            if setting is not None and (
+                name.encode() not in encodings.IGNORED_SETTINGS or name in catalogue.settings
+            ):
                 found[name] = {
                     "value": catalogue.settings.get(name, setting.default),
                     "default": setting.default,
@@ -112,8 +114,8 @@ class ConfigCommands(Commands):
         return resp.bulk(msgspec.json.encode(found))
 
     def _history(self) -> bytes:
-        if self.context.format < WITH_REVISIONS:
-            return TOO_OLD
+        if self.context.format < WITH_SETTINGS_HISTORY:
+            return FORMAT_TOO_OLD
         revisions = self.updates.control.catalogue.revisions
         rows = [
             {field.encode_name: getattr(each, field.name) for field in msgspec.structs.fields(each)}
@@ -127,18 +129,18 @@ class ConfigCommands(Commands):
         if len(args) == 4 and args[2].lower() == b"requirepass":
             return (
                 NOT_ALLOWED_IN_TRANSACTION
-                if connection.command == "exec"
+                if connection.last_command == "exec"
                 else self.set_default_password(connection, args[3])
             )
-        return self._change(connection, ALL_NODES, zip(args[2::2], args[3::2], strict=True))
+        return self._change_settings(connection, ALL_NODES, zip(args[2::2], args[3::2], strict=True))
 
     def _set_on(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if not len(args) % 2:
             return resp.error("ERR wrong number of arguments for 'config|seton' command")
-        return self._change(connection, integer(args[2]), zip(args[3::2], args[4::2], strict=True))
+        return self._change_settings(connection, integer(args[2]), zip(args[3::2], args[4::2], strict=True))
 
     def _reset(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        return self._change(connection, integer(args[2]), [(word, None) for word in args[3:]])
+        return self._change_settings(connection, integer(args[2]), [(word, None) for word in args[3:]])
 
     def _undo(self, connection: Connection, args: list[bytes]) -> bytes | None:
         catalogue = self.updates.control.catalogue
@@ -154,13 +156,13 @@ class ConfigCommands(Commands):
         pairs = [
             (name.encode(), None if text is None else text.encode()) for name, text in undone.before.items()
         ]
-        return self._change(connection, undone.node, pairs, undone.number)
+        return self._change_settings(connection, undone.node, pairs, undone.number)
 
-    def _change(
+    def _change_settings(
         self, connection: Connection, node: int, pairs: Iterable[tuple[bytes, bytes | None]], undoes: int = 0
     ) -> bytes | None:
         """Validate the settings and store them in the catalogue: all of them, or none."""
-        if connection.command == "exec":
+        if connection.last_command == "exec":
             return NOT_ALLOWED_IN_TRANSACTION
         wanted: dict[str, str | None] = {}
         for word, value in pairs:
@@ -182,7 +184,7 @@ class ConfigCommands(Commands):
                 return resp.error(
                     f"ERR CONFIG SET failed (possibly related to argument '{printable(word)}') - {reason}"
                 )
-        return self._store(connection, node, wanted, undoes)
+        return self._store_settings(connection, node, wanted, undoes)
 
     def _check_scope(self, name: str, node: int, text: str | None) -> None:
         """Raise `SettingError` if the setting names an unknown keyspace or node, or is set for one node but
@@ -190,7 +192,7 @@ class ConfigCommands(Commands):
         """
         keyspace, colon, _ = name.rpartition(":")
         catalogue = self.updates.control.catalogue
-        known = catalogue.has(keyspace) or keyspace.encode() in self.router.by_name
+        known = catalogue.has_keyspace(keyspace) or keyspace.encode() in self.router.by_name
         if colon and not known and name not in catalogue.settings:
             raise SettingError(f"there is no keyspace {keyspace[:64]!r}")
         if node == ALL_NODES:
@@ -203,10 +205,10 @@ class ConfigCommands(Commands):
         if node not in members and not left_behind:
             raise SettingError(f"there is no node {node}; the members are {', '.join(map(str, members))}")
 
-    def _store(
+    def _store_settings(
         self, connection: Connection, node: int, wanted: dict[str, str | None], undoes: int
     ) -> bytes | None:
-        user = connection.rights.name if connection.rights is not None else b""
+        user = connection.permissions.name if connection.permissions is not None else b""
         revision = Revision(
             at_ms=self.context.wall_ms,
             user=user[:128].decode(errors="backslashreplace"),
@@ -216,7 +218,7 @@ class ConfigCommands(Commands):
             undoes=undoes,
         )
         unrecorded = [name for name in wanted if not setting_of(name).recorded]
-        min_format = WITH_ELEMENTS if node == ALL_NODES else WITH_REVISIONS
+        min_format = WITH_COLLECTIONS if node == ALL_NODES else WITH_SETTINGS_HISTORY
         return self.updates.change(
             connection,
             lambda catalogue: with_revision(catalogue, revision, unrecorded),

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import Authenticator
-from comity.node.dispatch.admission import check_once
+from comity.node.dispatch.admission import client_once_error
 from comity.node.dispatch.local import Commands, Handler, printable
 from comity.store import replies
 from comity.store.commands.arguments import (
@@ -91,7 +91,7 @@ class ConnectionCommands(Commands):
         connection.name = b""
         connection.level = ""
         connection.reads_replicas = False
-        connection.tokens.clear()
+        connection.session_tokens.clear()
         connection.read_quorum = connection.write_quorum = 0
         self.admission.access.on_connect(connection, connection.certificate_user)
         return b"+RESET\r\n"
@@ -129,7 +129,9 @@ class ConnectionCommands(Commands):
                 connection, *login, lambda: self._finish_hello(connection, protocol, name)
             )
         return (
-            HELLO_NEEDS_AUTH if connection.rights is None else self._finish_hello(connection, protocol, name)
+            HELLO_NEEDS_AUTH
+            if connection.permissions is None
+            else self._finish_hello(connection, protocol, name)
         )
 
     def _finish_hello(self, connection: Connection, protocol: int, name: bytes) -> bytes:
@@ -141,7 +143,7 @@ class ConnectionCommands(Commands):
             (resp.bulk(b"version"), resp.bulk(REDIS_VERSION)),
             (resp.bulk(b"proto"), resp.integer(protocol)),
             (resp.bulk(b"id"), resp.integer(connection.number)),
-            (resp.bulk(b"mode"), resp.bulk(b"cluster" if connection.clustered else b"standalone")),
+            (resp.bulk(b"mode"), resp.bulk(b"cluster" if connection.on_cluster_port else b"standalone")),
             # Every node accepts every command, so each is a master to a Redis client.
             (resp.bulk(b"role"), resp.bulk(b"master")),
             (resp.bulk(b"modules"), resp.array([])),
@@ -154,7 +156,7 @@ class ConnectionCommands(Commands):
         """Return the error for a malformed CLIENT ONCE. The dispatcher routes well-formed ones to their
         group.
         """
-        return check_once(self.admission.command_index, args)
+        return client_once_error(self.admission.command_index, args)
 
     def _reply(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle CLIENT REPLY: turn replies on or off, or skip the next one."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.dispatch.local import Commands, Handler, always
+from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.runtime.latency import MAX_SAMPLES
 from comity.node.runtime.metrics import Histogram
 from comity.store.commands.arguments import integer
@@ -24,7 +24,7 @@ class DiagnosticCommands(Commands):
         self.handlers: dict[str, Handler] = {
             "monitor": self._monitor,
             "slowlog|get": self._slowlog_get,
-            "slowlog|len": always(lambda: resp.integer(len(self.monitor.slow))),
+            "slowlog|len": ignoring_arguments(lambda: resp.integer(len(self.monitor.slow_log))),
             "slowlog|reset": self._slowlog_reset,
             "latency|latest": self._latest,
             "latency|history": self._history,
@@ -44,7 +44,7 @@ class DiagnosticCommands(Commands):
         count = integer(args[2]) if len(args) > 2 else DEFAULT_SLOWLOG_ENTRIES
         if count < -1:
             raise CommandError(b"ERR count should be greater than or equal to -1")
-        chosen = list(self.monitor.slow)[: None if count == -1 else count]
+        chosen = list(self.monitor.slow_log)[: None if count == -1 else count]
         return resp.array(
             [
                 resp.array(
@@ -60,7 +60,7 @@ class DiagnosticCommands(Commands):
         )
 
     def _slowlog_reset(self, connection: Connection, args: list[bytes]) -> bytes:
-        self.monitor.slow.clear()
+        self.monitor.slow_log.clear()
         return resp.OK
 
     # -- LATENCY
@@ -70,7 +70,7 @@ class DiagnosticCommands(Commands):
         found = []
         for event, series in spikes.events.items():
             second, took_ms = series[-1]
-            numbers = (second, took_ms, spikes.worst[event])
+            numbers = (second, took_ms, spikes.worst_ms[event])
             found.append(resp.array([resp.bulk(event.encode()), *map(resp.integer, numbers)]))
         return resp.array(found)
 
@@ -85,7 +85,7 @@ class DiagnosticCommands(Commands):
         known = self.context.metrics.latency
         names = [word.decode("latin-1").lower() for word in args[2:]] or sorted(known)
         pairs = [
-            (resp.bulk(name.encode()), _buckets(known[name], connection.protocol))
+            (resp.bulk(name.encode()), _encode_histogram(known[name], connection.protocol))
             for name in names
             if name in known
         ]
@@ -103,14 +103,14 @@ class DiagnosticCommands(Commands):
         else:
             text = "".join(
                 f"{event}: {len(series)} latency spikes (the last {MAX_SAMPLES} are kept), average "
-                f"{sum(took for _, took in series) // len(series)} ms, worst {spikes.worst[event]} "
+                f"{sum(took for _, took in series) // len(series)} ms, worst {spikes.worst_ms[event]} "
                 "ms\n"
                 for event, series in spikes.events.items()
             )
         return resp.verbatim(text.encode(), connection.protocol)
 
 
-def _buckets(histogram: Histogram, protocol: int) -> bytes:
+def _encode_histogram(histogram: Histogram, protocol: int) -> bytes:
     """Encode a command's latency histogram as cumulative call counts by upper bound in microseconds."""
     total, pairs = 0, []
     for edge_ns, count in zip(histogram.edges_ns, histogram.buckets, strict=False):

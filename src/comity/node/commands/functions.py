@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.formats.errors import FormatError
-from comity.formats.versions import WITH_ELEMENTS
+from comity.formats.versions import WITH_COLLECTIONS
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_libraries
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.dispatch.local import Commands, Handler, always, printable
+from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.node.txn.scripts import NOT_BUSY, ScriptExecutor
 from comity.store import replies
 from comity.store.errors import CommandError
@@ -24,7 +24,9 @@ a whole.
 """
 MAX_LIBRARIES = 100
 """The limit on the number of libraries. A node loads them all at once, blocking its event loop."""
-TOO_MANY = f"the limit is {MAX_LIBRARIES} libraries and {MAX_TOTAL_CODE_BYTES:,} bytes of code in total"
+LIBRARY_LIMIT_MESSAGE = (
+    f"the limit is {MAX_LIBRARIES} libraries and {MAX_TOTAL_CODE_BYTES:,} bytes of code in total"
+)
 
 
 @dataclass(eq=False)
@@ -43,7 +45,7 @@ class FunctionCommands(Commands):
             "function|dump": self._dump,
             "function|restore": self._restore,
             "function|stats": self._stats,
-            "function|kill": always(lambda: NOT_BUSY),
+            "function|kill": ignoring_arguments(lambda: NOT_BUSY),
         }
 
     # -- loading and deleting
@@ -53,9 +55,9 @@ class FunctionCommands(Commands):
         limit.
         """
         if len(codes) > MAX_LIBRARIES or sum(map(len, codes)) > MAX_TOTAL_CODE_BYTES:
-            raise CommandError(f"ERR {TOO_MANY}".encode())
+            raise CommandError(f"ERR {LIBRARY_LIMIT_MESSAGE}".encode())
         # Free the libraries that were compiled earlier but then rejected.
-        self.scripts.lua.retain({*self.updates.control.catalogue.libraries.values()})
+        self.scripts.lua.retain_libraries({*self.updates.control.catalogue.libraries.values()})
         return [self._compile(code) for code in codes]
 
     def _compile(self, code: bytes) -> Library:
@@ -77,11 +79,11 @@ class FunctionCommands(Commands):
         if rejection := self.router.default.oom_rejection():
             return rejection
         (library,) = self._compile_all([args[-1]])
-        return self._store(
+        return self._store_libraries(
             connection, [library], replaces=bool(words), answer=resp.bulk(library.name.encode())
         )
 
-    def _store(
+    def _store_libraries(
         self,
         connection: Connection,
         libraries: list[Library],
@@ -107,7 +109,7 @@ class FunctionCommands(Commands):
                 raise KeyspaceError(f"Library '{min(duplicates)}' already exists")
             stored = {**before, **codes}
             if len(stored) > MAX_LIBRARIES or sum(map(len, stored.values())) > MAX_TOTAL_CODE_BYTES:
-                raise KeyspaceError(TOO_MANY)
+                raise KeyspaceError(LIBRARY_LIMIT_MESSAGE)
             return with_libraries(catalogue, stored)
 
         def holds(catalogue: Catalogue) -> bool:
@@ -116,7 +118,7 @@ class FunctionCommands(Commands):
             )
 
         what = "the library change"
-        return self.updates.change(connection, edit, what, holds, answer, since=WITH_ELEMENTS)
+        return self.updates.change(connection, edit, what, holds, answer, since=WITH_COLLECTIONS)
 
     def _delete(self, connection: Connection, args: list[bytes]) -> bytes | None:
         name = printable(args[2])
@@ -132,7 +134,7 @@ class FunctionCommands(Commands):
             edit,
             f"the deletion of library '{name}'",
             lambda catalogue: name not in catalogue.libraries,
-            since=WITH_ELEMENTS,
+            since=WITH_COLLECTIONS,
         )
 
     def _flush(self, connection: Connection, args: list[bytes]) -> bytes | None:
@@ -140,7 +142,7 @@ class FunctionCommands(Commands):
             return _subcommand_syntax_error("flush")
         if len(args) == 3 and args[2].upper() not in (b"ASYNC", b"SYNC"):
             return resp.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
-        return self._store(connection, [], flushes=True)
+        return self._store_libraries(connection, [], flushes=True)
 
     # -- dump and restore
 
@@ -163,7 +165,7 @@ class FunctionCommands(Commands):
             libraries = self._compile_all(decode_dump(args[2]))
         except FormatError as error:
             return resp.error(f"ERR {error}")
-        answer = self._store(connection, libraries, policy == b"REPLACE", policy == b"FLUSH")
+        answer = self._store_libraries(connection, libraries, policy == b"REPLACE", policy == b"FLUSH")
         # Redis's RESTORE error has no quotes.
         if answer is not None and answer.startswith(b"-ERR Library '"):
             return replies.error(answer[1:-2].replace(b"'", b""))

@@ -66,7 +66,7 @@ class InfoCommand(Commands):
             wanted = set(self.sections)
         elif "default" in requested:
             wanted |= self.sections.keys() - NON_DEFAULT_SECTIONS
-        different = CLUSTER_PORT_FIELDS if connection.clustered else {}
+        different = CLUSTER_PORT_FIELDS if connection.on_cluster_port else {}
         parts = [
             format_section(section, {**fields(), **different.get(section, {})})
             for section, fields in self.sections.items()
@@ -94,7 +94,7 @@ class InfoCommand(Commands):
             "connected_clients": len(connections),
             "maxclients": self.context.bounds.connections,
             "blocked_clients": len(self.blocked.waiters),
-            "tracking_clients": len(self.tracking.tracked),
+            "tracking_clients": len(self.tracking.tracking_connections),
             "pubsub_clients": sum([bool(each.subscriptions) for each in connections]),
             "watching_clients": sum([bool(each.watches) for each in connections]),
             "total_watched_keys": sum([len(each.watches) for each in connections]),
@@ -107,10 +107,10 @@ class InfoCommand(Commands):
     def _memory(self) -> Fields:
         settings = self.context.settings
         return {
-            "used_memory": self.router.default.size(),
+            "used_memory": self.router.default.size_bytes(),
             "maxmemory": settings.number("maxmemory"),
             "maxmemory_policy": settings.text("maxmemory-policy"),
-            "used_memory_lua": self.scripts.lua.memory,
+            "used_memory_lua": self.scripts.lua.memory_bytes,
             "lazyfree_pending_objects": 0,
         }
 
@@ -123,14 +123,14 @@ class InfoCommand(Commands):
             "rdb_last_bgsave_status": "ok",
             "aof_enabled": 1,
             "aof_rewrite_in_progress": 0,
-            "aof_last_write_status": "err" if self.disk.reason else "ok",
+            "aof_last_write_status": "err" if self.disk.write_rejection_reason else "ok",
             "aof_current_size": self.disk.wal.size,
         }
 
     def _stats(self) -> Fields:
         metrics, pubsub = self.context.metrics, self.pubsub
         stats = self.router.default.machine.stats()
-        connections, readers = self.clients.connections.values(), self.tracking.readers
+        connections, readers = self.clients.connections.values(), self.tracking.readers_by_key
         return {
             "total_connections_received": metrics.connections,
             "total_commands_processed": sum(
@@ -144,7 +144,7 @@ class InfoCommand(Commands):
             "evicted_keys": stats["evicted"],
             "pubsub_channels": len(pubsub.channels),
             "pubsub_patterns": len(pubsub.patterns),
-            "pubsubshard_channels": len(pubsub.sharded),
+            "pubsubshard_channels": len(pubsub.shard_channels),
             "tracking_total_keys": len(readers),
             "tracking_total_items": sum(map(len, readers.values())),
             "tracking_total_prefixes": len(self.tracking.prefixes()),

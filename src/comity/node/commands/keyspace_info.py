@@ -56,7 +56,9 @@ class KeyspaceInfo:
         """
         catalogue = self.control.catalogue
         names = [
-            name for name in catalogue.shard_maps() if catalogue.has(name) and name != definition.DEFAULT
+            name
+            for name in catalogue.shard_maps()
+            if catalogue.has_keyspace(name) and name != definition.DEFAULT
         ]
         known = {name: definition.find(catalogue, name) for name in names}
         rows = [
@@ -84,7 +86,7 @@ class KeyspaceInfo:
     def describe(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle KEYSPACE INFO name: describe a keyspace as JSON."""
         name, catalogue = parse_name(args), self.control.catalogue
-        found = definition.find(catalogue, name) if catalogue.has(name) else None
+        found = definition.find(catalogue, name) if catalogue.has_keyspace(name) else None
         handle = self.router.by_name.get(name.encode() if found is None else found.name.encode())
         if handle is None:
             if name in catalogue.errors:
@@ -104,7 +106,7 @@ class KeyspaceInfo:
             "state": migrations.state_of(catalogue, name),
         }
         if found is not None:
-            fields = {**_describe(found), **fields}
+            fields = {**_describe_group(found), **fields}
         if name in catalogue.migrations:
             fields["move"] = self._migration_progress(name)
         if name in catalogue.errors:
@@ -118,9 +120,9 @@ class KeyspaceInfo:
                 for group in catalogue.shard_maps()[other].groups
             ]
         each = max(10, KEY_COUNT_SAMPLE_SIZE // len(groups))
-        counts = {group: _count_keys(self.router.serving(group), each) for group in groups}
+        counts = {group: _count_keys(self.router.serving_handle(group), each) for group in groups}
         if shards is not None and (len(shards.groups) > 1 or shards.partition == RANGE):
-            fields["partition"], fields["shards"] = shards.partition, self._shards(shards, counts)
+            fields["partition"], fields["shards"] = shards.partition, self._describe_shards(shards, counts)
         fields["homes"] = list(catalogue.allowed_nodes.get(name, ()))
         fields["decisions"] = [
             {"at_ms": at_ms, "reason": reason}
@@ -152,14 +154,16 @@ class KeyspaceInfo:
             "trouble": " ".join(found.trouble for source, found in reports if source in migration.sources),
         }
 
-    def _shards(self, shards: Shards, counts: Mapping[int, tuple[int | None, bool]]) -> list[dict[str, Any]]:
+    def _describe_shards(
+        self, shards: Shards, counts: Mapping[int, tuple[int | None, bool]]
+    ) -> list[dict[str, Any]]:
         """Describe each shard: its lower bound, its replicas, and its leader and key count if known
         locally.
         """
         known = {group.number: group for group in self.control.catalogue.keyspaces.values()}
         rows = []
         for start, number in zip(shards.starts, shards.groups, strict=True):
-            group, handle = known.get(number), self.router.serving(number)
+            group, handle = known.get(number), self.router.serving_handle(number)
             keys, exact = counts[number]
             rows.append(
                 {
@@ -185,7 +189,7 @@ class KeyspaceInfo:
             )
         catalogue, voters = self.control.catalogue, len(self.control.members.voters)
         options: dict[str, Any] = {}
-        if catalogue.has(name):
+        if catalogue.has_keyspace(name):
             found = definition.find(catalogue, name)
             replication, level, options = found.replication, found.level, found.options
             replicas = len(found.nodes)
@@ -200,7 +204,7 @@ class KeyspaceInfo:
                 raise KeyspaceError(f"keyspace {name!r} is not known on this node yet; try again")
             replication, level, replicas = group.protocol.name, group.level, len(group.core.members.voters)
             options = next((each.options for each in self.static_keyspaces if each.name == name), {})
-            if (chartered := self.router.chartered.get(name.encode())) is not None:
+            if (chartered := self.router.byzantine_replicas.get(name.encode())) is not None:
                 options = msgspec.to_builtins(chartered.core.options)
         protocol = find_protocol(self.protocols, replication)
         explained = spelled.explain(name, protocol, options, level, replicas, voters)
@@ -208,7 +212,7 @@ class KeyspaceInfo:
         policy, limit = settings.text("maxmemory-policy", of), settings.number("maxmemory", of)
         ineffective = ineffective_settings(settings, catalogue, self.router)
         explained["ineffective_settings"] = ineffective.get(name, [])
-        if limit and is_enforced(protocol, policy) and name.encode() not in self.router.chartered:
+        if limit and is_enforced(protocol, policy) and name.encode() not in self.router.byzantine_replicas:
             effect = (
                 "writes that add data are rejected"
                 if policy == "noeviction"
@@ -236,7 +240,7 @@ class KeyspaceInfo:
         )
 
 
-def _describe(keyspace: GroupSpec) -> dict[str, Any]:
+def _describe_group(keyspace: GroupSpec) -> dict[str, Any]:
     words: dict[str, Any] = msgspec.to_builtins(keyspace)
     view = keyspace.view
     words["view"] = {

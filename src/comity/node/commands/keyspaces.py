@@ -22,13 +22,13 @@ from comity.keyspaces.creation import (
 )
 from comity.keyspaces.options import (
     AnyProtocol,
-    can_move,
+    can_change_replicas,
     checked_options,
     chosen_level,
     find_catalogue_protocol,
     find_protocol,
     has_managed_membership,
-    is_log,
+    is_log_replicated,
     levels_of,
 )
 from comity.node.clients.command_info import READ
@@ -111,7 +111,7 @@ class KeyspaceCommands(Commands):
         if handler is None:
             return resp.error(f"ERR unknown subcommand '{printable(args[1])}'. Try KEYSPACE HELP.")
         changes = args[1].upper() in (b"CREATE", b"ALTER", b"LEAD", b"DROP")
-        if changes and len(args) > 2 and args[2] in self.router.chartered:
+        if changes and len(args) > 2 and args[2] in self.router.byzantine_replicas:
             return resp.error(
                 f"ERR keyspace '{printable(args[2])}' is Byzantine, and its charter defines it: see "
                 "`comity charter amend --help`"
@@ -137,7 +137,7 @@ class KeyspaceCommands(Commands):
                 return None
             if replies[0][:1] == b"-":
                 return replies
-            self.metadata.refresh()
+            self.metadata.refresh_catalogue()
             connection.catalogue_refreshed = True
             self.clients.requeue_commands(connection, [args])
             return None
@@ -298,7 +298,7 @@ class KeyspaceCommands(Commands):
             allowed_nodes=before.allowed_nodes,
             force=before.force,
         )
-        moved = as_it_is != before or not can_move(protocol)
+        moved = as_it_is != before or not can_change_replicas(protocol)
         if name in self.metadata.catalogue.desired or (moved and after != before):
             _check_enough_nodes(name, replicas, allowed_nodes, voters)
 
@@ -335,7 +335,7 @@ class KeyspaceCommands(Commands):
             others = layout.choose(others, len(others), kept)
             others.sort(key=is_unreachable)
             protocol = find_protocol(self.protocols, group.replication)
-            if not is_log(protocol) or not has_managed_membership(protocol):
+            if not is_log_replicated(protocol) or not has_managed_membership(protocol):
                 kept.sort(key=is_unreachable)
             chosen[group.name] = tuple((kept + others)[: after.replicas])
             layout.add(chosen[group.name])
@@ -375,7 +375,7 @@ class KeyspaceCommands(Commands):
             raise KeyspaceError(f"there is no keyspace '{name}'; see KEYSPACE LIST")
         kind = groups[0].replication
         if has_managed_membership(find_protocol(self.protocols, kind)):
-            ordered, first = is_log(self.protocols[kind]), groups[0].view.nodes[0]
+            ordered, first = is_log_replicated(self.protocols[kind]), groups[0].view.nodes[0]
             reason = (
                 f"node {first} leads because it is the first remaining replica"
                 if ordered
@@ -423,14 +423,14 @@ class KeyspaceCommands(Commands):
         is_kept = word == "KEEP"
         if (
             is_kept
-            and is_log(find_protocol(self.protocols, before.replication))
+            and is_log_replicated(find_protocol(self.protocols, before.replication))
             and name not in self.metadata.catalogue.migrations
         ):
             return self.updates.change(
                 connection,
                 lambda catalogue: migrations.drop_keeping_keys(catalogue, name),
                 f"the removal of keyspace '{name}'",
-                lambda catalogue: not catalogue.has(name),
+                lambda catalogue: not catalogue.has_keyspace(name),
                 since=WITH_SHARDS,
             )
         if is_kept:

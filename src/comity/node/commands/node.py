@@ -19,7 +19,7 @@ from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.local import LocalReplica
 from comity.node.runtime.messages import Verdict
 from comity.node.status.cluster import ClusterStatus
-from comity.observe.tables import aligned
+from comity.observe.tables import format_table
 
 TIMESTAMP_DIGIT_LIMIT = 20
 """An event timestamp in a command must have fewer digits than this."""
@@ -74,7 +74,7 @@ class NodeCommands(Commands):
 
     def _events(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.EVENTS [since]: return this node's event log as JSON."""
-        return _reply_since(args, lambda since: msgspec.json.encode(self.context.events.since(since)))
+        return _reply_since(args, lambda since: msgspec.json.encode(self.context.events.events_since(since)))
 
     def _verdict(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.VERDICT json: record a result of the consistency probe, `comity watch`."""
@@ -110,6 +110,6 @@ def status_text(status: dict[str, Any]) -> str:
             *([f"no link   {', '.join(links[False])}"] if links[False] else []),
             f"clients   {status['connections']}",
             "",
-            *aligned(rows),
+            *format_table(rows),
         ]
     )

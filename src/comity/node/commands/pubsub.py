@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from comity.formats import resp
 from comity.node.clients.connection import ClientRequest, Connection
-from comity.node.dispatch.local import Commands, Handler, always
+from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.dynamic_config import ALL_EVENT_CLASSES
@@ -42,7 +42,7 @@ class PubSub(Commands):
     """Runs a command that the node answers itself."""
     channels: Subscribers = field(default_factory=dict)
     patterns: Subscribers = field(default_factory=dict)
-    sharded: Subscribers = field(default_factory=dict)
+    shard_channels: Subscribers = field(default_factory=dict)
     last_received: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The incarnation and sequence number of the last message from each peer, for deduplication."""
     _matchers: dict[bytes, Callable[[bytes], object | None]] = field(default_factory=dict)
@@ -55,9 +55,9 @@ class PubSub(Commands):
             "pubsub|shardchannels": self._channels,
             "pubsub|numsub": self._numsub,
             "pubsub|shardnumsub": self._numsub,
-            "pubsub|numpat": always(lambda: resp.integer(len(self.patterns))),
+            "pubsub|numpat": ignoring_arguments(lambda: resp.integer(len(self.patterns))),
         }
-        for kind, subscribers in (("", self.channels), ("p", self.patterns), ("s", self.sharded)):
+        for kind, subscribers in (("", self.channels), ("p", self.patterns), ("s", self.shard_channels)):
             self.handlers[f"{kind}subscribe"] = self._subscribe_handler(kind, subscribers)
             self.handlers[f"{kind}unsubscribe"] = self._unsubscribe_handler(kind, subscribers)
         self.context.settings.watch(self._configure)
@@ -123,9 +123,9 @@ class PubSub(Commands):
         """Return a connection's number of subscriptions. Shard channels are counted separately from
         the rest.
         """
-        apart = subscribers is self.sharded
+        apart = subscribers is self.shard_channels
         return sum(
-            [(subscribed is self.sharded) == apart for subscribed in connection.subscriptions.values()]
+            [(subscribed is self.shard_channels) == apart for subscribed in connection.subscriptions.values()]
         )
 
     def _unsubscribe(
@@ -163,10 +163,10 @@ class PubSub(Commands):
 
     def on_publication(self, peer: int, number: int, publication: messages.Publication) -> None:
         """Deliver a message that was published on another node."""
-        if self._is_new(peer, publication):
+        if self._accept_publication(peer, publication):
             self.deliver(publication.channel, publication.message, publication.sharded)
 
-    def _is_new(self, peer: int, publication: messages.Publication) -> bool:
+    def _accept_publication(self, peer: int, publication: messages.Publication) -> bool:
         """Return whether a peer's message is neither a duplicate nor out of order, and if so record its
         sequence number.
         """
@@ -179,7 +179,7 @@ class PubSub(Commands):
         self, channel: bytes, message: bytes, sharded: bool = False, publisher: Connection | None = None
     ) -> int:
         """Send a message to this node's subscribers, and return the number of deliveries."""
-        subscribers = self.sharded if sharded else self.channels
+        subscribers = self.shard_channels if sharded else self.channels
         parts = [resp.bulk(b"smessage" if sharded else b"message"), resp.bulk(channel), resp.bulk(message)]
         count = self._push(subscribers.get(channel, {}).values(), parts, publisher)
         if not sharded:
@@ -211,7 +211,7 @@ class PubSub(Commands):
         """Send keyspace notifications for the locally applied writes to this node's subscribers."""
         chosen = self.context.settings.text("notify-keyspace-events")
         wanted = set(chosen) | set(ALL_EVENT_CLASSES if "A" in chosen else "")
-        for args, touched in self.context.changes.done:
+        for args, touched in self.context.changes.changes_by_command:
             for kind, event, key in events_of(args, touched):
                 if kind in wanted:
                     if "K" in wanted:
@@ -226,10 +226,10 @@ class PubSub(Commands):
     # -- PUBSUB
 
     def _subscribers_for(self, args: list[bytes]) -> Subscribers:
-        return self.sharded if args[1].upper().startswith(b"SHARD") else self.channels
+        return self.shard_channels if args[1].upper().startswith(b"SHARD") else self.channels
 
     def _channels(self, connection: Connection, args: list[bytes]) -> bytes:
-        matches, rights = matcher(args[2] if len(args) > 2 else b"*"), connection.rights
+        matches, rights = matcher(args[2] if len(args) > 2 else b"*"), connection.permissions
         return resp.array(
             [
                 resp.bulk(channel)

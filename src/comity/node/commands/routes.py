@@ -51,7 +51,7 @@ class RouteCommands(Commands):
 
     def _encode_keyspace(self, name: str) -> bytes:
         shards = self.locator.shards(name)
-        first = self.router.serving(shards.groups[0])
+        first = self.router.serving_handle(shards.groups[0])
         parts = [
             self._encode_shard(start, group)
             for start, group in zip(shards.starts, shards.groups, strict=True)

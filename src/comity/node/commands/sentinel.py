@@ -13,7 +13,7 @@ from comity.node.clients.connection import Connection
 from comity.node.commands.pubsub import PubSub
 from comity.node.control.cluster_slots import SlotMap
 from comity.node.control.topology import HostPort, NodeLocator
-from comity.node.dispatch.local import Commands, Handler, always
+from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
@@ -50,7 +50,9 @@ class SentinelCommands(Commands):
             "sentinel|slaves": self._replicas,
             "sentinel|sentinels": self._sentinels,
             "sentinel|ckquorum": self._check_quorum,
-            "sentinel|myid": always(lambda: resp.bulk(self.slots.id_of(self.context.node))),
+            "sentinel|myid": ignoring_arguments(
+                lambda: resp.bulk(self.slots.redis_node_id(self.context.node))
+            ),
         }
 
     def _keyspace_name(self, name: bytes) -> str:
@@ -79,7 +81,7 @@ class SentinelCommands(Commands):
     def _master(self, name: str, connection: Connection) -> bytes:
         replicas, members = self.locator.replica_nodes(name), self.locator.voters()
         more: dict[str, object] = {
-            "config-epoch": self.context.version,
+            "config-epoch": self.context.catalogue_version,
             "num-slaves": len(replicas) - 1,
             "num-other-sentinels": len(members) - 1,
             "quorum": len(members) // 2 + 1,
@@ -110,7 +112,7 @@ class SentinelCommands(Commands):
             "name": name or f"{host}:{port}",
             "ip": host,
             "port": port,
-            "runid": self.slots.id_of(node).decode(),
+            "runid": self.slots.redis_node_id(node).decode(),
             "flags": flags if up else f"{flags},s_down,disconnected",
             "link-pending-commands": 0,
             "link-refcount": 1,

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.dispatch.local import Commands, Handler, always
+from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.groups.peers import Peers
 from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
@@ -21,13 +21,13 @@ class ServerCommands(Commands):
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
             "role": self._role,
-            "save": always(lambda: resp.OK),
-            "bgsave": always(lambda: b"+Background saving started\r\n"),
-            "bgrewriteaof": always(lambda: b"+Background append only file rewriting started\r\n"),
-            "lastsave": always(lambda: resp.integer(self.context.wall_ms // 1000)),
+            "save": ignoring_arguments(lambda: resp.OK),
+            "bgsave": ignoring_arguments(lambda: b"+Background saving started\r\n"),
+            "bgrewriteaof": ignoring_arguments(lambda: b"+Background append only file rewriting started\r\n"),
+            "lastsave": ignoring_arguments(lambda: resp.integer(self.context.wall_ms // 1000)),
             "wait": self._wait,
             "waitaof": self._waitaof,
-            "module|list": always(lambda: resp.array([])),
+            "module|list": ignoring_arguments(lambda: resp.array([])),
         }
 
     def _role(self, connection: Connection, args: list[bytes]) -> bytes:

@@ -124,9 +124,9 @@ class SessionCommands(Commands):
         if len(args) == 1:
             connection.settle_retired_replica()
             for number, group in self.router.replicas.items():
-                if number not in self.router.remotes:
+                if number not in self.router.proxies:
                     group.advance_session(connection)
-            return resp.bulk(base64.urlsafe_b64encode(msgspec.msgpack.encode(connection.tokens)))
+            return resp.bulk(base64.urlsafe_b64encode(msgspec.msgpack.encode(connection.session_tokens)))
         if len(args) != 2:
             return resp.error("ERR wrong number of arguments for 'comity.session' command")
         if len(args[1]) > MAX_TOKEN_BYTES:
@@ -136,9 +136,9 @@ class SessionCommands(Commands):
             tokens = msgspec.msgpack.decode(data, type=dict[int, bytes])
         except (binascii.Error, msgspec.MsgspecError):
             return resp.error("ERR invalid session token; get one with COMITY.SESSION")
-        joined = connection.tokens.copy()
+        joined = connection.session_tokens.copy()
         for number, token in tokens.items():
-            known = self.router.replicas.get(number) or self.router.remotes.get(number)
+            known = self.router.replicas.get(number) or self.router.proxies.get(number)
             before = joined.get(number, b"")
             if known is None:
                 if not self.router.ready:
@@ -158,7 +158,7 @@ class SessionCommands(Commands):
                     "to a new connection, or connect to a replica"
                 )
             joined[number] = known.join_tokens(before, token)
-        connection.tokens = joined
+        connection.session_tokens = joined
         return resp.OK
 
 

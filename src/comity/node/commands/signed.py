@@ -16,11 +16,11 @@ from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.log.byzantine import ByzantineReplica
-from comity.node.groups.log.signed_requests import FORGED
+from comity.node.groups.log.signed_requests import INVALID_SIGNATURE_REPLY
 from comity.protocols.byzantine.charter import amended
 from comity.protocols.byzantine.client import COMMAND, REQUEST
 from comity.protocols.byzantine.mempool import is_allowed
-from comity.protocols.byzantine.messages import AMENDMENT, ORDER, read
+from comity.protocols.byzantine.messages import AMENDMENT, ORDER, decode_or_none
 from comity.store.commands.arguments import arity_error
 from comity.store.errors import CommandError
 
@@ -31,25 +31,25 @@ class SignedCommands(Commands):
     list of a Byzantine keyspace's replicas and clients.
     """
 
-    logs: Sequence[ByzantineReplica]
+    byzantine_replicas: Sequence[ByzantineReplica]
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.signed": self._signed, "comity.charter": self._charter}
 
     def _find_replica(self, name: bytes) -> ByzantineReplica:
-        for log in self.logs:
+        for log in self.byzantine_replicas:
             if log.name.encode() == name:
                 return log
         raise CommandError(b"ERR this node has no charter of that name: start it with --charters")
 
     def _signed(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle COMITY.SIGNED keyspace request: verify a client's signed request and submit it."""
-        log, request = self._find_replica(args[1]), read(REQUEST, args[2])
+        log, request = self._find_replica(args[1]), decode_or_none(REQUEST, args[2])
         if request is None or request.kind != ORDER or not is_allowed(log.core.charter, request):
-            return FORGED
+            return INVALID_SIGNATURE_REPLY
         if rejection := self.admission.rejection(log, write=False):
             return rejection
-        connection.begin(LOG, NO_GROUP)
+        connection.add_outstanding(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[COMMAND]
         log.signed_requests.submit(
             ClientRequest(connection, log, info, LOG, "", [args], self.context.now_ns), request
@@ -64,7 +64,7 @@ class SignedCommands(Commands):
             raise arity_error(args[0])
         log = self._find_replica(args[1])
         core = log.core
-        is_pending = any(each.kind == AMENDMENT for each in core.pool.queues.get(core.node, {}).values())
+        is_pending = any(each.kind == AMENDMENT for each in core.mempool.queues.get(core.node, {}).values())
         if len(args) == 3 and not is_pending:
             if amended(core.charter, args[2]) is core.charter:
                 return resp.error(
@@ -72,5 +72,5 @@ class SignedCommands(Commands):
                     "by the operator"
                 )
             core.submit_signed(AMENDMENT, args[2])
-            self.context.dirty[log.key] = None
+            self.context.dirty_groups[log.key] = None
         return resp.bulk(msgspec.json.encode(core.status()))

@@ -16,16 +16,16 @@ class UpgradeCommands(Commands):
     """The handler that raises the cluster format version to the newest that this node supports."""
 
     updates: CatalogueUpdates
-    format: ClusterVersion
+    cluster_version: ClusterVersion
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"comity.finalize": self._finalize}
 
     def _finalize(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        newest = self.format.newest
+        newest = self.cluster_version.newest_format
         return self.updates.change(
             connection,
-            self.format.finalized,
+            self.cluster_version.finalized_catalogue,
             f"format {newest}",
             lambda catalogue: catalogue.format >= newest,
             resp.integer(newest),

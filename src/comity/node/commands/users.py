@@ -7,22 +7,22 @@ from dataclasses import dataclass
 from itertools import islice
 
 from comity.formats import resp
-from comity.formats.versions import WITH_ELEMENTS
+from comity.formats.versions import WITH_COLLECTIONS
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_join_tokens, with_tokens, with_users
 from comity.keyspaces.creation import Edit
-from comity.node.auth.acl import DEFAULT
+from comity.node.auth.acl import DEFAULT_USER_NAME
 from comity.node.auth.acl_log import Entry
 from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import Authenticator
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.control.join_tokens import hash_token
-from comity.node.dispatch.local import Commands, Handler, always, printable
+from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.security import tokens, users
 from comity.security.rights import COMMAND, Denial
 from comity.security.users import DEFAULT_USER, RuleError, Selector, User
 from comity.store import replies
 from comity.store.categories import CATEGORIES
-from comity.store.commands.arguments import integer, positive
+from comity.store.commands.arguments import integer, integer_at_least
 from comity.store.errors import CommandError
 
 MAX_USERS = 1000
@@ -60,10 +60,12 @@ class UserCommands(Commands):
         self.handlers: dict[str, Handler] = {
             "auth": self._auth,
             "acl|whoami": lambda connection, _: resp.bulk(
-                connection.rights.name if connection.rights else b""
+                connection.permissions.name if connection.permissions else b""
             ),
-            "acl|users": always(lambda: resp.array([resp.bulk(name) for name in sorted(self.access.users)])),
-            "acl|list": always(self._list),
+            "acl|users": ignoring_arguments(
+                lambda: resp.array([resp.bulk(name) for name in sorted(self.access.users)])
+            ),
+            "acl|list": ignoring_arguments(self._list),
             "acl|getuser": self._getuser,
             "acl|setuser": self._setuser,
             "acl|deluser": self._deluser,
@@ -71,18 +73,18 @@ class UserCommands(Commands):
             "acl|cat": self._cat,
             "acl|genpass": self._genpass,
             "acl|log": self._log,
-            "acl|save": always(lambda: resp.OK),
-            "acl|load": always(lambda: NO_ACL_FILE),
-            "comity.token|issue": self._issue,
-            "comity.token|revoke": self._revoke,
-            "comity.token|invite": self._invite,
+            "acl|save": ignoring_arguments(lambda: resp.OK),
+            "acl|load": ignoring_arguments(lambda: NO_ACL_FILE),
+            "comity.token|issue": self._issue_token,
+            "comity.token|revoke": self._revoke_token,
+            "comity.token|invite": self._issue_join_token,
         }
 
     def _auth(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if len(args) > 3:
             raise CommandError(b"ERR syntax error")
-        name, password = (DEFAULT, args[1]) if len(args) == 2 else (args[1], args[2])
-        known = self.access.users[DEFAULT].user
+        name, password = (DEFAULT_USER_NAME, args[1]) if len(args) == 2 else (args[1], args[2])
+        known = self.access.users[DEFAULT_USER_NAME].user
         if len(args) == 2 and known.nopass and not password.startswith(tokens.PREFIX):
             return NO_PASSWORD
         return self.authenticator.log_in(connection, name, password, lambda: resp.OK)
@@ -92,14 +94,14 @@ class UserCommands(Commands):
         empty.
         """
         rules = [b"resetpass", b">" + password] if password else [b"nopass"]
-        return self._setuser(connection, [b"ACL", b"SETUSER", DEFAULT, *rules])
+        return self._setuser(connection, [b"ACL", b"SETUSER", DEFAULT_USER_NAME, *rules])
 
     # -- inspecting users
 
     def _list(self) -> bytes:
         named = sorted(self.access.users.items())
         return resp.array(
-            [resp.bulk(b"user %b %b" % (name, users.described(stored.user))) for name, stored in named]
+            [resp.bulk(b"user %b %b" % (name, users.format_user(stored.user))) for name, stored in named]
         )
 
     def _getuser(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -185,7 +187,7 @@ class UserCommands(Commands):
         )
 
     def _deluser(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        if DEFAULT in args[2:]:
+        if DEFAULT_USER_NAME in args[2:]:
             return resp.error("ERR The 'default' user cannot be removed")
         deleted = {name for name in args[2:] if name in self.access.users}
         if not deleted:
@@ -206,7 +208,7 @@ class UserCommands(Commands):
         """Return the ACL rules by user name that a change starts from: those in the catalogue, or those of
         the startup configuration if the catalogue has none.
         """
-        first = {DEFAULT: users.described(DEFAULT_USER)}
+        first = {DEFAULT_USER_NAME: users.format_user(DEFAULT_USER)}
         return first | (catalogue.users or self.updates.control.initial_users)
 
     def _change_users(
@@ -240,7 +242,7 @@ class UserCommands(Commands):
             )
             return applied and not catalogue.users_changed
 
-        return self.updates.change(connection, edit, what, holds, answer, since=WITH_ELEMENTS)
+        return self.updates.change(connection, edit, what, holds, answer, since=WITH_COLLECTIONS)
 
     # -- tokens
 
@@ -258,7 +260,7 @@ class UserCommands(Commands):
             return with_tokens(catalogue, "", {})
         return with_tokens(catalogue, catalogue.token_key, revoked)
 
-    def _issue(self, connection: Connection, args: list[bytes]) -> bytes | None:
+    def _issue_token(self, connection: Connection, args: list[bytes]) -> bytes | None:
         name, seconds = args[2], integer(args[3])
         if name not in self.access.users:
             return resp.error(f"ERR there is no user '{printable(name)}'")
@@ -278,7 +280,7 @@ class UserCommands(Commands):
 
         return self._change_tokens(connection, edit, lambda catalogue: catalogue.token_key == key, answer)
 
-    def _revoke(self, connection: Connection, args: list[bytes]) -> bytes | None:
+    def _revoke_token(self, connection: Connection, args: list[bytes]) -> bytes | None:
         number, now_ms = printable(args[2]), self.context.wall_ms
         if len(number) != 16 or not set(number) <= set("0123456789abcdef"):
             return resp.error("ERR invalid token ID; use the ID that COMITY.TOKEN ISSUE returned")
@@ -296,9 +298,9 @@ class UserCommands(Commands):
 
         return self._change_tokens(connection, edit, lambda catalogue: number in catalogue.revoked, resp.OK)
 
-    def _invite(self, connection: Connection, args: list[bytes]) -> bytes | None:
+    def _issue_join_token(self, connection: Connection, args: list[bytes]) -> bytes | None:
         node, join_token = (
-            positive(args[2], b"ERR invalid node ID", minimum=1),
+            integer_at_least(args[2], b"ERR invalid node ID", minimum=1),
             self.context.random_bytes(16).hex(),
         )
         kept = hash_token(join_token)
@@ -310,7 +312,7 @@ class UserCommands(Commands):
             return catalogue.join_tokens.get(node) == kept
 
         answer = resp.bulk(join_token.encode())
-        return self.updates.change(connection, edit, "the join token", holds, answer, since=WITH_ELEMENTS)
+        return self.updates.change(connection, edit, "the join token", holds, answer, since=WITH_COLLECTIONS)
 
     def _change_tokens(
         self, connection: Connection, edit: Edit, applied: Callable[[Catalogue], bool], answer: bytes
@@ -318,13 +320,14 @@ class UserCommands(Commands):
         def holds(catalogue: Catalogue) -> bool:
             return applied(catalogue) and not catalogue.users_changed
 
-        return self.updates.change(connection, edit, "the token", holds, answer, since=WITH_ELEMENTS)
+        return self.updates.change(connection, edit, "the token", holds, answer, since=WITH_COLLECTIONS)
 
 
 def _has_admin(found: dict[bytes, bytes]) -> bool:
     """Return True if at least one enabled user may run ACL SETUSER."""
     return any(
-        user.enabled and any("acl|setuser" in each.allowed() for each in (user.root, *user.selectors))
+        user.enabled
+        and any("acl|setuser" in each.allowed_commands() for each in (user.root, *user.selectors))
         for user in map(users.read, found.values())
     )
 

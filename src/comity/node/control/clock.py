@@ -58,7 +58,7 @@ class ClockSample(NamedTuple):
         return abs(self.base_ms - other.base_ms) <= TOLERANCE_MS + self.error_ms + other.error_ms
 
 
-def majority_base(own: ClockSample, others: Sequence[ClockSample], members: int) -> int | None:
+def majority_clock_offset(own: ClockSample, others: Sequence[ClockSample], members: int) -> int | None:
     """Return the offset (system clock minus this node's monotonic clock) on which a majority of the `members`
     nodes agree, preferring this node's own; None if no majority agrees.
     """
@@ -76,7 +76,7 @@ class ClusterClock:
         self.context = context
         self.peers = peers
         self.timer = context.timers.register(TimerId.CLOCK, self.on_timer)
-        self.system_base_ms = 0
+        self.system_offset_ms = 0
         """The system clock minus the monotonic clock, measured when the system clock last jumped."""
         self.drift_range = range(0)
         """The offsets of the system clock from the monotonic clock that count as gradual drift. Any other
@@ -106,12 +106,12 @@ class ClusterClock:
         """Handle a jump of the system clock: keep the wall time continuous, and resample the peers'
         clocks.
         """
-        step_ms, self.system_base_ms = base_ms - self.system_base_ms, base_ms
+        step_ms, self.system_offset_ms = base_ms - self.system_offset_ms, base_ms
         self.drift_range = range(base_ms - STEP_THRESHOLD_MS, base_ms + STEP_THRESHOLD_MS + 1)
         if not self._started:
             return
         self.context.clock_correction_ms -= step_ms
-        self.context.wall_ms = self.context.now_ns // MILLISECOND_NS + self._base_ms
+        self.context.wall_ms = self.context.now_ns // MILLISECOND_NS + self._wall_offset_ms
         self._clock_step_count += 1
         self._samples.clear()
         self._sample_requested_ns.clear()
@@ -133,9 +133,9 @@ class ClusterClock:
             self.timer.advance(self._sample_requested_ns[peer] + wait_ns)
 
     @property
-    def _base_ms(self) -> int:
+    def _wall_offset_ms(self) -> int:
         """The offset of the corrected wall time from the monotonic clock."""
-        return self.system_base_ms + self.context.clock_correction_ms
+        return self.system_offset_ms + self.context.clock_correction_ms
 
     def _members(self) -> set[int]:
         """Return this node and the cluster members, or its configured peers while it knows no members."""
@@ -143,7 +143,7 @@ class ClusterClock:
 
     def _peers_to_sample(self) -> list[int]:
         """Return the connected peers that understand a `SystemClockRequest`."""
-        formats = self.peers.read
+        formats = self.peers.formats_by_node
         return [p for p in sorted(self.peers.up) if p in formats and formats[p].newest >= WITH_ENTRY_FORMATS]
 
     def _choose_time(self) -> None:
@@ -152,23 +152,23 @@ class ClusterClock:
         """
         members = self._members()
         samples = [self._samples[peer] for peer in sorted(members & self.peers.up & self._samples.keys())]
-        base_ms = majority_base(ClockSample(self.system_base_ms), samples, len(members))
+        base_ms = majority_clock_offset(ClockSample(self.system_offset_ms), samples, len(members))
         self.has_majority = base_ms is not None
         if base_ms is None:
-            base_ms = self._base_ms if self._time_confirmed else self._initial_base(samples)
+            base_ms = self._wall_offset_ms if self._time_confirmed else self._initial_offset_ms(samples)
         self._time_confirmed |= self.has_majority
-        self._set_base(base_ms)
+        self._set_offset(base_ms)
         if self.context.clock_unchecked and (self._time_confirmed or not self._expects_samples()):
             self.context.clock_unchecked = False
             self._schedule_groups()
 
-    def _initial_base(self, samples: Sequence[ClockSample]) -> int:
+    def _initial_offset_ms(self, samples: Sequence[ClockSample]) -> int:
         """Choose the wall clock's offset from the monotonic clock when no majority has agreed on a time yet.
 
         A peer's confirmed time is best. Otherwise the clock nearest to the metadata log's last timestamp is
         safest, because time can still advance later. With Byzantine keyspaces no single peer is believed.
         """
-        own = ClockSample(self.system_base_ms)
+        own = ClockSample(self.system_offset_ms)
         if self.peers.config.charters:
             return own.base_ms
         for sample in samples:
@@ -176,7 +176,7 @@ class ClusterClock:
                 self._time_confirmed = True
                 agrees = own.agrees(ClockSample(sample.confirmed_base_ms, sample.error_ms))
                 return own.base_ms if agrees else sample.confirmed_base_ms
-        log_ms = self.peers.directory.default.machine.stamp_ms - self.context.now_ns // MILLISECOND_NS
+        log_ms = self.peers.router.default.machine.stamp_ms - self.context.now_ns // MILLISECOND_NS
         nearest = min((own, *samples), key=lambda each: abs(each.base_ms - log_ms))
         return own.base_ms if own.agrees(nearest) else nearest.base_ms
 
@@ -188,13 +188,13 @@ class ClusterClock:
         if not peers.up:
             return self.context.started_ns > recent_ns
         return any(
-            peer not in self._samples and peers.since_ns.get(peer, recent_ns) > recent_ns
+            peer not in self._samples and peers.connected_since_ns.get(peer, recent_ns) > recent_ns
             for peer in peers.up
-            if peer not in peers.read or peers.read[peer].newest >= WITH_ENTRY_FORMATS
+            if peer not in peers.formats_by_node or peers.formats_by_node[peer].newest >= WITH_ENTRY_FORMATS
         )
 
-    def _set_base(self, base_ms: int) -> None:
-        context, change_ms = self.context, base_ms - self._base_ms
+    def _set_offset(self, base_ms: int) -> None:
+        context, change_ms = self.context, base_ms - self._wall_offset_ms
         context.clock_correction_ms += change_ms
         context.wall_ms += change_ms
         if abs(change_ms) > TOLERANCE_MS:
@@ -205,8 +205,8 @@ class ClusterClock:
         """Schedule every local replica to run, so that it proposes the writes that waited for the clock check
         and recomputes when its next key expires.
         """
-        for group in self.peers.directory.replicas.values():
-            self.context.dirty[group.key] = None
+        for group in self.peers.router.replicas.values():
+            self.context.dirty_groups[group.key] = None
 
     def _request_sample(self, peer: int) -> None:
         self._sample_requested_ns[peer] = self.context.now_ns

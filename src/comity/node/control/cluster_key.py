@@ -23,7 +23,7 @@ class ClusterKey:
 
     context: NodeContext
     metadata: MetadataGroup
-    proposal: str
+    proposed_key: str
     """The key that this node proposes, "" for none."""
     delivered_key: str = ""
     """The key that was last passed to the I/O driver; empty before the first one."""
@@ -35,13 +35,13 @@ class ClusterKey:
         return self._retry_ns if not self.delivered_key and self._should_propose else NEVER
 
     @property
-    def pending(self) -> bool:
+    def needs_proposal(self) -> bool:
         """Whether this node has a key to propose and the catalogue has none yet."""
-        return bool(self.proposal) and not self.metadata.catalogue.cluster_key
+        return bool(self.proposed_key) and not self.metadata.catalogue.cluster_key
 
     @property
     def _should_propose(self) -> bool:
-        return self.pending and self.metadata.ready and self.metadata.is_leader
+        return self.needs_proposal and self.metadata.ready and self.metadata.is_leader
 
     def tick(self) -> None:
         """Propose this node's key if it leads the metadata group and the catalogue has none; at most once a
@@ -50,7 +50,7 @@ class ClusterKey:
         if self._should_propose and self.context.now_ns >= self._retry_ns:
             # Retry later, in case the proposal conflicts with another catalogue change.
             self._retry_ns = self.context.now_ns + RETRY_NS
-            proposal = with_cluster_key(self.metadata.catalogue, self.proposal)
+            proposal = with_cluster_key(self.metadata.catalogue, self.proposed_key)
             self.metadata.propose(proposal, lambda _: None)
 
     def poll_new_key(self) -> str:

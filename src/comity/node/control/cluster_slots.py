@@ -60,22 +60,30 @@ class SlotMap:
     _owners: list[tuple[int, ...]] = field(default_factory=list)
     """The nodes that serve each slot, indexed by slot, with the owner first."""
     _last_refresh_stamp: tuple[int, int] = (-1, -1)
-    _version: int = -1
+    _catalogue_version: int = -1
 
     def refresh(self) -> None:
         """Rebuild the slot map if addresses, liveness or the catalogue have changed. Repeated calls are
         cheap: addresses and liveness are checked at most once per event-loop iteration.
         """
-        now = (self.context.admission_epoch, self.context.version)
+        now = (self.context.admission_epoch, self.context.catalogue_version)
         if now == self._last_refresh_stamp:
             return
         self._last_refresh_stamp = now
         addresses = self._cluster_addresses()
         here = self.context.node
         live_nodes = frozenset(node for node in addresses if node == here or self._is_up(node))
-        if (addresses, live_nodes, self.context.version) == (self.addresses, self.live_nodes, self._version):
+        if (addresses, live_nodes, self.context.catalogue_version) == (
+            self.addresses,
+            self.live_nodes,
+            self._catalogue_version,
+        ):
             return
-        self.addresses, self.live_nodes, self._version = addresses, live_nodes, self.context.version
+        self.addresses, self.live_nodes, self._catalogue_version = (
+            addresses,
+            live_nodes,
+            self.context.catalogue_version,
+        )
         self.ranges = slot_map(self.metadata.catalogue, list(addresses), live_nodes)
         self._owners = []
         for slot_range in self.ranges:
@@ -104,7 +112,7 @@ class SlotMap:
         self.refresh()
         return self._owners[slot]
 
-    def id_of(self, node: int) -> bytes:
+    def redis_node_id(self, node: int) -> bytes:
         """Return the stable Redis Cluster node ID of a node."""
         return hex_id(f"{self.config.cluster}/{node}")
 
@@ -117,7 +125,7 @@ class SlotMap:
         if info.single_key:
             slots = {slot_of(key) for key in args[info.first_key : info.first_key + 1]}
         elif info.name == "exec":
-            queued = connection.queued or ()
+            queued = connection.multi_commands or ()
             slots = {slot for each, inner_args in queued for slot in _command_slots(each, inner_args)}
         else:
             slots = _command_slots(info, args)
@@ -140,7 +148,7 @@ class SlotMap:
         The owner of slot 0 runs it. So does any node inside MULTI, or for a SCAN that has already started.
         """
         started = info.name == "scan" and args[1] != b"0"
-        if started or connection.queued is not None or self.owners(0)[0] == self.context.node:
+        if started or connection.multi_commands is not None or self.owners(0)[0] == self.context.node:
             return None
         return Denial(READY_REPLY, EMPTY_REPLIES[info.name])
 
@@ -165,6 +173,6 @@ def _command_slots(info: CommandInfo, args: list[bytes]) -> set[int]:
 def _is_read_only(connection: Connection, info: CommandInfo) -> bool:
     """Return whether a command, or every queued command of an EXEC, is read-only."""
     if info.name == "exec":
-        return all(_is_read_only(connection, each) for each, _ in connection.queued or ())
+        return all(_is_read_only(connection, each) for each, _ in connection.multi_commands or ())
     flags = info.command.flags
     return "readonly" in flags or flags.isdisjoint({"write", "script"})

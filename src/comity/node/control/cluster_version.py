@@ -45,7 +45,7 @@ class ClusterVersion:
     _handshake_deadline_ns: int = NEVER
 
     def __post_init__(self) -> None:
-        self.newest = self.peers.config.formats.newest
+        self.newest_format = self.peers.config.formats.newest
         self.is_up_to_date = False
         """Whether the upgrade is complete: this node writes its newest format and has no format 1 log
         entries.
@@ -97,7 +97,7 @@ class ClusterVersion:
         """Return the newest format supported by this node and by all members whose handshake it has
         received.
         """
-        formats = self.peers.read
+        formats = self.peers.formats_by_node
         members = (self.context.node, *self.metadata.members.everyone())
         return min(formats[node].newest for node in members if node in formats)
 
@@ -105,7 +105,7 @@ class ClusterVersion:
         """Return when the leader may change the format: at once if all members have sent their handshakes,
         otherwise after a grace period.
         """
-        if all(node in self.peers.read for node in self.metadata.members.everyone()):
+        if all(node in self.peers.formats_by_node for node in self.metadata.members.everyone()):
             return 0
         self._handshake_deadline_ns = min(
             self._handshake_deadline_ns, self.context.now_ns + HANDSHAKE_WAIT_NS
@@ -128,7 +128,7 @@ class ClusterVersion:
         """Compact format 1 entries, and propose a newer format if an automatic upgrade is due."""
         if self._is_compacting_format_1:
             self._format_1_compacted = self._format_1_entries.compact()
-        self.is_up_to_date = self._format_1_compacted and self.context.format == self.newest
+        self.is_up_to_date = self._format_1_compacted and self.context.format == self.newest_format
         newest = self._next_format()
         if newest and self.context.now_ns >= max(self._retry_ns, self._earliest_upgrade_ns()):
             self._retry_ns = self.context.now_ns + RETRY_NS
@@ -141,13 +141,13 @@ class ClusterVersion:
 
             self.metadata.change(edit, f"format {newest}", is_effective, lambda _: None)
 
-    def finalized(self, catalogue: Catalogue) -> Catalogue:
+    def finalized_catalogue(self, catalogue: Catalogue) -> Catalogue:
         """Return the catalogue upgraded to the newest format that this node supports.
 
         Raises `KeyspaceError` unless every member is connected and supports that format. An unreachable
         member may be in the middle of a rollback, whatever it last announced.
         """
-        if catalogue.format >= self.newest:
+        if catalogue.format >= self.newest_format:
             return catalogue
         peers = self.peers
         if not self.metadata.ready:
@@ -155,17 +155,17 @@ class ClusterVersion:
                 "nothing was finalized: this node does not know the members yet; use another node"
             )
         for node in self.metadata.members.everyone():
-            if node != self.context.node and (node not in peers.up or node not in peers.read):
+            if node != self.context.node and (node not in peers.up or node not in peers.formats_by_node):
                 raise KeyspaceError(
                     f"nothing was finalized: node {node} is unreachable; start it, or remove it"
                 )
-            if not peers.read[node].include(self.newest):
+            if not peers.formats_by_node[node].include(self.newest_format):
                 raise KeyspaceError(
-                    f"nothing was finalized: node {node} reads {peers.read[node]}; upgrade it"
+                    f"nothing was finalized: node {node} reads {peers.formats_by_node[node]}; upgrade it"
                 )
-        return with_format(catalogue, self.newest)
+        return with_format(catalogue, self.newest_format)
 
-    def adopt(self) -> None:
+    def adopt_format(self) -> None:
         """Switch this node to the cluster format version that the catalogue names, if that is newer. Stop the
         node if it does not support that version.
         """

@@ -19,10 +19,10 @@ from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import ACTIVE, Catalogue, GroupSpec, KeyspaceError
 from comity.keyspaces.options import (
     AnyProtocol,
-    can_move,
+    can_change_replicas,
     chosen_level,
     has_managed_membership,
-    is_log,
+    is_log_replicated,
     majority_settles,
     one_replica_suffices,
 )
@@ -82,7 +82,7 @@ class Controller:
     detector: PhiDetector | None = None
     """The failure detector; None unless this node is the active controller."""
     gray_failures: GrayFailures = field(default_factory=GrayFailures)
-    avoided: tuple[int, ...] = ()
+    degraded_nodes: tuple[int, ...] = ()
     """The nodes with a gray failure (alive but degraded), which should not lead groups or get new
     replicas.
     """
@@ -115,7 +115,7 @@ class Controller:
             self.reports,
             self._is_reachable,
             self.candidate_nodes,
-            self.unconfirmed,
+            self.unconfirmed_nodes,
             self._protocol,
             self.router.unsupported,
             self._report_age_ns,
@@ -223,9 +223,9 @@ class Controller:
             self.context.log_event(
                 "member " + status, node=transition.node, incarnation=transition.incarnation
             )
-        avoided = tuple(node for node in self.gray_failures.avoid(now_ns) if node in members)
-        if avoided != self.avoided:
-            self.avoided = avoided
+        avoided = tuple(node for node in self.gray_failures.nodes_to_avoid(now_ns) if node in members)
+        if avoided != self.degraded_nodes:
+            self.degraded_nodes = avoided
             self._checked_members = None
             for finding in self.gray_failures.findings(now_ns):
                 self.context.log_event(
@@ -242,7 +242,7 @@ class Controller:
     def _next_change(self, catalogue: Catalogue) -> Catalogue | None:
         """Return the catalogue with the next required change applied, or None if no change is needed."""
         if catalogue.users_changed and self._acl_change_propagated(catalogue):
-            return definition.with_users_known(catalogue)
+            return definition.with_acl_change_confirmed(catalogue)
         change = self.migrations.next_change(catalogue) or self._update_machine_labels(catalogue)
         if change is None and catalogue.leftovers:
             change = self.namespace_cleaner.next_change(catalogue)
@@ -266,9 +266,9 @@ class Controller:
                 if view is not None:
                     self.context.log_event("view", keyspace=name, epoch=view.epoch, nodes=list(view.nodes))
                     return definition.with_view(catalogue, name, view)
-                if keyspace.altered and not self.unconfirmed(keyspace.altered):
+                if keyspace.altered and not self.unconfirmed_nodes(keyspace.altered):
                     return definition.with_group_fields(catalogue, name, altered=0)
-            elif not self.unconfirmed(keyspace.since):
+            elif not self.unconfirmed_nodes(keyspace.since):
                 # An earlier release left this group half created or half dropped.
                 return definition.without_groups(catalogue, (keyspace.number,))
         self._checked_members = members
@@ -322,7 +322,7 @@ class Controller:
 
     def _protocol(self, number: int) -> AnyProtocol:
         """Return the replication protocol of a group."""
-        protocol: AnyProtocol = self.router.serving(number).protocol
+        protocol: AnyProtocol = self.router.serving_handle(number).protocol
         return protocol
 
     def _is_reachable(self, node: int) -> bool:
@@ -338,10 +338,10 @@ class Controller:
         all its voters if fewer than `replicas` are healthy.
         """
         voters = self.metadata.members.voters
-        present = [node for node in voters if self._is_reachable(node) and node not in self.avoided]
+        present = [node for node in voters if self._is_reachable(node) and node not in self.degraded_nodes]
         return present if len(present) >= replicas else list(voters)
 
-    def unconfirmed(self, version: int | None = None) -> list[int]:
+    def unconfirmed_nodes(self, version: int | None = None) -> list[int]:
         """Return the members that have not reported adopting a catalogue version, by default the newest."""
         wanted = self.metadata.catalogue.version if version is None else version
         return [
@@ -360,11 +360,15 @@ class Controller:
         everyone = members.everyone()
         protocol = self.protocols[keyspace.replication]
         kept = [node for node in keyspace.nodes if node in everyone]
-        if kept and kept[0] in self.avoided:
-            kept.sort(key=self.avoided.__contains__)
+        if kept and kept[0] in self.degraded_nodes:
+            kept.sort(key=self.degraded_nodes.__contains__)
             if len(kept) == len(keyspace.nodes):
                 return tuple(kept)
-        if not can_move(protocol) or not kept or len(kept) == len(keyspace.nodes) == keyspace.replicas:
+        if (
+            not can_change_replicas(protocol)
+            or not kept
+            or len(kept) == len(keyspace.nodes) == keyspace.replicas
+        ):
             return keyspace.nodes
         catalogue = self.metadata.catalogue
         allowed = catalogue.allowed_nodes.get(keyspace.keyspace) or members.voters
@@ -394,16 +398,16 @@ class Controller:
 
     def is_healthy(self, node: int) -> bool:
         """Return whether a node is alive and has no gray failure."""
-        return self.is_alive(node) and node not in self.avoided
+        return self.is_alive(node) and node not in self.degraded_nodes
 
-    def position(self, keyspace: GroupSpec, node: int) -> Position | None:
+    def replica_position(self, keyspace: GroupSpec, node: int) -> Position | None:
         """Return the epoch and replication progress that a node last reported for its replica of a group;
         None if it reported none.
         """
         report = self.reports.get(node)
         return None if report is None else report.groups.get(keyspace.number)
 
-    def _caught_up(self, keyspace: GroupSpec, leader: int) -> Iterator[int]:
+    def _caught_up_nodes(self, keyspace: GroupSpec, leader: int) -> Iterator[int]:
         """Yield the joining nodes whose replicas have caught up with `leader` and are ready to serve the
         group.
 
@@ -424,15 +428,15 @@ class Controller:
     def _next_view(self, keyspace: GroupSpec) -> View | None:
         """Return the next view of a group, or None if the current view needs no change."""
         protocol = self.protocols[keyspace.replication]
-        if not is_log(protocol):
-            return self._next_quorum_view(keyspace, protocol)
+        if not is_log_replicated(protocol):
+            return self._next_leaderless_view(keyspace, protocol)
         return (
             self._next_managed_log_view(keyspace)
             if has_managed_membership(protocol)
-            else self._next_voters_view(keyspace)
+            else self._next_self_managed_log_view(keyspace)
         )
 
-    def _next_quorum_view(self, keyspace: GroupSpec, protocol: AnyProtocol) -> View | None:
+    def _next_leaderless_view(self, keyspace: GroupSpec, protocol: AnyProtocol) -> View | None:
         """Return the next view of a leaderless group.
 
         Nodes are not removed for being down. A reconfiguration ends once the state has been transferred.
@@ -458,10 +462,10 @@ class Controller:
 
     def _has_finished_view_change(self, keyspace: GroupSpec, node: int) -> bool:
         """Return whether a node has reported that it no longer needs the group's previous view."""
-        position = self.position(keyspace, node)
+        position = self.replica_position(keyspace, node)
         return position is not None and position.settled >= keyspace.view.epoch
 
-    def _next_voters_view(self, keyspace: GroupSpec) -> View | None:
+    def _next_self_managed_log_view(self, keyspace: GroupSpec) -> View | None:
         """Return the next view of a log-replicated group that manages its own membership, such as a Raft
         group; None if no change is due.
 
@@ -469,12 +473,16 @@ class Controller:
         node knows that, they become voters.
         """
         view = keyspace.view
-        if view.epoch == 1 and all(self.position(keyspace, node) is None for node in view.nodes):
+        if view.epoch == 1 and all(self.replica_position(keyspace, node) is None for node in view.nodes):
             return None  # Until a quorum has voted, the initial replicas may have to bootstrap again.
         joining = tuple(node for node in keyspace.nodes if node not in view.nodes)
         if view.outgoing and any(self._has_finished_view_change(keyspace, node) for node in view.everyone()):
             return View(view.epoch + 1, view.nodes, view.joining)
-        if view.outgoing and view.joining == view.nodes and any(map(self._is_reachable, self.unconfirmed())):
+        if (
+            view.outgoing
+            and view.joining == view.nodes
+            and any(map(self._is_reachable, self.unconfirmed_nodes()))
+        ):
             return None  # Some nodes may still route clients to the outgoing replicas.
         if joining != view.joining:
             return View(view.epoch + 1, view.nodes, joining, view.outgoing)
@@ -483,9 +491,9 @@ class Controller:
         # Until the log has adopted the new membership, a quorum may need the previous voters.
         before = tuple(dict.fromkeys((*view.outgoing, *view.nodes)))
         for node in before:
-            position = self.position(keyspace, node)
+            position = self.replica_position(keyspace, node)
             current = position is not None and position.epoch == view.epoch
-            if current and set(joining).issubset(self._caught_up(keyspace, node)):
+            if current and set(joining).issubset(self._caught_up_nodes(keyspace, node)):
                 return View(view.epoch + 1, keyspace.nodes, joining=keyspace.nodes, outgoing=before)
         return None
 
@@ -513,9 +521,9 @@ class Controller:
                 alive = self._most_up_to_date_first(keyspace, alive)
             return View(view.epoch + 1, tuple(alive), joining)
         for node in view.nodes:
-            position = self.position(keyspace, node)
+            position = self.replica_position(keyspace, node)
             if position is not None and position.epoch == view.epoch:
-                for joined in self._caught_up(keyspace, node):
+                for joined in self._caught_up_nodes(keyspace, node):
                     if joined in joining:
                         rest = tuple(other for other in joining if other != joined)
                         return View(view.epoch + 1, (*view.nodes, joined), rest)
@@ -539,7 +547,7 @@ class Controller:
         """
 
         def log_position(node: int) -> tuple[int, int, int]:
-            position = self.position(keyspace, node)
+            position = self.replica_position(keyspace, node)
             return (*(position.position if position is not None else (0, 0)), -node)
 
         first = max(nodes, key=log_position)

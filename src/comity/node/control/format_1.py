@@ -32,12 +32,12 @@ class Format1Entries:
     deadline_ns: int = 0
     """The earliest time of the next compaction attempt."""
 
-    def _logs(self) -> list[LogReplica]:
+    def _log_replicas(self) -> list[LogReplica]:
         return [each for each in self.router.replicas.values() if isinstance(each, LogReplica)]
 
     def mark_boundaries(self) -> None:
         """Tell each log replica's state machine the last log index that was written in format 1."""
-        for log in self._logs():
+        for log in self._log_replicas():
             log.machine.format_1_until = self.wal.format_1_until(log.number)
 
     def compact(self) -> bool:
@@ -45,7 +45,7 @@ class Format1Entries:
         if self.context.now_ns < self.deadline_ns:
             return False
         gone = True
-        for log in self._logs():
+        for log in self._log_replicas():
             machine, core = log.machine, log.core
             if core.compaction_index() >= machine.format_1_until or not isinstance(core, LoggedCore):
                 continue
@@ -54,6 +54,6 @@ class Format1Entries:
                 self.jobs.sync()
             else:
                 core.compact_all(machine.durable)
-                self.context.dirty[log.key] = None
+                self.context.dirty_groups[log.key] = None
         self.deadline_ns = self.context.now_ns + RETRY_NS
         return gone

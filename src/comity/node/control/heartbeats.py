@@ -15,7 +15,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
-from comity.replica.logged import next_on_grid
+from comity.replica.logged import next_aligned_ns
 
 HEARTBEAT_INTERVAL_NS = 100 * MILLISECOND_NS
 """The heartbeat interval. It is aligned with the groups' own heartbeats, so that both share one frame."""
@@ -80,7 +80,7 @@ class NodeHeartbeats:
                 self._toggle_silent(peer)
         for peer in peers.silent - peers.links.keys():
             self._toggle_silent(peer)
-        self._last_round_ns, self._deadline_ns = now, next_on_grid(now, HEARTBEAT_INTERVAL_NS)
+        self._last_round_ns, self._deadline_ns = now, next_aligned_ns(now, HEARTBEAT_INTERVAL_NS)
         if to_all:
             self._last_full_round_ns = now
 

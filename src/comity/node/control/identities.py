@@ -29,24 +29,24 @@ class DirectoryIdentities:
     context: NodeContext
     metadata: MetadataGroup
     peers: Peers
-    pending: bool = False
+    has_unrecorded_names: bool = False
     """Whether this node may know a data directory name that the catalogue lacks."""
     _retry_ns: int = 0
 
-    def adopt(self) -> None:
+    def load_from_catalogue(self) -> None:
         """Load the data directory names of a new catalogue, and check the connected peers against them."""
         self.peers.adopt_directories(self.metadata.catalogue.directories)
-        self.update_pending()
+        self.check_unrecorded_names()
 
-    def _missing(self, catalogue: Catalogue) -> dict[int, str]:
-        known = {**self.peers.jobs.journal.directories, self.context.node: self.peers.config.directory}
+    def _names_missing_from(self, catalogue: Catalogue) -> dict[int, str]:
+        known = {**self.peers.jobs.wal.directories, self.context.node: self.peers.config.directory}
         return {node: name for node, name in known.items() if name and node not in catalogue.directories}
 
-    def update_pending(self) -> None:
+    def check_unrecorded_names(self) -> None:
         """Recompute whether this node knows a directory name that the catalogue lacks."""
         # An older release would drop the field when it rewrites the catalogue. An embedded node has no peers.
         supported = self.context.format >= WITH_ENTRY_FORMATS and not self.peers.config.embedded
-        self.pending = supported and bool(self._missing(self.metadata.catalogue))
+        self.has_unrecorded_names = supported and bool(self._names_missing_from(self.metadata.catalogue))
         self._retry_ns = 0
 
     def tick(self) -> None:
@@ -56,5 +56,5 @@ class DirectoryIdentities:
         self._retry_ns = self.context.now_ns + RETRY_NS
         # A proposal that loses against another change is repeated when that change is adopted.
         catalogue = self.metadata.catalogue
-        names = {**catalogue.directories, **self._missing(catalogue)}
+        names = {**catalogue.directories, **self._names_missing_from(catalogue)}
         self.metadata.propose(msgspec.structs.replace(catalogue, directories=names), lambda _: None)

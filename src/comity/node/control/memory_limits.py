@@ -33,14 +33,14 @@ class MemoryLimits:
         They are polled, because writes to one shard can require another to evict.
         """
 
-    def adopt(self, catalogue: Catalogue) -> None:
+    def on_catalogue_changed(self, catalogue: Catalogue) -> None:
         """Recompute the `maxmemory` limit and eviction policy of every local replica from a new catalogue,
         which holds the settings and shard maps.
 
         A migration target gets no limit until it serves its keys, and a frozen source that will be removed
         has none.
         """
-        budgets = dict(self._budgets(catalogue))
+        budgets = dict(self._memory_budgets(catalogue))
         past_copying = [
             migration for migration in catalogue.migrations.values() if migration.stage != COPYING
         ]
@@ -58,7 +58,7 @@ class MemoryLimits:
             eviction: Eviction | LeaderlessEviction
             if isinstance(replica, LogReplica):
                 eviction = replica.eviction
-                if budget is not None and budget.shards > 1:
+                if budget is not None and budget.shard_count > 1:
                     self._log_shard_evictions.append(eviction)
             elif isinstance(replica, KeyedReplica) and (budget is not None or replica in known):
                 eviction = known.get(replica) or LeaderlessEviction(replica)
@@ -67,8 +67,8 @@ class MemoryLimits:
             else:
                 continue
             eviction.configure(budget)
-            if budget is not None and self.router.serving(number) is replica:
-                budget.local.append(eviction)
+            if budget is not None and self.router.serving_handle(number) is replica:
+                budget.local_shards.append(eviction)
         self.deadline_ns = (
             self.context.now_ns if self._leaderless_evictions or self._log_shard_evictions else NEVER
         )
@@ -78,12 +78,12 @@ class MemoryLimits:
         limit.
         """
         for eviction in self._log_shard_evictions:
-            if eviction.log.is_leader and eviction.excess() > 0:
-                self.context.dirty[eviction.log.key] = None
+            if eviction.replica.is_leader and eviction.excess_bytes() > 0:
+                self.context.dirty_groups[eviction.replica.key] = None
         waits_ns = [each.poll(now_ns, reachable) for each in self._leaderless_evictions.values()]
         self.deadline_ns = now_ns + min(waits_ns, default=PAUSE_NS)
 
-    def _budgets(self, catalogue: Catalogue) -> Iterator[tuple[int, MemoryBudget]]:
+    def _memory_budgets(self, catalogue: Catalogue) -> Iterator[tuple[int, MemoryBudget]]:
         """Yield (group ID, `maxmemory` limit and eviction policy) for each group that has a limit. A later
         pair comes from a more specific setting, and overrides an earlier one.
         """
@@ -92,11 +92,11 @@ class MemoryLimits:
             name, _, plain = setting.rpartition(":")
             if plain != "maxmemory" or not (limit := settings.number(plain, name)):
                 continue
-            groups = self._groups(catalogue, name)
+            groups = self._limited_groups(catalogue, name)
             budget = MemoryBudget(limit, settings.text("maxmemory-policy", name), len(groups))
             yield from ((number, budget) for number in groups)
 
-    def _groups(self, catalogue: Catalogue, name: str) -> Sequence[int]:
+    def _limited_groups(self, catalogue: Catalogue, name: str) -> Sequence[int]:
         """Return the groups that the setting `name:maxmemory` limits. An empty name stands for `default`."""
         shard_maps = catalogue.shard_maps()
         if not name:
@@ -108,4 +108,4 @@ class MemoryLimits:
             return shard_maps[name].groups
         # One shard, such as `pages:3`, or a keyspace from the node's configuration file.
         group = self.router.by_name.get(name.encode())
-        return () if group is None or name.encode() in self.router.chartered else (group.number,)
+        return () if group is None or name.encode() in self.router.byzantine_replicas else (group.number,)

@@ -38,14 +38,14 @@ class PendingChange(msgspec.Struct, eq=False):
     description: str
     is_effective: Callable[[Catalogue], bool]
     """Returns whether the change has taken effect in a catalogue."""
-    done: Callable[[bytes], None]
+    on_reply: Callable[[bytes], None]
     """Called once with the RESP reply."""
     deadline_ns: int
     has_started: Callable[[Catalogue], bool] | None
     """For a long-running change, returns whether it has started and will continue in the background."""
     failure_reason: Callable[[Catalogue], str]
     """Returns the reason why the change has failed for good, or an empty string if it may still succeed."""
-    background_ns: int
+    background_after_ns: int
     """Until this time, the caller of a long-running change gets a reply only when the change completes.
     Afterwards it gets OK as soon as the change has started.
     """
@@ -66,7 +66,7 @@ class MetadataGroup:
         initial_users: dict[bytes, bytes],
         refresh: Callable[[], None],
     ) -> None:
-        self.refresh = refresh
+        self.refresh_catalogue = refresh
         """Brings `catalogue` up to date with the applied log. Called before a conflicting change is
         retried.
         """
@@ -88,7 +88,7 @@ class MetadataGroup:
         """Whether this node's copy of the catalogue includes everything that was committed before the node
         started.
         """
-        self.pending: list[PendingChange] = []
+        self.pending_changes: list[PendingChange] = []
         """The requested changes whose callers have not been answered yet."""
 
     @property
@@ -128,7 +128,7 @@ class MetadataGroup:
         """Propose replacing the current catalogue with `after`, and pass the metadata group's reply to
         `on_reply`.
         """
-        after = catalogue.with_spaces(after, self.context.random_bytes)
+        after = catalogue.with_backend_namespaces(after, self.context.random_bytes)
         after = msgspec.structs.replace(after, version=self.catalogue.version + 1)
         command = [NAME, b"%d" % self.version, catalogue.encode(after)]
         submit(self.router.default, [command], on_reply)
@@ -147,7 +147,7 @@ class MetadataGroup:
         `done` receives the reply once the change has taken effect, failed or timed out. `description` names
         the change in the timeout error. The other arguments are described in `PendingChange`.
         """
-        if len(self.pending) >= MAX_PENDING_CHANGES:
+        if len(self.pending_changes) >= MAX_PENDING_CHANGES:
             done(
                 resp.error(
                     f"TRYAGAIN {MAX_PENDING_CHANGES} metadata changes are in progress: nothing was done; try "
@@ -168,7 +168,7 @@ class MetadataGroup:
             now_ns + BACKGROUND_AFTER_NS,
             has_started is None,
         )
-        self.pending.append(change)
+        self.pending_changes.append(change)
         self.context.timers.invalidate(TimerId.CATALOGUE)
         self._attempt_change(change)
 
@@ -184,10 +184,10 @@ class MetadataGroup:
 
     def _on_attempt_reply(self, change: PendingChange, reply: bytes) -> None:
         change.committed = change.committed or reply == resp.OK
-        if change not in self.pending or reply == resp.OK:
+        if change not in self.pending_changes or reply == resp.OK:
             return
         if (reply.startswith(b"-CONFLICT") or reply == HELD) and change.attempts < MAX_ATTEMPTS:
-            self.refresh()
+            self.refresh_catalogue()
             self._attempt_change(change)
             return
         self._finish(change, reply)
@@ -207,27 +207,27 @@ class MetadataGroup:
         now_ns = self.context.now_ns
         return min(
             [
-                change.background_ns
-                if change.has_started and now_ns < change.background_ns
+                change.background_after_ns
+                if change.has_started and now_ns < change.background_after_ns
                 else change.deadline_ns
-                for change in self.pending
+                for change in self.pending_changes
             ],
             default=NEVER,
         )
 
-    def resolve_pending(self, unconfirmed: Callable[[], list[int]]) -> None:
+    def resolve_pending_changes(self, unconfirmed: Callable[[], list[int]]) -> None:
         """Send the reply for each pending catalogue change that has taken effect, failed, timed out, or will
         continue in the background.
 
         `unconfirmed` returns the members that have not confirmed the newest catalogue.
         """
-        for change in list(self.pending):
+        for change in list(self.pending_changes):
             started = change.has_started is not None and change.has_started(self.catalogue)
             if change.committed and change.is_effective(self.catalogue):
                 self._finish(change, resp.OK)
             elif change.committed and (reason := change.failure_reason(self.catalogue)):
                 self._finish(change, resp.error(f"ERR {reason}"))
-            elif started and self.context.now_ns >= change.background_ns:
+            elif started and self.context.now_ns >= change.background_after_ns:
                 self._finish(change, resp.OK)  # The change continues in the background.
             elif self.context.now_ns >= change.deadline_ns:
                 missing = unconfirmed()
@@ -241,6 +241,6 @@ class MetadataGroup:
                 )
 
     def _finish(self, change: PendingChange, reply: bytes) -> None:
-        if change in self.pending:
-            self.pending.remove(change)
-            change.done(reply)
+        if change in self.pending_changes:
+            self.pending_changes.remove(change)
+            change.on_reply(reply)

@@ -13,7 +13,12 @@ from dataclasses import dataclass, field
 
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import ACTIVE, DEFAULT, Catalogue
-from comity.keyspaces.options import AnyProtocol, can_move, has_managed_membership, is_log
+from comity.keyspaces.options import (
+    AnyProtocol,
+    can_change_replicas,
+    has_managed_membership,
+    is_log_replicated,
+)
 from comity.node.control.split_merge import SplitMergePolicy
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
@@ -37,7 +42,7 @@ class LoadMeter:
         self.cpu_time_ns = cpu_time_ns
         """Returns the CPU time that this process has used."""
         self._last_ns = self._last_cpu_ns = 0
-        self._commands: dict[int, int] = {}
+        self._last_command_counts: dict[int, int] = {}
 
     def sample(self) -> Load | None:
         """Return the load since the previous sample; None for the first sample, or if the next is not due
@@ -48,19 +53,19 @@ class LoadMeter:
         if elapsed_ns < SAMPLE_INTERVAL_NS:
             return None
         cpu_time_ns = self.cpu_time_ns()
-        commands = {number: group.commands for number, group in self.router.replicas.items()}
+        commands = {number: group.submitted_commands for number, group in self.router.replicas.items()}
         seconds = elapsed_ns / (1000 * MILLISECOND_NS)
         load = Load(
             round(1000 * min(1.0, (cpu_time_ns - self._last_cpu_ns) / elapsed_ns)),
             {
-                number: round((count - self._commands.get(number, 0)) / seconds)
+                number: round((count - self._last_command_counts.get(number, 0)) / seconds)
                 for number, count in commands.items()
-                if count > self._commands.get(number, 0)
+                if count > self._last_command_counts.get(number, 0)
             },
-            {number: size for number, group in self.router.replicas.items() if (size := group.size())},
+            {number: size for number, group in self.router.replicas.items() if (size := group.size_bytes())},
         )
         first = not self._last_ns
-        self._last_ns, self._last_cpu_ns, self._commands = now_ns, cpu_time_ns, commands
+        self._last_ns, self._last_cpu_ns, self._last_command_counts = now_ns, cpu_time_ns, commands
         return None if first else load
 
 
@@ -138,9 +143,9 @@ class Rebalancer:
             if protocol is None:
                 continue
             cooling_down = self._cooldowns.get(group.name, (0, 0))[0] > self.context.now_ns
-            movable = group.state == ACTIVE and can_move(protocol) and not cooling_down
+            movable = group.state == ACTIVE and can_change_replicas(protocol) and not cooling_down
             allowed = catalogue.allowed_nodes.get(group.keyspace, nodes) if movable else ()
-            elects_leader = is_log(protocol) and not has_managed_membership(protocol)
+            elects_leader = is_log_replicated(protocol) and not has_managed_membership(protocol)
             loads.append(GroupLoad(group.name, group.nodes, allowed, commands[group.number], elects_leader))
         return loads
 

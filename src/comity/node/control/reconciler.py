@@ -39,7 +39,7 @@ from comity.node.groups.sharded import ShardedKeyspace
 from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS, HostConfig
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import NO_MEMBER
+from comity.node.runtime.errors import NOT_A_MEMBER
 from comity.node.runtime.timers import TimerId
 from comity.node.storage.health import DiskHealth
 from comity.placement import UNLABELLED, Shards
@@ -74,11 +74,11 @@ class CatalogueReconciler:
 
     def __post_init__(self) -> None:
         context, metadata = self.context, self.metadata
-        self.router = router = self.factory.directory
+        self.router = router = self.factory.router
         self.controller = Controller(context, metadata, self.protocols, router, self.peers, self.seed)
         self.load_meter = LoadMeter(context, router, self.cpu_time_ns)
         self.dirty_key_feeds = DirtyKeyFeeds(context, router)
-        self.memory = MemoryLimits(context, router)
+        self.memory_limits = MemoryLimits(context, router)
         self.migration_workers = MigrationWorkers(
             context, router, self._schedule_report, self.dirty_key_feeds
         )
@@ -91,7 +91,7 @@ class CatalogueReconciler:
         self.identities = DirectoryIdentities(context, metadata, self.peers)
         self.acl_lease = AclLease(context, metadata, self.access)
         self.cluster_version = ClusterVersion(context, metadata, self.disk.wal, self.peers)
-        self.confirmed = 0
+        self.confirmed_version = 0
         """The newest catalogue version for which no request from an older version is still in flight here."""
         self._static_groups = [group for group in router.replicas.values() if group.number]
         self._adopted_ns = 0
@@ -101,7 +101,7 @@ class CatalogueReconciler:
         self._full_check_ns = 0
         self._is_member = True
         self._members = Members(())
-        self._ready_index = -1
+        self._startup_read_index = -1
         self._read_request_id = 0
         self._read_retry_ns = NEVER
         self._next_report_ns = NEVER
@@ -119,7 +119,7 @@ class CatalogueReconciler:
             # Users are stored in the catalogue, and this node has none.
             self.access.set_users({b"default": b"off"})
             return
-        self.adopt()
+        self.adopt_catalogue()
         self._request_read_index()
 
     def _request_read_index(self) -> None:
@@ -130,12 +130,12 @@ class CatalogueReconciler:
         self._read_retry_ns = now + 10 * READ_RETRY_NS
         default.core_callbacks[self._read_request_id] = self._on_read_index
         default.core.read(now, self._read_request_id)
-        self.context.dirty[default.key] = None
+        self.context.dirty_groups[default.key] = None
 
     def _on_read_index(self, outcome: Outcome) -> None:
         self.context.timers.invalidate(TimerId.CATALOGUE)
         if isinstance(outcome, ReadAt):
-            self._ready_index = outcome.index
+            self._startup_read_index = outcome.index
             self._read_retry_ns = NEVER
         else:
             self._read_retry_ns = self.context.now_ns + READ_RETRY_NS
@@ -151,34 +151,34 @@ class CatalogueReconciler:
             return
         machine = self.router.default.machine
         if machine.catalogue[0] != self.metadata.version:
-            self.adopt()
-        if not self.metadata.ready and 0 <= self._ready_index <= machine.applied:
+            self.adopt_catalogue()
+        if not self.metadata.ready and 0 <= self._startup_read_index <= machine.applied:
             self.metadata.ready = True
             self.context.timers.invalidate(TimerId.CATALOGUE)
             first = definition.FIRST_GROUP_ID
-            self.factory.clear_leftovers(range(first, first + self.metadata.catalogue.numbers))
+            self.factory.erase_dropped_groups(range(first, first + self.metadata.catalogue.numbers))
             self.static_keyspaces.check_catalogue()
             self._update_routing(self.metadata.catalogue.keyspaces.values())
         self.acl_lease.tick()
-        if self.confirmed < self.metadata.version and self._old_requests_drained():
-            self.confirmed = self.metadata.version
+        if self.confirmed_version < self.metadata.version and self._old_requests_drained():
+            self.confirmed_version = self.metadata.version
             self._changed_groups.clear()
             self._schedule_report()
-        self._advance_pending()
+        self._advance_pending_work()
 
-    def _advance_pending(self) -> None:
+    def _advance_pending_work(self) -> None:
         """Advance unfinished control plane work: pending catalogue changes, proposing the cluster key, format
         upgrades, recording members' data directory names, and creating configured keyspaces.
         """
-        if self.metadata.pending:
-            self.metadata.resolve_pending(self.controller.unconfirmed)
+        if self.metadata.pending_changes:
+            self.metadata.resolve_pending_changes(self.controller.unconfirmed_nodes)
         if not self.cluster_key.delivered_key:
             self.cluster_key.tick()
         if not self.cluster_version.is_up_to_date:
             self.cluster_version.tick()
-        if self.identities.pending:
+        if self.identities.has_unrecorded_names:
             self.identities.tick()
-        if self.static_keyspaces.missing:
+        if self.static_keyspaces.missing_keyspaces:
             self.static_keyspaces.tick()
 
     def _deadline_ns(self) -> int:
@@ -191,27 +191,27 @@ class CatalogueReconciler:
             self.acl_lease.deadline_ns,
             self.controller.deadline_ns,
             self.heartbeats.deadline_ns,
-            self.memory.deadline_ns,
+            self.memory_limits.deadline_ns,
         )
         if not (
             self.migration_workers.workers
-            or self.metadata.pending
-            or self.cluster_key.pending
+            or self.metadata.pending_changes
+            or self.cluster_key.needs_proposal
             or not self.cluster_version.is_up_to_date
-            or self.static_keyspaces.missing
+            or self.static_keyspaces.missing_keyspaces
         ):
             return deadline_ns
         # The deadlines of work in progress depend on leadership and on peers, which report no changes.
         self.context.timers.invalidate(TimerId.CATALOGUE)
         if self.migration_workers.workers:
             deadline_ns = min(deadline_ns, self.migration_workers.deadline_ns)
-        if self.metadata.pending:
+        if self.metadata.pending_changes:
             deadline_ns = min(deadline_ns, self.metadata.deadline_ns)
         if not self.cluster_key.delivered_key:
             deadline_ns = min(deadline_ns, self.cluster_key.deadline_ns)
         if not self.cluster_version.is_up_to_date:
             deadline_ns = min(deadline_ns, self.cluster_version.deadline_ns)
-        if self.static_keyspaces.missing:
+        if self.static_keyspaces.missing_keyspaces:
             deadline_ns = min(deadline_ns, self.static_keyspaces.deadline_ns)
         return deadline_ns
 
@@ -222,8 +222,8 @@ class CatalogueReconciler:
             self.heartbeats.on_timer()
         if now >= self.migration_workers.deadline_ns:
             self.migration_workers.on_timer()
-        if now >= self.memory.deadline_ns:
-            self.memory.on_timer(now, self.peers.up)
+        if now >= self.memory_limits.deadline_ns:
+            self.memory_limits.on_timer(now, self.peers.up)
         self.acl_lease.on_timer()
         if now >= self._read_retry_ns:
             self.router.default.core_callbacks.pop(self._read_request_id, None)
@@ -232,9 +232,9 @@ class CatalogueReconciler:
             if not self._is_member:
                 self.router.transfer_leaderships()  # A removed node gets no more views, so it must not lead.
             self._follow_views()
-            self._report()
+            self._send_report()
         self.controller.on_timer(now)
-        self._advance_pending()
+        self._advance_pending_work()
 
     def _old_requests_drained(self) -> bool:
         """Return whether the metadata group and the groups whose definitions changed have answered every
@@ -245,33 +245,33 @@ class CatalogueReconciler:
             groups += self.router.handles_of(number)
         return all(group.oldest_ns() > self._adopted_ns for group in groups)
 
-    def adopt(self) -> None:
+    def adopt_catalogue(self) -> None:
         """Reconcile this node with the catalogue that its metadata replica has applied, if that is new."""
         version, data = self.router.default.machine.catalogue
         if version == self.metadata.version:
             return
         self.context.timers.invalidate(TimerId.CATALOGUE)
         catalogue, changed = self._decoder.read(data)
-        for handle in self.router.chartered.values():
-            if catalogue.names_group(handle.number):
+        for handle in self.router.byzantine_replicas.values():
+            if catalogue.refers_to_group(handle.number):
                 self.context.fail(
                     f"the metadata group tried to change the Byzantine keyspace {handle.name}, which "
                     "only its charter may change"
                 )
                 return
         before, self.metadata.catalogue = self.metadata.catalogue, catalogue
-        self.metadata.version = self.context.version = version
-        self.cluster_version.adopt()
+        self.metadata.version = self.context.catalogue_version = version
+        self.cluster_version.adopt_format()
         self._adopted_ns = self.context.now_ns
         self.acl_lease.on_catalogue_changed()
-        self.identities.adopt()
-        self.peers.place(self.metadata.catalogue.machines)
+        self.identities.load_from_catalogue()
+        self.peers.set_locations(self.metadata.catalogue.machines)
         if not self._static_groups:
             everyone = [keyspace.view.everyone() for keyspace in self.metadata.catalogue.keyspaces.values()]
             neighbours = chain.from_iterable(nodes for nodes in everyone if self.context.node in nodes)
             self.heartbeats.set_neighbours(frozenset(neighbours))
         if self.context.settings.update(effective_settings(catalogue, self.context.node)):
-            self.context.dirty.update(dict.fromkeys(self.router.replicas))
+            self.context.dirty_groups.update(dict.fromkeys(self.router.replicas))
         keyspaces, old = self.metadata.catalogue.keyspaces, before.keyspaces
         gone = old.keys() - keyspaces.keys()
         leaving = [
@@ -297,14 +297,14 @@ class CatalogueReconciler:
             if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
                 replica.set_catalogue_version(version, leaving=number in stages)
         self._reroute_requests(before)
-        self.migration_workers.adopt(self.metadata.catalogue)
+        self.migration_workers.on_catalogue_changed(self.metadata.catalogue)
         for group in leaving:
             if group.name not in keyspaces:
                 self.metadata.unsettled_groups.pop(group.name, None)
             self.factory.drop(group.number)
-        self.memory.adopt(catalogue)
-        self.factory.clients.parked.release()
-        self.peers.deliver_early(definition.FIRST_GROUP_ID + self.metadata.catalogue.numbers - 1)
+        self.memory_limits.on_catalogue_changed(catalogue)
+        self.factory.clients.parked.retry_all()
+        self.peers.deliver_early_messages(definition.FIRST_GROUP_ID + self.metadata.catalogue.numbers - 1)
         if before is definition.EMPTY:
             self.peers.members_changed()  # The stored catalogue may name other members.
         self.context.log_event("catalogue adopted", version=version, keyspaces=len(keyspaces))
@@ -345,9 +345,9 @@ class CatalogueReconciler:
         replica = self.router.replicas.get(number)
         # A replica with stored data is kept for as long as its group exists, even outside the view. Its log
         # still needs compaction, and its votes must be remembered in case it rejoins.
-        fresh = replica is None and number not in self.router.remotes
+        fresh = replica is None and number not in self.router.proxies
         if replica is None and (
-            here or node in keyspace.nodes or (fresh and self.factory.has_stored(number))
+            here or node in keyspace.nodes or (fresh and self.factory.has_stored_data(number))
         ):
             replica = self.factory.create(keyspace)
         elif replica is not None and replica.view is not None and replica.view.epoch < keyspace.view.epoch:
@@ -400,7 +400,7 @@ class CatalogueReconciler:
                     f"node {node} has no join token: create one with `comity member add` or "
                     f"COMITY.TOKEN INVITE {node}"
                 )
-            return self.peers.lost_data.get(node, "")
+            return self.peers.data_loss_rejections.get(node, "")
         if isinstance(operation, RemoveMember):
             leaving: tuple[int, ...] = (operation.node,)
         elif isinstance(operation, ReplaceMembers):
@@ -417,7 +417,7 @@ class CatalogueReconciler:
     def _removal_rejection(self, keyspace: GroupSpec, leaving: Sequence[int]) -> str:
         """Return why a group still needs a healthy node in `leaving`, or an empty string if it does not."""
         view, owner = keyspace.view, keyspace.keyspace
-        protocol = self.router.serving(keyspace.number).protocol
+        protocol = self.router.serving_handle(keyspace.number).protocol
         reachable = self.peers.up | {self.context.node}
         if not any(node in reachable for node in leaving if node in (*view.nodes, *view.outgoing)):
             return ""
@@ -446,9 +446,9 @@ class CatalogueReconciler:
         for keyspace in keyspaces:
             for group in self.router.handles_of(keyspace.number):
                 group.close(self._closed_reason(keyspace))
-        self.router.unknown.close(
-            self.static_keyspaces.rejection
-            if self.metadata.ready and self.static_keyspaces.missing
+        self.router.unknown_placeholder.close(
+            self.static_keyspaces.missing_keyspace_error
+            if self.metadata.ready and self.static_keyspaces.missing_keyspaces
             else LOADING_ERROR
         )
         catalogue = self.metadata.catalogue
@@ -456,20 +456,24 @@ class CatalogueReconciler:
         owners = {name.encode(): self._keyspace_handle(name, shards) for name, shards in shard_maps.items()}
         for name, migration in catalogue.migrations.items():
             if migration.stage == FROZEN and name not in shard_maps:
-                owners[name.encode()] = self.router.migrating
+                owners[name.encode()] = self.router.migrating_placeholder
         owners |= {group.name.encode(): group for group in self._static_groups}
         default_owner = owners.pop(DEFAULT.encode())
-        self.router.leaving = {number for number, _ in _frozen_sources(catalogue)}
-        self.factory.set_owners(owners, default_owner, self.metadata.ready, self.static_keyspaces.missing)
+        self.router.migration_sources = {number for number, _ in _frozen_sources(catalogue)}
+        self.factory.set_owners(
+            owners, default_owner, self.metadata.ready, self.static_keyspaces.missing_keyspaces
+        )
         arriving = {target for migration in catalogue.migrations.values() for target in migration.targets}
-        for log in self.router.logs():
+        for log in self.router.log_replicas():
             log.set_notifications(log.number not in arriving)
 
     def _keyspace_handle(self, name: str, shards: Shards) -> GroupHandle:
         """Return the handle to which the router sends the keys of a keyspace."""
-        migration, migrating = self.metadata.catalogue.migrations.get(name), self.router.migrating
+        migration, migrating = self.metadata.catalogue.migrations.get(name), self.router.migrating_placeholder
         frozen = migration.sources if migration is not None and migration.stage == FROZEN else ()
-        groups = [migrating if number in frozen else self.router.serving(number) for number in shards.groups]
+        groups = [
+            migrating if number in frozen else self.router.serving_handle(number) for number in shards.groups
+        ]
         if len(set(groups)) == 1:
             return groups[0]
         known = self.router.default_owner if name == DEFAULT else self.router.owners.get(name.encode())
@@ -484,7 +488,7 @@ class CatalogueReconciler:
         if not self.metadata.ready:
             return LOADING_ERROR
         if not self._is_member:
-            return NO_MEMBER[1:-2].decode()
+            return NOT_A_MEMBER[1:-2].decode()
         if keyspace.state != ACTIVE:
             return (
                 f"TRYAGAIN keyspace '{keyspace.keyspace}' is being created or dropped by an earlier version"
@@ -501,7 +505,9 @@ class CatalogueReconciler:
         full_check = now >= self._full_check_ns
         if full_check:
             self._full_check_ns = now + FULL_CHECK_INTERVAL_NS
-        stable_peers = {node for node in self.peers.up if now - self.peers.since_ns[node] > STABLE_PEER_NS}
+        stable_peers = {
+            node for node in self.peers.up if now - self.peers.connected_since_ns[node] > STABLE_PEER_NS
+        }
         for keyspace in (metadata.catalogue.keyspaces if full_check else metadata.unsettled_groups).values():
             group = self.router.replicas.get(keyspace.number)
             if group is not None and group.has_log and not group.uses_views:
@@ -513,7 +519,7 @@ class CatalogueReconciler:
         self._next_report_ns = self.context.now_ns
         self.context.timers.invalidate(TimerId.CATALOGUE)
 
-    def _report(self) -> None:
+    def _send_report(self) -> None:
         """Send this node's report to the metadata leader, and schedule the next one."""
         catalogue = self.metadata.catalogue
         known = catalogue.machines.get(self.context.node, UNLABELLED) == self.config.machine
@@ -523,7 +529,7 @@ class CatalogueReconciler:
         self._report_sequence += 1
         now = self.context.now_ns
         report = messages.NodeReport(
-            self.confirmed,
+            self.confirmed_version,
             self._replica_positions(),
             self.context.incarnation,
             self._report_sequence,
@@ -539,8 +545,8 @@ class CatalogueReconciler:
             self.controller.record_report(leader, report)
         elif leader:
             self.context.send(leader, 0, messages.KIND_REPORT, messages.encode(report))
-        if self.confirmed != self._reported_version or not leader:
-            self._reported_version = self.confirmed if leader else -1
+        if self.confirmed_version != self._reported_version or not leader:
+            self._reported_version = self.confirmed_version if leader else -1
             self._next_report_ns = self.context.now_ns + REPORT_INTERVAL_NS
 
     def _lagging_groups(self) -> tuple[int, ...]:
@@ -548,7 +554,7 @@ class CatalogueReconciler:
         has a large apply backlog.
         """
         replicas = (self.router.replicas.get(each.number) for each in self.metadata.unsettled_groups.values())
-        return tuple([group.number for group in replicas if group is not None and group.lags])
+        return tuple([group.number for group in replicas if group is not None and group.is_lagging])
 
     def _replica_positions(self) -> dict[int, messages.Position]:
         """Return the epoch and replication progress of this node's replicas, by group ID, for the groups that

@@ -48,7 +48,7 @@ class SplitMergePolicy:
                 group: since_ns for group, since_ns in self._idle_since_ns.items() if group in existing
             }
         for name, shards in shard_maps.items():
-            if shards.partition != HASH or not catalogue.has(name):
+            if shards.partition != HASH or not catalogue.has_keyspace(name):
                 continue
             found = _find_split(shards, loads, max_bytes)
             if found is None and len(shards.groups) > catalogue.requested_shards.get(name, 1):
@@ -88,7 +88,7 @@ class SplitMergePolicy:
 
 def _find_split(shards: Shards, loads: Mapping[int, Load], max_bytes: int) -> tuple[ShardRange, str] | None:
     for group in shards.groups:
-        middle = shards.middle_of(group)
+        middle = shards.middle_slot_of(group)
         if middle is None:
             continue
         size = max(load.bytes.get(group, 0) for load in loads.values())

@@ -20,7 +20,7 @@ def choose_split_points(router: KeyRouter, name: str, shards: Shards, count: int
     orders = []
     for number in shards.groups:
         replica = router.replicas.get(number)
-        order = replica.machine.context.order if replica is not None and replica.has_log else None
+        order = replica.machine.context.ordered_index if replica is not None and replica.has_log else None
         if order is None:
             raise KeyspaceError(
                 f"this node cannot choose split points, because it lacks some keys of {name!r}: use "
@@ -30,7 +30,7 @@ def choose_split_points(router: KeyRouter, name: str, shards: Shards, count: int
         orders.append(order)
     total = sum(map(len, orders))
     step = max(1, total // (SAMPLES_PER_SHARD * count))
-    sample = [key for order in orders for key in order.every(step)]
+    sample = [key for order in orders for key in order.every_nth_key(step)]
     candidates = (
         {sample[len(sample) * at // count][:MAX_SPLIT_KEY_BYTES] for at in range(1, count)}
         if sample

@@ -41,7 +41,7 @@ class StaticKeyspaces:
     admission: Admission
 
     def __post_init__(self) -> None:
-        self.missing: dict[bytes, None] = dict.fromkeys(name.encode() for name in self.specs)
+        self.missing_keyspaces: dict[bytes, None] = dict.fromkeys(name.encode() for name in self.specs)
         """The declared keyspaces that this node has not seen in the catalogue yet."""
         self.errors: dict[str, str] = {}
         """An error message, by keyspace name, for each declared keyspace that could not be created or differs
@@ -54,7 +54,7 @@ class StaticKeyspaces:
     @property
     def deadline_ns(self) -> int:
         """The time of the next creation attempt; NEVER if this node has none to make."""
-        if not self.missing or self._creating or not self._can_create:
+        if not self.missing_keyspaces or self._creating or not self._can_create:
             return NEVER
         return self.context.now_ns if self._names_to_create else self._retry_ns
 
@@ -63,9 +63,9 @@ class StaticKeyspaces:
         return self.metadata.ready and self.metadata.is_leader and self.context.format >= WITH_SHARDS
 
     @property
-    def rejection(self) -> str:
+    def missing_keyspace_error(self) -> str:
         """The error for commands on keys of a declared keyspace that does not exist yet."""
-        names = ", ".join(name.decode() for name in self.missing)
+        names = ", ".join(name.decode() for name in self.missing_keyspaces)
         return (
             f"TRYAGAIN keyspaces in this node's configuration are not created yet: {names}; see comity status"
         )
@@ -76,11 +76,11 @@ class StaticKeyspaces:
 
         This node's copy of the catalogue must be up to date.
         """
-        for name in [name.decode() for name in self.missing]:
-            if not self.metadata.catalogue.has(name):
+        for name in [name.decode() for name in self.missing_keyspaces]:
+            if not self.metadata.catalogue.has_keyspace(name):
                 continue
             found = find(self.metadata.catalogue, name)
-            del self.missing[name.encode()]
+            del self.missing_keyspaces[name.encode()]
             reason = describe_mismatch(self.protocols, found, self.specs[name])
             self.errors.pop(name, None)
             if reason:
@@ -92,18 +92,18 @@ class StaticKeyspaces:
         """Start creating the next missing keyspace, if this node leads the metadata group and no creation is
         in progress.
         """
-        if not self.missing or self._creating or not self._can_create:
+        if not self.missing_keyspaces or self._creating or not self._can_create:
             return
         if not self._names_to_create:
             if self.context.now_ns < self._retry_ns:
                 return
             self._retry_ns = self.context.now_ns + RETRY_NS
-            self._names_to_create = [name.decode() for name in self.missing]
+            self._names_to_create = [name.decode() for name in self.missing_keyspaces]
         if self.admission.rejection(self.metadata.router.default, write=True) is not None:
             self._names_to_create.clear()
             return
         name = self._names_to_create.pop(0)
-        if name.encode() in self.missing:
+        if name.encode() in self.missing_keyspaces:
             self._create(name)
 
     def _create(self, name: str) -> None:
@@ -121,12 +121,12 @@ class StaticKeyspaces:
 
         def done(reply: bytes) -> None:
             self._creating = False
-            if reply != resp.OK and name.encode() in self.missing:
+            if reply != resp.OK and name.encode() in self.missing_keyspaces:
                 self._record_error(name, reply[1:].strip().decode("utf-8", "replace").removeprefix("ERR "))
 
         self._creating = True
         guarded_edit = unless_exists(name, edit)
-        self.metadata.change(guarded_edit, f"keyspace '{name}'", lambda found: found.has(name), done)
+        self.metadata.change(guarded_edit, f"keyspace '{name}'", lambda found: found.has_keyspace(name), done)
 
     def _record_error(self, name: str, reason: str) -> None:
         if self.errors.get(name) != reason:
@@ -138,7 +138,7 @@ class StaticKeyspaces:
         statuses = {}
         for name in self.specs:
             catalogue = self.metadata.catalogue
-            found = find(catalogue, name) if catalogue.has(name) else None
+            found = find(catalogue, name) if catalogue.has_keyspace(name) else None
             statuses[name] = {
                 "state": "missing" if found is None else state_of(catalogue, name),
                 "replication": found.replication if found is not None else "",
@@ -152,7 +152,7 @@ def unless_exists(name: str, edit: Edit) -> Edit:
     """Wrap a catalogue edit so that it does nothing if the named keyspace exists or is being created."""
 
     def guarded_edit(catalogue: Catalogue) -> Catalogue:
-        known = catalogue.has(name) or name in catalogue.desired or name in catalogue.migrations
+        known = catalogue.has_keyspace(name) or name in catalogue.desired or name in catalogue.migrations
         return catalogue if known else edit(catalogue)
 
     return guarded_edit

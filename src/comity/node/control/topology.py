@@ -63,14 +63,14 @@ class NodeLocator:
 
     def leader_of(self, group: int) -> int:
         """Return a group's leader, or for a leaderless group its first replica; 0 if unknown."""
-        if (remote := self.router.remotes.get(group)) is not None:
+        if (remote := self.router.proxies.get(group)) is not None:
             return remote.preferred_leader
         replica = self.router.replicas.get(group)
         return 0 if replica is None else replica.leader
 
     def nodes_of(self, group: int) -> tuple[int, ...]:
         """Return the nodes that replicate a group."""
-        keyspace = self.metadata.catalogue.keyspaces.get(self.router.serving(group).name)
+        keyspace = self.metadata.catalogue.keyspaces.get(self.router.serving_handle(group).name)
         return keyspace.view.nodes if keyspace is not None else self.metadata.members.voters
 
     def replica_nodes(self, name: str) -> list[int]:

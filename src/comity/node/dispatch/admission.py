@@ -13,7 +13,7 @@ from comity.node.clients.audit import AUDIT_UNAVAILABLE
 from comity.node.clients.command_info import LOCAL, LOG, READ, REMOVES, CommandIndex, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import STALE, GroupHandle
+from comity.node.groups.base import STALE_EPOCH, GroupHandle
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, LOADING, STOPPING
@@ -25,7 +25,7 @@ EXACT_SIZE_THRESHOLD_BYTES = 64 << 10
 Otherwise it is estimated from the number of commands.
 """
 
-SEQUENCE_DIGITS = 19
+MAX_SEQUENCE_DIGITS = 19
 
 
 @dataclass(eq=False)
@@ -38,14 +38,19 @@ class Admission:
     access: AccessControl
     command_index: CommandIndex
 
-    def batchable(self, connection: Connection, args: list[bytes]) -> CommandInfo | None:
+    def batchable_command(self, connection: Connection, args: list[bytes]) -> CommandInfo | None:
         """Return a command's metadata if it is valid, permitted and can be batched with others, else None."""
         info = self.command_index.by_spelling.get(args[0]) or self.command_index.find(args[0])
-        if info is None or info.may_block or info.scripted or not info.min_args <= len(args) <= info.max_args:
+        if (
+            info is None
+            or info.may_block
+            or info.runs_script
+            or not info.min_args <= len(args) <= info.max_args
+        ):
             return None
-        if info.kind == LOCAL and not self.is_once(info, args):
+        if info.kind == LOCAL and not self.is_valid_client_once(info, args):
             return None
-        if connection.restricted and self.access.denial(connection, info, args) is not None:
+        if connection.needs_acl_check and self.access.denial(connection, info, args) is not None:
             return None
         return info
 
@@ -55,17 +60,17 @@ class Admission:
         `removes` marks a write that only removes data, which a nearly full disk still allows.
         """
         if group.admission_epoch != self.context.admission_epoch:
-            self.refresh(group)
+            self.refresh_rejections(group)
         return group.cached_rejections[(REMOVES if removes else LOG) if write else READ]
 
-    def refresh(self, group: GroupHandle) -> None:
+    def refresh_rejections(self, group: GroupHandle) -> None:
         """Recompute the error, if any, with which a group rejects each class of command
         (`cached_rejections`), so that admitting a command needs only a tuple lookup.
         """
         context = self.context
         error = None
         if group.frozen:
-            group.cached_rejections, group.admission_epoch = (HELD,) * 5, STALE
+            group.cached_rejections, group.admission_epoch = (HELD,) * 5, STALE_EPOCH
             return
         if not context.serving or context.bootstrapping:
             error = LOADING
@@ -90,19 +95,23 @@ class Admission:
         # Indexed by LOCAL, LOG, READ, ADDS, REMOVES. LOCAL stands for CLIENT ONCE, which may add data.
         group.cached_rejections = (adds, write, read, adds, removal)
         # A rejection of writes is never cached, because it can end at any time.
-        group.admission_epoch = context.admission_epoch if write is None else STALE
+        group.admission_epoch = context.admission_epoch if write is None else STALE_EPOCH
 
-    def is_once(self, info: CommandInfo, args: list[bytes]) -> bool:
+    def is_valid_client_once(self, info: CommandInfo, args: list[bytes]) -> bool:
         """Return whether a command is a well-formed CLIENT ONCE, which is replicated like a write."""
-        return info.name == "client" and is_once(args) and check_once(self.command_index, args) is None
+        return (
+            info.name == "client"
+            and is_client_once(args)
+            and client_once_error(self.command_index, args) is None
+        )
 
 
-def is_once(args: list[bytes]) -> bool:
+def is_client_once(args: list[bytes]) -> bool:
     """Return whether a CLIENT command has the subcommand ONCE. Its other arguments are not checked."""
     return len(args) > 1 and args[1].upper() == b"ONCE"
 
 
-def check_once(command_index: CommandIndex, args: list[bytes]) -> bytes | None:
+def client_once_error(command_index: CommandIndex, args: list[bytes]) -> bytes | None:
     """Return the error for a malformed CLIENT ONCE, or None if it is valid."""
     if len(args) < 5:
         return resp.error("ERR wrong number of arguments for 'client|once' command")
@@ -110,17 +119,17 @@ def check_once(command_index: CommandIndex, args: list[bytes]) -> bytes | None:
     if not 1 <= len(client) <= 128:
         return resp.error("ERR client id must be 1 to 128 bytes")
     # Check the length first: int() raises ValueError on thousands of digits.
-    if len(sequence) > SEQUENCE_DIGITS or not sequence.isdigit() or not 1 <= int(sequence) < 1 << 63:
+    if len(sequence) > MAX_SEQUENCE_DIGITS or not sequence.isdigit() or not 1 <= int(sequence) < 1 << 63:
         return resp.error("ERR sequence is not an integer or out of range")
     info = command_index.find(inner[0])
     if info is None:
         return unknown_command(inner)
-    if info.kind == LOCAL or info.scripted:
+    if info.kind == LOCAL or info.runs_script:
         return resp.error(f"ERR '{info.name}' cannot be used with CLIENT ONCE")
     return None if info.min_args <= len(inner) <= info.max_args else wrong_arity(info.command)
 
 
-def no_such_level(group: GroupHandle, level: str) -> bytes:
+def unsupported_level_error(group: GroupHandle, level: str) -> bytes:
     """Return the error for a consistency level that a group does not support."""
     reason = group.guarantees.unsupported_levels.get(
         level, "its replication mode does not support this level"
@@ -132,7 +141,7 @@ def no_such_level(group: GroupHandle, level: str) -> bytes:
     )
 
 
-def account_bytes(request: ClientRequest, total: int) -> None:
+def account_dequeued_bytes(request: ClientRequest, total: int) -> None:
     """Set `request.size`, and deduct it from the size of its connection's queue. `total` is the number of
     commands that were queued before the request was dequeued.
     """

@@ -82,7 +82,7 @@ class BlockedClients:
     admission: Admission
     waiters: dict[int, Waiter] = field(default_factory=dict)
     """The blocked clients by connection ID."""
-    _by_key: dict[WaitKey, dict[int, Waiter]] = field(default_factory=dict)
+    _waiters_by_key: dict[WaitKey, dict[int, Waiter]] = field(default_factory=dict)
     _groups: dict[int, GroupHandle] = field(default_factory=dict)
     """For each replication group with keys that clients block on, the replica or proxy that served it at the
     last check. If another has taken its place, the clients register again.
@@ -123,7 +123,10 @@ class BlockedClients:
         )
         error = self.admission.rejection(group, info.kind != READ, only_removes(waiter.args))
         access = self.admission.access
-        if connection.restricted and (denied := access.denial(connection, info, waiter.args)) is not None:
+        if (
+            connection.needs_acl_check
+            and (denied := access.denial(connection, info, waiter.args)) is not None
+        ):
             # Permissions were revoked.
             error = access.reject(connection, info, waiter.args, denied, "toplevel")
         if error is None and group.validates_commands:
@@ -132,7 +135,7 @@ class BlockedClients:
         if error is None:
             group.submit(request)
         else:
-            connection.begin(info.kind, group.number)
+            connection.add_outstanding(info.kind, group.number)
             self.clients.deliver_error([request], error)
 
     def _on_reply(self, waiter: Waiter, replies: list[bytes]) -> list[bytes] | None:
@@ -182,7 +185,7 @@ class BlockedClients:
         if replies[0][:1] == b"-":
             return replies
         ids = iter(_STREAM_ID.findall(replies[0]))
-        at = _first_id(waiter.args)
+        at = _first_stream_id_position(waiter.args)
         waiter.args = [
             next(ids) if wait_key >= at and word == b"$" else word
             for wait_key, word in enumerate(waiter.args)
@@ -230,7 +233,7 @@ class BlockedClients:
         keys = dict.fromkeys(waiter.args[1:2] if command.last_key == 2 else keys_of(command, waiter.args))
         waiter.keys = tuple([(group.number, key) for key in keys])
         for wait_key in waiter.keys:
-            self._by_key.setdefault(wait_key, {})[request.connection.number] = waiter
+            self._waiters_by_key.setdefault(wait_key, {})[request.connection.number] = waiter
         if isinstance(group, LogReplicaBase):
             group.machine.blocked_keys.update(keys)
         return group
@@ -256,12 +259,12 @@ class BlockedClients:
         """Unregister a waiter from its keys."""
         number = waiter.request.connection.number
         for wait_key in waiter.keys:
-            waiters = self._by_key.get(wait_key, {})
+            waiters = self._waiters_by_key.get(wait_key, {})
             if waiters.get(number) is waiter:
                 del waiters[number]
                 if not waiters:
-                    del self._by_key[wait_key]
-                    group = self.router.serving(wait_key[0])
+                    del self._waiters_by_key[wait_key]
+                    group = self.router.serving_handle(wait_key[0])
                     if isinstance(group, LogReplicaBase):
                         group.machine.blocked_keys.discard(wait_key[1])
 
@@ -300,11 +303,11 @@ class BlockedClients:
         entries.
         """
         for number, group in list(self._groups.items()):
-            if self.router.serving(number) is group:
+            if self.router.serving_handle(number) is group:
                 for key in group.machine.drain_ready_keys() if isinstance(group, LogReplicaBase) else ():
                     wait_key = (number, key)
                     for wait_class in {
-                        waiter.wait_class for waiter in self._by_key.get(wait_key, {}).values()
+                        waiter.wait_class for waiter in self._waiters_by_key.get(wait_key, {}).values()
                     }:
                         self._wake(wait_key, wait_class, 1)
             else:  # The group's handle was replaced, so register and try again.
@@ -316,7 +319,7 @@ class BlockedClients:
         """Retry a key's waiters of one wait class in order: all that only read, or at most `count` that
         consume data.
         """
-        for waiter in list(self._by_key.get(wait_key, {}).values()):
+        for waiter in list(self._waiters_by_key.get(wait_key, {}).values()):
             if waiter.wait_class == wait_class and not waiter.in_flight:
                 if waiter.request.info.kind != READ:
                     if not count:
@@ -365,13 +368,13 @@ def _last_ids_command(args: list[bytes]) -> list[bytes]:
     """Return the command that fetches the last ID of each stream for which XREAD gives the ID `$`, or [] if
     there is no such stream.
     """
-    at = _first_id(args)
+    at = _first_stream_id_position(args)
     names = args[2 * at - len(args) : at]
     keys = [key for key, text in zip(names, args[at:], strict=False) if text == b"$"]
     return [b"COMITY.LASTID", *keys] if keys else []
 
 
-def _first_id(args: list[bytes]) -> int:
+def _first_stream_id_position(args: list[bytes]) -> int:
     """Return the position of the first stream ID in the arguments of XREAD."""
     words = [word.upper() for word in args]
     start = words.index(b"STREAMS") + 1 if b"STREAMS" in words else len(args)

@@ -14,7 +14,7 @@ from comity.node.runtime.errors import INTERNAL_ERROR, OVERLOADED
 
 TOO_MANY_CLIENTS = b"-ERR max number of clients reached\r\n"
 
-QUEUE_BYTES = 1 << 20
+MAX_QUEUE_BYTES = 1 << 20
 """Reading from a connection pauses when this many bytes are queued behind its unanswered commands."""
 
 
@@ -35,7 +35,9 @@ class ClientInput:
         clients = self.clients
         limit, traced = clients.bounds.connection_commands, clients.sampler
         while connection.queue and not connection.deferred and connection.outstanding < limit:
-            if clients.pause.until_ns and clients.pause.holds(connection, clients.command_index.find):
+            if clients.pause.until_ns and clients.pause.hold_if_paused(
+                connection, clients.command_index.find
+            ):
                 break
             try:
                 request = self.dispatcher.next_request(connection)
@@ -49,7 +51,7 @@ class ClientInput:
                 break
             if request is None:
                 break
-            connection.command = request.info.name
+            connection.last_command = request.info.name
             traced.countdown -= request.count
             if traced.countdown <= 0 or connection.trace is not None or connection.trace_parent is not None:
                 traced.sample(request)
@@ -68,14 +70,14 @@ class ClientInput:
         bounds = self.clients.bounds
         parser = resp.RequestParser(bounds.request_bytes, bounds.request_arguments)
         now_ns = self.context.now_ns
-        connection = Connection(number, address, parser, now_ns, now_ns, clustered=clustered)
+        connection = Connection(number, address, parser, now_ns, now_ns, on_cluster_port=clustered)
         metrics = self.context.metrics
         metrics.connections += 1
         self.clients.connections[number] = connection
         self.access.on_connect(connection, certified)
-        rejection = self.clients.limits.admit(address)
-        if connection.rights is None:
-            self.clients.idle_reaper.begin(connection)
+        rejection = self.clients.rate_limiter.admit(address)
+        if connection.permissions is None:
+            self.clients.idle_reaper.start_login_timeout(connection)
         if rejection is not None:
             metrics.connections_refused += 1
             self.clients.answer(connection, rejection)
@@ -102,7 +104,7 @@ class ClientInput:
         before = connection.partial_bytes
         commands = parser.feed(data)
         partial = connection.partial_bytes = parser.pending_bytes
-        connection.last_ns = self.context.now_ns
+        connection.last_input_ns = self.context.now_ns
         connection.received_bytes += len(data)
         if commands:
             if not queue:
@@ -111,13 +113,13 @@ class ClientInput:
             queue.extend(commands)
             connection.queue_bytes += before + len(data) - partial
             self._dispatch_or_defer(connection)
-        holds = partial or queue or connection.queued_bytes
+        holds = partial or queue or connection.multi_bytes
         if parser.error is not None or (holds and connection.buffered_bytes > UNCOUNTED_INPUT_BYTES):
             self._check_input(connection)
         if (
-            self.clients.limits.has_rate_limits
+            self.clients.rate_limiter.has_rate_limits
             and commands
-            and self.clients.limits.charge(connection, len(commands), len(data))
+            and self.clients.rate_limiter.charge(connection, len(commands), len(data))
         ):
             connection.rate_limited = connection.paused = True
         crowded = queue or connection.outstanding > self.clients.bounds.connection_commands
@@ -129,7 +131,7 @@ class ClientInput:
         """Return whether a connection's backlog is small enough to keep reading from it."""
         queue = connection.queue
         return len(queue) + connection.outstanding <= self.clients.bounds.connection_commands and (
-            not queue or connection.queue_bytes <= QUEUE_BYTES
+            not queue or connection.queue_bytes <= MAX_QUEUE_BYTES
         )
 
     def _check_input(self, connection: Connection) -> None:

@@ -13,7 +13,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, REMOVES, CommandInfo
 from comity.node.clients.connection import APPLIED, NO_GROUP, ClientRequest, Connection, Executor
 from comity.node.dispatch.additions import adds_data
-from comity.node.dispatch.admission import Admission, account_bytes, no_such_level
+from comity.node.dispatch.admission import Admission, account_dequeued_bytes, unsupported_level_error
 from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.scatter_gather import ScatterGather, is_splittable
 from comity.node.groups.base import GroupHandle
@@ -70,7 +70,7 @@ class Dispatcher:
         answered here.
         """
         if connection.covered_reads:
-            return None if connection.outstanding else self._covered_reads(connection)
+            return None if connection.outstanding else self._dequeue_covered_reads(connection)
         queue = connection.queue
         if self.command_index.format != self.context.format:
             self.command_index.set_format(self.context.format)
@@ -80,22 +80,25 @@ class Dispatcher:
             error: bytes | None
             if info is None or not info.min_args <= len(args) <= info.max_args:
                 error = self._syntax_error(connection, info, args)
-            elif connection.restricted and (denied := self.access.denial(connection, info, args)) is not None:
+            elif (
+                connection.needs_acl_check
+                and (denied := self.access.denial(connection, info, args)) is not None
+            ):
                 if connection.outstanding:
                     return None
-                connection.command = info.name
-                where = "toplevel" if connection.queued is None else "multi"
+                connection.last_command = info.name
+                where = "toplevel" if connection.multi_commands is None else "multi"
                 error = self.access.reject(connection, info, args, denied, where)
-                connection.queued_error = connection.queued is not None
-            elif connection.queued is not None:
+                connection.multi_failed = connection.multi_commands is not None
+            elif connection.multi_commands is not None:
                 return self._dequeue_alone(connection, self.executors.multi, info)
             elif connection.subscriptions and connection.protocol == 2:
                 return self._dequeue_alone(connection, self.executors.subscribed, info)
-            elif info.scripted:
+            elif info.runs_script:
                 return self._dequeue_alone(connection, self.executors.scripts, info)
             elif info.may_block and connection.proxied_group == NO_GROUP and may_block(info, args):
                 return self._dequeue_alone(connection, self.executors.blocking, info)
-            elif info.kind == LOCAL and not self.admission.is_once(info, args):
+            elif info.kind == LOCAL and not self.admission.is_valid_client_once(info, args):
                 if connection.proxied_group == NO_GROUP:
                     return self._dequeue_alone(connection, self.executors.local, info)
                 error = MALFORMED_RELAY
@@ -105,7 +108,7 @@ class Dispatcher:
                     request = self.executors.scatter_gather.parallel_request(connection)
                     if request is not None:
                         return request
-                group = self.router.sole_owner or self.owner(connection, info, args)
+                group = self.router.sole_owner or self.owning_group(connection, info, args)
                 if connection.outstanding and (
                     group.number != connection.group_id
                     or connection.original_command is not None
@@ -113,13 +116,13 @@ class Dispatcher:
                 ):
                     return None  # Wait for the outstanding commands, so that replies stay in request order.
                 if (
-                    group is self.router.several
+                    group is self.router.multi_group_placeholder
                     and info.first_key
                     and self.executors.can_commit_across_shards()
                 ):
                     return self._dequeue_alone(connection, self.executors.cross_shard, info)
                 if group.admission_epoch != self.context.admission_epoch:
-                    self.admission.refresh(group)
+                    self.admission.refresh_rejections(group)
                 error = group.cached_rejections[info.admission_class]
                 # The cached rejection assumes the worst. A removal, or a CLIENT ONCE that adds nothing, may
                 # pass.
@@ -135,7 +138,7 @@ class Dispatcher:
                 elif error is STOPPING and connection.proxied_group != NO_GROUP:
                     error = MOVED  # The proxying node keeps its client waiting and retries.
                 elif error is None and level not in group.guarantees.levels:
-                    error = no_such_level(group, level)
+                    error = unsupported_level_error(group, level)
                 if error is None and group.has_locks and level != EVENTUAL and group.is_blocked(args):
                     error = HELD
                     self.context.lock_contended = True
@@ -166,10 +169,10 @@ class Dispatcher:
             )
             self.clients.answer(connection, INDETERMINATE if uncertain else error, info)
             if error is MOVED:
-                self._reject_rest(connection)
+                self._reject_queued_as_moved(connection)
         return None
 
-    def _reject_rest(self, connection: Connection) -> None:
+    def _reject_queued_as_moved(self, connection: Connection) -> None:
         """After a proxied command was rejected as misrouted, reject all commands queued behind it too, so
         that the proxying node retries them in order.
         """
@@ -203,7 +206,7 @@ class Dispatcher:
         if group.cached_rejections[ADDS] and (request.mode != READ or self.admission.disk.problems):
             limit = 1  # At `maxmemory` or on a full disk, a rejected write must not join an accepted command.
         total = len(queue)
-        alike = not (group.validates_commands or connection.restricted)
+        alike = not (group.validates_commands or connection.needs_acl_check)
         plain = self.router.sole_owner and alike and info.kind != LOCAL and not group.has_locks
         if plain and MIN_FAST_PATH_COMMANDS <= total <= limit and _all_same_command(queue, info):
             commands[:] = queue
@@ -215,7 +218,7 @@ class Dispatcher:
             reads = 0
             while queue and len(commands) < limit:
                 args = queue[0]
-                following = self._joinable(connection, group, args)
+                following = self._joinable_command(connection, group, args)
                 if following is None or (
                     group.check_command(request, following, args) is not None
                     if group.validates_commands
@@ -230,21 +233,23 @@ class Dispatcher:
                 queue.extendleft(reversed(commands[-reads:]))
                 del commands[-reads:]
         request.count = len(commands)
-        account_bytes(request, total)
+        account_dequeued_bytes(request, total)
 
-    def _joinable(self, connection: Connection, group: GroupHandle, args: list[bytes]) -> CommandInfo | None:
+    def _joinable_command(
+        self, connection: Connection, group: GroupHandle, args: list[bytes]
+    ) -> CommandInfo | None:
         """Return a command's metadata if it can join a request for `group`, otherwise None."""
-        info = self.admission.batchable(connection, args)
+        info = self.admission.batchable_command(connection, args)
         if info is None or (group.has_locks and group.is_blocked(args)):
             return None
-        return info if self.router.sole_owner or self.owner(connection, info, args) is group else None
+        return info if self.router.sole_owner or self.owning_group(connection, info, args) is group else None
 
-    def _covered_reads(self, connection: Connection) -> ClientRequest | None:
+    def _dequeue_covered_reads(self, connection: Connection) -> ClientRequest | None:
         """Dequeue the reads that need no ReadIndex round, usually because the write before them has just been
         applied on this node. If the group cannot serve them now, dispatch them normally.
         """
         count, connection.covered_reads = connection.covered_reads, 0
-        group = self.router.serving(connection.group_id)
+        group = self.router.serving_handle(connection.group_id)
         uncertain = group.has_locks or connection.proxied_group not in (NO_GROUP, group.key)
         if uncertain or self.admission.rejection(group, write=False) is not None:
             return self.next_request(connection)
@@ -255,12 +260,12 @@ class Dispatcher:
         request = ClientRequest(
             connection, group, info, READ, APPLIED, commands, self.context.now_ns, count=count
         )
-        account_bytes(request, total)
+        account_dequeued_bytes(request, total)
         return request
 
     # -- routing and validation
 
-    def owner(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> GroupHandle:
+    def owning_group(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> GroupHandle:
         """Return the replication group that owns a command's keys. If they span several groups, return the
         scatter-gather executor, or the router's placeholder for multi-group commands if the command must not
         be split.
@@ -272,10 +277,10 @@ class Dispatcher:
         if info.all_shards and connection.proxied_group != NO_GROUP:
             return self.router.owner_by_schedule_key(connection.proxied_group)
         group = self.router.route_command(info, args)
-        several = group is self.router.several
+        several = group is self.router.multi_group_placeholder
         # A leaderless shard replicates each key separately, so it also needs multi-key commands split.
         if group.is_leaderless_shard and len(args) > 2:
-            several = info.first_key > 0 and not info.ranged
+            several = info.first_key > 0 and not info.is_range_command
         # MSET must be atomic, so it uses two-phase commit instead of scatter-gather where possible.
         if (
             several
@@ -283,7 +288,7 @@ class Dispatcher:
             and self.executors.can_commit_across_shards()
             and not group.is_leaderless_shard
         ):
-            return self.router.several
+            return self.router.multi_group_placeholder
         return self.executors.scatter_gather if several and is_splittable(info) else group
 
     def _syntax_error(self, connection: Connection, info: CommandInfo | None, args: list[bytes]) -> bytes:
@@ -293,10 +298,10 @@ class Dispatcher:
         elif reason := self.command_index.unsupported_reason(args[0]):
             error = resp.error(reason)
         else:
-            connection.command = "NULL"  # As in Redis, so that no real command is counted as failed.
+            connection.last_command = "NULL"  # As in Redis, so that no real command is counted as failed.
             error = unknown_command(args)
-        if connection.queued is not None:
-            connection.queued_error = True
+        if connection.multi_commands is not None:
+            connection.multi_failed = True
             if info is not None and info.name == "exec":
                 connection.discard_transaction()
                 error = resp.error(f"EXECABORT Transaction discarded because of: {error[5:-2].decode()}")

@@ -80,11 +80,11 @@ class LocalCommands:
         if not arity_fits(entry, len(args)):
             raise CommandError(wrong_arity(entry)[1:-2])
         if entry.name.endswith(b"|HELP"):
-            return always(lambda: help_of(container))
+            return ignoring_arguments(lambda: help_reply(container))
         return self.handlers[entry.name.decode().lower()]
 
 
-def always(make: Callable[[], bytes]) -> Handler:
+def ignoring_arguments(make: Callable[[], bytes]) -> Handler:
     """Return a handler that ignores its connection and arguments, and replies with `make()`."""
 
     def reply(_connection: Connection, _args: list[bytes]) -> bytes:
@@ -98,7 +98,7 @@ def printable(data: bytes) -> str:
     return data[:128].decode("utf-8", "surrogateescape")
 
 
-def help_of(container: Command) -> bytes:
+def help_reply(container: Command) -> bytes:
     """Return the reply to a command's HELP subcommand, in the format of Redis."""
     name = container.title
     lines = [f"{name} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]

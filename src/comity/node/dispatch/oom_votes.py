@@ -14,7 +14,7 @@ from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 
 
-def reject_growth(group: Replica, commands: list[list[bytes]]) -> dict[int, bytes]:
+def reject_prepares_if_full(group: Replica, commands: list[list[bytes]]) -> dict[int, bytes]:
     """If the shard is at `maxmemory`, replace each two-phase commit prepare request that adds data with a
     query for the shard's vote. `commands` is modified in place.
 
@@ -31,6 +31,6 @@ def reject_growth(group: Replica, commands: list[list[bytes]]) -> dict[int, byte
         if name in group.machine.context.txns.votes:
             continue  # A retry: the shard voted before it filled up, and the coordinator needs the replies.
         if any(write[0] in (IMPORT_PART, PATCH) or adds_data(write) for write in writes):
-            commands[position] = two_phase.encode_ask(name, participants)
+            commands[position] = two_phase.encode_vote_query(name, participants)
             votes[position] = two_phase.CLIENT_ERROR + error[1:]
     return votes

@@ -10,19 +10,19 @@ from functools import partial
 import msgspec
 
 from comity.formats import resp
-from comity.node.auth.acl import NO_RIGHTS
+from comity.node.auth.acl import NO_PERMISSIONS
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.admission import Admission
-from comity.node.dispatch.oom_votes import reject_growth
+from comity.node.dispatch.oom_votes import reject_prepares_if_full
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.internal_requests import are_valid_group_commands, submit
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import BEHIND, MOVED
+from comity.node.runtime.errors import MOVED, REPLICA_BEHIND
 from comity.node.runtime.spans import parse_traceparent
 from comity.replica import LINEARIZABLE
 from comity.store.commands.two_phase import REFUSED
@@ -59,21 +59,23 @@ class ProxyServer:
         if not self._duplicate_filter_by_peer.setdefault(peer, DuplicateFilter()).is_new(relay):
             return
         relayed = ProxiedRequest(peer, number, relay)
-        connection = self._connection(relayed)
+        connection = self._create_connection(relayed)
         group = self.router.replicas.get(number)
         first = relay.commands[0][0] if relay.commands else b""
         if number in self.router.unsupported:
             rejection = (
-                BEHIND if relay.can_fail_over else resp.error(self.router.serving(number).closed_reason)
+                REPLICA_BEHIND
+                if relay.can_fail_over
+                else resp.error(self.router.serving_handle(number).closed_reason)
             )
-        elif group is None or self.router.serving(number) is not group or group.closed_reason:
+        elif group is None or self.router.serving_handle(number) is not group or group.closed_reason:
             # An explicit error saves the sender from waiting for a timeout.
             rejection = MOVED
-        elif relay.can_fail_over and group.lags:
-            rejection = BEHIND
+        elif relay.can_fail_over and group.is_lagging:
+            rejection = REPLICA_BEHIND
         elif relay.importing:
             connection.queue.clear()
-            relayed.oom_votes = reject_growth(group, relay.commands)
+            relayed.oom_votes = reject_prepares_if_full(group, relay.commands)
             submit(group, relay.commands, None, connection)
             return
         elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
@@ -101,20 +103,20 @@ class ProxyServer:
         for _ in relay.commands:
             self.clients.answer(connection, rejection)
 
-    def _connection(self, relayed: ProxiedRequest) -> Connection:
-        number, relay = relayed.number, relayed.relay
+    def _create_connection(self, relayed: ProxiedRequest) -> Connection:
+        number, relay = relayed.group_id, relayed.relay
         connection = Connection(-self.context.next_request_id(), "", self._unused_parser, self.context.now_ns)
         connection.protocol = relay.protocol
         connection.level = relay.level
         connection.read_quorum, connection.write_quorum = relay.quorums
         if relay.token:
-            connection.tokens[number] = relay.token
+            connection.session_tokens[number] = relay.token
         if relay.user:
-            connection.rights = self.admission.access.users.get(relay.user, NO_RIGHTS)
+            connection.permissions = self.admission.access.users.get(relay.user, NO_PERMISSIONS)
         connection.queue = deque(relay.commands)
         connection.queue_bytes = sum([len(word) for args in relay.commands for word in args])
         connection.proxied_group = number
-        connection.importing = relay.importing
+        connection.is_internal = relay.importing
         if relay.trace and (found := parse_traceparent(relay.trace)) is not None:
             name = relay.commands[0][0][:64].decode("latin-1").upper() if relay.commands else "nothing"
             name = name.removeprefix("COMITY.")  # Traces do not show the names of internal commands.
@@ -125,28 +127,29 @@ class ProxyServer:
     def _on_output(self, connection: Connection, relayed: ProxiedRequest) -> None:
         """Buffer new replies, replacing those over the size limits, and send them once all have arrived."""
         output, connection.output = connection.output, []
-        bounds, relay, number = self.context.bounds, relayed.relay, relayed.number
+        bounds, relay, number = self.context.bounds, relayed.relay, relayed.group_id
         for reply in output:
             room = min(
-                bounds.connection_output_bytes - relayed.size, bounds.waiting_bytes - self.buffered_bytes
+                bounds.connection_output_bytes - relayed.reply_bytes,
+                bounds.waiting_bytes - self.buffered_bytes,
             )
             kept = reply if len(reply) <= room else REPLY_TOO_LARGE
             if reply == REFUSED:
                 kept = relayed.oom_votes.get(len(relayed.replies), kept)
-            relayed.size += len(kept)
+            relayed.reply_bytes += len(kept)
             self.buffered_bytes += len(kept)
             relayed.replies.append(kept)
         if len(relayed.replies) < len(relay.commands):
             return
-        self.buffered_bytes -= relayed.size
-        connection.end()
+        self.buffered_bytes -= relayed.reply_bytes
+        connection.close_internal()
         if connection.trace is not None:
             self.context.tracer.end(connection.trace)
         group = self.router.replicas.get(number)
         if group is not None:
             # The session's next command may go to another replica, which must have applied at least as much.
             group.advance_session(connection)
-        token = connection.tokens.get(number, b"")
+        token = connection.session_tokens.get(number, b"")
         answer = messages.Relayed(relay.incarnation, relay.request, relayed.replies, token)
         self.context.send(relayed.peer, number, messages.KIND_RELAYED, messages.encode(answer))
 
@@ -155,11 +158,11 @@ class ProxiedRequest(msgspec.Struct, eq=False):
     """A proxied request that is being executed."""
 
     peer: int
-    number: int
+    group_id: int
     """The ID of the target group."""
     relay: messages.Relay
     replies: list[bytes] = []
-    size: int = 0
+    reply_bytes: int = 0
     """The total size of the buffered replies."""
     oom_votes: dict[int, bytes] = {}
     """By position in the request, the out-of-memory votes for the two-phase commit prepare requests that were
@@ -172,19 +175,23 @@ class DuplicateFilter(msgspec.Struct, eq=False):
 
     incarnation: int = 0
     # Request IDs up to this one have been evicted and count as duplicates.
-    floor: int = 0
-    requests: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
+    max_evicted_id: int = 0
+    request_ids: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
 
     def is_new(self, relay: messages.Relay) -> bool:
         """Record a request and return whether it is new. One that is too old to tell counts as a
         duplicate.
         """
         if relay.incarnation > self.incarnation:
-            self.incarnation, self.floor, self.requests = relay.incarnation, 0, OrderedDict()
+            self.incarnation, self.max_evicted_id, self.request_ids = relay.incarnation, 0, OrderedDict()
         request = relay.request
-        if relay.incarnation < self.incarnation or request <= self.floor or request in self.requests:
+        if (
+            relay.incarnation < self.incarnation
+            or request <= self.max_evicted_id
+            or request in self.request_ids
+        ):
             return False
-        self.requests[request] = None
-        if len(self.requests) > DUPLICATE_WINDOW:
-            self.floor = max(self.floor, self.requests.popitem(last=False)[0])
+        self.request_ids[request] = None
+        if len(self.request_ids) > DUPLICATE_WINDOW:
+            self.max_evicted_id = max(self.max_evicted_id, self.request_ids.popitem(last=False)[0])
         return True

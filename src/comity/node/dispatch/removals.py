@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from comity.store.command_table import TABLE, names_with
+from comity.store.command_table import TABLE, names_with_flag
 from comity.store.commands.transactions import decode_exec
 
-REMOVALS = names_with("removes")
+REMOVAL_COMMANDS = names_with_flag("removes")
 
 
 def only_removes(args: list[bytes]) -> bool:
@@ -19,17 +19,17 @@ def only_removes(args: list[bytes]) -> bool:
         args = args[4:]
         name = args[0].upper()
     if name == b"EXEC":
-        return only_remove(decode_exec(args)[1])
+        return transaction_only_removes(decode_exec(args)[1])
     if name == b"XGROUP":
         return len(args) > 1 and args[1].upper() in (b"DESTROY", b"DELCONSUMER")
-    return name in REMOVALS
+    return name in REMOVAL_COMMANDS
 
 
-def only_remove(commands: Iterable[list[bytes]]) -> bool:
+def transaction_only_removes(commands: Iterable[list[bytes]]) -> bool:
     """Whether each command of a transaction removes data or reads."""
-    return all(args and (only_removes(args) or _reads(args)) for args in commands)
+    return all(args and (only_removes(args) or _is_read(args)) for args in commands)
 
 
-def _reads(args: list[bytes]) -> bool:
+def _is_read(args: list[bytes]) -> bool:
     command = TABLE.get(args[0].upper())
     return command is not None and {"write", "script", "internal"}.isdisjoint(command.flags)

@@ -23,7 +23,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import LEVELS, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
-from comity.node.dispatch.admission import Admission, account_bytes, no_such_level
+from comity.node.dispatch.admission import Admission, account_dequeued_bytes, unsupported_level_error
 from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupGuarantees, GroupHandle
@@ -33,12 +33,18 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.replica import LINEARIZABLE
-from comity.store.command import ALL_SUCCEED, BY_KEY, EACH_SHARD, RANGED, SUM
+from comity.store.command import (
+    ALL_SHARDS_TIP,
+    ALL_SUCCEEDED_TIP,
+    MULTI_SHARD_TIP,
+    RANGE_SCAN_TIP,
+    SUM_REPLIES_TIP,
+)
 from comity.store.command_table import keys_of
 from comity.store.commands.ranges import cursor_after, range_options
 from comity.store.keyed_store import CLIENT
 
-LOOKAHEAD = 16
+LOOKAHEAD_COMMANDS = 16
 """How many commands at the head of a pipeline are examined. The pipeline is split only if they go to more
 than one replication group.
 """
@@ -72,10 +78,10 @@ class FanOut(msgspec.Struct, eq=False):
     merge: Callable[[FanOut, KeyRouter], bytes] | None
     """Combines the replies into one. None for a pipeline, in which each command keeps its own reply."""
     parts: list[SubRequest]
-    waiting: deque[SubRequest]
+    unstarted_parts: deque[SubRequest]
     """The sub-requests that have not been started."""
-    missing: int
-    size: int = 0
+    unfinished_parts: int
+    reply_bytes: int = 0
     """The total size of the buffered replies."""
 
 
@@ -94,7 +100,7 @@ class ScatterGather(GroupHandle):
         admission: Admission,
         dispatch: Callable[[Connection], None],
     ) -> None:
-        super().__init__(context, router.several.number, "?", router.default.protocol)
+        super().__init__(context, router.multi_group_placeholder.number, "?", router.default.protocol)
         self.guarantees = GroupGuarantees(levels=LEVELS)
         self.clients = clients
         self.router = router
@@ -121,7 +127,7 @@ class ScatterGather(GroupHandle):
             self._start(FanOut(request, None, parts, deque(parts), len(parts)))
             return
         connection, info, args = request.connection, request.info, request.commands[0]
-        if info.ranged:
+        if info.is_range_command:
             parts = self._split_by_range(request)
         else:
             parts = self._split_by_key(request) if info.first_key else self._split_by_shard(request)
@@ -132,11 +138,15 @@ class ScatterGather(GroupHandle):
         if rejection := next(filter(None, refusals), None):
             self.clients.answer(connection, rejection, info)
             return
-        self._start(FanOut(request, MERGES[frozenset(info.command.tips)], parts, deque(parts), len(parts)))
+        self._start(
+            FanOut(
+                request, MERGE_FUNCTION_BY_TIPS[frozenset(info.command.tips)], parts, deque(parts), len(parts)
+            )
+        )
 
     def _start(self, fan_out: FanOut) -> None:
         request = fan_out.request
-        request.connection.begin(request.mode, self.number, request.count)
+        request.connection.add_outstanding(request.mode, self.number, request.count)
         for part in fan_out.parts:
             part.connection.on_output = partial(self._on_output, fan_out, part)
         for _ in fan_out.parts[:MAX_CONCURRENT_PARTS]:
@@ -145,7 +155,7 @@ class ScatterGather(GroupHandle):
     def _part_rejection(self, connection: Connection, group: GroupHandle, info: CommandInfo) -> bytes | None:
         """Return the error if a group cannot execute its part now, otherwise None."""
         if connection.level and connection.level not in group.guarantees.levels and not group.frozen:
-            return no_such_level(group, connection.level)
+            return unsupported_level_error(group, connection.level)
         return self.admission.rejection(group, info.kind != READ, only_removes([info.command.name]))
 
     # -- pipelines
@@ -163,12 +173,12 @@ class ScatterGather(GroupHandle):
             or connection.tracking is not None
         ):
             return None
-        info = self.admission.batchable(connection, queue[0])
+        info = self.admission.batchable_command(connection, queue[0])
         if info is None or info.kind not in (LOG, READ) or (info.kind == READ and connection.serial_reads):
             return None
         first = self._parallel_group(connection, queue[0], info.kind)
         following = (
-            self._parallel_group(connection, args, info.kind) for args in islice(queue, 1, LOOKAHEAD)
+            self._parallel_group(connection, args, info.kind) for args in islice(queue, 1, LOOKAHEAD_COMMANDS)
         )
         if first is None or next((other for other in following if other is not first), None) is None:
             return None
@@ -179,7 +189,7 @@ class ScatterGather(GroupHandle):
             commands.append(queue.popleft())
         now_ns = self.context.now_ns
         request = ClientRequest(connection, self, info, info.kind, "", commands, now_ns, count=len(commands))
-        account_bytes(request, total)
+        account_dequeued_bytes(request, total)
         return request
 
     def _parallel_group(self, connection: Connection, args: list[bytes], kind: int) -> GroupHandle | None:
@@ -188,7 +198,7 @@ class ScatterGather(GroupHandle):
         Only linearizable commands on one group qualify, because the weaker levels guarantee an order across
         keys.
         """
-        info = self.admission.batchable(connection, args)
+        info = self.admission.batchable_command(connection, args)
         if info is None or not info.first_key or info.kind != kind:
             return None
         group = self.router.route_command(info, args)
@@ -200,7 +210,10 @@ class ScatterGather(GroupHandle):
         """Split a pipeline into one sub-request for each group."""
         found: dict[int, tuple[GroupHandle, list[int]]] = {}
         for position, args in enumerate(request.commands):
-            group = self._parallel_group(request.connection, args, request.mode) or self.router.unknown
+            group = (
+                self._parallel_group(request.connection, args, request.mode)
+                or self.router.unknown_placeholder
+            )
             found.setdefault(group.number, (group, []))[1].append(position)
         return [
             self._sub_request(
@@ -255,19 +268,21 @@ class ScatterGather(GroupHandle):
         connection.is_subrequest = True
         connection.trace = client.trace
         connection.protocol = client.protocol
-        connection.rights, connection.restricted = client.rights, client.restricted
+        connection.permissions, connection.needs_acl_check = client.permissions, client.needs_acl_check
         connection.level = client.level
         connection.read_quorum, connection.write_quorum = client.read_quorum, client.write_quorum
         connection.watches = client.watches.copy()
-        connection.tokens = client.tokens  # Shared, so that each part advances the client's session.
+        connection.session_tokens = (
+            client.session_tokens
+        )  # Shared, so that each part advances the client's session.
         connection.queue = deque(commands)
         connection.queue_bytes = sum([len(word) for args in commands for word in args])
         return SubRequest(group, connection, len(commands), positions)
 
     def _start_next(self, fan_out: FanOut) -> None:
-        if not fan_out.waiting:
+        if not fan_out.unstarted_parts:
             return
-        connection = fan_out.waiting.popleft().connection
+        connection = fan_out.unstarted_parts.popleft().connection
         if self.clients.read_bytes < READ_BYTES_PER_TURN:
             self.dispatch(connection)
         else:
@@ -286,7 +301,7 @@ class ScatterGather(GroupHandle):
         limit = READ_BYTES_PER_TURN if retry else bounds.connection_output_bytes
         for reply in output:
             room = min(
-                limit - fan_out.size, bounds.waiting_bytes // (2 if retry else 1) - self.buffered_bytes
+                limit - fan_out.reply_bytes, bounds.waiting_bytes // (2 if retry else 1) - self.buffered_bytes
             )
             if retry and (len(reply) > room or reply == TOO_LARGE):
                 self._abandon_reads(fan_out)
@@ -296,27 +311,27 @@ class ScatterGather(GroupHandle):
                 if len(reply) <= room
                 else (COMBINED_REPLY_TOO_LARGE if fan_out.request.mode == READ else REPLY_DROPPED)
             )
-            fan_out.size += len(kept)
+            fan_out.reply_bytes += len(kept)
             self.buffered_bytes += len(kept)
             part.replies.append(kept)
         if len(part.replies) < part.count:
             return
-        part.connection.end()
-        fan_out.missing -= 1
-        if fan_out.missing:
+        part.connection.close_internal()
+        fan_out.unfinished_parts -= 1
+        if fan_out.unfinished_parts:
             self._start_next(fan_out)
             return
-        self.buffered_bytes -= fan_out.size
+        self.buffered_bytes -= fan_out.reply_bytes
         self._finish(fan_out)
 
     def _abandon_reads(self, fan_out: FanOut) -> None:
         """Abandon the unanswered reads of a pipeline whose replies are too large. They will be retried."""
-        fan_out.waiting.clear()
+        fan_out.unstarted_parts.clear()
         for part in fan_out.parts:
             part.replies += [RETRY_LATER] * (part.count - len(part.replies))
-            part.connection.end()
+            part.connection.close_internal()
             part.connection.queue.clear()
-        self.buffered_bytes -= fan_out.size
+        self.buffered_bytes -= fan_out.reply_bytes
         self._finish(fan_out)
 
     def _finish_pipeline(self, fan_out: FanOut) -> None:
@@ -388,9 +403,9 @@ def _merge_key_lists(fan_out: FanOut, router: KeyRouter) -> bytes:
     count, bodies = 0, []
     for part in fan_out.parts:
         reply = part.replies[0]
-        if part.group.number in router.leaving:
+        if part.group.number in router.migration_sources:
             reply = resp.array(
-                [item for item in _array_items(reply) if _owns(router, part.group, _data(item))]
+                [item for item in _array_items(reply) if _owns(router, part.group, _bulk_payload(item))]
             )
         head, _, body = reply.partition(b"\r\n")
         count += int(head[1:])
@@ -407,13 +422,14 @@ def _merge_scan_pages(fan_out: FanOut, router: KeyRouter) -> bytes:
     for part in fan_out.parts:
         _, _, body = part.replies[0].partition(b"\r\n")
         end = _bulk_end(body, 0)
-        listed.append((part.group, int(_data(body[:end])), _array_items(body[end:])))
+        listed.append((part.group, int(_bulk_payload(body[:end])), _array_items(body[end:])))
     cursor = min([following for _, following, _ in listed if following], default=0)
     found = [
         item
         for group, _, items in listed
         for item in items
-        if (not cursor or _scan_position(group, _data(item)) < cursor) and _owns(router, group, _data(item))
+        if (not cursor or _scan_position(group, _bulk_payload(item)) < cursor)
+        and _owns(router, group, _bulk_payload(item))
     ]
     return resp.array([resp.bulk(b"%d" % cursor), resp.array(found)])
 
@@ -430,7 +446,7 @@ def _merge_ranges(fan_out: FanOut, router: KeyRouter) -> bytes:
         room = limit - len(found)
         found += items[:room]
         if len(items) > room:
-            following = resp.bulk(cursor_after(_data(found[-1]), backwards))
+            following = resp.bulk(cursor_after(_bulk_payload(found[-1]), backwards))
         if following not in NULL_REPLIES:
             break
     return resp.array([following, resp.array(found)])
@@ -452,7 +468,7 @@ def _bulk_end(data: bytes, start: int) -> int:
     return end if size < 0 else end + size + 2
 
 
-def _data(item: bytes) -> bytes:
+def _bulk_payload(item: bytes) -> bytes:
     return item[item.index(b"\r\n") + 2 : -2]
 
 
@@ -466,15 +482,15 @@ def _array_items(reply: bytes) -> list[bytes]:
     return found
 
 
-MERGES: dict[frozenset[str], Callable[[FanOut, KeyRouter], bytes]] = {
-    frozenset({BY_KEY, SUM}): _merge_sum,
-    frozenset({BY_KEY}): _merge_in_key_order,
-    frozenset({EACH_SHARD, SUM}): _merge_sum,
-    frozenset({EACH_SHARD, ALL_SUCCEED}): _merge_first,
-    frozenset({EACH_SHARD, "nondeterministic_output"}): _merge_any,
-    frozenset({EACH_SHARD, "nondeterministic_output_order"}): _merge_key_lists,
+MERGE_FUNCTION_BY_TIPS: dict[frozenset[str], Callable[[FanOut, KeyRouter], bytes]] = {
+    frozenset({MULTI_SHARD_TIP, SUM_REPLIES_TIP}): _merge_sum,
+    frozenset({MULTI_SHARD_TIP}): _merge_in_key_order,
+    frozenset({ALL_SHARDS_TIP, SUM_REPLIES_TIP}): _merge_sum,
+    frozenset({ALL_SHARDS_TIP, ALL_SUCCEEDED_TIP}): _merge_first,
+    frozenset({ALL_SHARDS_TIP, "nondeterministic_output"}): _merge_any,
+    frozenset({ALL_SHARDS_TIP, "nondeterministic_output_order"}): _merge_key_lists,
     frozenset({"request_policy:special", "nondeterministic_output"}): _merge_scan_pages,
-    frozenset({RANGED}): _merge_ranges,
+    frozenset({RANGE_SCAN_TIP}): _merge_ranges,
 }
 """The function that merges the replies, for each set of Redis command tips (request and response policies).
 Commands with other tips, such as atomic ones, cannot be split.
@@ -483,4 +499,4 @@ Commands with other tips, such as atomic ones, cannot be split.
 
 def is_splittable(info: CommandInfo) -> bool:
     """Return whether a command can be split into independent parts for several groups."""
-    return frozenset(info.command.tips) in MERGES
+    return frozenset(info.command.tips) in MERGE_FUNCTION_BY_TIPS

@@ -33,13 +33,13 @@ class TrackingTable:
     context: NodeContext
     clients: ClientManager
     router: KeyRouter
-    readers: OrderedDict[bytes, dict[int, Tracking]] = field(default_factory=OrderedDict)
+    readers_by_key: OrderedDict[bytes, dict[int, Tracking]] = field(default_factory=OrderedDict)
     """The clients that read each key since it last changed. Some may have turned tracking off since."""
-    tracked: dict[int, Connection] = field(default_factory=dict)
+    tracking_connections: dict[int, Connection] = field(default_factory=dict)
     """The connections with tracking on, by ID."""
-    _own: dict[int, int] = field(default_factory=dict)
+    _writes_by_connection: dict[int, int] = field(default_factory=dict)
     """For NOLOOP, the number of writes that each connection has in the log entry being applied."""
-    _entry: int = -1
+    _counted_entry: int = -1
     """The log entry for which the connections' writes were last counted."""
 
     def __post_init__(self) -> None:
@@ -55,16 +55,16 @@ class TrackingTable:
             for name in tracking.__struct_fields__:
                 setattr(connection.tracking, name, getattr(tracking, name))
         connection.close_callbacks.add(self.disable)
-        self.tracked[connection.number] = connection
+        self.tracking_connections[connection.number] = connection
         self.context.changes.listen(self._on_change, wanted=True)
 
     def disable(self, connection: Connection) -> None:
         """Turn tracking off for a connection."""
-        if self.tracked.pop(connection.number, None) is None:
+        if self.tracking_connections.pop(connection.number, None) is None:
             return
         connection.tracking = None
-        if not self.tracked:
-            self.readers.clear()
+        if not self.tracking_connections:
+            self.readers_by_key.clear()
             self.context.changes.listen(self._on_change, wanted=False)
 
     # -- recording reads
@@ -74,10 +74,12 @@ class TrackingTable:
         commands went through the log.
         """
         changes, tracking = self.context.changes, connection.tracking
-        if changes.commands:  # An entry is being applied.
-            if changes.entry != self._entry:
-                self._entry, self._own = changes.entry, {}
-            self._own[connection.number] = self._own.get(connection.number, 0) + writes
+        if changes.entry_command_count:  # An entry is being applied.
+            if changes.published_entry_count != self._counted_entry:
+                self._counted_entry, self._writes_by_connection = changes.published_entry_count, {}
+            self._writes_by_connection[connection.number] = (
+                self._writes_by_connection.get(connection.number, 0) + writes
+            )
         if tracking is None:
             return
         caching, tracking.caching = (
@@ -97,22 +99,22 @@ class TrackingTable:
         """Track the keys that a client has read. `caching` is its CLIENT CACHING choice, if it made one."""
         if not keys:
             return
-        observed = self.router.serving(connection.group_id).observes_changes
+        observed = self.router.serving_handle(connection.group_id).observes_changes
         if not observed:
             self._invalidate(tracking, list(keys))
         elif not tracking.prefixes and (tracking.mode != "optin" if caching is None else caching):
             for key in keys:
-                self.readers.setdefault(key, {})[connection.number] = tracking
-            if len(self.readers) > self._max_keys:
+                self.readers_by_key.setdefault(key, {})[connection.number] = tracking
+            if len(self.readers_by_key) > self._max_keys:
                 self._enforce_limit()
 
     def _enforce_limit(self) -> None:
         """Evict and invalidate the oldest keys until the table fits `tracking-table-max-keys`."""
         self._max_keys = self.context.settings.number("tracking-table-max-keys") or 1 << 62
-        if len(self.readers) > self._max_keys + MAX_EVICTIONS:
+        if len(self.readers_by_key) > self._max_keys + MAX_EVICTIONS:
             self._invalidate_all()
-        while len(self.readers) > self._max_keys:
-            key, readers = self.readers.popitem(last=False)
+        while len(self.readers_by_key) > self._max_keys:
+            key, readers = self.readers_by_key.popitem(last=False)
             for tracking in readers.values():
                 self._invalidate(tracking, [key])
 
@@ -121,18 +123,20 @@ class TrackingTable:
     def _on_change(self) -> None:
         """Send the invalidations for an applied log entry, or flush all caches if changes were missed."""
         changes = self.context.changes
-        own = self._own if changes.entry == self._entry else {}
-        if changes.emptied:
+        own = self._writes_by_connection if changes.published_entry_count == self._counted_entry else {}
+        if changes.all_keys_changed:
             self._invalidate_all()
             return
         # NOLOOP can skip a client only if every command of the entry was its own.
-        alone = {number for number, count in own.items() if count == changes.commands}
-        keys = dict.fromkeys([key for _, touched in changes.done for key in touched] + changes.locked)
-        expired = {key for args, touched in changes.done if args is EXPIRED for key in touched}
+        alone = {number for number, count in own.items() if count == changes.entry_command_count}
+        keys = dict.fromkeys(
+            [key for _, touched in changes.changes_by_command for key in touched] + changes.locked_keys
+        )
+        expired = {key for args, touched in changes.changes_by_command if args is EXPIRED for key in touched}
         for key in keys:
-            for number, tracking in self.readers.pop(key, {}).items():
+            for number, tracking in self.readers_by_key.pop(key, {}).items():
                 if tracking.noloop and number in alone and key not in expired:
-                    self.readers.setdefault(key, {})[number] = tracking
+                    self.readers_by_key.setdefault(key, {})[number] = tracking
                 else:
                     self._invalidate(tracking, [key])
         for tracking in self._active_trackings():
@@ -145,14 +149,14 @@ class TrackingTable:
 
     def _may_see(self, tracking: Tracking, key: bytes) -> bool:
         """Return whether a client's ACL allows it to see a key that matches one of its BCAST prefixes."""
-        connection = self.tracked[tracking.number]
-        return not connection.restricted or (
-            connection.rights is not None and connection.rights.allows_key(key)
+        connection = self.tracking_connections[tracking.number]
+        return not connection.needs_acl_check or (
+            connection.permissions is not None and connection.permissions.allows_key(key)
         )
 
     def _invalidate_all(self) -> None:
         """Invalidate every client's whole cache."""
-        self.readers.clear()
+        self.readers_by_key.clear()
         for tracking in self._active_trackings():
             self._invalidate(tracking, None)
 
@@ -161,11 +165,11 @@ class TrackingTable:
         return {prefix for tracking in self._active_trackings() for prefix in tracking.prefixes}
 
     def _active_trackings(self) -> list[Tracking]:
-        return [each.tracking for each in self.tracked.values() if each.tracking is not None]
+        return [each.tracking for each in self.tracking_connections.values() if each.tracking is not None]
 
     def _invalidate(self, tracking: Tracking, keys: list[bytes] | None) -> None:
         """Send an invalidation for `keys`, or for all keys if it is None."""
-        connection = self.tracked.get(tracking.number)
+        connection = self.tracking_connections.get(tracking.number)
         if connection is None or connection.tracking is not tracking or keys == []:
             return
         target = self.clients.connections.get(tracking.redirect or tracking.number)

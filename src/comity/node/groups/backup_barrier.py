@@ -28,7 +28,7 @@ class WriteBarrier:
     """
 
     context: NodeContext
-    directory: KeyRouter
+    router: KeyRouter
     _next_allowed_ns: int = 0
     _owner: object = None
     _state_at_start: dict[int, tuple[Position | None, bool]] = field(default_factory=dict)
@@ -40,7 +40,7 @@ class WriteBarrier:
         self.timer = self.context.timers.register(TimerId.BACKUP_BARRIER, self.on_timer)
 
     def _logs(self) -> list[LogReplicaBase]:
-        return self.directory.logs()
+        return self.router.log_replicas()
 
     def hold(self, owner: object) -> bool:
         """Stop proposals on behalf of `owner` and return True, or return False if the previous barrier began
@@ -52,7 +52,7 @@ class WriteBarrier:
         self.on_timer()
         self._owner, self._next_allowed_ns = owner, now_ns + MIN_INTERVAL_NS
         self.timer.set(now_ns + MAX_HOLD_NS)
-        self._state_at_start = {log.number: (_end_of(log), log.is_leader) for log in self._logs()}
+        self._state_at_start = {log.number: (_last_log_position(log), log.is_leader) for log in self._logs()}
         self.context.groups_at_barrier = {}
         return True
 
@@ -66,7 +66,7 @@ class WriteBarrier:
             self.on_timer()
         found = {}
         for log in self._logs():
-            end, leads, members = _end_of(log), log.is_leader, log.core.members
+            end, leads, members = _last_log_position(log), log.is_leader, log.core.members
             applied = log.machine.applied_term, log.machine.applied
             ended, led = before.get(log.number, (None, False))
             voters = () if log.uses_views else tuple(filter(None, (members.voters, members.outgoing)))
@@ -76,12 +76,12 @@ class WriteBarrier:
 
     def on_timer(self) -> None:
         """Lift the barrier, on release or on timeout."""
-        self.context.dirty.update(self.context.groups_at_barrier or {})
+        self.context.dirty_groups.update(self.context.groups_at_barrier or {})
         self.context.groups_at_barrier = None
         self.timer.set(NEVER)
 
 
-def _end_of(log: LogReplicaBase) -> tuple[int, int] | None:
+def _last_log_position(log: LogReplicaBase) -> tuple[int, int] | None:
     """Return the (term, index) of the log's last entry, or None if the core does not report it. A core
     written before `Core.end` existed may use that name for something else.
     """

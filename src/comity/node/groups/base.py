@@ -18,18 +18,18 @@ from typing import Any
 
 import msgspec
 
-from comity.keyspaces.options import LEVELS, AnyProtocol, has_managed_membership, is_log
+from comity.keyspaces.options import LEVELS, AnyProtocol, has_managed_membership, is_log_replicated
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER, View
 
-STALE = -1
+STALE_EPOCH = -1
 """A value of `GroupHandle.admission_epoch` that is never current. Assigning it makes admission control
 recompute which commands the group rejects.
 """
 
-REMOTE = 1 << 32
+PROXY_KEY_BIT = 1 << 32
 """The bit that distinguishes the scheduling key of a proxy from that of a local replica of the same group."""
 
 MAX_BATCH_COMMANDS = 1024
@@ -72,7 +72,7 @@ class GroupHandle:
         """The ID of the replication group. The metadata group has ID 0."""
         self.key = number
         """The scheduling key, which identifies this handle to the event loop: the group ID for a local
-        replica, or the group ID plus `REMOTE` for a proxy.
+        replica, or the group ID plus `PROXY_KEY_BIT` for a proxy.
         """
         self.name = name
         self.keyspace_name = name.partition(":")[0]
@@ -80,7 +80,7 @@ class GroupHandle:
         group ID, as in `orders:24`.
         """
         self.protocol = protocol
-        self.has_log = is_log(protocol)
+        self.has_log = is_log_replicated(protocol)
         """Whether the protocol orders all writes in one log. The replicas may be on other nodes."""
         self.uses_views = has_managed_membership(protocol)
         """Whether the metadata group assigns the replicas, in numbered configurations called views. If false,
@@ -93,8 +93,8 @@ class GroupHandle:
         """Whether this is a shard of a leaderless keyspace. Multi-key commands may span such shards."""
         self.closed_reason = ""
         """The error message with which all commands are rejected, or "" while the group is open."""
-        self.admission_epoch = STALE
-        """The `NodeContext.admission_epoch` for which `cached_rejections` was computed, or `STALE`."""
+        self.admission_epoch = STALE_EPOCH
+        """The `NodeContext.admission_epoch` for which `cached_rejections` was computed, or `STALE_EPOCH`."""
         self.cached_rejections: tuple[bytes | None, ...] = (None,) * 5
         """For each class of command (see `CommandInfo.admission_class`), the error with which the group
         rejects it now, or None.
@@ -103,7 +103,7 @@ class GroupHandle:
     def close(self, reason: str) -> None:
         """Reject all commands with the error message `reason`. An empty reason reopens the group."""
         self.closed_reason = reason
-        self.admission_epoch = STALE
+        self.admission_epoch = STALE_EPOCH
 
     # -- routing
 

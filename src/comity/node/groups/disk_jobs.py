@@ -46,7 +46,7 @@ maximum. Sending, staging and merging the chunk cost several times as much as re
 
 
 @dataclass(slots=True, frozen=True)
-class _Work:
+class _QueuedJob:
     """A queued job. `run` executes in a worker thread and may be retried; `then` follows on the
     event loop.
     """
@@ -62,22 +62,22 @@ class StorageJobs:
 
     context: NodeContext
     disk: DiskHealth
-    journal: WriteAheadLog
+    wal: WriteAheadLog
     engine: Engine
     replicas: Mapping[int, Replica]
     on_flush_begin: Callable[[], None]
     """Called when a flush has copied the dirty keys and is queued."""
     disk_full: bool = False
     """Whether the engine cannot write because the disk is full."""
-    _number: int = 0
-    _waiting: deque[_Work] = field(default_factory=deque)
-    _low_priority: deque[_Work] = field(default_factory=deque)
+    _last_job_id: int = 0
+    _queued_jobs: deque[_QueuedJob] = field(default_factory=deque)
+    _low_priority_reads: deque[_QueuedJob] = field(default_factory=deque)
     """The low-priority snapshot reads, for replicas that do not vote yet. There is at most one per
     replica.
     """
-    _low_priority_ns: int = 0
+    _next_low_priority_ns: int = 0
     """The earliest time for the next low-priority snapshot read."""
-    _running: tuple[int, _Work] | None = None
+    _running: tuple[int, _QueuedJob] | None = None
     _retryable_error: EngineError | None = None
     """The retryable error of the job that ran last."""
     _write_error: str = ""
@@ -93,29 +93,29 @@ class StorageJobs:
     """The value of `_applied_bytes` when the size of the unflushed rows was last measured."""
     _flushing_bytes: int = 0
     _wal_bytes_at_sync: int = 0
-    _erasures: list[_Work] = field(default_factory=list)
+    _erasures: list[_QueuedJob] = field(default_factory=list)
     _finishing: bool = False
     _finished: bool = False
 
     def add(self, kind: str, run: Callable[[], None], then: Callable[[], None]) -> None:
         """Queue a job; `then` runs on the loop once it is done."""
-        self._waiting.append(_Work(kind, run, then))
+        self._queued_jobs.append(_QueuedJob(kind, run, then))
 
     @property
-    def waiting(self) -> bool:
+    def has_ready_job(self) -> bool:
         """Whether a job is ready to start."""
-        return self._running is None and bool(self._waiting) and self.context.now_ns >= self._retry_at_ns
+        return self._running is None and bool(self._queued_jobs) and self.context.now_ns >= self._retry_at_ns
 
-    def take(self) -> list[Job]:
+    def start_next_job(self) -> list[Job]:
         """Start the next job and return it in a list, or return an empty list if none can start."""
-        if not self.waiting or (self._write_error and not self._recover_engine()):
+        if not self.has_ready_job or (self._write_error and not self._recover_engine()):
             return []
-        work = self._waiting.popleft()
-        self._number += 1
-        self._running = (self._number, work)
-        return [Job(self._number, work.kind, lambda: self._attempt(work))]
+        work = self._queued_jobs.popleft()
+        self._last_job_id += 1
+        self._running = (self._last_job_id, work)
+        return [Job(self._last_job_id, work.kind, lambda: self._attempt(work))]
 
-    def _attempt(self, work: _Work) -> None:
+    def _attempt(self, work: _QueuedJob) -> None:
         """Run a job in the worker thread, and record a retryable error."""
         try:
             work.run()
@@ -124,7 +124,7 @@ class StorageJobs:
                 raise
             self._retryable_error = error
 
-    def done(self, number: int, error: str | None) -> None:
+    def on_job_done(self, number: int, error: str | None) -> None:
         """Handle the end of a storage job: run its callback, or queue it again after a retryable error. Any
         other error stops the node, because the storage engine cannot be trusted.
         """
@@ -137,7 +137,7 @@ class StorageJobs:
             return
         refused, self._retryable_error = self._retryable_error, None
         if refused is not None:
-            self._waiting.appendleft(work)
+            self._queued_jobs.appendleft(work)
             self._back_off(refused)
             return
         if self._write_error:
@@ -181,18 +181,18 @@ class StorageJobs:
             return False
         return True
 
-    def erase(self, run: Callable[[], None], then: Callable[[], None]) -> None:
+    def queue_erasure(self, run: Callable[[], None], then: Callable[[], None]) -> None:
         """Queue the erasure of a dropped group's data, to run after the next sync.
 
         The catalogue that drops the group must be durable first. After a crash with an older catalogue, this
         node would start the replica again without some of its votes and acknowledged writes.
         """
-        self._erasures.append(_Work("erase", run, then))
-        self.applied()
+        self._erasures.append(_QueuedJob("erase", run, then))
+        self.on_applied()
 
     # -- flush, sync, compact
 
-    def applied(self, size: int = 0) -> None:
+    def on_applied(self, size: int = 0) -> None:
         """Record that `size` more bytes of writes were applied, and schedule a flush within one flush
         interval.
         """
@@ -205,7 +205,7 @@ class StorageJobs:
         """Make a flush due now, because a caller waits for the engine to have the applied state."""
         self._flush_due_ns = self.context.now_ns
 
-    def logged(self) -> None:
+    def on_wal_written(self) -> None:
         """After a WAL write, start a sync of the storage engine if much of the WAL would have to be replayed
         after a crash. Applying entries triggers the same check, but the write may finish long after the last
         apply.
@@ -215,26 +215,26 @@ class StorageJobs:
             self.tick()
 
     @property
-    def full(self) -> bool:
+    def at_unflushed_limit(self) -> bool:
         """Whether so much applied data is unflushed that applying must pause."""
         return self._applied_bytes + self._flushing_bytes >= self.context.bounds.unflushed_bytes
 
     @property
-    def behind(self) -> bool:
+    def disk_is_behind(self) -> bool:
         """Whether the disk is so far behind that deferrable work should wait.
 
         Unwritten data takes memory, and a restart replays the part of the WAL that has not been synced to the
         engine.
         """
-        waits = self.journal.queued_bytes > self.context.bounds.unwritten_bytes
-        return waits or self.full or self.unsynced_bytes > self.context.bounds.log_bytes
+        waits = self.wal.queued_bytes > self.context.bounds.unwritten_bytes
+        return waits or self.at_unflushed_limit or self.unsynced_bytes > self.context.bounds.log_bytes
 
     @property
     def unsynced_bytes(self) -> int:
         """The bytes written to the WAL since the last completed sync began. They are replayed after
         a crash.
         """
-        return self.journal.bytes_written - self._wal_bytes_at_sync
+        return self.wal.bytes_written - self._wal_bytes_at_sync
 
     @property
     def pending_bytes(self) -> int:
@@ -247,11 +247,11 @@ class StorageJobs:
         """
         bounds = self.context.bounds
         late = self.context.now_ns >= self._flush_due_ns
-        if self._low_priority and self.context.now_ns >= self._low_priority_ns:
+        if self._low_priority_reads and self.context.now_ns >= self._next_low_priority_ns:
             self._start_low_priority()
         if self._flushing:
             if self._write_error and (
-                self.full
+                self.at_unflushed_limit
                 or self._dirty_bytes() >= bounds.unflushed_bytes
                 or self.unsynced_bytes >= bounds.log_bytes
             ):
@@ -272,7 +272,7 @@ class StorageJobs:
             if dirty < SCATTERED_RATIO * self._applied_bytes
             else SCATTERED_FLUSH_FACTOR * bounds.flush_bytes
         )
-        if sync or much or (late and dirty) or self.full:
+        if sync or much or (late and dirty) or self.at_unflushed_limit:
             self._flush(sync)
         elif late:
             self._flush_due_ns = NEVER
@@ -292,10 +292,10 @@ class StorageJobs:
 
     def deadline_ns(self) -> int:
         """Return the time at which a flush, a retry or a low-priority snapshot read is due."""
-        if self._waiting and self._running is None:
+        if self._queued_jobs and self._running is None:
             return self._retry_at_ns
         due_ns = NEVER if self._flushing else self._flush_due_ns
-        return min(due_ns, self._low_priority_ns) if self._low_priority else due_ns
+        return min(due_ns, self._next_low_priority_ns) if self._low_priority_reads else due_ns
 
     def _flush(self, sync: bool) -> None:
         self._flushing = True
@@ -303,14 +303,14 @@ class StorageJobs:
         self._flushing_bytes, self._applied_bytes, self._measured_at_bytes = self._applied_bytes, 0, 0
         flushes = []
         for group in self.replicas.values():
-            if group.installing:
+            if group.installing_snapshot:
                 continue
             job = group.machine.begin_flush(self.context.format)
             if job is not None:
                 flushes.append((group, job))
-        logged = self.journal.bytes_written
-        erasures: list[_Work] = []
-        if sync and self._erasures and not self.replicas[0].installing:
+        logged = self.wal.bytes_written
+        erasures: list[_QueuedJob] = []
+        if sync and self._erasures and not self.replicas[0].installing_snapshot:
             erasures, self._erasures = self._erasures, erasures
 
         def run() -> None:
@@ -323,13 +323,13 @@ class StorageJobs:
         def then() -> None:
             self._flushing = False
             self._flushing_bytes = 0
-            self.applied()  # More may have been applied during the flush.
+            self.on_applied()  # More may have been applied during the flush.
             for group, job in flushes:
                 group.machine.end_flush(job)
-                self.context.dirty[group.key] = None  # It may have waited for this to apply more.
+                self.context.dirty_groups[group.key] = None  # It may have waited for this to apply more.
             if sync:
                 self._wal_bytes_at_sync = logged
-                self._waiting.extend(erasures)
+                self._queued_jobs.extend(erasures)
                 self._on_synced()
 
         self.add("sync" if sync else "flush", run, then)
@@ -340,7 +340,7 @@ class StorageJobs:
         for group in self.replicas.values():
             group.compact(self.context.now_ns)
 
-    def finish(self) -> bool:
+    def sync_for_shutdown(self) -> bool:
         """Start a sync of the applied state for a graceful shutdown. Call this repeatedly.
 
         Return True once the sync is done, or if the engine cannot write. The WAL has the data in either case.
@@ -350,15 +350,15 @@ class StorageJobs:
         if not self._finishing and not self._flushing:
             self._finishing = True
             self._flush(sync=True)
-            self.add("stop", _nothing, self._finish)
+            self.add("stop", _nothing, self._on_shutdown_synced)
         return False
 
-    def _finish(self) -> None:
+    def _on_shutdown_synced(self) -> None:
         self._finished = True
 
     # -- snapshots
 
-    def snapshot(self, group: LogReplicaBase, request: SnapshotRead | SnapshotWrite) -> None:
+    def queue_snapshot_job(self, group: LogReplicaBase, request: SnapshotRead | SnapshotWrite) -> None:
         """Queue a job that reads a snapshot chunk to send, or stores a received one, on behalf of a replica's
         protocol core.
         """
@@ -390,21 +390,23 @@ class StorageJobs:
 
         def then() -> None:
             group.core.snapshot_chunk(self.context.now_ns, request, found[0])
-            self.context.dirty[group.key] = None
+            self.context.dirty_groups[group.key] = None
 
         urgent = request.pressing or not request.cursor or group.core.members.votes(request.peer)
-        (self._waiting if urgent else self._low_priority).append(_Work("snapshot-read", run, then))
+        (self._queued_jobs if urgent else self._low_priority_reads).append(
+            _QueuedJob("snapshot-read", run, then)
+        )
 
     def _start_low_priority(self) -> None:
         """Queue the next low-priority snapshot read. The pause after it is proportional to the time that it
         takes, and so grows with the node's load.
         """
-        work, began_ns = self._low_priority.popleft(), self.context.now_ns
-        self._low_priority_ns = NEVER
+        work, began_ns = self._low_priority_reads.popleft(), self.context.now_ns
+        self._next_low_priority_ns = NEVER
 
         def then() -> None:
             now_ns = self.context.now_ns
-            self._low_priority_ns = now_ns + min(PAUSE_FACTOR * (now_ns - began_ns), MAX_PAUSE_NS)
+            self._next_low_priority_ns = now_ns + min(PAUSE_FACTOR * (now_ns - began_ns), MAX_PAUSE_NS)
             work.then()
 
         self.add(work.kind, work.run, then)
@@ -419,7 +421,7 @@ class StorageJobs:
         refusals: list[str] = []
         staged = False
         if last:
-            group.installing = True
+            group.installing_snapshot = True
 
         def run() -> None:
             nonlocal staged
@@ -438,13 +440,13 @@ class StorageJobs:
         def then() -> None:
             if refusals:
                 self.context.log_event("snapshot refused", group=group.name, reason=refusals[0])
-                group.installing = False
+                group.installing_snapshot = False
                 group.core.snapshot_refused(self.context.now_ns)
             elif last:
                 group.on_snapshot_installed(chunk.index, self.context.now_ns, request.replaces)
             else:
                 group.core.snapshot_staged(self.context.now_ns)
-            self.context.dirty[group.key] = None
+            self.context.dirty_groups[group.key] = None
 
         self.add("snapshot-install" if last else "snapshot-stage", run, then)
 

@@ -54,11 +54,11 @@ class ReplicaFactory:
     context: NodeContext
     config: HostConfig
     protocols: Mapping[str, AnyProtocol]
-    directory: KeyRouter
+    router: KeyRouter
     clients: ClientManager
     peers: Peers
     jobs: StorageJobs
-    journal: WriteAheadLog
+    wal: WriteAheadLog
     engine: Engine
     limits: StoreLimits
     seed: int
@@ -73,7 +73,7 @@ class ReplicaFactory:
         """
         name = keyspace.name
         number = group_number(name)
-        taken = self.directory.replicas.get(number)
+        taken = self.router.replicas.get(number)
         if taken is not None:
             raise ValueError(f"keyspaces {name} and {taken.name} collide; rename one")
         protocol = self.protocols[keyspace.replication]
@@ -85,7 +85,7 @@ class ReplicaFactory:
         voters = () if self.config.joining else tuple(sorted(member.node for member in known))
         surroundings = self._core_context(name, Members(voters=voters, known=known), View(0, ()))
         log = self._build_log(number, protocol, keyspace.options, surroundings)
-        self.directory.add_replica(log)
+        self.router.add_replica(log)
         return log
 
     def create_chartered(self, data: bytes) -> ByzantineReplica:
@@ -94,7 +94,7 @@ class ReplicaFactory:
         """
         context, first = self.context, read_charters(data)[0]
         number = 1 + crc32(b"charter " + first.name.encode()) % (FIRST_GROUP_ID - 1)
-        if number in self.directory.replicas or first.name.encode() in self.directory.by_name:
+        if number in self.router.replicas or first.name.encode() in self.router.by_name:
             raise ValueError(f"the charter of {first.name} collides with another keyspace; rename one")
         surroundings = msgspec.structs.replace(
             self._core_context(first.name, Members(()), View(0, ())),
@@ -103,7 +103,7 @@ class ReplicaFactory:
         )
         own = context.node, context.incarnation
         machine = ByzantineStateMachine(number, self.engine, self.limits, own, context.changes)
-        recovered = Recovered(records=self.journal.take_recovered(number), applied=machine.applied)
+        recovered = Recovered(records=self.wal.take_recovered(number), applied=machine.applied)
         protocol = self.protocols["byzantine"]
         assert isinstance(protocol, Protocol)
         core = protocol.build(surroundings, first.options, recovered)
@@ -111,8 +111,8 @@ class ReplicaFactory:
         log = ByzantineReplica(
             context, self.clients, self.peers, self.jobs, number, first.name, protocol, core, machine
         )
-        self.directory.add_replica(log)
-        self.directory.chartered[first.name.encode()] = self.directory.owners[first.name.encode()] = log
+        self.router.add_replica(log)
+        self.router.byzantine_replicas[first.name.encode()] = self.router.owners[first.name.encode()] = log
         return log
 
     # -- from the catalogue
@@ -121,9 +121,9 @@ class ReplicaFactory:
         """Create and start the replica of a group in the catalogue."""
         number, view = keyspace.number, keyspace.view
         # A node that joins later, or has lost its data, learns the voters from the log.
-        founds = view.epoch == 1 or self.has_stored(number)
+        founds = view.epoch == 1 or self.has_stored_data(number)
         voters = tuple(sorted(keyspace.initial_nodes)) if founds else ()
-        members = Members(voters=voters, known=self.directory.default.core.members.known)
+        members = Members(voters=voters, known=self.router.default.core.members.known)
         protocol = self.protocols[keyspace.replication]
         surroundings = self._core_context(keyspace.name, members, view)
         group: Replica
@@ -131,27 +131,27 @@ class ReplicaFactory:
             group = self._build_log(number, protocol, keyspace.options, surroundings, keyspace.ordered)
         else:
             group = self._build_keyed(number, protocol, keyspace.options, surroundings, keyspace.space)
-        self.directory.add_replica(group)
+        self.router.add_replica(group)
         self.on_replica_created(group)
         group.core.start(self.context.now_ns)
-        self.context.dirty[group.key] = None
+        self.context.dirty_groups[group.key] = None
         return group
 
     def serve_locally(self, group: Replica) -> None:
         """Route this node's clients to the local replica. A previous proxy finishes its requests in
         flight.
         """
-        remote = self.directory.remotes.pop(group.number, None)
-        self.directory.by_name[group.name.encode()] = group
+        remote = self.router.proxies.pop(group.number, None)
+        self.router.by_name[group.name.encode()] = group
         group.is_standby = False
         if remote is not None and not remote.idle:
             remote.retire()
-            self.directory.retired_proxies[group.number] = remote
+            self.router.retired_proxies[group.number] = remote
 
     def serve_by_proxy(self, keyspace: GroupSpec) -> None:
         """Route this node's clients to a proxy for the group."""
-        number, directory = keyspace.number, self.directory
-        remote, replica = directory.remotes.get(number), directory.replicas.get(number)
+        number, directory = keyspace.number, self.router
+        remote, replica = directory.proxies.get(number), directory.replicas.get(number)
         if replica is not None:
             replica.is_standby = True
         if remote is None:
@@ -159,7 +159,7 @@ class ReplicaFactory:
             remote = directory.retired_proxies.pop(number, None) or GroupProxy(
                 self.context, self.clients, self.peers, number, keyspace.name, protocol
             )
-            directory.remotes[number] = remote
+            directory.proxies[number] = remote
             if replica is not None and replica.has_log:
                 self.clients.on_replica_retired(number, replica)
         directory.by_name[keyspace.name.encode()] = remote
@@ -170,31 +170,31 @@ class ReplicaFactory:
         """Install a handle that rejects all commands, for a group whose protocol is not installed on this
         node.
         """
-        number, directory = keyspace.number, self.directory
+        number, directory = keyspace.number, self.router
         if number not in directory.unsupported:
-            lacking = directory.remotes[number] = UnsupportedProtocolGroup(
+            lacking = directory.proxies[number] = UnsupportedProtocolGroup(
                 self.context, self.clients, self.peers, keyspace
             )
             directory.unsupported[number] = lacking.reason
             self.context.log_event("keyspace failed to start", reason=lacking.reason)
             self._pin_wal()
-        directory.remotes[number].level = keyspace.level
+        directory.proxies[number].level = keyspace.level
         self.serve_by_proxy(keyspace)
 
     def _pin_wal(self) -> None:
         """Keep all WAL segments while they hold records of a group whose protocol is not installed. Such a
         group cannot copy its votes into a new segment.
         """
-        self.journal.pinned = not self.directory.unsupported.keys().isdisjoint(self.journal.unclaimed())
+        self.wal.pinned = not self.router.unsupported.keys().isdisjoint(self.wal.unclaimed_groups())
 
     def drop(self, number: int) -> None:
         """Remove a group's replica and proxies, fail their pending commands, and queue the erasure of its
         stored data.
         """
-        directory = self.directory
+        directory = self.router
         replica = directory.replicas.pop(number, None)
         for group in (
-            directory.remotes.pop(number, None),
+            directory.proxies.pop(number, None),
             directory.retired_proxies.pop(number, None),
             replica,
         ):
@@ -204,10 +204,10 @@ class ReplicaFactory:
                 group.fail_pending()
         if replica is not None:
             self.context.backup_buffer.drop(number)
-            self.jobs.erase(replica.machine.erase, partial(self.journal.forget, number))
+            self.jobs.queue_erasure(replica.machine.erase, partial(self.wal.forget, number))
         elif directory.unsupported.pop(number, None):
             self._pin_wal()
-            self.clear_leftovers(range(number, number + 1))
+            self.erase_dropped_groups(range(number, number + 1))
 
     def set_owners(
         self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
@@ -215,35 +215,35 @@ class ReplicaFactory:
         """Pass new key owners to `KeyRouter.set_owners`. If they have changed, invalidate the client-side
         caches and make all queued reads take a ReadIndex round.
         """
-        if self.directory.set_owners(places, rest, ready, missing):
+        if self.router.set_owners(places, rest, ready, missing):
             self.clients.reset_covered_reads()
             self.context.changes.invalidate_all()
 
     # -- stored data
 
-    def has_stored(self, number: int) -> bool:
+    def has_stored_data(self, number: int) -> bool:
         """Return whether the WAL or the storage engine has data of a group."""
-        return number in self.journal.unclaimed() or self.engine.get(layout.meta_key(number)) is not None
+        return number in self.wal.unclaimed_groups() or self.engine.get(layout.meta_key(number)) is not None
 
-    def clear_leftovers(self, numbers: range) -> None:
+    def erase_dropped_groups(self, numbers: range) -> None:
         """Queue the erasure of the stored data of those groups in `numbers` that no longer exist.
 
         Such a group was dropped while this node was down, or just before it crashed. Call this only once the
         catalogue is up to date.
         """
-        left = {number for number in self.journal.unclaimed() if number in numbers}
+        left = {number for number in self.wal.unclaimed_groups() if number in numbers}
         place, end = numbers.start, layout.group_start(numbers.stop)
         while place < numbers.stop:
             found = next(iter(self.engine.scan(layout.group_start(place), end)), None)
             if found is None:
                 break
             place = layout.group_of(found[0])
-            if place not in self.directory.replicas:
+            if place not in self.router.replicas:
                 left.add(place)
             place += 1
-        for number in sorted(left - self.directory.unsupported.keys()):
+        for number in sorted(left - self.router.unsupported.keys()):
             self.context.log_event("leftover of a keyspace removed", number=number)
-            self.jobs.erase(KeyedStore(number, self.engine).erase, partial(self.journal.forget, number))
+            self.jobs.queue_erasure(KeyedStore(number, self.engine).erase, partial(self.wal.forget, number))
 
     # -- construction
 
@@ -260,9 +260,9 @@ class ReplicaFactory:
         dormant = self.config.charters_only  # Ignore the stored data, which may be what makes the node fail.
         engine = MemoryEngine() if dormant else self.engine
         machine = StateMachine(number, engine, self.limits, answers_for, context.changes, ordered)
-        machine.format_1_until = self.journal.format_1_until(number)
+        machine.format_1_until = self.wal.format_1_until(number)
         recovered = Recovered(
-            records=() if dormant else self.journal.take_recovered(number),
+            records=() if dormant else self.wal.take_recovered(number),
             applied=machine.applied,
             applied_term=machine.applied_term,
             members=machine.members,
@@ -280,10 +280,10 @@ class ReplicaFactory:
         space: str,
     ) -> KeyedReplica:
         machine = KeyedStore(number, self.engine, self.limits)
-        machine.restore((record.index, record.data) for record in self.journal.take_recovered(number))
+        machine.restore((record.index, record.data) for record in self.wal.take_recovered(number))
         semantics = Semantics(protocol.semantics)
         settings = msgspec.convert(options, protocol.options)
-        core = protocol.build(surroundings, settings, machine, semantics.meaning)
+        core = protocol.build(surroundings, settings, machine, semantics.implementation)
         parts = self.context, self.clients, self.jobs, number, surroundings.group
         if is_external(protocol):
             assert isinstance(core, EngineCore)

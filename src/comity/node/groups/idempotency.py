@@ -13,8 +13,8 @@ from comity.node.runtime.spans import ActiveSpan
 from comity.store.client_sessions import UNKNOWN_CLIENT
 from comity.store.commands import two_phase
 
-FORGOTTEN = b"-" + UNKNOWN_CLIENT + b"\r\n"
-IDEMPOTENT = frozenset(command.name for command in two_phase.COMMANDS)
+UNKNOWN_CLIENT_REPLY = b"-" + UNKNOWN_CLIENT + b"\r\n"
+IDEMPOTENT_COMMANDS = frozenset(command.name for command in two_phase.COMMANDS)
 """The names of the two-phase commit commands, which are safe to send repeatedly."""
 UNWRAPPABLE_FLAGS = frozenset({"script", "internal"})
 """The flags of the commands that cannot be wrapped in CLIENT ONCE."""
@@ -49,7 +49,7 @@ class InflightRequest(msgspec.Struct, eq=False):
     that another replica is available, so the target may decline if it lags.
     """
 
-    run: ClientRequest
+    client_request: ClientRequest
     target: int
     commands: list[list[bytes]]
     client_ids: list[tuple[int, int]] = []
@@ -63,13 +63,13 @@ class InflightRequest(msgspec.Struct, eq=False):
 
         A rejection covers only the last attempt. An earlier attempt may have been executed.
         """
-        if not self.retried or len(replies) != len(self.run.validated):
+        if not self.retried or len(replies) != len(self.client_request.validated):
             return replies
         return [
             INDETERMINATE
             if route.kind != READ and reply.startswith(NOT_EXECUTED_PREFIXES) and reply != MOVED
             else reply
-            for (route, _, _), reply in zip(self.run.validated, replies, strict=True)
+            for (route, _, _), reply in zip(self.client_request.validated, replies, strict=True)
         ]
 
 
@@ -92,9 +92,9 @@ class ProxyRequestIds:
             for route, _, _ in request.validated
             if UNWRAPPABLE_FLAGS.isdisjoint(route.command.flags)
         ]
-        if len(kinds) != len(request.commands) or request.connection.importing:
+        if len(kinds) != len(request.commands) or request.connection.is_internal:
             return InflightRequest(
-                request, target, request.commands, retryable=request.commands[0][0] in IDEMPOTENT
+                request, target, request.commands, retryable=request.commands[0][0] in IDEMPOTENT_COMMANDS
             )
         if LOG not in kinds:
             return InflightRequest(
@@ -124,12 +124,12 @@ class ProxyRequestIds:
         """
         if inflight.retried or not inflight.client_ids:
             return True
-        if replies == [FORGOTTEN]:
+        if replies == [UNKNOWN_CLIENT_REPLY]:
             return False
         if replies == [OK]:
             self._free_ids += inflight.client_ids
             return True
-        checked = zip(inflight.run.validated, replies, strict=False)
+        checked = zip(inflight.client_request.validated, replies, strict=False)
         answers = [reply for (route, _, _), reply in checked if route.kind == LOG]
         for (name, used), reply in zip(inflight.client_ids, answers, strict=False):
             # Reuse IDs where possible: each abandoned one takes up space in the log's shared table of

@@ -18,7 +18,7 @@ from comity.node.runtime.spans import ActiveSpan
 from comity.replica import LINEARIZABLE
 from comity.store.command_table import INTERNAL, TABLE
 
-ROUTES = {name: CommandInfo(command) for name, command in {**TABLE, **INTERNAL}.items()}
+COMMAND_INFO_BY_NAME = {name: CommandInfo(command) for name, command in {**TABLE, **INTERNAL}.items()}
 
 OnReplies = Callable[[list[bytes]], None]
 
@@ -30,7 +30,7 @@ to create.
 
 def are_valid_group_commands(commands: list[list[bytes]]) -> bool:
     """Return whether the list is not empty, and each command is one that groups execute, with valid arity."""
-    routes = [ROUTES.get(args[0]) for args in commands]
+    routes = [COMMAND_INFO_BY_NAME.get(args[0]) for args in commands]
     return bool(routes) and all(
         route is not None and route.kind != LOCAL and route.min_args <= len(args) <= route.max_args
         for route, args in zip(routes, commands, strict=True)
@@ -49,7 +49,7 @@ def new_session(context: NodeContext, protocol: int = 2, trace: ActiveSpan | Non
     The connection collects the session tokens of its commands. `protocol` is the RESP version of the replies.
     """
     session = Connection(-context.next_request_id(), "", _UNUSED_PARSER, context.now_ns)
-    session.importing, session.protocol, session.trace = True, protocol, trace
+    session.is_internal, session.protocol, session.trace = True, protocol, trace
     return session
 
 
@@ -63,7 +63,7 @@ def submit(
     rejection, only the batches that were already full are executed.
     """
     session = session or anonymous_session()
-    route = ROUTES[commands[0][0]]
+    route = COMMAND_INFO_BY_NAME[commands[0][0]]
     size = sum([len(word) for args in commands for word in args])
     now_ns = group.context.now_ns
     mode, level = (READ, session.level or LINEARIZABLE) if route.kind == READ else (LOG, group.level)
@@ -71,11 +71,11 @@ def submit(
     if group.validates_commands:
         run.commands = []
         for args in commands:
-            error = group.check_command(run, ROUTES[args[0]], args)
+            error = group.check_command(run, COMMAND_INFO_BY_NAME[args[0]], args)
             if error is OVERLOADED and run.commands:
                 group.submit(run)  # This batch is full.
                 run = ClientRequest(session, group, route, LOG, group.level, [], now_ns, size, 0, done)
-                error = group.check_command(run, ROUTES[args[0]], args)
+                error = group.check_command(run, COMMAND_INFO_BY_NAME[args[0]], args)
             if error is not None:
                 return error
             run.commands.append(args)
@@ -99,10 +99,10 @@ def submit_one_batch(group: GroupHandle, writes: list[list[bytes]], done: OnRepl
 
     `done` is called once, unless that number is 0.
     """
-    route, now_ns = ROUTES[writes[0][0]], group.context.now_ns
+    route, now_ns = COMMAND_INFO_BY_NAME[writes[0][0]], group.context.now_ns
     run = ClientRequest(anonymous_session(), group, route, LOG, group.level, [], now_ns, finish=done)
     for args in writes:
-        if group.check_command(run, ROUTES[args[0]], args) is not None:
+        if group.check_command(run, COMMAND_INFO_BY_NAME[args[0]], args) is not None:
             break
         run.commands.append(args)
     run.count = accepted = len(run.commands)

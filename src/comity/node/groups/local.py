@@ -43,11 +43,11 @@ class LocalReplica(ActiveGroup):
 
     core: Core | KeyedCore
     machine: StateMachine | KeyedStore
-    committed: Collection[Committed] = ()
+    committed_entries: Collection[Committed] = ()
     """The log entries that are committed but not yet applied."""
     traced_entries: Collection[int] = ()
     """The indexes of the log entries that belong to a traced request."""
-    lags = False
+    is_lagging = False
     """Whether the replica is installing a snapshot, or has so many committed entries to apply that clients
     would wait a long time.
     """
@@ -56,7 +56,7 @@ class LocalReplica(ActiveGroup):
         super().__init__(context, number, name, protocol)
         self.core_callbacks: dict[int, Callable[[Outcome], None]] = {}
         """The callback of each request that the core has not answered yet, by request ID."""
-        self.installing = False
+        self.installing_snapshot = False
         """Whether a snapshot is about to replace the state."""
         self.is_standby = False
         """Whether this node proxies its clients' commands to other replicas, as while this one catches up, so
@@ -64,7 +64,7 @@ class LocalReplica(ActiveGroup):
         """
         self.leader = 0
         """The leader as of the last `send_pending`, or 0 if there is none or the protocol has none."""
-        self.commands = 0
+        self.submitted_commands = 0
         """The number of commands submitted to this replica since it started."""
 
     # -- the event loop
@@ -75,7 +75,7 @@ class LocalReplica(ActiveGroup):
         output.
         """
 
-    def records(self) -> Sequence[Record]:
+    def drain_wal_records(self) -> Sequence[Record]:
         """Return the WAL records that the replica has produced in this turn in addition to those of its
         protocol core.
         """
@@ -127,7 +127,7 @@ class LocalReplica(ActiveGroup):
     def apply_view(self, view: View) -> None:
         """Pass the protocol core a numbered replica set (view) that the metadata group has assigned."""
         self.core.view(self.context.now_ns, view)
-        self.context.dirty[self.key] = None
+        self.context.dirty_groups[self.key] = None
 
     @property
     @abc.abstractmethod
@@ -156,7 +156,7 @@ class LocalReplica(ActiveGroup):
 
     # -- introspection
 
-    def size(self) -> int:
+    def size_bytes(self) -> int:
         """Return the approximate size of all keys in bytes, or 0 if it is not known."""
         return 0
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from comity.keyspaces.options import AnyProtocol, is_external, is_log
+from comity.keyspaces.options import AnyProtocol, is_external, is_log_replicated
 
-EMPTY_BYTES = 8 << 10
+EMPTY_KEYSPACE_BYTES = 8 << 10
 """The size that is reported for a keyspace without keys."""
 
 
@@ -31,28 +31,28 @@ class MemoryBudget:
 
     limit: int
     policy: str
-    shards: int = 1
-    local: list[SizedShard] = field(default_factory=list)
+    shard_count: int = 1
+    local_shards: list[SizedShard] = field(default_factory=list)
     """The shards that this node serves from its own replicas."""
 
-    def excess(self, shard: SizedShard) -> int:
+    def excess_bytes(self, shard: SizedShard) -> int:
         """Return the number of bytes that `shard` must evict; zero or less if it need not evict."""
-        room = self.limit - EMPTY_BYTES
-        over = shard.weight - room // self.shards
-        if over > 0 and len(self.local) == self.shards:
+        room = self.limit - EMPTY_KEYSPACE_BYTES
+        over = shard.weight - room // self.shard_count
+        if over > 0 and len(self.local_shards) == self.shard_count:
             return min(over, self._total() - room)
         return over
 
     def is_full(self, shard: SizedShard) -> bool:
         """Return True if `shard` is over the limit, so that it must reject new data unless it can evict."""
-        if len(self.local) == self.shards:
-            return self._total() > self.limit - EMPTY_BYTES
-        return self.excess(shard) > 0
+        if len(self.local_shards) == self.shard_count:
+            return self._total() > self.limit - EMPTY_KEYSPACE_BYTES
+        return self.excess_bytes(shard) > 0
 
     def _total(self) -> int:
-        return sum([shard.weight for shard in self.local])
+        return sum([shard.weight for shard in self.local_shards])
 
 
 def is_enforced(protocol: AnyProtocol, policy: str) -> bool:
     """Return whether a replication mode enforces `maxmemory` with this eviction policy."""
-    return is_log(protocol) or (policy.startswith("allkeys") and not is_external(protocol))
+    return is_log_replicated(protocol) or (policy.startswith("allkeys") and not is_external(protocol))

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from comity.node.groups.base import REMOTE
+from comity.node.groups.base import PROXY_KEY_BIT
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
@@ -18,7 +18,7 @@ PeerHandler = Callable[[NodeId, int, bytes | memoryview], None]
 """A function that is called with the sender, the group number and the encoded message."""
 
 
-def decoding(
+def decoding_handler(
     message_type: type[messages.Message], handler: Callable[[NodeId, int, messages.Message], None]
 ) -> PeerHandler:
     """Return a `PeerHandler` that decodes a message of this type and passes it to `handler`."""
@@ -34,15 +34,15 @@ class PeerInput:
     """The entry point through which an I/O driver passes frames from peers."""
 
     context: NodeContext
-    directory: KeyRouter
+    router: KeyRouter
     peers: Peers
     handlers: Mapping[int, PeerHandler]
     """The handlers of the messages that are addressed to the node and not to one group, by kind."""
 
-    def frame(self, peer: NodeId, envelopes: Sequence[tuple[int, int, bytes | memoryview]]) -> None:
+    def on_frame(self, peer: NodeId, envelopes: Sequence[tuple[int, int, bytes | memoryview]]) -> None:
         """Deliver the messages of one frame. Malformed and unexpected messages are counted and dropped."""
         context, peers = self.context, self.peers
-        if peers.lost_state or peer in peers.rejected:
+        if peers.own_state_loss_report or peer in peers.rejected:
             return
         peers.last_contact_ns[peer] = context.now_ns
         context.metrics.peer_frames += 1
@@ -56,8 +56,8 @@ class PeerInput:
                     handler(peer, number, body)
                     accepted = True
                 else:
-                    key = number | REMOTE if kind == messages.KIND_RELAYED else number
-                    group = self.directory.by_schedule_key(key)
+                    key = number | PROXY_KEY_BIT if kind == messages.KIND_RELAYED else number
+                    group = self.router.by_schedule_key(key)
                     accepted = group is not None and group.on_message(peer, kind, body)
             except msgspec.DecodeError as error:
                 context.log_event("peer message refused", peer=peer, number=number, error=str(error))

@@ -25,7 +25,7 @@ REFUSAL_FRESH_NS = 5_000_000_000
 LOST_STATE = "is back with an empty data directory"
 """The text after the node ID in a handshake rejection. The rejected node recognizes these words."""
 
-MAX_EARLY_MESSAGES, EARLY_BYTES = 1000, 4096
+MAX_EARLY_MESSAGES, MAX_EARLY_MESSAGE_BYTES = 1000, 4096
 """The maximum number and size of the messages buffered for groups that this node does not know yet."""
 
 
@@ -55,7 +55,7 @@ class Peers:
 
     context: NodeContext
     config: HostConfig
-    directory: KeyRouter
+    router: KeyRouter
     jobs: StorageJobs
     scheduler: GroupScheduler
     check_join_token: Callable[[int, str, str], str]
@@ -63,24 +63,24 @@ class Peers:
     listener: PeerListener
 
     def __post_init__(self) -> None:
-        self.read: dict[int, Formats] = {self.context.node: self.config.formats}
+        self.formats_by_node: dict[int, Formats] = {self.context.node: self.config.formats}
         """The range of cluster format versions that each node supports, for this node and each peer that has
         sent a handshake.
         """
         self.links: dict[int, str] = {}
         """The address of each peer to which the I/O driver should keep a connection."""
         self.links_changed = False
-        self.newest = 0
+        self.newest_group_id = 0
         """The highest replication group ID that this node knows from the catalogue."""
         self.early_messages: list[tuple[NodeId, int, bytes]] = []
         """The (sender, group ID, body) of the protocol messages for groups that this node has not seen in the
         catalogue yet.
         """
-        self.since_ns: dict[int, int] = {}
+        self.connected_since_ns: dict[int, int] = {}
         """The time at which the connection to each peer came up."""
         self.up: set[int] = set()
         """The peers to which this node has a working connection."""
-        self.quorum = False
+        self.has_quorum = False
         """Whether a majority of the metadata group's voters is reachable, counting this node."""
         self.last_contact_ns: dict[int, int] = {}
         """The time at which the last frame from each peer arrived."""
@@ -99,16 +99,16 @@ class Peers:
         """The peers whose accepted handshake is invalid under a newer catalogue, each with the reason. Their
         frames are dropped until they send a valid handshake.
         """
-        self.lost_state = ""
+        self.own_state_loss_report = ""
         """A peer's report that this node has lost its state. The node then ignores all peers until it is
         restarted, so that it cannot form a quorum with members that have no record of it."""
         self._current_and_former_members: set[int] = set()
         """The current and former members, whose votes and acknowledgements may have counted towards
         a quorum.
         """
-        self.lost_data: dict[int, str] = {}
+        self.data_loss_rejections: dict[int, str] = {}
         """The rejection message for each peer that has come back without its data."""
-        self._refusals: dict[int, tuple[int, str]] = {}
+        self._handshake_rejections: dict[int, tuple[int, str]] = {}
         """The time and the reason of each peer's last rejection of this node's handshake."""
         self.members: frozenset[int] = frozenset()
         """The current members of the metadata group, according to this node's replica."""
@@ -117,7 +117,7 @@ class Peers:
         self._removal_reported_at_index = 0
         """The applied index of a member that has reported this node as removed from the cluster."""
 
-    def place(self, machines: Mapping[int, Machine]) -> None:
+    def set_locations(self, machines: Mapping[int, Machine]) -> None:
         """Record how many location labels, such as the zone, each node shares with this one, for
         `nearest`.
         """
@@ -133,14 +133,14 @@ class Peers:
         """Handle a new outgoing connection. `formats` updates the peer's supported cluster versions, which an
         upgrade may have changed since its last handshake.
         """
-        if formats is not None and peer in self.read:
-            self.read[peer] = formats
+        if formats is not None and peer in self.formats_by_node:
+            self.formats_by_node[peer] = formats
         if peer not in self.up:
             self.up.add(peer)
-            self.since_ns[peer] = self.context.now_ns
+            self.connected_since_ns[peer] = self.context.now_ns
             self.context.log_event("peer linked", peer=peer)
             self._update_quorum()
-        for group in self.directory.replicas.values():
+        for group in self.router.replicas.values():
             group.on_link_up(peer)
         self.listener.on_link_up(peer)
 
@@ -164,33 +164,33 @@ class Peers:
         ):
             return rejection
         if rejection := self.directory_rejection(peer, incarnation, directory):
-            self.lost_data[peer] = rejection
+            self.data_loss_rejections[peer] = rejection
             return rejection
-        self.lost_data.pop(peer, None)
+        self.data_loss_rejections.pop(peer, None)
         self.rejected.pop(peer, None)
         if formats.oldest == UNNUMBERED:
             self.listener.on_first_release_data()
         if peer in self._handshakes or len(self._handshakes) < MAX_HANDSHAKE_PEERS:
             self._handshakes[peer] = (incarnation, directory)
             self._join_tokens[peer] = invitation
-            self.read[peer] = formats
+            self.formats_by_node[peer] = formats
         self._record_directory(peer, directory)
         known = peer in self._handshake_addresses or len(self._handshake_addresses) < MAX_HANDSHAKE_PEERS
         if peer != self.context.node and known and address:
             self._handshake_addresses[peer] = address
             self.members_changed()
-        return self.unreadable(peer, formats)
+        return self.format_rejection(peer, formats)
 
     def _shares_charter(self, peer: NodeId) -> bool:
         """Return whether the peer shares a Byzantine keyspace with this node.
 
         The metadata group is not trusted there, so the catalogue must not be able to disconnect such a peer.
         """
-        return any(group.core.members.member(peer) for group in self.directory.chartered.values())
+        return any(group.core.members.member(peer) for group in self.router.byzantine_replicas.values())
 
     def _record_directory(self, peer: NodeId, directory: str) -> None:
         """Queue a WAL record with the name of a member's data directory, unless one is already known."""
-        journal = self.jobs.journal
+        journal = self.jobs.wal
         if directory and peer in self._current_and_former_members and peer not in journal.directories:
             journal.record_directories({peer: directory})
             self.listener.on_directory_recorded()
@@ -202,7 +202,7 @@ class Peers:
         The catalogue overrides this node's own records: its first contact with a member may have come after
         that member lost its disk. A node may also have connected before its join token was issued.
         """
-        journal = self.jobs.journal
+        journal = self.jobs.wal
         changed = {
             node: name
             for node, name in names.items()
@@ -213,7 +213,7 @@ class Peers:
             journal.record_directories(changed)
         for peer, (incarnation, directory) in self._handshakes.items():
             if peer in changed and (rejection := self.directory_rejection(peer, incarnation, directory)):
-                self.rejected[peer] = self.lost_data[peer] = rejection
+                self.rejected[peer] = self.data_loss_rejections[peer] = rejection
             elif rejection := self._join_rejection(peer, directory):
                 self.rejected[peer] = rejection
 
@@ -223,7 +223,7 @@ class Peers:
         Voters and the leader have joined already, so a node that replays an old catalogue must not reject
         them.
         """
-        core = self.directory.default.core
+        core = self.router.default.core
         if peer == core.leader or peer in core.members.voters or self._shares_charter(peer):
             return ""
         return self.check_join_token(peer, directory, self._join_tokens[peer])
@@ -232,9 +232,9 @@ class Peers:
     def own_formats(self) -> Formats:
         """The range of cluster format versions that this node announces in its handshake."""
         own = self.config.formats
-        return Formats(UNNUMBERED, own.newest) if self.jobs.journal.unnumbered else own
+        return Formats(UNNUMBERED, own.newest) if self.jobs.wal.unnumbered else own
 
-    def unreadable(self, peer: NodeId, formats: Formats) -> str:
+    def format_rejection(self, peer: NodeId, formats: Formats) -> str:
         """Return why a peer that supports only `formats` cannot read the cluster's current format version, or
         "" if it can.
         """
@@ -246,15 +246,15 @@ class Peers:
         They learn the reason at their next handshake. All members support it, because the upgrade waited for
         them.
         """
-        for node, formats in self.read.items():
-            if node not in self.members and self.unreadable(node, formats) and self.links.pop(node, ""):
+        for node, formats in self.formats_by_node.items():
+            if node not in self.members and self.format_rejection(node, formats) and self.links.pop(node, ""):
                 self.links_changed = True
 
     def directory_rejection(self, peer: NodeId, incarnation: int, directory: str) -> str:
         """Return a rejection if a peer has come back with a different or an outdated data
         directory, else "".
         """
-        recorded = self.jobs.journal.directories.get(peer, "")
+        recorded = self.jobs.wal.directories.get(peer, "")
         lives, last = self._handshakes.get(peer, (0, ""))
         replaced = directory and recorded and directory != recorded
         # The incarnations of a wrong directory that was once accepted say nothing about the recorded one.
@@ -271,12 +271,12 @@ class Peers:
             "`comity rebuild`"
         )
 
-    def refused(self, peer: NodeId, reason: str) -> None:
+    def on_handshake_rejected(self, peer: NodeId, reason: str) -> None:
         """Record that a peer has rejected this node's handshake. The I/O driver keeps retrying."""
-        self._refusals[peer] = (self.context.now_ns, reason)
-        empty = self.config.directory and not self.directory.default.machine.applied
+        self._handshake_rejections[peer] = (self.context.now_ns, reason)
+        empty = self.config.directory and not self.router.default.machine.applied
         if empty and reason.startswith(f"node {self.context.node} {LOST_STATE}"):
-            self.lost_state = f"node {peer} rejected this node: {reason}"
+            self.own_state_loss_report = f"node {peer} rejected this node: {reason}"
 
     def link_down(self, peer: NodeId, refused: bool) -> None:
         """Handle a lost connection. `refused` means that the peer's port is closed, so its process has
@@ -289,21 +289,21 @@ class Peers:
                 "peer lost", peer=peer, address=self.links.get(peer, ""), process_gone=refused
             )
             self._update_quorum()
-        for group in self.directory.active_groups():
+        for group in self.router.active_groups():
             group.on_peer_lost(peer, refused)
         if refused:
-            for group in self.directory.replicas.values():
+            for group in self.router.replicas.values():
                 group.core.peer_lost(self.context.now_ns, peer)
                 self.scheduler.on_input(group)
 
     def _update_quorum(self) -> None:
         """Update `quorum`, and log an event when it changes."""
-        voters = self.directory.default.core.members.voters
+        voters = self.router.default.core.members.voters
         missing = [node for node in voters if node not in self.up and node != self.context.node]
         quorum = 2 * len(missing) < len(voters)
-        if quorum == self.quorum:
+        if quorum == self.has_quorum:
             return
-        self.quorum = quorum
+        self.has_quorum = quorum
         if quorum:
             self.context.log_event("quorum reached", voters=list(voters), missing=missing)
         else:
@@ -313,7 +313,7 @@ class Peers:
     def members_changed(self) -> None:
         """Recompute the peers to connect to, after the membership of a group may have changed."""
         links: dict[int, str] = dict(self._handshake_addresses)
-        for group in (*self.directory.logs(), *self.directory.chartered.values()):
+        for group in (*self.router.log_replicas(), *self.router.byzantine_replicas.values()):
             for member in group.known_members():  # An address in a charter takes precedence.
                 if member.node != self.context.node and member.peer:
                     links[member.node] = member.peer
@@ -323,7 +323,7 @@ class Peers:
         if links != self.links:
             self.links = links
             self.links_changed = True
-        self.members = frozenset(self.directory.default.core.members.everyone())
+        self.members = frozenset(self.router.default.core.members.everyone())
         self._current_and_former_members.update(self.members)
         for peer, (_, directory) in self._handshakes.items():
             if peer not in self.rejected:
@@ -333,7 +333,7 @@ class Peers:
 
     def member(self, node: NodeId) -> Member | None:
         """Return the addresses of a node, or None if they are not known."""
-        for group in self.directory.logs():
+        for group in self.router.log_replicas():
             for found in group.known_members():
                 if found.node == node:
                     return found
@@ -343,16 +343,16 @@ class Peers:
         """Return the addresses of all members, and this node's admin address, for status reports."""
         found = {
             member.node: {"redis": member.redis, "peer": member.peer}
-            for member in self.directory.default.known_members()
+            for member in self.router.default.known_members()
         }
         found.setdefault(self.context.node, {"redis": "", "peer": ""})["admin"] = self.config.admin
         return dict(sorted(found.items()))
 
-    def deliver_early(self, newest: int) -> None:
+    def deliver_early_messages(self, newest: int) -> None:
         """Deliver the protocol messages that arrived before their groups were known here, now that this node
         knows the group IDs up to `newest`.
         """
-        self.newest = newest
+        self.newest_group_id = newest
         early, self.early_messages = self.early_messages, []
         for peer, number, body in early:
             try:
@@ -368,12 +368,12 @@ class Peers:
 
         Raises `msgspec.DecodeError` if the message is malformed.
         """
-        group = self.directory.replicas.get(number)
-        room = len(self.early_messages) < MAX_EARLY_MESSAGES and len(body) < EARLY_BYTES
-        if group is None and number > self.newest > 0 and room:
+        group = self.router.replicas.get(number)
+        room = len(self.early_messages) < MAX_EARLY_MESSAGES and len(body) < MAX_EARLY_MESSAGE_BYTES
+        if group is None and number > self.newest_group_id > 0 and room:
             self.early_messages.append((peer, number, bytes(body)))
             return True
-        if group is None or (group.keyed and self.jobs.behind):
+        if group is None or (group.keyed and self.jobs.disk_is_behind):
             # Dropping is backpressure while the disk is behind. The sender retries.
             return False
         message = group.protocol.codec.decode(body)
@@ -397,12 +397,12 @@ class Peers:
 
     def _notify_removed(self, peer: NodeId) -> None:
         """Tell a node that it was removed. If it missed its removal, it would otherwise campaign forever."""
-        notice = messages.NotAMember(self.directory.default.machine.applied)
+        notice = messages.NotAMember(self.router.default.machine.applied)
         self.context.send(peer, 0, messages.KIND_NOT_A_MEMBER, messages.encode(notice))
 
     def on_not_a_member(self, peer: NodeId, number: int, message: messages.NotAMember) -> None:
         """Handle a member's report that this node has been removed from the cluster."""
-        default = self.directory.default
+        default = self.router.default
         index = message.index
         if peer in self.members and not default.core.leader and index > default.machine.applied:
             if not self.removed:
@@ -424,16 +424,16 @@ class Peers:
         A member's report counts only while no leader is known, because a leader may have added this node
         again.
         """
-        default = self.directory.default
+        default = self.router.default
         if self.members and self.context.node not in self.members:
             return True
         return not default.core.leader and self._removal_reported_at_index > default.machine.applied
 
-    def refusal(self) -> str:
+    def handshake_rejection_message(self) -> str:
         """Return a message about a peer's recent rejection of this node's handshake, or about the loss of
         this node's state, or "" if there is neither.
         """
-        for peer, (at_ns, reason) in sorted(self._refusals.items()):
+        for peer, (at_ns, reason) in sorted(self._handshake_rejections.items()):
             if self.context.now_ns - at_ns < REFUSAL_FRESH_NS:
                 return f"node {peer} rejected this node: {reason}"
-        return self.lost_state
+        return self.own_state_loss_report

@@ -14,12 +14,12 @@ from comity.keyspaces.options import AnyProtocol
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, ClientRequest
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import MAX_BATCH_COMMANDS, REMOTE, STALE, RemoteGroup
+from comity.node.groups.base import MAX_BATCH_COMMANDS, PROXY_KEY_BIT, STALE_EPOCH, RemoteGroup
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import BEHIND, INDETERMINATE, MOVED, NO_QUORUM, OVERLOADED
+from comity.node.runtime.errors import INDETERMINATE, MOVED, NO_QUORUM, OVERLOADED, REPLICA_BEHIND
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, SESSION, KeyedProtocol, View
 
 WARM_UP_NS = 1_000_000_000
@@ -47,7 +47,7 @@ class GroupProxy(RemoteGroup):
         protocol: AnyProtocol,
     ) -> None:
         super().__init__(context, number, name, protocol)
-        self.key = number | REMOTE
+        self.key = number | PROXY_KEY_BIT
         self.clients = clients
         self.peers = peers
         self.replica_nodes: tuple[int, ...] = ()
@@ -92,7 +92,7 @@ class GroupProxy(RemoteGroup):
         """Send a batch of commands to a replica."""
         connection = request.connection
         connection.settle_retired_replica()
-        connection.begin(LOG, self.number, request.count)
+        connection.add_outstanding(LOG, self.number, request.count)
         request.size = sum([len(word) for args in request.commands for word in args])
         self.waiting_bytes += request.size
         inflight = self.request_ids.build_request(request, 0, self.has_log)
@@ -100,16 +100,16 @@ class GroupProxy(RemoteGroup):
             map(connection.may_have_executed, request.commands)
         )
         self._send(inflight)
-        self.admission_epoch = STALE  # This request may fill the queue, so make admission check again.
+        self.admission_epoch = STALE_EPOCH  # This request may fill the queue, so make admission check again.
 
     def _send(self, inflight: InflightRequest) -> None:
         """Send a request to the most suitable replica."""
-        context, run, connection = self.context, inflight.run, inflight.run.connection
+        context, run, connection = self.context, inflight.client_request, inflight.client_request.connection
         level = run.level
         if level == EVENTUAL and any(number == self.number for number, _ in connection.watches):
             level = SESSION  # A read after WATCH must not be older than the watched version, on any replica.
-        able = self._candidates()
-        inflight.target, inflight.may_decline = self._target(able, run, level), len(able) > 1
+        able = self._candidate_replicas()
+        inflight.target, inflight.may_decline = self._choose_replica(able, run, level), len(able) > 1
         request = context.next_request_id()
         self.requests[request] = inflight
         trace = ""
@@ -123,16 +123,16 @@ class GroupProxy(RemoteGroup):
             request,
             connection.protocol,
             level,
-            connection.tokens.get(self.number, b""),
+            connection.session_tokens.get(self.number, b""),
             inflight.commands,
             (connection.read_quorum, connection.write_quorum),
-            connection.rights.name if connection.restricted and connection.rights else b"",
-            connection.importing,
+            connection.permissions.name if connection.needs_acl_check and connection.permissions else b"",
+            connection.is_internal,
             inflight.may_decline,
             trace,
         )
         context.send(inflight.target, self.number, messages.KIND_RELAY, messages.encode(relay))
-        context.dirty[self.key] = None
+        context.dirty_groups[self.key] = None
 
     def on_peer_lost(self, peer: int, gone: bool) -> None:
         """Retry the requests to a lost peer on another replica where that is safe. Fail the other requests if
@@ -159,9 +159,11 @@ class GroupProxy(RemoteGroup):
 
     def _sort_requests(self) -> None:
         """Restore the arrival order of `requests` after a retry has added an old request at the end."""
-        self.requests = dict(sorted(self.requests.items(), key=lambda each: each[1].run.arrived_ns))
+        self.requests = dict(
+            sorted(self.requests.items(), key=lambda each: each[1].client_request.arrived_ns)
+        )
 
-    def _candidates(self) -> Sequence[int]:
+    def _candidate_replicas(self) -> Sequence[int]:
         """Return the replicas that are likely to answer soon: members that have been connected for a while
         and do not lag. Each criterion is dropped if no replica meets it.
         """
@@ -170,13 +172,15 @@ class GroupProxy(RemoteGroup):
         if not (peers.up.issuperset(linked) and peers.members.issuperset(linked)):
             linked = [node for node in linked if node in peers.members] or linked
             linked = [node for node in linked if node in peers.up] or linked
-        linked = [node for node in linked if now - peers.since_ns.get(node, 0) >= WARM_UP_NS] or linked
+        linked = [
+            node for node in linked if now - peers.connected_since_ns.get(node, 0) >= WARM_UP_NS
+        ] or linked
         if not self._lag_reported_ns:
             return linked
         late = {node for node, since_ns in self._lag_reported_ns.items() if now - since_ns < AVOID_LAGGING_NS}
         return [node for node in linked if node not in late] or linked[:1]
 
-    def _target(self, able: Sequence[int], request: ClientRequest, level: str) -> int:
+    def _choose_replica(self, able: Sequence[int], request: ClientRequest, level: str) -> int:
         """Choose the replica for a batch: the preferred leader, if it is a candidate, for a log's writes and
         linearizable reads, and otherwise one of the nearest candidates.
 
@@ -198,12 +202,12 @@ class GroupProxy(RemoteGroup):
         if relayed.incarnation != self.context.incarnation or inflight is None:
             return True
         self._finish(relayed.request)
-        if inflight.may_decline and BEHIND in relayed.replies:
+        if inflight.may_decline and REPLICA_BEHIND in relayed.replies:
             self._lag_reported_ns[peer] = self.context.now_ns
             self._send(inflight)
             self._sort_requests()
             return True
-        run, replies = inflight.run, inflight.checked_replies(relayed.replies)
+        run, replies = inflight.client_request, inflight.checked_replies(relayed.replies)
         if not self.request_ids.release(inflight, relayed.replies):
             self._send(self.request_ids.build_request(run, 0, self.has_log))
             self._sort_requests()
@@ -213,7 +217,7 @@ class GroupProxy(RemoteGroup):
             self.clients.deliver_error([run], INDETERMINATE)
             return True
         if relayed.token:
-            run.connection.tokens[self.number] = relayed.token
+            run.connection.session_tokens[self.number] = relayed.token
         if replies[-1] == MOVED and run.finish is None:
             # The two nodes have different catalogue versions. Hold the commands until they agree.
             done = replies.index(MOVED)
@@ -235,7 +239,7 @@ class GroupProxy(RemoteGroup):
     # -- timers
 
     def oldest_ns(self) -> int:
-        return next(iter(self.requests.values())).run.arrived_ns if self.requests else NEVER
+        return next(iter(self.requests.values())).client_request.arrived_ns if self.requests else NEVER
 
     def deadline_ns(self) -> int:
         if not self.requests:
@@ -250,14 +254,14 @@ class GroupProxy(RemoteGroup):
 
     def retire(self) -> None:
         for inflight in self.requests.values():
-            inflight.run.connection.group_id = NO_GROUP
+            inflight.client_request.connection.group_id = NO_GROUP
 
     def fail_pending(self) -> None:
         for request in list(self.requests):
             self._fail(request)
 
     def _fail(self, request: int) -> None:
-        run = self._finish(request, "given up").run
+        run = self._finish(request, "given up").client_request
         self.waiting_bytes -= run.size
         self.clients.deliver_error([run], INDETERMINATE if run.mode == LOG else NO_QUORUM)
 

@@ -16,7 +16,7 @@ class GroupScheduler:
 
     def __init__(self, context: NodeContext, directory: KeyRouter) -> None:
         self.context = context
-        self.directory = directory
+        self.router = directory
         self.heap: list[tuple[int, int]] = []
         """Pairs of a deadline and a group's key. Each group has an entry at or before its real deadline.
         Entries that are too early are harmless, so postponing a deadline costs nothing."""
@@ -30,11 +30,11 @@ class GroupScheduler:
 
     def on_input(self, group: Replica) -> None:
         """Include a group in the next turn if a peer's message or a disk write has given its core work."""
-        if group.key in self.context.dirty:
+        if group.key in self.context.dirty_groups:
             return
         core = group.core
         if core.busy or (group.machine.full if group.keyed else group.core.leader != group.leader):
-            self.context.dirty[group.key] = None
+            self.context.dirty_groups[group.key] = None
         elif core.deadline_ns < group.scheduled_ns:
             self.schedule(group)
 
@@ -43,12 +43,12 @@ class GroupScheduler:
         now_ns, heap = self.context.now_ns, self.heap
         while heap and heap[0][0] <= now_ns:
             deadline_ns, key = heappop(heap)
-            group = self.directory.by_schedule_key(key)
+            group = self.router.by_schedule_key(key)
             if group is None or deadline_ns != group.scheduled_ns:
                 continue  # The group was dropped, or an earlier entry replaced this one.
             group.scheduled_ns = NEVER
             if group.deadline_ns() <= now_ns:
                 group.on_timer(now_ns)
-                self.context.dirty[key] = None
+                self.context.dirty_groups[key] = None
             else:
                 self.schedule(group)

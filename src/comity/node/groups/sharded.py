@@ -38,7 +38,8 @@ class ShardedKeyspace(GroupHandle):
         if self.shards.partition != RANGE:
             return ((self.shard_for(start), start, end),)
         return [
-            (self._by_number[number], first, last) for number, first, last in self.shards.between(start, end)
+            (self._by_number[number], first, last)
+            for number, first, last in self.shards.split_key_range(start, end)
         ]
 
     @property

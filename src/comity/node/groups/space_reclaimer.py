@@ -29,9 +29,9 @@ PAUSE_FACTOR, MAX_PAUSE_NS = 10, 30 * SECOND_NS
 pause. There is no pause while the disk is full.
 """
 
-WAL_BYTES = 2 << 20
+MIN_WAL_BYTES = 2 << 20
 """The WAL size up to which the reclaimer does not try to delete segments."""
-COPY_BYTES = 2 << 20
+MAX_COPIED_LOG_BYTES = 2 << 20
 """A group's retained log entries are copied into a new WAL segment if they take at most this many bytes, so
 that they keep no older segment on disk.
 """
@@ -53,7 +53,7 @@ disk.
 
 
 @dataclass(slots=True)
-class _Usage:
+class _GroupUsage:
     """The logical size of a group at its last flush, and the maximum since its last compaction."""
 
     size: int
@@ -71,15 +71,15 @@ class SpaceReclaimer:
     jobs: StorageJobs
     tables: Tables | None = None
     """The storage engine's SST files, or None for an engine that has no files."""
-    copy_bytes: int = 0
+    max_copied_log_bytes: int = 0
     """Replicated logs up to this size are copied into the next WAL segment."""
     _wal_passes_left: int = 0
     _last_wal_bytes_written: int = 0
     """The WAL's `bytes_written` when the timer last fired."""
-    _usage: dict[int, _Usage] = field(default_factory=dict)
+    _usage: dict[int, _GroupUsage] = field(default_factory=dict)
     _dropped_groups_queued: int = 0
     """How many of the dropped groups that the WAL lists have been queued for compaction."""
-    _ranges: dict[bytes, bytes] = field(default_factory=dict)
+    _ranges_to_compact: dict[bytes, bytes] = field(default_factory=dict)
     """The ranges of engine keys to compact, as end -> start."""
     _compacting: bool = False
     _retry_ns: int = 0
@@ -91,18 +91,18 @@ class SpaceReclaimer:
     def __post_init__(self) -> None:
         self.timer = self.jobs.context.timers.register(TimerId.RECLAIMER, self.on_timer)
 
-    def attach(self, tables: Tables) -> None:
+    def attach_tables(self, tables: Tables) -> None:
         """Start managing the SST files in `tables`, and queue a full compaction if they hold mostly deleted
         or overwritten data.
 
         Call this right after the node has started and loaded its groups.
         """
         self.tables = tables
-        self._measure()
+        self._measure_groups()
         live = sum(usage.size for usage in self._usage.values())
         # Leaderless groups do not store their size, so it is unknown after a restart.
         known = all(group.has_log for group in self.jobs.replicas.values())
-        if known and tables.table_bytes(*layout.ALL_GROUPS) > 2 * live + WAL_BYTES:
+        if known and tables.table_bytes(*layout.ALL_GROUPS) > 2 * live + MIN_WAL_BYTES:
             self._queue_full_compaction()
 
     def on_flush_begin(self) -> None:
@@ -110,8 +110,8 @@ class SpaceReclaimer:
         space.
         """
         if self.tables is not None:
-            self._measure()
-        elif self.jobs.journal.size <= WAL_BYTES:
+            self._measure_groups()
+        elif self.jobs.wal.size <= MIN_WAL_BYTES:
             return
         self.timer.advance(self.jobs.context.now_ns + self._interval_ns)
 
@@ -123,10 +123,10 @@ class SpaceReclaimer:
             return
         full = bool(jobs.disk.problems)
         written, self._last_wal_bytes_written = (
-            jobs.journal.bytes_written - self._last_wal_bytes_written,
-            jobs.journal.bytes_written,
+            jobs.wal.bytes_written - self._last_wal_bytes_written,
+            jobs.wal.bytes_written,
         )
-        if not self._wal_passes_left and jobs.journal.size > WAL_BYTES + (
+        if not self._wal_passes_left and jobs.wal.size > MIN_WAL_BYTES + (
             0 if full else ROTATION_INTERVALS * written
         ):
             self._wal_passes_left = WAL_SHORTENING_PASSES
@@ -138,7 +138,12 @@ class SpaceReclaimer:
                 jobs.flush_soon()
             self._find_garbage(self.tables, full)
             self._compact(self.tables)
-        if self._wal_passes_left or self._ranges or jobs.journal.size > WAL_BYTES or (full and self.tables):
+        if (
+            self._wal_passes_left
+            or self._ranges_to_compact
+            or jobs.wal.size > MIN_WAL_BYTES
+            or (full and self.tables)
+        ):
             self.timer.set(jobs.context.now_ns + self._interval_ns)
 
     @property
@@ -148,8 +153,8 @@ class SpaceReclaimer:
     # -- the WAL
 
     def _shorten_wal(self, full: bool) -> None:
-        jobs, journal = self.jobs, self.jobs.journal
-        max_bytes = 0 if full else COPY_BYTES
+        jobs, journal = self.jobs, self.jobs.wal
+        max_bytes = 0 if full else MAX_COPIED_LOG_BYTES
         for group in jobs.replicas.values():
             self._truncate(group, max_bytes)
         copies = {number: group.retained_records(max_bytes) for number, group in jobs.replicas.items()}
@@ -160,10 +165,10 @@ class SpaceReclaimer:
                 return 0
             return NEVER if copies[number] else jobs.replicas[number].compaction_index()
 
-        if journal.removable_bytes(compacted) > copied + WAL_BYTES // 2:
-            self.copy_bytes = max_bytes
+        if journal.removable_bytes(compacted) > copied + MIN_WAL_BYTES // 2:
+            self.max_copied_log_bytes = max_bytes
             journal.rotate()
-        elif journal.current_bytes > copied + WAL_BYTES // 2:
+        elif journal.current_segment_bytes > copied + MIN_WAL_BYTES // 2:
             journal.rotate()  # Otherwise new records would keep pinning the segment.
         if self._wal_passes_left and jobs.unsynced_bytes:
             jobs.sync()
@@ -171,32 +176,32 @@ class SpaceReclaimer:
     def _truncate(self, group: Replica, max_bytes: int) -> None:
         """Drop the applied entries of a log that is too large to copy, unless a live follower needs them."""
         core, context = group.core, self.jobs.context
-        if isinstance(core, LoggedCore) and not group.installing and core.log.size_bytes > max_bytes:
+        if isinstance(core, LoggedCore) and not group.installing_snapshot and core.log.size_bytes > max_bytes:
             core.compact_unneeded(context.now_ns, group.machine.durable)
-            context.dirty[group.key] = None
+            context.dirty_groups[group.key] = None
 
     # -- the tables
 
-    def _measure(self) -> None:
+    def _measure_groups(self) -> None:
         before, self._usage = self._usage, {}
         for number, group in self.jobs.replicas.items():
-            size = group.machine.context.weight if group.has_log else group.machine.growth
+            size = group.machine.context.weight if group.has_log else group.machine.growth_bytes
             peak = max(size, before[number].peak if number in before else 0)
-            self._usage[number] = _Usage(size, peak, group.has_log)
+            self._usage[number] = _GroupUsage(size, peak, group.has_log)
 
     def _queue_full_compaction(self) -> None:
         self._full_compaction_queued = True
-        self._queue(*layout.ALL_GROUPS)
+        self._queue_compaction(*layout.ALL_GROUPS)
 
-    def _queue(self, start: bytes, end: bytes) -> None:
-        self._ranges[end] = start
+    def _queue_compaction(self, start: bytes, end: bytes) -> None:
+        self._ranges_to_compact[end] = start
 
     def _find_garbage(self, tables: Tables, full: bool) -> None:
         if full and not self._full_compaction_queued:
             self._queue_full_compaction()
-        forgotten = self.jobs.journal.forgotten
+        forgotten = self.jobs.wal.forgotten_groups
         for number in forgotten[self._dropped_groups_queued :]:
-            self._queue(*layout.group_range(number))
+            self._queue_compaction(*layout.group_range(number))
         self._dropped_groups_queued = len(forgotten)
         factor = FULL_DISK_REWRITE_FACTOR if full else REWRITE_FACTOR
         for number, usage in self._usage.items():
@@ -204,28 +209,33 @@ class SpaceReclaimer:
             if freed < MIN_GARBAGE_BYTES:
                 continue
             # The tables of a small group may hold mostly data of other groups.
-            halved = usage.absolute and freed >= max(usage.size, WAL_BYTES)
+            halved = usage.absolute and freed >= max(usage.size, MIN_WAL_BYTES)
             if halved or freed * factor >= tables.table_bytes(*keys):
                 usage.peak = usage.size
-                self._queue(*keys)
+                self._queue_compaction(*keys)
 
     def _compact(self, tables: Tables) -> None:
         """Queue one step of a compaction. Flushes run between the steps."""
         context = self.jobs.context
-        if self._compacting or not self._ranges or context.stopping or context.now_ns < self._retry_ns:
+        if (
+            self._compacting
+            or not self._ranges_to_compact
+            or context.stopping
+            or context.now_ns < self._retry_ns
+        ):
             return
-        end, began_ns = next(iter(self._ranges)), context.now_ns
-        step = _Step(tables.compact, self._ranges.pop(end), end)
+        end, began_ns = next(iter(self._ranges_to_compact)), context.now_ns
+        step = _CompactionStep(tables.compact, self._ranges_to_compact.pop(end), end)
 
         def then() -> None:
             self._compacting = False
             if step.start < end:
-                self._ranges.setdefault(end, step.start)  # A newer request covers the whole range.
+                self._ranges_to_compact.setdefault(end, step.start)  # A newer request covers the whole range.
             if step.error:
                 context.log_event("compaction failed and will be retried", error=step.error)
                 self._retry_ns = context.now_ns + RETRY_NS
                 self.timer.advance(self._retry_ns)
-            elif not self._ranges and not self.jobs.disk.problems:
+            elif not self._ranges_to_compact and not self.jobs.disk.problems:
                 pause_ns = min(PAUSE_FACTOR * (context.now_ns - began_ns), MAX_PAUSE_NS)
                 self._retry_ns = context.now_ns + pause_ns
             self._compact(tables)
@@ -236,7 +246,7 @@ class SpaceReclaimer:
 
 
 @dataclass(slots=True)
-class _Step:
+class _CompactionStep:
     """One step of a compaction. It advances `start` or sets `error`."""
 
     compact: Callable[[bytes, bytes], bytes]

@@ -26,7 +26,7 @@ class Tail:
     entries: deque[Committed] = field(default_factory=deque)
     size: int = 0
 
-    def after(self, position: Position, last: int, max_bytes: int) -> list[Committed] | None:
+    def entries_after(self, position: Position, last: int, max_bytes: int) -> list[Committed] | None:
         """Return about `max_bytes` of the entries after the (term, index) `position`, up to index `last`.
 
         Return None if the entries after `position` were already discarded, or its index has a different term

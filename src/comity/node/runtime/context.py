@@ -35,7 +35,7 @@ class NodeContext:
         self.bounds = config.bounds
         self.format = format_version
         """The format version that this node writes, see `comity.formats.versions`."""
-        self.version = 0
+        self.catalogue_version = 0
         """The version of the catalogue that this node has adopted."""
         self.metrics = Metrics()
         self.timers = TimerQueue()
@@ -66,12 +66,12 @@ class NodeContext:
         """Whether client commands get -LOADING because this new node has not met the other members yet."""
         self.serving = False
         """Whether the first WAL write is durable. Until then, commands get -LOADING."""
-        self.fatal: str | None = None
+        self.fatal_error: str | None = None
         """Why this node must stop at once. The I/O driver checks it after every turn."""
         self.stopping = False
         self.drained = False
         """Whether shutdown has finished draining clients, so that new commands are rejected."""
-        self.dirty: dict[int, None] = {}
+        self.dirty_groups: dict[int, None] = {}
         """The scheduling keys (see `GroupHandle`) of the groups that have work in this turn, as an ordered
         set.
         """
@@ -80,7 +80,7 @@ class NodeContext:
         None while there is no barrier.
         """
         self.backup_buffer = BackupBuffer(config.bounds.backup_bytes)
-        self.undecided: dict[int, None] = {}
+        self.groups_with_undecided_txns: dict[int, None] = {}
         """The IDs of the groups led by this node that have voted in a two-phase commit and are still waiting
         for its outcome, as an ordered set.
         """
@@ -95,8 +95,8 @@ class NodeContext:
         """The estimated total size of the commands in progress on leaderless groups, with their values and
         replies.
         """
-        self._requests = 0
-        self.offloaded: list[tuple[int, Callable[[], object]]] = []
+        self._last_request_id = 0
+        self.offloaded_tasks: list[tuple[int, Callable[[], object]]] = []
         """The (task ID, function) pairs that this turn hands to the thread pool."""
         self.task_callbacks: dict[int, Callable[[], None]] = {}
         """The completion callback of each unfinished thread pool task, by task ID."""
@@ -115,7 +115,7 @@ class NodeContext:
 
     def fail(self, reason: str) -> None:
         """Tell the I/O driver to stop this node, because continuing could lose or corrupt data."""
-        self.fatal = reason
+        self.fatal_error = reason
 
     def report_internal_error(self, error: Exception, **fields: object) -> None:
         """Log and count an internal error in a command.
@@ -127,8 +127,8 @@ class NodeContext:
 
     def next_request_id(self) -> int:
         """Return a request ID that is unique within this incarnation."""
-        self._requests += 1
-        return self._requests
+        self._last_request_id += 1
+        return self._last_request_id
 
     def offload(self, work: Callable[[], object], then: Callable[[], None]) -> None:
         """Run `work` in another thread, then call `then` on the event loop, even if `work` raised.
@@ -137,7 +137,7 @@ class NodeContext:
         """
         self._last_task_id += 1
         self.task_callbacks[self._last_task_id] = then
-        self.offloaded.append((self._last_task_id, work))
+        self.offloaded_tasks.append((self._last_task_id, work))
 
     def call_engine(
         self,

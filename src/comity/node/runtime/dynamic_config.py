@@ -11,16 +11,16 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from comity.formats.versions import WITH_ELEMENTS, WITH_REVISIONS
+from comity.formats.versions import WITH_COLLECTIONS, WITH_SETTINGS_HISTORY
 from comity.node.runtime.alert_rules import RULES, parse_silences
 from comity.security.redaction import redact_url
 from comity.store.commands import encodings
 
-VALUE_BYTES = 256
+MAX_VALUE_LENGTH = 256
 UNITS = {"": 1, "b": 1, "k": 1000, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
 ALL_EVENT_CLASSES = "g$lshzxetd"
 """The keyspace event classes that `A` stands for in `notify-keyspace-events`."""
-POLICIES = (
+EVICTION_POLICIES = (
     *("noeviction", "allkeys-lru", "allkeys-lfu", "allkeys-random"),
     *("volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"),
 )
@@ -44,11 +44,11 @@ class Setting(NamedTuple):
     """Whether changes appear in CONFIG HISTORY and can be undone. False for settings in which tools store
     their state.
     """
-    since: int = WITH_ELEMENTS
+    since: int = WITH_COLLECTIONS
     """The cluster format version that introduced the setting. Older clusters cannot set it."""
 
 
-def number(minimum: int = 0, maximum: int = 1 << 62) -> Callable[[str], str]:
+def integer_parser(minimum: int = 0, maximum: int = 1 << 62) -> Callable[[str], str]:
     """Return a parser for integers in an inclusive range."""
 
     def read(text: str) -> str:
@@ -63,7 +63,7 @@ def number(minimum: int = 0, maximum: int = 1 << 62) -> Callable[[str], str]:
     return read
 
 
-def memory(text: str) -> str:
+def parse_memory(text: str) -> str:
     """Parse a size such as `100mb` into a number of bytes."""
     digits = text.rstrip("bkmgBKMG")
     if (
@@ -86,7 +86,7 @@ def one_of(*words: str) -> Callable[[str], str]:
     return read
 
 
-def events(text: str) -> str:
+def parse_event_classes(text: str) -> str:
     """Validate and normalize the event classes of `notify-keyspace-events`."""
     if not set(text) <= set(ALL_EVENT_CLASSES) | set("AKEnm"):
         raise SettingError("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
@@ -99,13 +99,13 @@ def events(text: str) -> str:
     return classes + "".join(each for each in "KEmn" if each in wanted)
 
 
-def addresses(text: str) -> str:
+def validate_addresses(text: str) -> str:
     """Validate a list of IP addresses and networks, such as `10.0.0.0/8 192.168.1.7`."""
-    networks(text)
+    parse_networks(text)
     return text
 
 
-def networks(text: str) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
+def parse_networks(text: str) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
     """Parse space-separated IP addresses and networks, or raise `SettingError`."""
     try:
         return [ipaddress.ip_network(word, strict=False) for word in text.split()]
@@ -113,7 +113,7 @@ def networks(text: str) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
         raise SettingError(f"argument must be addresses or networks, such as 10.0.0.0/8: {error}") from None
 
 
-def alert_destinations(text: str) -> str:
+def validate_alert_destinations(text: str) -> str:
     """Validate a list of webhook and SMTP URLs for alerts."""
     for address in text.split():
         parts = urlsplit(address)
@@ -125,7 +125,7 @@ def alert_destinations(text: str) -> str:
     return text
 
 
-def collector(text: str) -> str:
+def validate_collector_url(text: str) -> str:
     """Validate the URL of an OpenTelemetry collector."""
     parts = urlsplit(text)
     if text and (parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc):
@@ -133,7 +133,7 @@ def collector(text: str) -> str:
     return text
 
 
-def alerts(text: str) -> str:
+def validate_silenced_alerts(text: str) -> str:
     """Validate a list of alert names, each with an optional end time."""
     for word in text.split():
         if not parse_silences(word):
@@ -142,7 +142,7 @@ def alerts(text: str) -> str:
     return text
 
 
-def anything(text: str) -> str:
+def accept_any(text: str) -> str:
     """Accept any value."""
     return text
 
@@ -150,28 +150,33 @@ def anything(text: str) -> str:
 SETTINGS = {
     "maxmemory": Setting(
         "0",
-        memory,
+        parse_memory,
         "Approximate size limit of a keyspace in bytes; 0 means no limit. Without a keyspace "
         "prefix, it applies to `default`.",
         per_keyspace=True,
     ),
     "maxmemory-policy": Setting(
-        "noeviction", one_of(*POLICIES), "Eviction policy when `maxmemory` is reached.", per_keyspace=True
+        "noeviction",
+        one_of(*EVICTION_POLICIES),
+        "Eviction policy when `maxmemory` is reached.",
+        per_keyspace=True,
     ),
     "notify-keyspace-events": Setting(
-        "", events, "Event classes that are published as keyspace notifications."
+        "", parse_event_classes, "Event classes that are published as keyspace notifications."
     ),
     "slowlog-log-slower-than": Setting(
         "100000",
-        number(-1),
+        integer_parser(-1),
         "Slow log threshold in microseconds, from a command's arrival to its reply; -1 "
         "disables the slow log.",
         per_node=True,
     ),
     "slowlog-max-len": Setting(
-        "128", number(0, 100_000), "Maximum number of slow log entries.", per_node=True
+        "128", integer_parser(0, 100_000), "Maximum number of slow log entries.", per_node=True
     ),
-    "acllog-max-len": Setting("128", number(0, 100_000), "Maximum number of ACL LOG entries.", per_node=True),
+    "acllog-max-len": Setting(
+        "128", integer_parser(0, 100_000), "Maximum number of ACL LOG entries.", per_node=True
+    ),
     "comity-balance": Setting(
         "yes",
         one_of("yes", "no"),
@@ -179,73 +184,79 @@ SETTINGS = {
     ),
     "comity-shard-bytes": Setting(
         str(4 << 30),
-        memory,
+        parse_memory,
         "Size above which a hash-partitioned shard is split automatically; 0 disables splitting.",
     ),
     "comity-alert-to": Setting(
         "",
-        alert_destinations,
+        validate_alert_destinations,
         "Alert destinations: a webhook (`https://...`, JSON by POST) or email "
         "(`smtp://server:port/name@example.org`).",
     ),
     "comity-alerts-off": Setting(
         "",
-        alerts,
+        validate_silenced_alerts,
         "Silenced alerts, such as `slow-disk`, each optionally with an end time. See `comity alerts`.",
     ),
     "comity-backup-of": Setting(
         "",
-        anything,
+        accept_any,
         "The cluster's identifier in its backups. Set by `comity backup`.",
         recorded=False,
-        since=WITH_REVISIONS,
+        since=WITH_SETTINGS_HISTORY,
     ),
     "comity-backup-run": Setting(
         "",
-        anything,
+        accept_any,
         "Identifier of the running backup. Set by `comity backup`.",
         recorded=False,
-        since=WITH_REVISIONS,
+        since=WITH_SETTINGS_HISTORY,
     ),
     "comity-trace-one-in": Setting(
         "1000",
-        number(0, 1 << 31),
+        integer_parser(0, 1 << 31),
         "Trace one in N commands. With 0, only slow, failed and explicitly traced commands are traced.",
         per_node=True,
     ),
     "comity-traces-to": Setting(
         "",
-        collector,
+        validate_collector_url,
         "OpenTelemetry collector that receives spans by OTLP over HTTP, such as `http://collector:4318`.",
         per_node=True,
     ),
     "comity-allow": Setting(
         "",
-        addresses,
+        validate_addresses,
         "IP addresses and networks allowed to use the Redis and admin ports; empty allows all.",
         per_node=True,
     ),
     "comity-connections-per-address": Setting(
-        "0", number(), "Maximum client connections per remote address; 0 means no limit.", per_node=True
+        "0",
+        integer_parser(),
+        "Maximum client connections per remote address; 0 means no limit.",
+        per_node=True,
     ),
     "comity-requests-per-user": Setting(
         "0",
-        number(),
+        integer_parser(),
         "Rate limit per user and node, in requests per second; 0 means no limit.",
         per_node=True,
     ),
     "comity-bytes-per-user": Setting(
-        "0", number(), "Rate limit per user and node, in bytes per second; 0 means no limit.", per_node=True
+        "0",
+        integer_parser(),
+        "Rate limit per user and node, in bytes per second; 0 means no limit.",
+        per_node=True,
     ),
     "comity-login-seconds": Setting(
         "30",
-        number(1, 86_400),
+        integer_parser(1, 86_400),
         "Seconds that a client has to authenticate before it is disconnected.",
         per_node=True,
     ),
     "comity-audit-commands": Setting(
         "",
-        anything,
+        accept_any,
         "Additional commands or categories to record in the audit log, such as `get @write=orders:*`.",
         per_node=True,
     ),
@@ -257,34 +268,34 @@ SETTINGS = {
     ),
     "latency-monitor-threshold": Setting(
         "0",
-        number(),
+        integer_parser(),
         "Threshold in milliseconds for recording LATENCY events; 0 disables the monitor.",
         per_node=True,
     ),
     "timeout": Setting(
-        "0", number(0, 1 << 31), "Idle timeout for clients in seconds; 0 disables it.", per_node=True
+        "0", integer_parser(0, 1 << 31), "Idle timeout for clients in seconds; 0 disables it.", per_node=True
     ),
     "comity-script-milliseconds": Setting(
         "500",
-        number(1, 60_000),
+        integer_parser(1, 60_000),
         "Time limit of a script in milliseconds. A running script blocks its node.",
         per_node=True,
     ),
     "tracking-table-max-keys": Setting(
         "1000000",
-        number(),
+        integer_parser(),
         "Maximum number of keys tracked for client-side caching; 0 means no limit.",
         per_node=True,
     ),
     **{
         name.decode(): Setting(
-            str(limit), number(-1 << 31), "Affects only the encoding that OBJECT ENCODING reports."
+            str(limit), integer_parser(-1 << 31), "Affects only the encoding that OBJECT ENCODING reports."
         )
         for name, limit in encodings.LIMITS.items()
     },
     **{
-        name.decode(): Setting(value.decode(), anything, "Accepted for Redis compatibility; has no effect.")
-        for name, value in encodings.IGNORED.items()
+        name.decode(): Setting(value.decode(), accept_any, "Accepted for Redis compatibility; has no effect.")
+        for name, value in encodings.IGNORED_SETTINGS.items()
     },
 }
 
@@ -335,6 +346,6 @@ def parse_setting(name: str, text: str | None) -> tuple[str, str | None]:
     setting = SETTINGS.get(plain)
     if setting is None or (colon and not setting.per_keyspace):
         raise SettingError("")
-    if text and len(text) > VALUE_BYTES:
-        raise SettingError(f"a value has at most {VALUE_BYTES} characters")
+    if text and len(text) > MAX_VALUE_LENGTH:
+        raise SettingError(f"a value has at most {MAX_VALUE_LENGTH} characters")
     return keyspace + colon + plain, None if text is None else setting.parse(text)

@@ -14,14 +14,14 @@ PARTLY_EXECUTED = (
     b"-INDETERMINATE the command was executed on some keys; on the others it failed or is still pending\r\n"
 )
 OVERLOADED = b"-TRYAGAIN too many commands are waiting on this node: nothing was done; try again later\r\n"
-NO_MEMBER = b"-CLUSTERDOWN this node is not a member of the cluster: nothing was done; use another one\r\n"
+NOT_A_MEMBER = b"-CLUSTERDOWN this node is not a member of the cluster: nothing was done; use another one\r\n"
 LOADING = b"-LOADING comity is starting: its write-ahead log is not open yet\r\n"
 STOPPING = b"-TRYAGAIN this node is stopping: nothing was done; use another one\r\n"
 MOVED = b"-TRYAGAIN this keyspace is not what it was: nothing was done; try again\r\n"
 """The reply to a proxied command whose keys the receiving replica does not serve. The sender routes it
 again. Unlike Redis Cluster's MOVED, it names no other node.
 """
-BEHIND = b"-TRYAGAIN this node has much to catch up with: nothing was done; ask another one\r\n"
+REPLICA_BEHIND = b"-TRYAGAIN this node has much to catch up with: nothing was done; ask another one\r\n"
 """The reply of a lagging replica to a proxied command. The proxying node then tries another replica."""
 HELD = b"-TRYAGAIN these keys are on their way to another group: nothing was done; try again\r\n"
 """An internal signal that a command's keys are migrating or locked by a transaction. The command waits and is
@@ -33,5 +33,5 @@ PARK_TIMEOUT = (
 )
 INTERNAL_ERROR = b"-ERR internal error: nothing was done; see this node's log, and please report the bug\r\n"
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"
-TOO_OLD = resp.error(f"ERR this {REQUIRES_FINALIZE}")
+FORMAT_TOO_OLD = resp.error(f"ERR this {REQUIRES_FINALIZE}")
 """The reply to a command that needs a newer cluster format than the current one."""

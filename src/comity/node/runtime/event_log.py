@@ -37,7 +37,7 @@ class EventRecorder:
     def __init__(self, node: int, clocks: Clocks, sink: Callable[..., None]) -> None:
         self.node = node
         self.recent: deque[Event] = deque(maxlen=EVENT_BUFFER_SIZE)
-        self.newest = 0
+        self.newest_time = 0
         """The hybrid time of the latest event that this node knows of, on any node."""
         self.unannounced = False
         """Whether some peer may not have received the hybrid time of the latest event yet."""
@@ -54,35 +54,35 @@ class EventRecorder:
             return
         if missed:
             fields["held_back"] = missed
-        time = HybridTime.unpack(self.newest).tick(self._clocks.wall_ms * 1_000_000)
-        self.newest, self.unannounced = time.pack(), True
+        time = HybridTime.unpack(self.newest_time).tick(self._clocks.wall_ms * 1_000_000)
+        self.newest_time, self.unannounced = time.pack(), True
         values = {name: _field_value(value) for name, value in list(fields.items())[:MAX_FIELDS]}
-        self.recent.append(Event(self.newest, self.node, level_of(event, fields), event, values))
+        self.recent.append(Event(self.newest_time, self.node, level_of(event, fields), event, values))
 
-    def since(self, time: int) -> list[Event]:
+    def events_since(self, time: int) -> list[Event]:
         """Return the events after hybrid time `time`, oldest first."""
         return list(reversed(list(_events_after(self.recent, time))))
 
-    def announce(self, frames: dict[int, list[Envelope]], peers: Collection[int]) -> None:
+    def announce_time(self, frames: dict[int, list[Envelope]], peers: Collection[int]) -> None:
         """Prepend the latest event time to the frames for peers that have not received it."""
         for peer, envelopes in frames.items():
-            if self._announced_time_by_peer.get(peer) != self.newest:
-                self._announced_time_by_peer[peer] = self.newest
-                envelopes.insert(0, (0, KIND_TIME, encode(EventTime(self.newest))))
+            if self._announced_time_by_peer.get(peer) != self.newest_time:
+                self._announced_time_by_peer[peer] = self.newest_time
+                envelopes.insert(0, (0, KIND_TIME, encode(EventTime(self.newest_time))))
                 self.unannounced = any(
-                    self._announced_time_by_peer.get(peer) != self.newest for peer in peers
+                    self._announced_time_by_peer.get(peer) != self.newest_time for peer in peers
                 )
 
     def on_time(self, peer: int, number: int, message: EventTime) -> None:
         """Advance the hybrid clock to a peer's, so that events caused by its next messages sort later."""
         at_ns = message.at
-        if at_ns <= self.newest:
+        if at_ns <= self.newest_time:
             return
         ahead_ns = at_ns - self._clocks.wall_ms * 1_000_000
         if ahead_ns > MAX_AHEAD_NS:
             self.record(PEER_CLOCK_AHEAD, peer=peer, ahead_s=ahead_ns // 1_000_000_000)
             return
-        self.newest, self.unannounced = at_ns, True
+        self.newest_time, self.unannounced = at_ns, True
         self._announced_time_by_peer[peer] = at_ns
 
 

@@ -9,8 +9,8 @@ from comity.node.runtime.dynamic_config import DynamicConfig
 MAX_SAMPLES = 160
 """The samples kept for each event, as in Redis."""
 NEVER_NS = 1 << 62
-COMMAND = "command"
-DISK = "aof-fsync-always"
+COMMAND_EVENT = "command"
+WAL_FSYNC_EVENT = "aof-fsync-always"
 """The name of the LATENCY event that Redis uses for an fsync of its log, and comity for a WAL write."""
 
 
@@ -23,7 +23,7 @@ class LatencyMonitor:
         self.settings = settings
         self.events: dict[str, deque[tuple[int, int]]] = {}
         """The (Unix seconds, milliseconds) samples of each event, oldest first."""
-        self.worst: dict[str, int] = {}
+        self.worst_ms: dict[str, int] = {}
         self.threshold_ns = NEVER_NS
         settings.watch(self._configure)
 
@@ -39,11 +39,11 @@ class LatencyMonitor:
         if series and series[-1][0] == second:
             took_ms = max(took_ms, series.pop()[1])
         series.append((second, took_ms))
-        self.worst[event] = max(self.worst.get(event, 0), took_ms)
+        self.worst_ms[event] = max(self.worst_ms.get(event, 0), took_ms)
 
     def reset(self, events: list[str]) -> int:
         """Delete the samples of `events`, or of all events if it is empty. Return how many were reset."""
         found = [event for event in events or list(self.events) if event in self.events]
         for event in found:
-            del self.events[event], self.worst[event]
+            del self.events[event], self.worst_ms[event]
         return len(found)

@@ -13,14 +13,14 @@ import msgspec
 
 from comity.node.runtime.messages import Span
 
-MAX_FINISHED = 4096
+MAX_FINISHED_SPANS = 4096
 """The capacity of the buffer of finished spans, and of the export queue."""
-MAX_OPEN, MAX_OPEN_NS = 1000, 600_000_000_000
+MAX_OPEN_SPANS, MAX_OPEN_NS = 1000, 600_000_000_000
 """The limits on the number and age of open spans. Beyond them the oldest span is ended with an error. A span
 can stay open that long if, for example, its group was dropped.
 """
 MAX_LINKS = 32
-CONVERT_BATCH = 128
+CONVERT_BATCH_SPANS = 128
 UNFINISHED_SPAN_ERROR = "span did not finish"
 _TRACEPARENT = re.compile(
     r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
@@ -68,7 +68,7 @@ class ActiveSpan(msgspec.Struct, eq=False, gc=False):
     ended_ms: int = 0
     links: Sequence[SpanContext] = ()
     failed: str = ""
-    until: int = 0
+    ends_at_answered_commands: int = 0
 
 
 class Clocks(Protocol):
@@ -91,21 +91,21 @@ class Tracer:
 
     def __init__(self, node: int, clocks: Clocks, seed: bytes) -> None:
         self.node = node
-        self.open: dict[str, ActiveSpan] = {}
+        self.open_spans: dict[str, ActiveSpan] = {}
         """The open spans by ID, oldest first. While it is empty, callers can skip all tracing."""
         self._ended: list[ActiveSpan] = []
-        self._finished: deque[Span] = deque(maxlen=MAX_FINISHED)
+        self._finished: deque[Span] = deque(maxlen=MAX_FINISHED_SPANS)
         self._unsent: deque[Span] | None = None
         self.dropped = 0
         """The number of spans dropped because the export queue was full."""
-        self.unwritten: list[tuple[SpanContext, str, int]] = []
+        self.awaiting_wal_write: list[tuple[SpanContext, str, int]] = []
         """The (parent, keyspace, start time) of the spans that wait for the next WAL write."""
-        self.writing: list[tuple[SpanContext, str, int]] = []
+        self.in_wal_write: list[tuple[SpanContext, str, int]] = []
         """The (parent, keyspace, start time) of the spans that end when the WAL write in flight is
         durable.
         """
-        self._count = 0
-        self._requests: deque[tuple[int, Span]] = deque(maxlen=MAX_FINISHED)
+        self._finished_count = 0
+        self._request_spans: deque[tuple[int, Span]] = deque(maxlen=MAX_FINISHED_SPANS)
         """The spans of client requests with their sequence numbers, so that listing them needs no scan."""
         self._clocks = clocks
         self._next_id = chain.from_iterable(_random_ids(seed)).__next__
@@ -122,11 +122,11 @@ class Tracer:
         found = ActiveSpan(
             SpanContext(trace, own), parent_id, name, now_ns if began_ns is None else began_ns, fields
         )
-        for oldest in self.open.values():
-            if now_ns - oldest.began_ns > MAX_OPEN_NS or len(self.open) >= MAX_OPEN:
+        for oldest in self.open_spans.values():
+            if now_ns - oldest.began_ns > MAX_OPEN_NS or len(self.open_spans) >= MAX_OPEN_SPANS:
                 self.end(oldest, UNFINISHED_SPAN_ERROR)
             break
-        self.open[own] = found
+        self.open_spans[own] = found
         return found
 
     def begin_shared(
@@ -141,12 +141,12 @@ class Tracer:
     def end(self, active: ActiveSpan, failed: str = "") -> None:
         """End a span, with an error message if it failed. Do nothing if it has already ended."""
         span_context = active.context
-        if self.open.pop(span_context.span, None) is None:
+        if self.open_spans.pop(span_context.span, None) is None:
             return
         active.ended_ns, active.ended_ms = self._clocks.now_ns, self._clocks.wall_ms
         active.failed = failed or active.failed
         self._ended.append(active)
-        if len(self._ended) >= CONVERT_BATCH:
+        if len(self._ended) >= CONVERT_BATCH_SPANS:
             self._convert_ended()
 
     def record(self, name: str, parent: SpanContext, began_ns: int, **fields: str | int) -> None:
@@ -155,7 +155,7 @@ class Tracer:
         self._ended.append(
             ActiveSpan(span_context, parent.span, name, began_ns, fields, clocks.now_ns, clocks.wall_ms)
         )
-        if len(self._ended) >= CONVERT_BATCH:
+        if len(self._ended) >= CONVERT_BATCH_SPANS:
             self._convert_ended()
 
     def _convert_ended(self) -> None:
@@ -181,11 +181,11 @@ class Tracer:
                 active.failed,
             )
             self._finished.append(span)
-            self._count += 1
+            self._finished_count += 1
             if "client" in active.fields:
-                self._requests.append((self._count, span))
+                self._request_spans.append((self._finished_count, span))
             if self._unsent is not None:
-                self.dropped += len(self._unsent) == MAX_FINISHED
+                self.dropped += len(self._unsent) == MAX_FINISHED_SPANS
                 self._unsent.append(span)
 
     @property
@@ -204,10 +204,10 @@ class Tracer:
         """Return the finished spans of one trace that are still in the buffer."""
         return [span for span in self.finished if span.trace == trace]
 
-    def export(self, *, wanted: bool) -> None:
+    def set_export(self, *, wanted: bool) -> None:
         """Turn the export queue on or off."""
         if wanted != (self.unsent is not None):
-            self._unsent = deque(maxlen=MAX_FINISHED) if wanted else None
+            self._unsent = deque(maxlen=MAX_FINISHED_SPANS) if wanted else None
 
     def drain(self) -> list[Span]:
         """Remove and return the spans that wait for export."""
@@ -216,29 +216,29 @@ class Tracer:
             self.unsent.clear()
         return spans
 
-    def newest(self, limit: int) -> Iterable[Span]:
+    def latest_request_spans(self, limit: int) -> Iterable[Span]:
         """Return the spans of the latest `limit` client requests that are still in the buffer,
         newest first.
         """
         self._convert_ended()
-        oldest = self._count - len(self._finished)
-        return [span for number, span in islice(reversed(self._requests), limit) if number > oldest]
+        oldest = self._finished_count - len(self._finished)
+        return [span for number, span in islice(reversed(self._request_spans), limit) if number > oldest]
 
     # -- WAL writes
 
     def trace_wal_write(self, parent: SpanContext, keyspace: str) -> None:
         """Start a span for a traced record that goes into the next WAL write."""
-        if len(self.unwritten) < MAX_OPEN:
-            self.unwritten.append((parent, keyspace, self._clocks.now_ns))
+        if len(self.awaiting_wal_write) < MAX_OPEN_SPANS:
+            self.awaiting_wal_write.append((parent, keyspace, self._clocks.now_ns))
 
     def on_wal_write_started(self, due: bool) -> None:
         """Attach the waiting spans to the WAL write that starts now, or drop them if `due` is false."""
         if due:
-            self.writing += self.unwritten
-        self.unwritten = []
+            self.in_wal_write += self.awaiting_wal_write
+        self.awaiting_wal_write = []
 
     def on_wal_written(self) -> None:
         """End the spans of the WAL write that has become durable."""
-        done, self.writing = self.writing, []
+        done, self.in_wal_write = self.in_wal_write, []
         for parent, keyspace, began_ns in done:
             self.record("WAL write", parent, began_ns, keyspace=keyspace)

@@ -47,7 +47,7 @@ class AlertManager:
     """The last two distinct statuses of each node, from which the rules compute rates."""
     _firing_conditions: Mapping[str, str] = field(default_factory=dict)
     """The message of each alert whose condition held in the latest evaluation."""
-    _evaluated_ns: int = 0
+    _last_evaluation_ns: int = 0
     _change_in_flight: bool = False
     """Whether a catalogue change for alerts is in flight."""
     _notifications_in_flight: set[str] = field(default_factory=set)
@@ -80,7 +80,7 @@ class AlertManager:
             self._detected_ns.clear()
             self._notified_alerts.clear()
             self._status_samples.clear()
-            self._evaluated_ns = 0
+            self._last_evaluation_ns = 0
             return
         self.cluster_status.poll_peers()
         fresh = self.cluster_status.recent_statuses()
@@ -88,10 +88,10 @@ class AlertManager:
             last = self._status_samples.get(node, ())[-1:]
             if not last or last[0].at_ms != status.at_ms:
                 self._status_samples[node] = (*last, status)
-        if self._evaluated_ns:  # Skip the first round, in which most peers have not responded yet.
+        if self._last_evaluation_ns:  # Skip the first round, in which most peers have not responded yet.
             self._record_detections(now_ns, self._evaluate_rules(self._rule_input(now_ns, fresh)))
             self._update_catalogue(now_ns)
-        self._evaluated_ns = now_ns
+        self._last_evaluation_ns = now_ns
         for name, alert in self.metadata.catalogue.alerts.items():
             if not alert.notified and name not in self._notifications_in_flight | self._notified_alerts:
                 self._notify(name, alert)

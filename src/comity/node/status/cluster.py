@@ -44,8 +44,8 @@ MAX_SLOW_COMMANDS = 16
 MAX_TRACED_REQUESTS = 20
 MAX_COMMAND_CHARS = 200
 """Slow commands are truncated to this many characters."""
-MAX_VERDICTS = 1000
-REMEDIES = {rule.name: re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", rule.remedy) for rule in RULES}
+MAX_PROBE_VERDICTS = 1000
+ALERT_REMEDIES = {rule.name: re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", rule.remedy) for rule in RULES}
 """The remedy for each alert rule, as plain text without Markdown links."""
 HISTOGRAM_LENGTH = len(BUCKETS_NS) + 2
 """The length of an encoded histogram: the sum, the buckets, and the overflow bucket."""
@@ -116,16 +116,16 @@ class ClusterStatus:
             sync=_encode_histogram(metrics.sync),
             groups=tuple(_group_status(group) for group in self.router.replicas.values()),
             slow=tuple(self._slow_commands()),
-            events=tuple(context.events.since(since)[-MAX_EVENTS:]),
+            events=tuple(context.events.events_since(since)[-MAX_EVENTS:]),
             verdicts=tuple(self.verdicts.values()),
             backup=self.backup(),
-            keys=tuple(self.clients.sampler.keys.report()),
-            requests=tuple(context.tracer.newest(MAX_TRACED_REQUESTS)),
+            keys=tuple(self.clients.sampler.hot_keys.report()),
+            requests=tuple(context.tracer.latest_request_spans(MAX_TRACED_REQUESTS)),
             **msgspec.structs.asdict(resources),
         )
 
     def _slow_commands(self) -> Iterable[SlowCommand]:
-        for slow in list(self.clients.monitor.slow)[:MAX_SLOW_COMMANDS]:
+        for slow in list(self.clients.monitor.slow_log)[:MAX_SLOW_COMMANDS]:
             words = b" ".join(slow.words).decode("utf-8", "backslashreplace")
             yield SlowCommand(slow.wall_s, slow.took_us, words[:MAX_COMMAND_CHARS], slow.address)
 
@@ -135,7 +135,7 @@ class ClusterStatus:
 
     def record_verdict(self, verdict: Verdict) -> None:
         """Record a result of the consistency probe, and log an event if it shows a new violation."""
-        if verdict.keyspace in self.verdicts or len(self.verdicts) < MAX_VERDICTS:
+        if verdict.keyspace in self.verdicts or len(self.verdicts) < MAX_PROBE_VERDICTS:
             before = self.verdicts.get(verdict.keyspace)
             self.verdicts[verdict.keyspace] = verdict
             if not verdict.holds and (before is None or before.holds):
@@ -224,7 +224,7 @@ class ClusterStatus:
                 for name, alert in catalogue.alerts.items()
             ],
             "ineffective_settings": self.ineffective_settings(),
-            "remedies": REMEDIES,
+            "remedies": ALERT_REMEDIES,
             "silences": {
                 name: until_s
                 for name, until_s in parse_silences(self.context.settings.text("comity-alerts-off")).items()
@@ -258,7 +258,7 @@ class ClusterStatus:
                     for start, number in zip(shards.starts, shards.groups, strict=True)
                 ],
             }
-        for replica in self.router.chartered.values():
+        for replica in self.router.byzantine_replicas.values():
             yield {
                 "name": replica.name,
                 "replication": replica.protocol.name,
@@ -306,8 +306,8 @@ def _group_status(group: Replica) -> GroupStatus:
             int(node): last - peer["match"] for node, peer in peers.items() if peer.get("match", last) < last
         },
         waiting=int(status.get("waiting_commands", 0)),
-        bytes=group.size(),
-        commands=group.commands,
+        bytes=group.size_bytes(),
+        commands=group.submitted_commands,
         trouble=group.health(),
         ahead_ms=group.clock_lead_ms(),
     )

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
-from comity.keyspaces.options import AnyProtocol, is_external, is_log
+from comity.keyspaces.options import AnyProtocol, is_external, is_log_replicated
 from comity.node.groups.memory_budget import is_enforced
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.dynamic_config import DynamicConfig
@@ -24,13 +24,13 @@ def ineffective_settings(
         return found
     if any(f"{DEFAULT}:{name}" in settings.overrides for name in ("maxmemory", "maxmemory-policy")):
         found[DEFAULT] = ["settings with the prefix `default:` have no effect: set them without a prefix"]
-    for group in router.chartered.values():
+    for group in router.byzantine_replicas.values():
         if settings.number("maxmemory", group.name):
             found[group.name] = [f"{group.name}:maxmemory has no effect: Byzantine keyspaces never evict"]
     for name, shards in catalogue.shard_maps().items():
         number = shards.groups[0]
-        protocol = router.serving(number).protocol
-        if number not in router.unsupported and not is_log(protocol):
+        protocol = router.serving_handle(number).protocol
+        if number not in router.unsupported and not is_log_replicated(protocol):
             found[name] = list(
                 _ineffective_without_log(settings, name, protocol, hashed=shards.partition == HASH)
             )
@@ -52,7 +52,7 @@ def _nodes_without_replica(
     """
     found: dict[str, set[int]] = {}
     for group in catalogue.keyspaces.values():
-        if router.serving(group.number).has_log and (others := set(voters).difference(group.nodes)):
+        if router.serving_handle(group.number).has_log and (others := set(voters).difference(group.nodes)):
             found.setdefault(group.keyspace, set()).update(others)
     return found
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from comity.node.auth.acl import DEFAULT, AccessControl
+from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.manager import ClientManager
 from comity.node.control.reconciler import CatalogueReconciler
@@ -35,7 +35,7 @@ class LocalStatus:
     @property
     def is_insecure(self) -> bool:
         """Whether the node is reachable from other machines and grants full access without a password."""
-        default = self.access.users[DEFAULT]
+        default = self.access.users[DEFAULT_USER_NAME]
         return self.config.insecure and default.unrestricted and default.user.nopass
 
     def health(self) -> tuple[bool, str]:
@@ -48,11 +48,11 @@ class LocalStatus:
                 if self.is_insecure
                 else "ready",
             )
-        rejection = self.peers.refusal()
+        rejection = self.peers.handshake_rejection_message()
         return False, f"{reason}; {rejection}" if rejection else reason
 
     def _unready_reason(self) -> str:
-        if fatal := self.context.fatal:
+        if fatal := self.context.fatal_error:
             return f"stopped: {fatal}"
         if not self.context.serving:
             return "starting: the write-ahead log is not open yet"
@@ -67,7 +67,7 @@ class LocalStatus:
         if self.audit.write_error:
             return f"the audit log cannot be written: {self.audit.write_error}"
         for group in self.router.replicas.values():
-            reason = group.health() if group.number not in self.router.remotes else ""
+            reason = group.health() if group.number not in self.router.proxies else ""
             if reason:
                 return f"keyspace {group.keyspace_name} {reason}"
         if not self.reconciler.metadata.ready:
@@ -98,16 +98,16 @@ class LocalStatus:
             "links": {peer: peer in self.peers.up for peer in sorted(self.peers.links)},
             "addresses": self.peers.addresses(),
             "groups": {group.name: group.status() for group in self.router.replicas.values()},
-            "elsewhere": {remote.name: remote.status() for remote in self.router.remotes.values()},
+            "elsewhere": {remote.name: remote.status() for remote in self.router.proxies.values()},
             "catalogue": {
                 "version": self.reconciler.metadata.catalogue.version,
-                "confirmed": self.reconciler.confirmed,
+                "confirmed": self.reconciler.confirmed_version,
                 "settings": self.reconciler.static_keyspaces.status(),
             },
             "connections": len(self.clients.connections),
-            "disk": self.disk.reason or "ok",
+            "disk": self.disk.write_rejection_reason or "ok",
             "journal": {
-                "segments": wal.segments,
+                "segments": wal.segment_count,
                 "bytes": wal.size,
                 "frames": wal.frames_written,
                 "recovered_frames": wal.frames_recovered,

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.latency import DISK
+from comity.node.runtime.latency import WAL_FSYNC_EVENT
 from comity.node.storage.wal import WriteAheadLog
 
 MISCONF = (
@@ -25,7 +25,7 @@ MISCONF = (
 FSYNC_SAMPLES = 32
 FSYNC_FRESH_NS = 5_000_000_000
 
-LOG, STATE, SPACE = "log", "state", "room"
+WAL_FAILED, ENGINE_STALLED, DISK_FULL = "log", "state", "room"
 
 
 @dataclass(eq=False)
@@ -46,17 +46,17 @@ class DiskHealth:
     @property
     def wal_blocked_reason(self) -> str:
         """The reason why nothing can be written to the WAL now, or an empty string."""
-        return self.problems.get(LOG) or self.problems.get(STATE, "")
+        return self.problems.get(WAL_FAILED) or self.problems.get(ENGINE_STALLED, "")
 
     @property
     def engine_stalled_reason(self) -> str:
         """The reason why the WAL waits for the storage engine, or an empty string."""
-        return self.problems.get(STATE, "")
+        return self.problems.get(ENGINE_STALLED, "")
 
     @property
-    def reason(self) -> str:
+    def write_rejection_reason(self) -> str:
         """The reason why client writes are rejected, or an empty string."""
-        return self.wal_blocked_reason or self.problems.get(SPACE, "")
+        return self.wal_blocked_reason or self.problems.get(DISK_FULL, "")
 
     def rejection(self, write: bool, keyed: bool) -> bytes | None:
         """Return the error for a command that the disk's condition rules out, or None.
@@ -64,7 +64,7 @@ class DiskHealth:
         Reads of a leaderless (`keyed`) group may write to the WAL too. They are rejected while the WAL is
         blocked, but not while the disk is merely full and the space of the ballast file is in use.
         """
-        reason = self.reason if write else self.wal_blocked_reason if keyed else ""
+        reason = self.write_rejection_reason if write else self.wal_blocked_reason if keyed else ""
         if not reason:
             return None
         return MISCONF % reason.replace("\r", " ").replace("\n", " ").encode("utf-8", "replace")
@@ -79,7 +79,7 @@ class DiskHealth:
         # A node that the others avoid writes little, so old samples would keep it looking slow.
         fsyncs = sorted(took for ended_ns, took in self.fsyncs_ns if now - ended_ns < FSYNC_FRESH_NS)
         usual = fsyncs[len(fsyncs) * 9 // 10] if fsyncs else 0
-        waits = self.wal.write_in_flight or STATE in self.problems
+        waits = self.wal.write_in_flight or ENGINE_STALLED in self.problems
         return max(usual, now - self._writing_since_ns) if waits else usual
 
     def on_wal_write_started(self) -> None:
@@ -91,36 +91,36 @@ class DiskHealth:
         now = self.context.now_ns
         took_ns = now - self._writing_since_ns
         self.fsyncs_ns.append((now, took_ns))
-        self.context.latency.record(DISK, took_ns, self.context.wall_ms)
+        self.context.latency.record(WAL_FSYNC_EVENT, took_ns, self.context.wall_ms)
         if self.problems:
-            self._clear_problem(LOG)
+            self._clear_problem(WAL_FAILED)
 
     def on_wal_failed(self, reason: str) -> None:
         """Record a failed WAL write and transfer all leaderships."""
         # A leader could keep committing on its followers' disks, while unwritten records pile up in memory.
-        self._set_problem(LOG, reason)
+        self._set_problem(WAL_FAILED, reason)
         self.transfer_leaderships()
 
     def on_engine_stalled(self, reason: str) -> None:
         """Record that the storage engine cannot write and the WAL is as far ahead of it as allowed."""
-        if self._set_problem(STATE, reason):
+        if self._set_problem(ENGINE_STALLED, reason):
             self.transfer_leaderships()
 
     def on_engine_recovered(self) -> None:
         """Record that the storage engine can write again."""
-        self._clear_problem(STATE)
+        self._clear_problem(ENGINE_STALLED)
 
     def on_space_low(self, reason: str) -> None:
         """Record that the disk is full and the ballast file was released, and transfer all leaderships if
         that is new.
         """
-        if self._set_problem(SPACE, reason):
+        if self._set_problem(DISK_FULL, reason):
             self.context.log_event("disk full, reserve in use", reason=reason)
             self.transfer_leaderships()
 
     def on_space_restored(self) -> bool:
         """Record that the ballast file is restored. Return whether it had been released."""
-        was_low = self._clear_problem(SPACE)
+        was_low = self._clear_problem(DISK_FULL)
         if was_low:
             self.context.log_event("disk has room again")
         return was_low

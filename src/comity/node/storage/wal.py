@@ -57,13 +57,13 @@ def _unnumbered_boot(incarnation: int) -> bytes:
 class _Segment(msgspec.Struct, eq=False):
     name: str
     size: int = 0
-    highest: dict[int, int] = {}
+    highest_index_by_group: dict[int, int] = {}
     unnumbered: bool = False
     """Whether the segment's `Boot` record has no format version, see `WriteAheadLog.unnumbered`."""
 
     def record_index(self, group: int, index: int) -> None:
-        if index > self.highest.get(group, 0):
-            self.highest[group] = index
+        if index > self.highest_index_by_group.get(group, 0):
+            self.highest_index_by_group[group] = index
 
 
 class _Batch(msgspec.Struct, eq=False):
@@ -71,8 +71,8 @@ class _Batch(msgspec.Struct, eq=False):
 
     size: int = 0
     records: list[tuple[int, int, bytes]] = []
-    counts: dict[int, int] = {}
-    gated: list[tuple[int, Envelope]] = []
+    record_count_by_group: dict[int, int] = {}
+    held_messages: list[tuple[int, Envelope]] = []
 
 
 class Written(msgspec.Struct, frozen=True):
@@ -180,7 +180,7 @@ class WriteAheadLog:
         """Return the recovered records of a group, oldest first. A second call returns nothing."""
         return self._recovered.pop(group, ())
 
-    def unclaimed(self) -> Sequence[int]:
+    def unclaimed_groups(self) -> Sequence[int]:
         """Return the groups whose recovered records have not been claimed with `take_recovered`."""
         return tuple(sorted(self._recovered))
 
@@ -189,9 +189,9 @@ class WriteAheadLog:
         self._forgotten[group] = None
         self._recovered.pop(group, None)
         for segment in self._segments:
-            segment.highest.pop(group, None)
+            segment.highest_index_by_group.pop(group, None)
 
-    def begin(self, default_format: int = 0) -> None:
+    def begin_incarnation(self, default_format: int = 0) -> None:
         """Increment the incarnation, and make the next write start a new segment that records it.
 
         A log that has recorded no format yet takes `default_format`.
@@ -238,7 +238,10 @@ class WriteAheadLog:
         """
         if self.unnumbered:
             return 1 << 62
-        return max((each.highest.get(group, 0) for each in self._segments if each.unnumbered), default=0)
+        return max(
+            (each.highest_index_by_group.get(group, 0) for each in self._segments if each.unnumbered),
+            default=0,
+        )
 
     # -- writing
 
@@ -250,14 +253,14 @@ class WriteAheadLog:
             batch.size += len(record.data)
         total = self._record_count_by_group.get(group, 0) + len(records)
         self._record_count_by_group[group] = total
-        batch.counts[group] = total
+        batch.record_count_by_group[group] = total
 
     def hold_until_durable(self, peer: int, envelope: Envelope) -> bool:
         """Hold a message until all records queued so far are durable. Return False if it can be sent now."""
         if self._open_batch.records:
-            self._open_batch.gated.append((peer, envelope))
+            self._open_batch.held_messages.append((peer, envelope))
         elif self._inflight is not None:
-            self._inflight.gated.append((peer, envelope))
+            self._inflight.held_messages.append((peer, envelope))
         else:
             return False
         return True
@@ -312,7 +315,7 @@ class WriteAheadLog:
                 # A checkpoint that includes entries replaces the group's records in older segments.
                 if record.index:
                     for segment in self._segments:
-                        segment.highest.pop(group, None)
+                        segment.highest_index_by_group.pop(group, None)
             records = head + records
             current = self._current = _Segment(wal.segment_name(sequence), unnumbered=self.unnumbered)
             removes = () if self.pinned else self._drop_unneeded_segments(compacted)
@@ -334,7 +337,7 @@ class WriteAheadLog:
         if batch is None or sequence != self._inflight_sequence:
             return None
         self._inflight = None
-        return Written(batch.counts, batch.gated)
+        return Written(batch.record_count_by_group, batch.held_messages)
 
     def _drop_unneeded_segments(self, compacted: Callable[[int], int]) -> tuple[str, ...]:
         """Forget the oldest segments up to the first that a group still needs, and return their names. Later
@@ -352,7 +355,7 @@ class WriteAheadLog:
         for segment in self._segments:
             if any(
                 index > compacted(group)
-                for group, index in segment.highest.items()
+                for group, index in segment.highest_index_by_group.items()
                 if group != HOST_GROUP and index
             ):
                 break
@@ -361,17 +364,17 @@ class WriteAheadLog:
     # -- introspection
 
     @property
-    def forgotten(self) -> Sequence[int]:
+    def forgotten_groups(self) -> Sequence[int]:
         """The IDs of the permanently dropped groups that were passed to `forget`, in that order."""
         return tuple(self._forgotten)
 
     @property
-    def current_bytes(self) -> int:
+    def current_segment_bytes(self) -> int:
         """The size of the segment that is being written."""
         return 0 if self._current is None else self._current.size
 
     @property
-    def segments(self) -> int:
+    def segment_count(self) -> int:
         """How many segments are on disk."""
         return len(self._segments)
 

@@ -20,7 +20,7 @@ from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_TRANSACTIONS
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.local import Commands
-from comity.node.dispatch.removals import only_remove
+from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.runtime.config import MILLISECOND_NS
@@ -80,7 +80,7 @@ class TxnCoordinator(Commands):
     """Returns True if the group with this number once existed and has been deleted."""
     has_pending_work: bool = False
     """True if `tick` must run in the next event-loop turn."""
-    _ready: list[Txn] = field(default_factory=list)
+    _ready_txns: list[Txn] = field(default_factory=list)
     """The transactions that no longer wait for keys, and whose prepare requests can be sent."""
     _undecided_batches: dict[Name, TxnBatch] = field(default_factory=dict)
     _batches_holding_locks: dict[Name, TxnBatch] = field(default_factory=dict)
@@ -123,7 +123,7 @@ class TxnCoordinator(Commands):
             name = group.keyspace_name.encode(), group.protocol.name.encode()
             if not group.has_log:
                 return LEADERLESS_UNSUPPORTED % name
-            if group in self.router.chartered.values():
+            if group in self.router.byzantine_replicas.values():
                 return BYZANTINE_UNSUPPORTED % name
             if group.guarantees.may_lose_writes:
                 return LOSSY_UNSUPPORTED % name
@@ -173,7 +173,7 @@ class TxnCoordinator(Commands):
             groups[group.number] = group
             parts.setdefault(group.number, TxnParticipant()).watches.append(watch)
         removes = bool(self.admission.disk.problems) and all(
-            only_remove(part.commands) for part in parts.values()
+            transaction_only_removes(part.commands) for part in parts.values()
         )
         rejection = self.rejection(groups.values(), groups.values() if adds else (), removes)
         if rejection is not None:
@@ -191,7 +191,7 @@ class TxnCoordinator(Commands):
         )
         request.finish = partial(self._on_finished, request)
         self._pending_bytes += size
-        connection.begin(LOG, NO_GROUP)
+        connection.add_outstanding(LOG, NO_GROUP)
         unbatched = bool(once or watches)
         (begin or self.begin)(
             Txn(
@@ -200,7 +200,7 @@ class TxnCoordinator(Commands):
                 replies,
                 join,
                 requeue,
-                self.context.version,
+                self.context.catalogue_version,
                 unbatched=unbatched,
             )
         )
@@ -233,15 +233,17 @@ class TxnCoordinator(Commands):
         """Queue a transaction to be prepared once its keys are free. `again` marks a retry after a
         conflict.
         """
-        for part in txn.parts.values():
+        for part in txn.participants.values():
             part.answered = False  # What an attempt before was answered does not count for this one.
-        keys = [key for part in txn.parts.values() for key in part.compute_locks()]
+        keys = [key for part in txn.participants.values() for key in part.compute_locks()]
         if txn.reserved_keys:
             self._wait_queue.replace_reservation(txn.reserved_keys, keys)
-            self._ready.append(txn)
+            self._ready_txns.append(txn)
         else:
             reexecute = again and txn.reexecute is not None
-            begin = partial(self._reexecute, txn, keys) if reexecute else partial(self._ready.append, txn)
+            begin = (
+                partial(self._reexecute, txn, keys) if reexecute else partial(self._ready_txns.append, txn)
+            )
             on_timeout = partial(self.clients.deliver, [txn.request], [CONTENTION_ERROR])
             queued = QueuedTxn(
                 keys, txn.request.arrived_ns, begin, on_timeout, not_before_ns, txn.batch_key()
@@ -275,15 +277,18 @@ class TxnCoordinator(Commands):
         transaction.
         """
         by_batch_key: dict[Hashable, list[Txn]] = {}
-        for txn in self._ready:
+        for txn in self._ready_txns:
             by_batch_key.setdefault(txn.batch_key() or id(txn), []).append(txn)
-        self._ready.clear()
+        self._ready_txns.clear()
         for txns in by_batch_key.values():
-            parts = txns[0].parts
-            keys = {number: [key for txn in txns for key in txn.parts[number].locks] for number in parts}
+            parts = txns[0].participants
+            keys = {
+                number: [key for txn in txns for key in txn.participants[number].keys_to_lock]
+                for number in parts
+            }
             # A retry prepares its groups one by one in a global order, so that two retries cannot abort each
             # other.
-            name = self.core.begin(list(parts), in_turn=txns[0].tries > 0)
+            name = self.core.begin(list(parts), in_turn=txns[0].retry_count > 0)
             batch = self._undecided_batches[name] = self._batches_holding_locks[name] = TxnBatch(txns, keys)
             traces = [trace for txn in txns if (trace := txn.request.trace) is not None]
             if traces:
@@ -303,7 +308,7 @@ class TxnCoordinator(Commands):
             self.has_pending_work = self.context.locks_released = False
             for queued in wait_queue.pop_ready(self.context.now_ns):
                 queued.begin()
-            if self._ready:
+            if self._ready_txns:
                 self._prepare_ready()
             decided, core.decided = core.decided, []
             for each in decided:
@@ -334,8 +339,8 @@ class TxnCoordinator(Commands):
             protocol = 2 if batch is None else batch.txns[0].request.connection.protocol
             by_participant.setdefault((request.participant, protocol), []).append(request)
         for (participant, protocol), requests_for_group in by_participant.items():
-            group = self.router.serving(participant)
-            if group is self.router.unknown and self.was_deleted(participant):
+            group = self.router.serving_handle(participant)
+            if group is self.router.unknown_placeholder and self.was_deleted(participant):
                 self._answer_for_deleted_group(requests_for_group)
                 continue
             part: deque[Request] = deque()
@@ -375,7 +380,7 @@ class TxnCoordinator(Commands):
             return two_phase.encode_decide(name, participants, request.committed, request.floor)
         batch = self._undecided_batches.get(name)
         if step is Step.ASK or batch is None:
-            return two_phase.encode_ask(name, participants)
+            return two_phase.encode_vote_query(name, participants)
         watches, commands = batch.prepare_payload(request.participant)
         return two_phase.encode_prepare(name, participants, batch.txns[0].version, watches, commands)
 
@@ -384,7 +389,7 @@ class TxnCoordinator(Commands):
     ) -> None:
         trace = self._begin_span(pending, group)
         connection = new_session(self.context, protocol, trace)
-        if group is self.router.unknown or submit(
+        if group is self.router.unknown_placeholder or submit(
             group, commands, partial(self._on_replies, pending, group, connection), connection
         ):
             for request in pending:
@@ -408,7 +413,7 @@ class TxnCoordinator(Commands):
         """Handle a participant's replies to the oldest requests in `pending`."""
         group.advance_session(connection)
         for reply in replies:
-            self._on_reply(pending.popleft(), reply, connection.tokens)
+            self._on_reply(pending.popleft(), reply, connection.session_tokens)
         if connection.trace is not None and not pending:
             self.context.tracer.end(connection.trace)
         self._schedule()
@@ -448,8 +453,8 @@ class TxnCoordinator(Commands):
         for them too.
         """
         batch = self._batches_holding_locks.get(name)
-        if batch is not None and participant in batch.keys:
-            keys = batch.keys.pop(participant)
+        if batch is not None and participant in batch.locked_keys:
+            keys = batch.locked_keys.pop(participant)
             self._wait_queue.release(keys)
             group = self.router.replicas.get(participant)
             if (
@@ -460,7 +465,7 @@ class TxnCoordinator(Commands):
                 if blocked != {self.context.node}:
                     self._wait_queue.yield_keys(keys, self.context.now_ns)
                 blocked.clear()
-            if not batch.keys:
+            if not batch.locked_keys:
                 del self._batches_holding_locks[name]
 
     def _on_decided(self, decided: Decided) -> None:
@@ -498,11 +503,11 @@ class TxnCoordinator(Commands):
         elif now_ns - txn.request.arrived_ns > self.context.bounds.request_deadline_ns or connection.closed:
             self.clients.deliver([txn.request], [CONTENTION_ERROR])
         else:
-            txn.tries += 1
+            txn.retry_count += 1
             # With local replicas of all groups, the wait queue sees the locks, so a short backoff is enough.
-            has_remote_group = any(number not in self.router.replicas for number in txn.parts)
+            has_remote_group = any(number not in self.router.replicas for number in txn.participants)
             max_backoff_ns = (
-                min(RETRY_BACKOFF_NS << min(txn.tries, 8), MAX_RETRY_BACKOFF_NS)
+                min(RETRY_BACKOFF_NS << min(txn.retry_count, 8), MAX_RETRY_BACKOFF_NS)
                 if has_remote_group
                 else RETRY_BACKOFF_NS
             )
@@ -534,7 +539,7 @@ class TxnCoordinator(Commands):
         """Return when the next request must be resent, or a transaction retried or timed out."""
         context, wait_queue = self.context, self._wait_queue
         if (
-            context.undecided
+            context.groups_with_undecided_txns
             or (context.lock_contended and self._unsent_outcomes)
             or (context.locks_released and wait_queue.waiting)
         ):
@@ -547,7 +552,7 @@ class TxnCoordinator(Commands):
     def on_timer(self) -> None:
         """Start recoveries, time out transactions, send buffered outcomes and resend requests, as due."""
         now_ns = self.context.now_ns
-        undecided, self.context.undecided = self.context.undecided, {}
+        undecided, self.context.groups_with_undecided_txns = self.context.groups_with_undecided_txns, {}
         for number in undecided:
             self.recover(number)
         if now_ns >= self._timeout_check_ns:

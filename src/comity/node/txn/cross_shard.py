@@ -29,16 +29,16 @@ from comity.node.txn.coordinator import CONTENTION_ERROR, TxnCoordinator
 from comity.node.txn.model import Txn, TxnParticipant
 from comity.node.txn.read_only import ReadOnlyTxns
 from comity.replica import LINEARIZABLE
-from comity.store.command_table import keys_of, names_with
+from comity.store.command_table import keys_of, names_with_flag
 from comity.store.commands import excerpts, migration, two_phase
 from comity.store.scripts.effects import Read
-from comity.store.scripts.fetched_keys import FetchedKeys, run_on
+from comity.store.scripts.fetched_keys import FetchedKeys, run_on_fetched_keys
 from comity.store.scripts.overlay import Overlay
 
-PUBLISH_COMMANDS = names_with("publishes")
+PUBLISH_COMMANDS = names_with_flag("publishes")
 MAX_FETCH_ROUNDS = 100
 """The maximum number of rounds in which one request may fetch undeclared keys."""
-TOO_MANY_ROUNDS = (
+TOO_MANY_FETCH_ROUNDS = (
     b"-ERR the command accesses too many undeclared keys in other keyspaces or shards: nothing was "
     b"done; pass the keys as arguments\r\n"
 )
@@ -59,17 +59,17 @@ class CrossShardRequest(msgspec.Struct, eq=False):
     watches: tuple[Read, ...] = ()
     fetched: FetchedKeys | None = None
     pending_fetches: int = 0
-    rounds: int = 0
+    fetch_rounds: int = 0
     """How often the request has fetched further keys that its arguments did not name."""
-    tries: int = 0
+    retry_count: int = 0
     """The number of earlier attempts that were aborted by a conflict."""
     reserved_keys: Collection[bytes] = ()
     """The keys reserved for this request in the wait queue; other transactions of this node wait for them."""
-    size: int = 0
+    fetched_bytes: int = 0
     """The size in bytes of the fetched data."""
     error: bytes = b""
     """The error that a fetch ended with, or empty."""
-    version: int = 0
+    catalogue_version: int = 0
     """The catalogue version with which the keys were routed to groups."""
 
 
@@ -102,7 +102,11 @@ class CrossShardExecutor(Commands):
             if connection.tracking is not None:
                 connection.tracking.script_reads.update(keys_read(args))
             self.begin(
-                connection, info, keys_of(info.command, args), lambda overlay: overlay.do(args), requeue
+                connection,
+                info,
+                keys_of(info.command, args),
+                lambda overlay: overlay.execute_in_transaction(args),
+                requeue,
             )
             return
         sets = [
@@ -126,7 +130,7 @@ class CrossShardExecutor(Commands):
             return None
         if rejection is not None:
             return rejection
-        connection.begin(LOG, NO_GROUP)
+        connection.add_outstanding(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[b"WATCH"]
         request = ClientRequest(connection, self, info, LOG, LINEARIZABLE, [], self.context.now_ns)
         pending = set(parts)
@@ -146,12 +150,12 @@ class CrossShardExecutor(Commands):
             for key, version in zip(group_keys, versions, strict=True):
                 if (number, key) not in connection.watches:
                     connection.watches[number, key] = version
-                    connection.queued_bytes += len(key)
+                    connection.multi_bytes += len(key)
             if not pending:
                 self.clients.deliver([request], [resp.OK])
 
         for group, group_keys in parts.values():
-            command = two_phase.encode_versions(self.context.version, group_keys)
+            command = two_phase.encode_versions(self.context.catalogue_version, group_keys)
             submit_or_fail(group, [command], partial(on_versions, group.number, group_keys))
         return None
 
@@ -168,7 +172,7 @@ class CrossShardExecutor(Commands):
 
         `requeue` puts the command back in the client's queue if a key is migrating.
         """
-        connection.begin(LOG, NO_GROUP)
+        connection.add_outstanding(LOG, NO_GROUP)
         request = ClientRequest(connection, self, info, LOG, LINEARIZABLE, [], self.context.now_ns)
         self._start(CrossShardRequest(request, list(dict.fromkeys(keys)), execute, requeue, tuple(watches)))
 
@@ -181,7 +185,7 @@ class CrossShardExecutor(Commands):
         self._attempt_counter += 1
         seed = self.context.incarnation << 40 | self.context.node << 32 | self._attempt_counter
         state.fetched, state.error = FetchedKeys(self.context.wall_ms, seed), b""
-        state.version = self.context.version
+        state.catalogue_version = self.context.catalogue_version
         self._fetch(state, state.keys)
 
     def _fetch(self, state: CrossShardRequest, keys: Iterable[bytes]) -> None:
@@ -206,10 +210,10 @@ class CrossShardExecutor(Commands):
         """
         limit, fetched = self.context.bounds.transaction_bytes, state.fetched
         if self.context.format < WITH_ENTRY_FORMATS:
-            return [migration.READ_KEYS, b"%d" % limit, b"%d" % state.version, *keys]
+            return [migration.READ_KEYS, b"%d" % limit, b"%d" % state.catalogue_version, *keys]
         assert fetched is not None
         return excerpts.encode_fetch(
-            limit, state.version, {key: fetched.wanted_rows(key, limit) for key in keys}
+            limit, state.catalogue_version, {key: fetched.wanted_rows(key, limit) for key in keys}
         )
 
     def _reject_if_unavailable(
@@ -233,7 +237,7 @@ class CrossShardExecutor(Commands):
         state.pending_fetches -= 1
         assert state.fetched is not None
         if replies[0][:1] == b"$":
-            state.size += len(replies[0])
+            state.fetched_bytes += len(replies[0])
             self._fetched_bytes += len(replies[0])
             state.fetched.add(keys, replies[0].partition(b"\r\n")[2][:-2])
             if self._fetched_bytes > self.context.bounds.waiting_bytes:
@@ -252,8 +256,8 @@ class CrossShardExecutor(Commands):
         self._release(state)
 
     def _release(self, state: CrossShardRequest) -> None:
-        self._fetched_bytes -= state.size
-        state.fetched, state.size = None, 0
+        self._fetched_bytes -= state.fetched_bytes
+        state.fetched, state.fetched_bytes = None, 0
         reserved_keys, state.reserved_keys = state.reserved_keys, ()
         if reserved_keys:
             self.coordinator.release_keys(reserved_keys)
@@ -274,19 +278,21 @@ class CrossShardExecutor(Commands):
             self.clients.deliver([request], [CONTENTION_ERROR])
             return
         # A key may have migrated to a group with its own version numbers.
-        if self.context.version != state.version:
-            self._fetched_bytes -= state.size
-            state.size = state.rounds = 0
+        if self.context.catalogue_version != state.catalogue_version:
+            self._fetched_bytes -= state.fetched_bytes
+            state.fetched_bytes = state.fetch_rounds = 0
             self._start(state)
             return
         if any(fetched.version(key) != tuple(version) for key, *version in state.watches):
             self.clients.deliver([request], [resp.null_array(request.connection.protocol)])
             return
-        overlay, reply, outcome = run_on(fetched, state.execute, request.connection.protocol)
+        overlay, reply, outcome = run_on_fetched_keys(fetched, state.execute, request.connection.protocol)
         if missing := fetched.keys_to_fetch():
-            state.rounds += bool(fetched.missing)  # `FetchedKeys` bounds the rounds that fetch rows.
-            if state.rounds > MAX_FETCH_ROUNDS:
-                self.clients.deliver([request], [TOO_MANY_ROUNDS])
+            state.fetch_rounds += bool(
+                fetched.missing_keys
+            )  # `FetchedKeys` bounds the rounds that fetch rows.
+            if state.fetch_rounds > MAX_FETCH_ROUNDS:
+                self.clients.deliver([request], [TOO_MANY_FETCH_ROUNDS])
             else:
                 self._fetch(state, missing)
             return
@@ -317,9 +323,13 @@ class CrossShardExecutor(Commands):
         # A migration may have started since the fetch.
         if self._reject_if_unavailable(state, list(groups.values()), growing):
             return
-        retry = msgspec.structs.replace(state, tries=state.tries + 1, fetched=None, size=0, reserved_keys=())
-        txn = Txn(request, dict(sorted(parts.items())), [], join, state.requeue, self.context.version)
-        txn.reexecute, txn.tries = partial(self._restart, retry), state.tries
+        retry = msgspec.structs.replace(
+            state, retry_count=state.retry_count + 1, fetched=None, fetched_bytes=0, reserved_keys=()
+        )
+        txn = Txn(
+            request, dict(sorted(parts.items())), [], join, state.requeue, self.context.catalogue_version
+        )
+        txn.reexecute, txn.retry_count = partial(self._restart, retry), state.retry_count
         if any(part.commands for part in parts.values()):
             txn.reserved_keys, state.reserved_keys = state.reserved_keys, ()
             self.coordinator.begin(txn)

@@ -27,7 +27,7 @@ class FunctionLibraries:
         codes = self.sources()
         if codes is not self._loaded_sources:
             if codes != self._loaded_sources:
-                self.lua.retain(codes.values())
+                self.lua.retain_libraries(codes.values())
                 known, self._libraries = self._libraries, {}
                 for name, code in codes.items():
                     loaded = known.get(name)
@@ -50,5 +50,5 @@ class FunctionLibraries:
         for library in self.libraries.values():
             for known, function in library.functions.items():
                 if known.lower() == wanted:
-                    return Program(known.encode(), library.code, True, function.flags, declares=True)
+                    return Program(known.encode(), library.code, True, function.flags, declares_flags=True)
         return None

@@ -28,7 +28,7 @@ class TxnParticipant(msgspec.Struct, eq=False):
     watches: list[Read] = []
     answered: bool = False
     """Whether the group has returned the replies of its commands in the current attempt."""
-    locks: Collection[bytes] = ()
+    keys_to_lock: Collection[bytes] = ()
     """The keys that the group will lock, as far as the commands' arguments show."""
 
     def compute_locks(self) -> Collection[bytes]:
@@ -41,7 +41,7 @@ class TxnParticipant(msgspec.Struct, eq=False):
                 named.add(args[1])
             else:
                 named.update([key for keys, _ in key_accesses(args) for key in keys or ()])
-        self.locks = named
+        self.keys_to_lock = named
         return named
 
 
@@ -49,7 +49,7 @@ class Txn(msgspec.Struct, eq=False):
     """One client's cross-shard transaction."""
 
     request: ClientRequest
-    parts: dict[int, TxnParticipant]
+    participants: dict[int, TxnParticipant]
     """The participants' parts, by group number."""
     replies: list[bytes]
     combine_replies: Callable[[list[bytes]], bytes]
@@ -66,14 +66,14 @@ class Txn(msgspec.Struct, eq=False):
     """The keys that `TxnWaitQueue` has already reserved for this transaction, so that other transactions of
     this node wait for them.
     """
-    tries: int = 0
+    retry_count: int = 0
     """The number of earlier attempts that were aborted."""
     unbatched: bool = False
     """True if the transaction must not be batched, because its failure would abort the whole batch."""
 
     def final_reply(self) -> bytes:
         """Return the reply to the client of a committed transaction."""
-        known = all(part.answered or not part.reply_positions for part in self.parts.values())
+        known = all(part.answered or not part.reply_positions for part in self.participants.values())
         return self.combine_replies(self.replies) if known else REPLY_NOT_STORED
 
     def batch_key(self) -> Hashable:
@@ -82,15 +82,17 @@ class Txn(msgspec.Struct, eq=False):
             return None
         # A single conflicting key aborts a whole batch, so retries are batched only if their keys in the
         # first group are the same.
-        first = tuple(sorted(next(iter(self.parts.values())).locks)) if self.tries else None
-        return (*self.parts, self.request.connection.protocol, self.version, first)
+        first = (
+            tuple(sorted(next(iter(self.participants.values())).keys_to_lock)) if self.retry_count else None
+        )
+        return (*self.participants, self.request.connection.protocol, self.version, first)
 
 
 class TxnBatch(msgspec.Struct, eq=False):
     """Transactions that commit as one, in list order: each group votes once on the whole batch."""
 
     txns: list[Txn]
-    keys: dict[int, list[bytes]]
+    locked_keys: dict[int, list[bytes]]
     """The keys that stay locked until a group learns the outcome, by group number."""
     abort_reason: bytes = b""
     trace: ActiveSpan | None = None
@@ -98,9 +100,9 @@ class TxnBatch(msgspec.Struct, eq=False):
     def prepare_payload(self, number: int) -> tuple[list[Read], Sequence[Sequence[bytes]]]:
         """Return the watched key versions and the commands for a group's prepare request."""
         if len(self.txns) == 1:
-            part = self.txns[0].parts[number]
+            part = self.txns[0].participants[number]
             return part.watches, part.commands
-        return [], [args for txn in self.txns for args in txn.parts[number].commands]
+        return [], [args for txn in self.txns for args in txn.participants[number].commands]
 
     def record_replies(self, number: int, reply: bytes, tokens: dict[int, bytes]) -> None:
         """Store the command replies and session tokens that came with a group's vote to commit, in each
@@ -108,9 +110,9 @@ class TxnBatch(msgspec.Struct, eq=False):
         """
         replies = iter(_decode_replies(reply.partition(b"\r\n")[2][:-2]))
         for txn in self.txns:
-            part = txn.parts[number]
+            part = txn.participants[number]
             for position in part.reply_positions:
                 txn.replies[position] = next(replies)
             part.answered = True
             if tokens:
-                txn.request.connection.tokens |= tokens
+                txn.request.connection.session_tokens |= tokens

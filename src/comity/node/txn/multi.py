@@ -14,13 +14,13 @@ from functools import partial
 from comity.formats import resp
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
-from comity.node.dispatch.admission import check_once, is_once
+from comity.node.dispatch.admission import client_once_error, is_client_once
 from comity.node.dispatch.local import Commands, Handler
-from comity.node.dispatch.removals import only_remove
+from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LocalReplica
-from comity.node.runtime.errors import HELD, MOVED, OVERLOADED, TOO_OLD
+from comity.node.runtime.errors import FORMAT_TOO_OLD, HELD, MOVED, OVERLOADED
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.cross_shard import CrossShardExecutor
 from comity.node.txn.read_only import ReadOnlyTxns
@@ -88,8 +88,8 @@ class MultiExec(Commands):
         connection, info, args = request.connection, request.info, request.commands[0]
         if info.name == "exec":
             reply = self._execute(connection, info)
-        elif is_once(args) and len(args) == 5 and args[4].upper() == b"EXEC" and info.name == "client":
-            reply = check_once(self.admission.command_index, [*args[:4], b"GET", b"key"])
+        elif is_client_once(args) and len(args) == 5 and args[4].upper() == b"EXEC" and info.name == "client":
+            reply = client_once_error(self.admission.command_index, [*args[:4], b"GET", b"key"])
             reply = reply or self._execute(
                 connection, self.admission.command_index.by_name[b"EXEC"], once=args[2:4]
             )
@@ -103,7 +103,7 @@ class MultiExec(Commands):
         elif "skips_multi" in info.command.flags:
             reply = self.run_local(connection, info, args)
         elif info.kind == LOCAL and "in_multi" not in info.command.flags:
-            connection.queued_error = True
+            connection.multi_failed = True
             reply = resp.error("ERR Command not allowed inside a transaction")
         else:
             reply = self._queue(connection, info, args)
@@ -111,27 +111,27 @@ class MultiExec(Commands):
             self.clients.answer(connection, reply)
 
     def _queue(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
-        queued, bounds = connection.queued, self.context.bounds
+        queued, bounds = connection.multi_commands, self.context.bounds
         assert queued is not None
         if info.admission_class == ADDS and (
             rejection := self.router.route_in_transaction(info, args).oom_rejection()
         ):
-            connection.queued_error = True
+            connection.multi_failed = True
             return rejection
         size = sum(map(len, args)) + ARGUMENT_OVERHEAD_BYTES * len(args)
-        before = connection.queued_bytes
-        connection.queued_bytes += size
+        before = connection.multi_bytes
+        connection.multi_bytes += size
         connection.queue_bytes = max(0, connection.queue_bytes - size)
-        if len(queued) >= bounds.transaction_commands or connection.queued_bytes > bounds.transaction_bytes:
+        if len(queued) >= bounds.transaction_commands or connection.multi_bytes > bounds.transaction_bytes:
             error = self._too_large_error()
-        elif before >> 16 != connection.queued_bytes >> 16 and self.clients.exceeds_input_limit(connection):
+        elif before >> 16 != connection.multi_bytes >> 16 and self.clients.exceeds_input_limit(connection):
             error = OVERLOADED
         else:
             queued.append((info, args))
             return QUEUED
-        connection.queued_error = True
+        connection.multi_failed = True
         queued.clear()
-        connection.queued_bytes = 0
+        connection.multi_bytes = 0
         return error
 
     def _too_large_error(self) -> bytes:
@@ -143,8 +143,8 @@ class MultiExec(Commands):
         `once` holds the client ID and sequence number of CLIENT ONCE, which deduplicates retries. Such a
         transaction always uses two-phase commit, even within one group.
         """
-        commands, watches = connection.queued or [], connection.watches.copy()
-        failed = connection.queued_error
+        commands, watches = connection.multi_commands or [], connection.watches.copy()
+        failed = connection.multi_failed
         connection.discard_transaction()
         if failed:
             return ABORTED
@@ -152,11 +152,13 @@ class MultiExec(Commands):
             return resp.array([])
         group = self._owning_group(commands, watches)
         requeue = partial(self._requeue_exec, connection, commands, watches, once)
-        if (once or group is self.router.several) and self.coordinator.is_enabled:
+        if (once or group is self.router.multi_group_placeholder) and self.coordinator.is_enabled:
             return self._execute_cross_shard(connection, info, commands, watches, requeue, b"\0".join(once))
         if once:
-            return TOO_OLD
-        removes = bool(self.admission.disk.problems) and only_remove(args for _, args in commands)
+            return FORMAT_TOO_OLD
+        removes = bool(self.admission.disk.problems) and transaction_only_removes(
+            args for _, args in commands
+        )
         if (rejection := self._rejection(group, write=True, removes=removes)) is HELD:
             connection.outstanding += 1
             requeue()
@@ -175,7 +177,7 @@ class MultiExec(Commands):
         if resolved is None:
             return self._too_large_error()
         versions = [(key, version, bucket) for (_, key), (version, bucket) in watches.items()]
-        if any(info.scripted for info, _ in commands):
+        if any(info.runs_script for info, _ in commands):
             if not isinstance(group, LocalReplica):
                 return SCRIPTS_NEED_REPLICA
             self.scripts.submit_transaction(connection, group, info, resolved, versions, requeue)
@@ -212,7 +214,7 @@ class MultiExec(Commands):
                 if isinstance(command, bytes)
                 else router.route_in_transaction(queued, command)
             )
-            if group is router.several or queued.scripted:
+            if group is router.multi_group_placeholder or queued.runs_script:
                 if once:
                     return ONCE_UNSUPPORTED % queued.name.encode()
                 keys = [key for queued, args in commands for key in keys_of(queued.command, args)]
@@ -220,7 +222,9 @@ class MultiExec(Commands):
                 def execute(overlay: Overlay) -> bytes:
                     return resp.array(
                         [
-                            self.scripts.run_queued_command(router.several, connection, overlay, command)
+                            self.scripts.run_queued_command(
+                                router.multi_group_placeholder, connection, overlay, command
+                            )
                             for command in resolved
                         ]
                     )
@@ -250,7 +254,7 @@ class MultiExec(Commands):
         """Restore the connection's MULTI queue and watches and requeue its EXEC, because the keys are
         migrating or have moved.
         """
-        connection.queued, connection.watches = commands, watches
+        connection.multi_commands, connection.watches = commands, watches
         args = [b"CLIENT", b"ONCE", *once, b"EXEC"] if once else [b"EXEC"]
         self.clients.requeue_commands(connection, [args], hold=True)
 
@@ -273,7 +277,7 @@ class MultiExec(Commands):
         """Handle WATCH: record the keys' versions with a linearizable read."""
         keys, bounds = args[1:], self.context.bounds
         group = self.router.common_group([self.router.route_key(key) for key in keys])
-        several = group is self.router.several and self.coordinator.is_enabled
+        several = group is self.router.multi_group_placeholder and self.coordinator.is_enabled
         rejection = None if several else self._rejection(group, write=False)
         if rejection is HELD:
             self.clients.parked.requeue_and_park(connection, args)
@@ -282,7 +286,7 @@ class MultiExec(Commands):
             return rejection
         if len(connection.watches) + len(keys) > bounds.watched_keys:
             return resp.error(f"ERR too many watched keys: at most {bounds.watched_keys}")
-        if sum(map(len, keys)) + connection.queued_bytes > bounds.transaction_bytes:
+        if sum(map(len, keys)) + connection.multi_bytes > bounds.transaction_bytes:
             return resp.error(f"ERR watched keys are too large: at most {bounds.transaction_bytes} bytes")
         if several:
             requeue = partial(self.clients.requeue_commands, connection, [args], hold=True)
@@ -333,11 +337,11 @@ class MultiExec(Commands):
         bytes_left = self.context.bounds.transaction_bytes
         access = self.admission.access
         for info, args in commands:
-            if connection.restricted and (denied := access.denial(connection, info, args)) is not None:
+            if connection.needs_acl_check and (denied := access.denial(connection, info, args)) is not None:
                 # The ACL changed since queueing.
                 resolved.append(access.reject(connection, info, args, denied, "multi"))
                 continue
-            if info.kind != LOCAL or self.admission.is_once(info, args):
+            if info.kind != LOCAL or self.admission.is_valid_client_once(info, args):
                 resolved.append(args)
                 continue
             reply = self.run_local(connection, info, args) or UNSUPPORTED_IN_MULTI % args[0]
@@ -377,12 +381,12 @@ class MultiExec(Commands):
         for key, version in zip(keys, versions, strict=True):
             if (number, key) not in connection.watches:
                 connection.watches[number, key] = version
-                connection.queued_bytes += len(key)
+                connection.multi_bytes += len(key)
         return [resp.OK]
 
 
 def _multi(connection: Connection, args: list[bytes]) -> bytes:
-    connection.queued = []
+    connection.multi_commands = []
     return resp.OK
 
 

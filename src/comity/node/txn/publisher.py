@@ -15,11 +15,11 @@ class ScriptPublisher:
     def __init__(
         self, routes: CommandIndex, run_local: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
     ) -> None:
-        self._routes = routes
+        self._command_index = routes
         self._run_local = run_local
         # The node is the sender: the script's client may have disconnected by now.
         self._sender = anonymous_session()
 
     def publish(self, args: list[bytes]) -> None:
         """Run one deferred PUBLISH or SPUBLISH command and discard its reply."""
-        self._run_local(self._sender, self._routes.by_name[args[0].upper()], args)
+        self._run_local(self._sender, self._command_index.by_name[args[0].upper()], args)

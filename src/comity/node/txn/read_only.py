@@ -54,7 +54,7 @@ class ReadOnlyTxns(Commands):
 
         def on_read(number: int, replies: list[bytes]) -> None:
             pending.discard(number)
-            part = txn.parts[number]
+            part = txn.participants[number]
             if replies[0][:1] == b"$" and len(replies) == 1 + len(part.reply_positions):
                 found[number] = keys[number], replies[0]
                 for position, reply in zip(part.reply_positions, replies[1:], strict=True):
@@ -75,7 +75,10 @@ class ReadOnlyTxns(Commands):
                 self.validate(txn, found, partial(self.begin, txn, tries - 1))
 
         for number, group_keys in keys.items():
-            commands = [two_phase.encode_versions(txn.version, group_keys), *txn.parts[number].commands]
+            commands = [
+                two_phase.encode_versions(txn.version, group_keys),
+                *txn.participants[number].commands,
+            ]
             self._submit(txn, number, commands, partial(on_read, number))
 
     def validate(self, txn: Txn, found: Versions, otherwise: Callable[[], None]) -> None:
@@ -108,15 +111,15 @@ class ReadOnlyTxns(Commands):
     def _submit(
         self, txn: Txn, number: int, commands: list[list[bytes]], then: Callable[[list[bytes]], None]
     ) -> None:
-        group = self.router.serving(number)
-        if group is self.router.unknown:
+        group = self.router.serving_handle(number)
+        if group is self.router.unknown_placeholder:
             then([HELD])
         else:
             submit_or_fail(group, commands, then, txn.request.connection.protocol)
 
     def _watched_key_changed(self, txn: Txn, found: Versions) -> bool:
         """Return True if a watched key has changed since WATCH."""
-        for number, part in txn.parts.items():
+        for number, part in txn.participants.items():
             if part.watches:
                 keys, encoded = found[number]
                 versions = dict(zip(keys, two_phase.decode_versions_reply(encoded), strict=True))
@@ -128,7 +131,7 @@ class ReadOnlyTxns(Commands):
 def _keys_by_group(txn: Txn) -> dict[int, list[bytes]] | None:
     """Return the keys that the transaction reads, by group, or None if its arguments do not name them all."""
     found = {}
-    for number, part in txn.parts.items():
+    for number, part in txn.participants.items():
         named = [keys for args in part.commands for keys, _ in key_accesses(args)]
         if None in named:
             return None

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from comity.formats import resp
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
-from comity.node.dispatch.local import Commands, Handler, always
+from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit
@@ -106,7 +106,7 @@ class ScriptExecutor(Commands):
             "script|load": self._load,
             "script|exists": self._exists,
             "script|flush": self._flush,
-            "script|kill": always(lambda: NOT_BUSY),
+            "script|kill": ignoring_arguments(lambda: NOT_BUSY),
         }
         self.context.settings.watch(self._configure)
 
@@ -125,13 +125,13 @@ class ScriptExecutor(Commands):
             self.clients.answer(connection, replies.error(error.text))
             return
         program = script_call.program
-        if group is self.router.several and self.cross_shard.is_enabled:
+        if group is self.router.multi_group_placeholder and self.cross_shard.is_enabled:
             execute = partial(self._evaluate, group, connection, script_call)
             requeue = partial(self.clients.requeue_commands, connection, [args], hold=True)
             self.cross_shard.begin(connection, info, script_call.keys, execute, requeue)
             return
         rejection = self.rejection(group)
-        if rejection is None and program.declares and not {"allow-oom", "no-writes"} & {*program.flags}:
+        if rejection is None and program.declares_flags and not {"allow-oom", "no-writes"} & {*program.flags}:
             rejection = group.oom_rejection()
         if rejection is HELD:
             self.clients.parked.requeue_and_park(connection, args)
@@ -194,7 +194,7 @@ class ScriptExecutor(Commands):
         oom_error = None if "allow-oom" in program.flags else group.oom_rejection()
 
         only, access = self.router.sole_owner, self.admission.access
-        guarded = connection.rights is not None and not connection.rights.unrestricted
+        guarded = connection.permissions is not None and not connection.permissions.unrestricted
 
         def call(words: list[bytes]) -> bytes:
             if self.clients.monitor.monitors:
@@ -214,8 +214,8 @@ class ScriptExecutor(Commands):
             if name in WAIT_REPLIES:
                 return WAIT_REPLIES[name]
             if "write" in command.flags or name in PUBLISH_COMMANDS:
-                overlay.written += sum(map(len, words))
-                if overlay.written > limit:
+                overlay.written_bytes += sum(map(len, words))
+                if overlay.written_bytes > limit:
                     return WRITES_TOO_MUCH % limit
                 if name in PUBLISH_COMMANDS:
                     overlay.effects.append(words)
@@ -226,7 +226,7 @@ class ScriptExecutor(Commands):
                     return oom_error
             if connection.tracking is not None:
                 connection.tracking.script_reads.update(keys_read(words))
-            if only is None and group is not self.router.several:
+            if only is None and group is not self.router.multi_group_placeholder:
                 of_key = self.router.route_key
                 if any(of_key(key) is not group for key in keys_of(command, words)):
                     return KEY_OUTSIDE_SHARD % group.keyspace_name.encode()
@@ -237,7 +237,9 @@ class ScriptExecutor(Commands):
             if command is None or not arity_fits(command, len(words)):
                 return None
             return (
-                not guarded or connection.rights is None or connection.rights.denial(command, words) is None
+                not guarded
+                or connection.permissions is None
+                or connection.permissions.denial(command, words) is None
             )
 
         overlay.set_protocol(2)
@@ -261,13 +263,13 @@ class ScriptExecutor(Commands):
             self.clients.answer(connection, OVERLOADED)
             return
         self._pending_bytes += item.request.size
-        connection.begin(LOG, number)
+        connection.add_outstanding(LOG, number)
         connection.original_command = args  # Keeps later commands from being pipelined with this one.
         self._queues.setdefault(number, SpeculationQueue()).incoming.append(item)
         self._schedule(number)
 
     def _schedule(self, number: int) -> None:
-        self._dirty_groups[number] = self.context.dirty[number] = None
+        self._dirty_groups[number] = self.context.dirty_groups[number] = None
 
     def submit_transaction(
         self,
@@ -305,11 +307,11 @@ class ScriptExecutor(Commands):
         """
         if isinstance(given, bytes):
             return given
-        if not self.admission.command_index.by_name[given[0].upper()].scripted:
+        if not self.admission.command_index.by_name[given[0].upper()].runs_script:
             overlay.set_protocol(connection.protocol)
             if connection.tracking is not None:
                 connection.tracking.script_reads.update(keys_read(given))
-            return overlay.do(given)
+            return overlay.execute_in_transaction(given)
         try:
             script_call = self._parse_call(given)
         except ScriptError as error:
@@ -344,7 +346,7 @@ class ScriptExecutor(Commands):
             queue = self._queues.get(number)
             if queue is None:  # All its requests were rejected in the meantime.
                 continue
-            group = self.router.serving(number)
+            group = self.router.serving_handle(number)
             rejection = self.rejection(group) if isinstance(group, LocalReplica) else MOVED
             while items := queue.pop_runnable():
                 if rejection is HELD:
@@ -386,8 +388,8 @@ class ScriptExecutor(Commands):
                 queue.incoming.extendleft(reversed(items[position:]))
                 break
             _execute_on_overlay(item, overlay)
-            total += overlay.written
-            footprint = {*overlay.touched, *item.footprint, item.request.connection.number}
+            total += overlay.written_bytes
+            footprint = {*overlay.touched_keys, *item.footprint, item.request.connection.number}
             conflict_set = (
                 merge_overlapping(by_key, footprint if item.is_retry else {*footprint, None})
                 if split
@@ -463,7 +465,7 @@ class ScriptExecutor(Commands):
         if sha not in self.programs:
             if len(text) > MAX_SCRIPT_BYTES:
                 raise ScriptError(b"ERR a script can have at most %d bytes" % MAX_SCRIPT_BYTES)
-            self.lua.check(sha, text)
+            self.lua.ensure_compiled(sha, text)
             self._cache_script(sha, text)
             payload = messages.encode(messages.Script(text))
             for peer in self.peers.up:
@@ -472,7 +474,7 @@ class ScriptExecutor(Commands):
 
     def _cache_script(self, sha: bytes, text: bytes) -> None:
         flags = flags_of(text)
-        self.programs[sha] = Program(sha, text, flags=flags or (), declares=flags is not None)
+        self.programs[sha] = Program(sha, text, flags=flags or (), declares_flags=flags is not None)
         self._cached_bytes += len(text)
         while self._cached_bytes > SCRIPT_CACHE_BYTES:
             oldest = next(iter(self.programs))
@@ -508,9 +510,9 @@ def _execute_on_overlay(item: SpeculativeRequest, overlay: Overlay) -> None:
     """Execute a request speculatively and store its reply. If a watched key has changed, skip the execution
     and store a null reply, as EXEC does.
     """
-    overlay.touched.clear()
-    overlay.effects, overlay.written = [], 0
-    if not item.watches or all(overlay.below.unchanged(*watch) for watch in item.watches):
+    overlay.touched_keys.clear()
+    overlay.effects, overlay.written_bytes = [], 0
+    if not item.watches or all(overlay.underlying.unchanged(*watch) for watch in item.watches):
         item.reply = item.execute(overlay)
     else:
         item.watches, item.reply = (), resp.null_array(item.request.connection.protocol)

@@ -85,7 +85,7 @@ class SpeculationQueue(msgspec.Struct, eq=False):
     """Requests that wait for a conflicting one in flight. All arrived before those in `incoming`."""
     in_flight: dict[int, ConflictSet] = {}
     """The conflict sets that are proposed but not yet applied, by `id()`."""
-    busy: set[object] = set()
+    busy_footprint: set[object] = set()
     """The keys and connection numbers of the requests that are in flight or deferred. A new request that uses
     one of them must wait.
     """
@@ -99,11 +99,11 @@ class SpeculationQueue(msgspec.Struct, eq=False):
         found: list[SpeculativeRequest] = []
         while self.incoming and len(found) < MAX_BATCH_REQUESTS and not self.blocked:
             item = self.incoming.popleft()
-            if not self.in_flight or (item.footprint and self.busy.isdisjoint(item.footprint)):
+            if not self.in_flight or (item.footprint and self.busy_footprint.isdisjoint(item.footprint)):
                 found.append(item)
             else:
                 self.deferred.append(item)
-                self.busy |= item.footprint
+                self.busy_footprint |= item.footprint
                 self.blocked = not item.footprint
         return found
 
@@ -112,14 +112,14 @@ class SpeculationQueue(msgspec.Struct, eq=False):
         on the same keys or connections wait.
         """
         self.in_flight[id(conflict_set)] = conflict_set
-        self.busy |= conflict_set.footprint
+        self.busy_footprint |= conflict_set.footprint
 
     def on_completed(self, conflict_set: ConflictSet) -> None:
         """Record that the writes of a set of requests have been applied or rejected, and move the deferred
         requests back to `incoming`.
         """
         del self.in_flight[id(conflict_set)]
-        self.busy = set().union(*[other.footprint for other in self.in_flight.values()])
+        self.busy_footprint = set().union(*[other.footprint for other in self.in_flight.values()])
         self.incoming.extendleft(reversed(self.deferred))
         self.deferred.clear()
         self.blocked = False

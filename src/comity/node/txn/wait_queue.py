@@ -32,7 +32,7 @@ class QueuedTxn(msgspec.Struct, eq=False):
     """
 
     keys: Collection[bytes]
-    since_ns: int
+    arrived_ns: int
     begin: Callable[[], None]
     on_timeout: Callable[[], None]
     not_before_ns: int = 0
@@ -59,8 +59,8 @@ class TxnWaitQueue:
     def add(self, txn: QueuedTxn) -> None:
         """Add a transaction, keeping the queue sorted by arrival time."""
         self.waiting.append(txn)
-        if len(self.waiting) > 1 and self.waiting[-2].since_ns > txn.since_ns:
-            self.waiting.sort(key=lambda each: each.since_ns)
+        if len(self.waiting) > 1 and self.waiting[-2].arrived_ns > txn.arrived_ns:
+            self.waiting.sort(key=lambda each: each.arrived_ns)
 
     def release(self, keys: Collection[bytes]) -> None:
         """Release keys that were reserved for a transaction."""
@@ -83,8 +83,8 @@ class TxnWaitQueue:
 
     def pop_expired(self, limit_ns: int) -> list[QueuedTxn]:
         """Remove and return the transactions that arrived at or before `limit_ns`."""
-        late = [txn for txn in self.waiting if txn.since_ns <= limit_ns]
-        self.waiting = [txn for txn in self.waiting if txn.since_ns > limit_ns]
+        late = [txn for txn in self.waiting if txn.arrived_ns <= limit_ns]
+        self.waiting = [txn for txn in self.waiting if txn.arrived_ns > limit_ns]
         if not self.waiting:
             self.deadline_ns = NEVER
         return late

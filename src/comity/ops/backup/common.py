@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from comity.backup.archive import Archive, ephemeral_cipher, newest, restorable_spans
+from comity.backup.archive import Archive, ephemeral_cipher, newest_recovery_point, restorable_spans
 from comity.backup.errors import BackupError, format_time
 from comity.backup.format import PARTIAL, WHOLE, PackName
 from comity.backup.replay import ProgressCallback
@@ -53,11 +53,15 @@ def parse_time_ms(at: str) -> int:
     return at_ms
 
 
-def chosen(listing: Mapping[PackName, int], at: str) -> PackName:
+def choose_recovery_point(listing: Mapping[PackName, int], at: str) -> PackName:
     """Return the name of the backup segment with the latest recovery point at or before the time `at`, or
     with the latest complete one if `at` is empty. Raise `BackupError` if there is none.
     """
-    found = newest(listing, parse_time_ms(at), WHOLE, PARTIAL) if at else newest(listing, NEVER, WHOLE)
+    found = (
+        newest_recovery_point(listing, parse_time_ms(at), WHOLE, PARTIAL)
+        if at
+        else newest_recovery_point(listing, NEVER, WHOLE)
+    )
     if found is not None:
         return found
     if known := restorable_spans(listing):

@@ -50,7 +50,7 @@ def claim_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
         )
     cluster = execute(url, "CONFIG", "GET", CLUSTER_ID_SETTING)[1] or secrets.token_hex(16)
     execute(url, "CONFIG", "SET", CLUSTER_ID_SETTING, cluster)
-    archive.claim(cluster)
+    archive.claim_for_cluster(cluster)
     root = spool_root or Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comity")
     return root / f"backup-{blake2b(f'{cluster} {archive.url}'.encode(), digest_size=6).hexdigest()}"
 

@@ -21,7 +21,7 @@ from comity.backup.salvage import (
 )
 from comity.node import Host
 from comity.observe.messages import shown_subject
-from comity.observe.tables import aligned
+from comity.observe.tables import format_table
 from comity.ops.backup.common import ProgressBar, audit_records, disk_key, scratch_storage
 from comity.ops.redis_connection import CONNECT_TIMEOUT_S
 from comity.replica import ReplicaError
@@ -58,7 +58,7 @@ class Recovery:
         self, data: Sequence[Path], settings: ServerConfig, stack: ExitStack, warn: Callable[[str], None]
     ) -> None:
         self._stack = stack
-        self._paths = _directories(data)
+        self._paths = _survivor_directories(data)
         self._key = disk_key(self._paths[0].parent, settings.encryption_key)
         hosts = _open_survivors(
             self._paths, msgspec.structs.replace(settings, encryption_key=self._key), stack, warn
@@ -72,7 +72,7 @@ class Recovery:
             scratch_storage(self.directory, encrypted=bool(self._key))
         )
         self._image, self.groups = salvage(list(hosts.values()), engine)
-        self.table = _table(self.groups)
+        self.table = _loss_table(self.groups)
         """The lines of a table that shows each group's source and the writes that may be lost."""
         self.notes = [CROSS_SHARD_NOTE] * (sum(bool(each.last_index) for each in self.groups) > 1)
         self.notes += [SKIPPED_KEYSPACES_NOTE] * any(map(has_uncatalogued_groups, hosts.values()))
@@ -80,7 +80,7 @@ class Recovery:
             settings.protocol
         )
         self.notes += [
-            f"{name} keeps its current data in {url}." for name, url in self._image.external.items()
+            f"{name} keeps its current data in {url}." for name, url in self._image.external_keyspaces.items()
         ]
 
     def apply(self, bar: ProgressBar) -> tuple[int, dict[str, int], Path]:
@@ -106,7 +106,7 @@ class Recovery:
         return node, keys, old_files
 
 
-def _directories(given: Sequence[Path]) -> list[Path]:
+def _survivor_directories(given: Sequence[Path]) -> list[Path]:
     found = []
     for path in given:
         inner = [each for each in sorted(path.glob("node-*")) if each.is_dir() and each.name[5:].isdigit()]
@@ -140,7 +140,7 @@ def _open_survivors(
             hosts[path] = host
     if not hosts:
         raise BackupError("no survivor is readable; restore from a backup with `comity restore`")
-    if len({(host.config.cluster, host.control.catalogue.cluster_key) for host in hosts.values()}) > 1:
+    if len({(host.config.cluster, host.metadata_group.catalogue.cluster_key) for host in hosts.values()}) > 1:
         raise BackupError(
             f"{', '.join(map(str, hosts))} belong to different clusters. Nodes that started with empty "
             "directories may have formed a new one; move their directories away"
@@ -179,7 +179,7 @@ def _is_reachable(address: str) -> bool:
     return True
 
 
-def _table(groups: Sequence[SalvagedGroup]) -> list[str]:
+def _loss_table(groups: Sequence[SalvagedGroup]) -> list[str]:
     rows: list[tuple[object, ...]] = [
         ("keyspace", "replication", "from node", "last entry", "written (UTC)", "may be lost")
     ]
@@ -191,7 +191,7 @@ def _table(groups: Sequence[SalvagedGroup]) -> list[str]:
         rows.append(
             (shown_subject(each.name), each.replication, nodes, each.last_index or "-", made, each.lost)
         )
-    return list(aligned(rows))
+    return list(format_table(rows))
 
 
 def _swap_files(home: Path, new: Path, aside: Path, paths: Sequence[Path]) -> None:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import redis
 
-from comity.backup.archive import GAP_MS, newest
+from comity.backup.archive import RECOVERY_POINT_GAP_MS, newest_recovery_point
 from comity.backup.bootstrap import BATCH_BYTES, BATCH_COMMANDS, bootstrap_cluster
 from comity.backup.errors import BackupError, format_time
 from comity.backup.format import WHOLE, PackName, RestorePoint
@@ -24,7 +24,7 @@ from comity.ops.backup.common import (
     ProgressBar,
     archive_at,
     audit_records,
-    chosen,
+    choose_recovery_point,
     disk_key,
     parse_time_ms,
     scratch_storage,
@@ -79,8 +79,8 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     """Replay the backup up to the requested recovery point and write it to the destination."""
     data, keyspace = request.data, request.keyspace
     archive = archive_at(request.backup_url, request.encryption_key)
-    listing = archive.listing()
-    segment = chosen(listing, request.at)
+    listing = archive.list_packs()
+    segment = choose_recovery_point(listing, request.at)
     point = read_restore_point(archive, segment)
     if data is None:
         _check_name(request.new_name, request.url)
@@ -98,7 +98,7 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
         notes = keyspace_notes(image, point, names, listing, request.partial)
         if data is not None:
             notes += _cluster_notes(image, request, encrypted=bool(data_key))
-        if request.at and (gap_ms := parse_time_ms(request.at) - segment.at_ms) > GAP_MS:
+        if request.at and (gap_ms := parse_time_ms(request.at) - segment.at_ms) > RECOVERY_POINT_GAP_MS:
             notes.append(f"the nearest recovery point is {gap_ms // 1000:,} s before --at")
         if data is None:
             keys = {request.new_name: _restore_keyspace(image, keyspace, request.new_name, request.url, bar)}
@@ -119,11 +119,12 @@ def _check_image(image: Image, request: RestoreRequest) -> None:
     an external backend.
     """
     keyspace = request.keyspace
-    for each in image.external if request.engines else ():
+    for each in image.external_keyspaces if request.engines else ():
         _check_backend(image, each)
-    if keyspace in image.external:
+    if keyspace in image.external_keyspaces:
         raise BackupError(
-            f"{keyspace} was stored in {image.external[keyspace]}; restore it from that backend's own backup"
+            f"{keyspace} was stored in {image.external_keyspaces[keyspace]}; restore it from "
+            "that backend's own backup"
         )
     if keyspace and keyspace not in image.shard_maps:
         raise BackupError(
@@ -134,7 +135,7 @@ def _check_image(image: Image, request: RestoreRequest) -> None:
 def _cluster_notes(image: Image, request: RestoreRequest, *, encrypted: bool) -> list[str]:
     """Return the warnings that apply only to a restore of the whole cluster."""
     outcome = "attached with its current data" if request.engines else "not restored; see --engines"
-    notes = [f"{name} is in {backend}: {outcome}" for name, backend in image.external.items()]
+    notes = [f"{name} is in {backend}: {outcome}" for name, backend in image.external_keyspaces.items()]
     if image.catalogue.users:
         notes.append("users have the passwords that they had at the recovery point")
     if request.encryption_key and not encrypted:
@@ -158,7 +159,7 @@ def keyspace_notes(
         if not all(share and share.exact for share in shares):
             note = f"{name} could not be copied and may be stale or lack keys"
             if not partial:
-                before = newest(listing, point.at_ms - 1, WHOLE)
+                before = newest_recovery_point(listing, point.at_ms - 1, WHOLE)
                 other = (
                     f", or --at '{format_time(before.at_ms)}' for the previous complete recovery point"
                     if before
@@ -193,13 +194,13 @@ def keyspace_notes(
 
 def _check_backend(image: Image, name: str) -> None:
     try:
-        with closing(drivers.connect(image.external[name])) as engine:
+        with closing(drivers.connect(image.external_keyspaces[name])) as engine:
             for group in image.catalogue.groups_of(name):
                 engine.read(Space(group.space, ERASED - 1), [VALUES])
     except EngineError as error:
         why = "its keys have since been migrated away" if isinstance(error, Fenced) else error
         raise BackupError(
-            f"--engines: {name} cannot be taken over from {image.external[name]}: {why}"
+            f"--engines: {name} cannot be taken over from {image.external_keyspaces[name]}: {why}"
         ) from None
 
 
@@ -225,7 +226,7 @@ def _client(url: str) -> Any:
 def _restore_keyspace(image: Image, keyspace: str, name: str, url: str, bar: ProgressBar) -> int:
     """Copy a keyspace of the image into the running cluster under a new name. Return the number of keys."""
     execute(url, "KEYSPACE", "CREATE", name, *definition_of(image, keyspace))
-    count, size, total = 0, 0, image.count(keyspace)
+    count, size, total = 0, 0, image.count_keys(keyspace)
     try:
         with _client(url) as client, client.pipeline(transaction=False) as pipe, bar("restoring") as advance:
             for commands in restore_commands(image, keyspace, name):

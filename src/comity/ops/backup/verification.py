@@ -10,8 +10,14 @@ from comity.backup.format import PackName
 from comity.backup.image import Image
 from comity.backup.replay import replay
 from comity.backup.salvage import open_offline, salvage
-from comity.backup.verify import difference
-from comity.ops.backup.common import ProgressBar, archive_at, audit_records, chosen, scratch_storage
+from comity.backup.verify import first_difference
+from comity.ops.backup.common import (
+    ProgressBar,
+    archive_at,
+    audit_records,
+    choose_recovery_point,
+    scratch_storage,
+)
 from comity.server.config import ServerConfig
 
 
@@ -27,17 +33,17 @@ def verify_by_restoring(
     temporary = partial(scratch_storage, None, encrypted=bool(encryption_key))
     with temporary() as (path, engine), temporary() as (_, other):
         archive = archive_at(backup_url, encryption_key)
-        listing = archive.listing()
-        name = chosen(listing, at)
+        listing = archive.list_packs()
+        name = choose_recovery_point(listing, at)
         with bar("replaying") as advance:
             image = replay(archive, listing, name, engine, advance)
         if all_segments:
             with bar("checking") as advance:
-                archive.check(list(listing), advance)
+                archive.verify_packs(list(listing), advance)
         settings = ServerConfig(data=str(path / "node-1"), encryption_key=encryption_key)
         with bar("restoring") as advance:
             keys = bootstrap_cluster(image, settings, audit_records(["verification"]), advance)
         with open_offline(settings) as host:
-            if mismatch := difference(image, salvage([host], other)[0]):
+            if mismatch := first_difference(image, salvage([host], other)[0]):
                 raise DamageError(f"the test restore does not match {archive.url}/{name}: {mismatch}")
     return name, image, keys, len(listing)

@@ -22,7 +22,7 @@ def _has_lost_state(node: NodeStatus) -> bool:
     return node.status is not None and f"node {node.node} {LOST_STATE}" in node.status.get("health", "")
 
 
-def nodes(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
+def check_nodes(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Check that every member is reachable and ready, and does not run with --insecure."""
     for each in seen:
         if each.status is None and not each.redis:
@@ -44,7 +44,7 @@ def nodes(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
         yield Finding(FINE, "nodes", f"all members are healthy: {', '.join(str(each.node) for each in seen)}")
 
 
-def links(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
+def check_links(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Check that the responding nodes can reach each other, and that this machine can reach their admin
     ports.
     """
@@ -69,7 +69,7 @@ def links(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     yield from found or [Finding(FINE, "ports", "all responding nodes can reach each other")]
 
 
-def versions(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
+def check_versions(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Check that all nodes run the same version as this command."""
     running = {__version__: ["this command"]}
     for each in seen:
@@ -79,7 +79,7 @@ def versions(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     yield check_result(len(running) > 1, WARNING, "versions", text, "finish the upgrade, one node at a time")
 
 
-def clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
+def check_clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Check the clock of each node and the time by which each keyspace expires keys, and report active alerts
     and settings that have no effect.
     """
@@ -105,7 +105,7 @@ def clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
                 reply["remedies"]["setting-ineffective"],
             )
             alerts[f"setting-ineffective keyspace {name}"] = Finding(WARNING, "settings", text, remedy)
-    yield clocks(ahead_ms)
+    yield check_clock_skew(ahead_ms)
     if (off_ms := min(max(low, -high) for low, high in ahead_ms.values())) > MAX_LOCAL_CLOCK_OFFSET_MS:
         text = f"every node's clock differs from this machine's by {off_ms / 1000:,.0f} s or more"
         yield Finding(WARNING, "clocks", text, "correct the wrong clocks, then run `comity doctor` again")
@@ -115,7 +115,7 @@ def clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     yield from alerts.values() or [Finding(FINE, "alerts", "none")]
 
 
-def clocks(ahead_ms: Mapping[int, tuple[float, float]]) -> Finding:
+def check_clock_skew(ahead_ms: Mapping[int, tuple[float, float]]) -> Finding:
     """Check the clock skew between nodes.
 
     `ahead_ms` has, by node ID, the lower and upper bound of that node's clock offset from this machine. A

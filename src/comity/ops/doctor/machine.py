@@ -27,7 +27,7 @@ VOLATILE_FILE_SYSTEMS = ("tmpfs", "ramfs", "overlay")
 """File systems that lose their data when the machine or container stops."""
 
 
-def ports(addresses: Collection[str]) -> Iterator[Finding]:
+def check_ports(addresses: Collection[str]) -> Iterator[Finding]:
     """Check that the addresses of stopped nodes are free."""
     reasons = {address: reason for address in addresses if (reason := bind_error(*split_address(address)))}
     for address, reason in reasons.items():
@@ -37,7 +37,7 @@ def ports(addresses: Collection[str]) -> Iterator[Finding]:
         yield Finding(FINE, "ports", f"all {len(addresses)} ports of stopped nodes are free")
 
 
-def limits(process: int, clients: int) -> Iterator[Finding]:
+def check_limits(process: int, clients: int) -> Iterator[Finding]:
     """Check the open-file and file-size limits of the process with this ID. ID 0 means the limits that a new
     node would inherit.
     """
@@ -53,7 +53,7 @@ def limits(process: int, clients: int) -> Iterator[Finding]:
         yield Finding(PROBLEM, "limits", f"the file size limit is {size} bytes", "set `ulimit -f unlimited`")
 
 
-def disk(data: Path) -> Iterator[Finding]:
+def check_disk(data: Path) -> Iterator[Finding]:
     """Check the free space, file system type and fsync latency of the disk that holds, or will
     hold, `data`.
     """
@@ -86,7 +86,7 @@ def disk(data: Path) -> Iterator[Finding]:
     yield check_result(usual_ms > SLOW_SYNC_MS, WARNING, "disk", text, remedy)
 
 
-def log(directory: Path, rebuild: str) -> Iterator[Finding]:
+def check_wal(directory: Path, rebuild: str) -> Iterator[Finding]:
     """Check that a stopped, unencrypted node's WAL is intact. `rebuild` is the command to suggest if it is
     not.
     """
@@ -108,7 +108,7 @@ def log(directory: Path, rebuild: str) -> Iterator[Finding]:
         )
 
 
-def leftovers(directory: Path, rebuild: str, members: Collection[int]) -> Iterator[Finding]:
+def check_leftovers(directory: Path, rebuild: str, members: Collection[int]) -> Iterator[Finding]:
     """Report an unfinished rebuild, a former member's data, and old files from a rebuild or recovery.
 
     `members` is empty if the membership is unknown.

@@ -21,10 +21,10 @@ SAMPLE_KEYS = 1000
 COMPARED_ELEMENTS = 100
 EXPIRY_TOLERANCE_MS = 2000
 """Two expiry times that differ by less than this count as equal, since each is computed from a PTTL reply."""
-LISTEN_S = 0.2
+NOTIFICATION_POLL_S = 0.2
 IMPORTABLE_PROTOCOLS = (b"raft", b"chain", b"primary-backup")
 
-SIZES = {
+SIZE_COMMANDS = {
     "list": "LLEN",
     "hash": "HLEN",
     "set": "SCARD",
@@ -48,7 +48,7 @@ class ChangeTracker:
     def __init__(self, source: Any) -> None:
         self.source = source
         self.is_tracking = False
-        self._keys: set[bytes] = set()
+        self._changed_keys: set[bytes] = set()
         self._lock = threading.Lock()
         self._original_notify_setting: str | None = None
         self._stop = threading.Event()
@@ -83,10 +83,10 @@ class ChangeTracker:
 
         try:
             while not self._stop.is_set():
-                message = self._subscription.get_message(timeout=LISTEN_S)
+                message = self._subscription.get_message(timeout=NOTIFICATION_POLL_S)
                 if message is not None:
                     with self._lock:
-                        self._keys.add(message["data"])
+                        self._changed_keys.add(message["data"])
         except (redis.RedisError, OSError):
             self.is_tracking = False  # Later changes are no longer tracked.
 
@@ -94,9 +94,9 @@ class ChangeTracker:
         """Return the keys that changed since the last call, or None if changes are not being tracked."""
         if not self.is_tracking:
             return None
-        time.sleep(2 * LISTEN_S)  # Wait for the notifications of writes that preceded this call.
+        time.sleep(2 * NOTIFICATION_POLL_S)  # Wait for the notifications of writes that preceded this call.
         with self._lock:
-            keys, self._keys = self._keys, set()
+            keys, self._changed_keys = self._changed_keys, set()
         return keys if self.is_tracking else None
 
 
@@ -217,7 +217,7 @@ def _summaries(client: Any, keys: list[bytes]) -> list[object]:
         kinds = [kind.decode() for kind in pipe.execute()]
         for key, kind in zip(keys, kinds, strict=True):
             name, rest = CONTENT_COMMANDS.get(kind, ("", ()))
-            pipe.execute_command(SIZES.get(kind, "EXISTS"), key)
+            pipe.execute_command(SIZE_COMMANDS.get(kind, "EXISTS"), key)
             if kind == "zset":  # Scores are compared as numbers: in RESP2, servers format them differently.
                 pipe.zrange(key, 0, COMPARED_ELEMENTS - 1, withscores=True)
             else:

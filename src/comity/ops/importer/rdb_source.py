@@ -33,7 +33,7 @@ class RdbImport:
     target: Target
     match: str
     database: int
-    keys: int = 0
+    imported_keys: int = 0
     """The number of keys imported so far."""
     other_database_keys: int = 0
     """The number of keys skipped because they belong to another database."""
@@ -70,12 +70,12 @@ class RdbImport:
                     self._add_to_sample(entry)
                 if len(items) >= BATCH_KEYS or size >= BATCH_BYTES:
                     if len(under_way) >= 2 * WORKERS:
-                        self.keys += len(under_way.pop(0).result())
+                        self.imported_keys += len(under_way.pop(0).result())
                     under_way.append(pool.submit(self.target.restore, items))
                     advance(entry.place - place)
                     items, size, place = [], 0, entry.place
             under_way.append(pool.submit(self.target.restore, items))
-            self.keys += sum(len(each.result()) for each in under_way)
+            self.imported_keys += sum(len(each.result()) for each in under_way)
 
     def _load_library(self, entry: Entry) -> None:
         import redis

@@ -31,7 +31,7 @@ MEMBERSHIP_CHECK_S = 5.0
 """The interval between checks for nodes that were removed from the cluster."""
 DEFAULT_BASE_PORT = 7001
 CLUSTER_PORT = ("cluster", 300)
-USAGE = 2
+USAGE_EXIT_CODE = 2
 """The exit code of a node with invalid settings. Such a node is not restarted."""
 
 
@@ -63,7 +63,7 @@ class LocalCluster:
         self.host = host
         self.base_port = base_port
         self.data = data
-        self.shared = shared
+        self.serve_options = shared
         self.restart = restart
         self.parent = Parent(parent)
         self.children: dict[int, Child] = {}
@@ -145,7 +145,7 @@ class LocalCluster:
             command += ["--secrets", str(self.secrets / f"node-{self.node_ids.get(node, node)}")]
         if CLUSTER_PORT in self.ports:
             command += ["--cluster-port", self.address(node, CLUSTER_PORT[1]).rpartition(":")[2]]
-        return [*command, "--admin", self.address(node, 200), *self.shared]
+        return [*command, "--admin", self.address(node, 200), *self.serve_options]
 
     # -- startup checks
 
@@ -380,7 +380,7 @@ class LocalCluster:
                     child.start()
 
     def _should_restart(self, child: Child) -> bool:
-        return self.restart and child.exit_code != USAGE
+        return self.restart and child.exit_code != USAGE_EXIT_CODE
 
     def _report_exit(self, child: Child, pause_s: float | None) -> None:
         exit_reason = child.exit_reason()

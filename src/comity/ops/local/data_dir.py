@@ -78,8 +78,8 @@ def url_of(data: Path) -> str:
         url = (data / URL).read_text(encoding="utf-8")
         if not url.startswith("rediss://"):
             return url
-        password = (data / "secrets" / pki_dir.PASSWORD).read_text(encoding="ascii")
+        password = (data / "secrets" / pki_dir.ADMIN_PASSWORD_FILE).read_text(encoding="ascii")
     except (OSError, ValueError):
         return ""
-    os.environ["COMITY_CA"] = str(data / "secrets" / tls.AUTHORITY)
+    os.environ["COMITY_CA"] = str(data / "secrets" / tls.CA_CERTIFICATE_FILE)
     return Login(True, pki_dir.ADMIN, password).url(url.removeprefix("rediss://"))

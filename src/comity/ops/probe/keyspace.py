@@ -11,12 +11,12 @@ from pathlib import Path
 from threading import Event, Lock
 
 from comity.checkers import Analysis, Limits, Recorder, Status, analyse, write_history
-from comity.checkers.models import LEVELS
+from comity.checkers.models import MODELS_BY_READ_LEVEL
 from comity.node.runtime.messages import Verdict
 from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, RoamingSession, Session
 
 Client = Session | RoamingSession
-KEYS = 4
+KEYS_PER_HISTORY = 4
 WRITES_PER_BURST = 2
 """The number of sequential writes through one node in each call of `KeyspaceProbe.burst`."""
 MAX_READS_PER_NODE = 12
@@ -64,14 +64,14 @@ class KeyspaceProbe:
         """The total duration of past write outages."""
         self._outage_since_s = 0.0
         """The start of the current write outage, or 0 if a write succeeded in the latest attempt."""
-        self.stale_ms = 0.0
+        self.max_staleness_ms = 0.0
         self.last_error = ""
         """The error message of the last failed operation."""
         self._prefix = (
             f"{'' if name == 'default' else name + ':'}comity-watch-{time.time_ns() // 1_000_000:x}"
         )
         self._directory = directory
-        self._generation = 0
+        self._history_number = 0
         self._latencies: deque[float] = deque(maxlen=MAX_LATENCY_SAMPLES)
         self._rng = random.Random(self._prefix)
         self._sessions: Sequence[Session] = ()
@@ -91,9 +91,9 @@ class KeyspaceProbe:
 
     def _start_history(self) -> None:
         """Start a new history with fresh keys, so that unknown outcomes on the old keys do not affect it."""
-        self._generation += 1
+        self._history_number += 1
         self._recorder = Recorder()
-        self._count = 0
+        self._history_operations = 0
         self._began_s = time.monotonic()
         self._removals_at_start: dict[int, int] = {}
         """Each node's count of flushes and evictions at the start of the history."""
@@ -110,15 +110,15 @@ class KeyspaceProbe:
         The concurrent reads catch transient violations. Return the cost in operations, for rate limiting.
         """
         self._sessions = sessions
-        if not self._count:
+        if not self._history_operations:
             self._removals_at_start = self._query_removal_counts()
         chosen = self._rng.sample(list(sessions), min(NODES_PER_BURST, len(sessions)))
-        key = f"{self._prefix}-{self._generation}-{self._rng.randrange(KEYS)}"
+        key = f"{self._prefix}-{self._history_number}-{self._rng.randrange(KEYS_PER_HISTORY)}"
         if self._rng.random() < 0.5:  # Prefer the key's last writer, which may use a fast path.
             chosen.sort(key=lambda session: session.node != self._last_writer_by_key.get(key))
         writer, *readers = chosen
         self._last_writer_by_key[key] = writer.node
-        began_s, count = time.monotonic(), self._count
+        began_s, count = time.monotonic(), self._history_operations
         values = [str(self._last_value + number + 1) for number in range(WRITES_PER_BURST)]
         self._last_value += WRITES_PER_BURST
         done = Event()
@@ -138,10 +138,10 @@ class KeyspaceProbe:
         for each in [pool.submit(self._read, session, key) for session in (writer, *readers)]:
             each.result()
         self._track_outage(began_s, any(written))
-        travelled = self._roam(sessions, key) if self.level in LEVELS else 0
-        return self._count - count + travelled
+        travelled = self._test_session_guarantees(sessions, key) if self.level in MODELS_BY_READ_LEVEL else 0
+        return self._history_operations - count + travelled
 
-    def _roam(self, sessions: Sequence[Session], key: str) -> int:
+    def _test_session_guarantees(self, sessions: Sequence[Session], key: str) -> int:
         """Write through one node and read through another in the same session, to test session guarantees.
 
         Return the extra cost in operations, beyond the write and the read.
@@ -178,14 +178,14 @@ class KeyspaceProbe:
             at_s for value, at_s in self._acknowledged_writes.get(key, ()) if int(value) > int(found[0] or 0)
         ]
         if newer and newer[0] < began_s:
-            self.stale_ms = max(self.stale_ms, 1000 * (began_s - newer[0]))
+            self.max_staleness_ms = max(self.max_staleness_ms, 1000 * (began_s - newer[0]))
 
     def _execute(self, session: Client, f: str, key: str, value: str | None) -> tuple[str | None] | None:
         """Execute and record a read or write. Return its result in a 1-tuple, or None if it failed or its
         outcome is unknown.
         """
         with self._count_lock:
-            self._count += 1
+            self._history_operations += 1
         recorder = self._recorder
         process = recorder.process_of(session.client)
         began_s = time.monotonic()
@@ -242,7 +242,7 @@ class KeyspaceProbe:
         violation, or when the current one is too long or too old.
         """
         history = self._recorder.history()
-        models = LEVELS.get(self.level, (self.level,))
+        models = MODELS_BY_READ_LEVEL.get(self.level, (self.level,))
         analysis = analyse(history, "register", models=models, limits=Limits(time_ns=CHECK_LIMIT_NS))
         broken = Status.VIOLATION in analysis.models.values()
         if broken and self._query_removal_counts().items() - self._removals_at_start.items():
@@ -254,8 +254,8 @@ class KeyspaceProbe:
             self.history_path = self._directory / f"{self.name}-{int(self.violation_at_s)}.jsonl"
             write_history(history, self.history_path)
         late = time.monotonic() - self._began_s > KEY_TTL_S / 2  # Start a new history before the keys expire.
-        if broken or late or self._count >= MAX_HISTORY_OPERATIONS:
-            self.operations += self._count
+        if broken or late or self._history_operations >= MAX_HISTORY_OPERATIONS:
+            self.operations += self._history_operations
             self._start_history()
         return not broken
 
@@ -269,11 +269,11 @@ class KeyspaceProbe:
             keyspace=self.name,
             level=self.level,
             holds=holds,
-            operations=self.operations + self._count,
+            operations=self.operations + self._history_operations,
             since_s=int(max(self.since_s, self.violation_at_s)),
             at_s=int(now_s),
             p99_ms=round(1000 * latencies[99 * len(latencies) // 100], 1) if latencies else 0.0,
             unavailable_ms=int(1000 * self.unavailable_s),
-            stale_ms=int(self.stale_ms),
+            stale_ms=int(self.max_staleness_ms),
             history=str(self.history_path) if self.history_path is not None and not holds else "",
         )

@@ -42,8 +42,8 @@ class ProbeRunner:
     ) -> None:
         self.url = url
         self.rate = rate
-        self.only = only
-        self.keep = keep
+        self.only_keyspaces = only
+        self.history_directory = keep
         self.on_violation = on_violation
         self.nodes = _sessions(url, [])
         self.violations = 0
@@ -88,8 +88,10 @@ class ProbeRunner:
         levels = self._keyspace_levels()
         for name, level in levels.items():
             known = self.probes.get(name)
-            if (not self.only or name in self.only) and (known is None or known.level != level):
-                self.probes[name] = KeyspaceProbe(name, level, self.keep)
+            if (not self.only_keyspaces or name in self.only_keyspaces) and (
+                known is None or known.level != level
+            ):
+                self.probes[name] = KeyspaceProbe(name, level, self.history_directory)
         for name in self.probes.keys() - levels.keys():
             del self.probes[name]
 

@@ -24,9 +24,9 @@ from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_membe
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP, ClusterState, leader_among
 from comity.ops.redis_connection import execute, resolve_url
 from comity.server import pki_dir
-from comity.server.datadir import first_addresses, identity_of, lock_holder
+from comity.server.datadir import identity_of, initial_redis_addresses, lock_holder
 from comity.server.errors import StartError
-from comity.server.replacement import DAMAGED_PREFIX, NAME, Replacement, read_replacement
+from comity.server.replacement import DAMAGED_PREFIX, REPLACEMENT_FILE, Replacement, read_replacement
 
 ELECTION_TIMEOUT_S = 3.0
 POLL_S = 0.25
@@ -46,7 +46,7 @@ def rebuild_node(node: int, data: Path, url: str, *, force: bool, timeout_s: int
     try:
         successor = read_replacement(directory)
         _check_directory(directory, node, successor, local)
-        addresses = first_addresses(str(directory))
+        addresses = initial_redis_addresses(str(directory))
         if own := url_of(data):
             # COMITY_URL may point to another cluster, so use the URL only if it names a node of this one.
             url, addresses = url if url and set(resolve_url(url)) & set(resolve_url(own)) else own, []
@@ -97,7 +97,7 @@ def _check_directory(directory: Path, place: int, successor: Replacement | None,
     if not os.access(directory, os.W_OK):
         _reject(f"{directory} cannot be written; repair the disk, or run this as the node's user")
     names = set(os.listdir(directory)) - {"lock", "lost+found"}
-    if names and not names & {"identity.json", "wal", "state", NAME}:
+    if names and not names & {"identity.json", "wal", "state", REPLACEMENT_FILE}:
         _reject(f"{directory} is not a comity data directory; pass the node's --data", 2)
     if successor is not None and successor.place != place:
         _reject(f"the node in {directory} is configured as node {successor.place}, not {place}", 2)
@@ -185,7 +185,7 @@ def _issue_certificate(secrets: Path, node: int, host: str, report: Report) -> N
     """Issue a certificate for the new node ID if `secrets` holds the CA key, as it does with `comity up`.
     Otherwise, tell the operator how to issue one.
     """
-    if (secrets / pki_dir.AUTHORITY_KEY).exists():
+    if (secrets / pki_dir.CA_KEY_FILE).exists():
         pki_dir.PkiDirectory(secrets).issue_node(node, [host, "localhost", "127.0.0.1"])
     else:
         report(

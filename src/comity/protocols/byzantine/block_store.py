@@ -21,8 +21,8 @@ from comity.protocols.byzantine.messages import (
     Message,
     Request,
     Vote,
+    decode_or_none,
     encode,
-    read,
     read_block,
 )
 from comity.replica import NodeId, Record, UnusableRecord
@@ -49,7 +49,7 @@ class Decision(NamedTuple):
         return len(self.certificate.block) + SIGNATURE_BYTES * len(self.certificate.signatures)
 
 
-_record = msgspec.msgpack.Decoder(Base | Vote | Certificate | DoubleVote)
+_record_decoder = msgspec.msgpack.Decoder(Base | Vote | Certificate | DoubleVote)
 
 
 class BlockStore:
@@ -58,20 +58,20 @@ class BlockStore:
     def __init__(self, first: Charter) -> None:
         self.base = Base(0, first)
         self.decisions: deque[Decision] = deque()
-        self.last = 0
+        self.last_height = 0
         """The height of the last decided block."""
         self.charter = first
         """The charter for the next height."""
-        self.size = 0
+        self.size_bytes = 0
         self.double_votes: dict[NodeId, DoubleVote] = {}
         """One proof of equivocation for each replica caught voting twice."""
-        self.unwritten: list[Record] = []
+        self.unwritten_records: list[Record] = []
         """The records not yet handed to the WAL. A decision can wait for the next vote's write, because a
         quorum's precommits already preserve it.
         """
         self.flush_needed = False
         """Whether the queued records must be written to the WAL in this turn."""
-        self.count = 0
+        self.record_count = 0
         """The number of records created since the replica started."""
         self._undecided_records: list[Record] = []
         """The records of votes and locks at the undecided height."""
@@ -82,7 +82,7 @@ class BlockStore:
         locks: dict[tuple[int, int], Certificate] = {}
         votes: set[Vote] = set()
         for record in records:
-            match read(_record, record.data):
+            match decode_or_none(_record_decoder, record.data):
                 case Base() as base if base.charter.identity != self.charter.identity:
                     raise UnusableRecord(f"keyspace {self.charter.name} was created with a different charter")
                 case Base() as base:
@@ -100,17 +100,19 @@ class BlockStore:
                     raise UnusableRecord(
                         f"keyspace {self.charter.name} has a log record from a different protocol"
                     )
-        self.last, self.charter = self.base.height, self.base.charter
-        while decision := decided.get(self.last + 1):
+        self.last_height, self.charter = self.base.height, self.base.charter
+        while decision := decided.get(self.last_height + 1):
             block = decision.block or locks[decision.height, decision.round].block
-            self._append(msgspec.structs.replace(decision, block=block))
-        height = Height(self.last + 1, self.charter)
+            self._append_decision(msgspec.structs.replace(decision, block=block))
+        height = Height(self.last_height + 1, self.charter)
         held = [locks[key] for key in sorted(locks) if key[0] == height.number]
         given = [vote for vote in votes if vote.height == height.number]
-        self.resume(height, held, sorted(given, key=lambda vote: (vote.round, vote.step)))
+        self.restore_votes_and_locks(height, held, sorted(given, key=lambda vote: (vote.round, vote.step)))
         return height
 
-    def resume(self, height: Height, locks: Sequence[Certificate], votes: Sequence[Vote]) -> None:
+    def restore_votes_and_locks(
+        self, height: Height, locks: Sequence[Certificate], votes: Sequence[Vote]
+    ) -> None:
         """Restore the locks and votes from before a restart, so that this replica does not
         contradict them.
         """
@@ -119,7 +121,7 @@ class BlockStore:
             height.lock(lock)
         for vote in votes[-2:]:
             height.round, height.step = vote.round, vote.step
-            height.count(vote)
+            height.count_vote(vote)
             height.own_messages.append(vote)
 
     # -- writing
@@ -128,7 +130,7 @@ class BlockStore:
         """Queue the WAL record of our own vote, or of the prevote certificate that we locked on, to be
         written in this turn.
         """
-        self._undecided_records.append(self._write(vote_or_lock.height, vote_or_lock))
+        self._undecided_records.append(self._queue_record(vote_or_lock.height, vote_or_lock))
         self.flush_needed = True
 
     def decide(self, certificate: Certificate, locked: Certificate | None) -> list[Request]:
@@ -137,54 +139,54 @@ class BlockStore:
         The WAL record omits the block if `locked`, which is already stored, has the same block and round.
         """
         has = locked is not None and (locked.round, locked.block) == (certificate.round, certificate.block)
-        self._write(
+        self._queue_record(
             certificate.height, msgspec.structs.replace(certificate, block=b"") if has else certificate
         )
         self._undecided_records = []
-        self.flush_needed |= len(self.unwritten) > 1
-        return self._append(certificate)
+        self.flush_needed |= len(self.unwritten_records) > 1
+        return self._append_decision(certificate)
 
     def record_equivocation(self, proof: DoubleVote) -> None:
         """Store a proof of equivocation permanently."""
         self.double_votes[proof.first.node] = proof
-        self._write(0, proof)
+        self._queue_record(0, proof)
         self.flush_needed = True
 
-    def skip(self, base: Base) -> None:
+    def reset_to_base(self, base: Base) -> None:
         """Discard all decided blocks and continue from the compaction point `base`, after a state
         transfer.
         """
-        self.base, self.last, self.charter = base, base.height, base.charter
-        self.decisions, self.size, self._undecided_records = deque(), 0, []
-        self._write(0, base)
+        self.base, self.last_height, self.charter = base, base.height, base.charter
+        self.decisions, self.size_bytes, self._undecided_records = deque(), 0, []
+        self._queue_record(0, base)
         self.flush_needed = True
 
-    def _append(self, certificate: Certificate) -> list[Request]:
+    def _append_decision(self, certificate: Certificate) -> list[Request]:
         block = read_block(certificate.block)
         requests = block.requests if block is not None else []
         for request in requests:
             if request.kind == AMENDMENT:
                 self.charter = amended(self.charter, request.payload)
         self.decisions.append(Decision(certificate, self.charter))
-        self.size += self.decisions[-1].size
-        self.last += 1
+        self.size_bytes += self.decisions[-1].size
+        self.last_height += 1
         return requests
 
-    def _write(self, height: int, what: Message) -> Record:
-        self.unwritten.append(Record(height, encode(what)))
-        self.count += 1
-        return self.unwritten[-1]
+    def _queue_record(self, height: int, what: Message) -> Record:
+        self.unwritten_records.append(Record(height, encode(what)))
+        self.record_count += 1
+        return self.unwritten_records[-1]
 
     def drain_records(self) -> list[Record]:
         """Return the records to write in this turn, if a write is needed."""
         if not self.flush_needed:
             return []
-        taken, self.unwritten, self.flush_needed = self.unwritten, [], False
+        taken, self.unwritten_records, self.flush_needed = self.unwritten_records, [], False
         return taken
 
     # -- reading and compaction
 
-    def at(self, height: int) -> Decision:
+    def decision_at(self, height: int) -> Decision:
         """Return the decision at `height`, which must be above the compaction point."""
         return self.decisions[height - self.base.height - 1]
 
@@ -193,9 +195,9 @@ class BlockStore:
 
         The last decision always stays, because no other replica may have its certificate.
         """
-        while self.base.height < min(height, self.last - 1) and self.size > keep_bytes:
+        while self.base.height < min(height, self.last_height - 1) and self.size_bytes > keep_bytes:
             decision = self.decisions.popleft()
-            self.size -= decision.size
+            self.size_bytes -= decision.size
             self.base = Base(decision.certificate.height, decision.charter)
         self.flush_needed = True
 

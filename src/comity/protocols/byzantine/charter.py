@@ -19,7 +19,7 @@ from comity.replica import NodeId
 
 Key = Annotated[bytes, msgspec.Meta(min_length=signatures.KEY_BYTES, max_length=signatures.KEY_BYTES)]
 MAX_REPLICAS = 64
-CHARTER_BYTES = 16_000
+MAX_CHARTER_BYTES = 16_000
 """The maximum encoded size of a charter, which must fit in a request from an unauthenticated client."""
 
 
@@ -91,8 +91,8 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             return "its name, identity or options differ from the previous version"
         if not 4 <= len(self.replicas) <= MAX_REPLICAS:
             return f"it has {len(self.replicas)} replicas; a Byzantine keyspace needs 4 to {MAX_REPLICAS}"
-        if len(msgspec.json.encode(self)) > CHARTER_BYTES:
-            return f"it is larger than {CHARTER_BYTES} bytes; reduce it by sharing keys between clients"
+        if len(msgspec.json.encode(self)) > MAX_CHARTER_BYTES:
+            return f"it is larger than {MAX_CHARTER_BYTES} bytes; reduce it by sharing keys between clients"
         keys = {replica.key for replica in self.replicas.values()}
         if len(keys) < len(self.replicas) or not keys.isdisjoint({self.operator, *self.clients.values()}):
             return "a replica's key is used more than once; give each replica its own key"

@@ -12,7 +12,15 @@ import msgspec
 
 from comity.protocols.byzantine import signatures
 from comity.protocols.byzantine.charter import Charter
-from comity.protocols.byzantine.messages import ORDER, Message, Natural, Request, Short, encode, read
+from comity.protocols.byzantine.messages import (
+    ORDER,
+    Message,
+    Natural,
+    Request,
+    Short,
+    decode_or_none,
+    encode,
+)
 from comity.replica import NodeId
 
 COMMAND = b"COMITY.SIGNED"
@@ -61,7 +69,7 @@ class BftClient:
 
     def __init__(self, charter: Charter, secret: bytes, session: bytes) -> None:
         self.charter, self.secret, self.session = charter, secret, session
-        self.key = signatures.key_of(secret)
+        self.key = signatures.public_key_of(secret)
         self.sequence = self.seen = 0
         self.reply_digests: dict[NodeId, bytes] = {}
         """The digest of each replica's reply to the current request."""
@@ -87,7 +95,7 @@ class BftClient:
 
     def on_reply(self, data: bytes) -> SignedReply | None:
         """Record a replica's reply, and return it once f+1 replicas have signed the same one."""
-        reply: SignedReply | None = read(SIGNED_REPLY, data)
+        reply: SignedReply | None = decode_or_none(SIGNED_REPLY, data)
         if reply is None or not self.matches_request(reply):
             return None
         digest = reply.digest()

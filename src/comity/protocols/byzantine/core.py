@@ -69,26 +69,26 @@ class ByzantineCore(Core):
     def __init__(self, context: CoreContext, options: ByzantineOptions, recovered: Recovered) -> None:
         super().__init__()
         self.context, self.options, self.node = context, options, context.node
-        self.versions = read_charters(context.charter)
+        self.charter_versions = read_charters(context.charter)
         """The charter versions that this node was given. The log determines which one is in effect."""
-        self.identity = self.versions[0].identity
-        self.key = signatures.key_of(context.secret) if context.secret else b""
-        self.stream = context.stream("byzantine")
-        self.block_store = BlockStore(self.versions[0])
+        self.keyspace_id = self.charter_versions[0].identity
+        self.public_key = signatures.public_key_of(context.secret) if context.secret else b""
+        self.rng = context.stream("byzantine")
+        self.block_store = BlockStore(self.charter_versions[0])
         self.height = self.block_store.recover(recovered.records)
-        self.delivered = recovered.applied
+        self.delivered_height = recovered.applied
         """The highest block height passed to the state machine. After a restart it may be ahead of the block
         store, whose missing heights are then decided again but not reapplied.
         """
-        self.pool = Mempool(options.block_bytes)
+        self.mempool = Mempool(options.block_bytes)
         self.catch_up = CatchUp(self.block_store, lambda: self.effects)
         self.transfer_server = StateTransferServer(self.node, context.secret, options, lambda: self.effects)
-        self.transfer_client = StateTransferClient(options, self.stream, lambda: self.effects)
+        self.transfer_client = StateTransferClient(options, self.rng, lambda: self.effects)
         self.unsynced_votes: deque[tuple[int, Vote]] = deque()
         """Our own votes that await fsync, each with the number of WAL records that must be durable before it
         is counted.
         """
-        self.barriers: dict[bytes, RequestId] = {}
+        self.reads_by_barrier_digest: dict[bytes, RequestId] = {}
         self.suspected: set[NodeId] = set()
         """The peers that missed a proposal or exited, and have not voted since. We skip waiting for them."""
         self.dropped = 0
@@ -112,16 +112,20 @@ class ByzantineCore(Core):
     def _adopt_charter(self) -> None:
         """Switch to the block store's current charter, and recompute the peers."""
         self.charter = charter = self.block_store.charter
-        self.newest: Charter = max(charter, self.versions[-1], key=lambda each: each.version)
-        self.votes = self.node in charter.replicas and charter.replicas[self.node].key == self.key
-        known = {node: each for version in self.versions for node, each in version.replicas.items()}
-        known |= {**self.block_store.base.charter.replicas, **charter.replicas, **self.newest.replicas}
+        self.newest_charter: Charter = max(charter, self.charter_versions[-1], key=lambda each: each.version)
+        self.is_voter = self.node in charter.replicas and charter.replicas[self.node].key == self.public_key
+        known = {node: each for version in self.charter_versions for node, each in version.replicas.items()}
+        known |= {
+            **self.block_store.base.charter.replicas,
+            **charter.replicas,
+            **self.newest_charter.replicas,
+        }
         self.known_peers = frozenset(known) - {self.node}
         """All current and former peers. A removed one may have, or need, the decision that removed it."""
-        self.peers = sorted({*charter.replicas, *self.newest.replicas} - {self.node})
+        self.peers = sorted({*charter.replicas, *self.newest_charter.replicas} - {self.node})
         addresses = [Member(node, known[node].peer, known[node].redis) for node in self.peers]
         self._members = Members(tuple(sorted(charter.replicas)), known=tuple(addresses))
-        self.pool.drop_unauthorized(charter)
+        self.mempool.drop_unauthorized(charter)
 
     # -- the turn
 
@@ -142,7 +146,7 @@ class ByzantineCore(Core):
 
     def take(self, now_ns: int) -> Effects:
         """Apply the consensus rules until none is enabled, and return the turn's effects."""
-        while self.advance(now_ns):
+        while self.apply_next_rule(now_ns):
             pass
         self.deliver(now_ns)
         if now_ns >= self._last_retry_ns + self._retry_interval_ns():
@@ -154,9 +158,12 @@ class ByzantineCore(Core):
 
     def _retry_interval_ns(self) -> int:
         waits = (
-            self.pool or self.height.reached or self.transfer_server.transfers or self.transfer_client.needed
+            self.mempool
+            or self.height.latest_step_by_voter
+            or self.transfer_server.transfers
+            or self.transfer_client.needed_height
         )
-        return self.options.retry_ns if waits or self.block_store.unwritten else self.options.idle_ns
+        return self.options.retry_ns if waits or self.block_store.unwritten_records else self.options.idle_ns
 
     def broadcast(self, message: object) -> None:
         """Send a message to all peers at once, without waiting for the disk."""
@@ -176,13 +183,13 @@ class ByzantineCore(Core):
         self._retries_at_height += 1
         self.block_store.flush_needed = True
         again = stalls in (1, 2, 4) or (stalls and not stalls % RESEND_PERIOD)
-        if stalls or not self.height.reached:
+        if stalls or not self.height.latest_step_by_voter:
             self.broadcast(self.catch_up.status())
         if again:
-            self.forward()
+            self.broadcast_prevote_certificate()
             for own_message in self.height.own_messages:
                 self.broadcast_durable(own_message)
-        own = self.pool.queues.get(self.node, {})
+        own = self.mempool.queues.get(self.node, {})
         if again or not stalls:
             for digest in [digest for digest in own if digest in self._own_requests_at_last_retry][
                 :RESEND_PERIOD
@@ -190,8 +197,12 @@ class ByzantineCore(Core):
                 self.broadcast(own[digest])
         self._own_requests_at_last_retry = set(own)
         self.transfer_server.expire(now_ns)
-        if self._retries_at_height > 2 and self.delivered == self.block_store.last and not self._is_paused():
-            self.transfer_server.on_applied(now_ns, self.delivered, self.charter, idle=True)
+        if (
+            self._retries_at_height > 2
+            and self.delivered_height == self.block_store.last_height
+            and not self._is_apply_paused()
+        ):
+            self.transfer_server.on_applied(now_ns, self.delivered_height, self.charter, idle=True)
         self.transfer_client.retry(now_ns, self.height.number, self.peers)
 
     # -- requests
@@ -207,16 +218,16 @@ class ByzantineCore(Core):
     def read(self, now_ns: int, request: RequestId) -> None:
         """Start a linearizable read by submitting an empty request. Its block's height is the read index."""
         if digest := self.submit_signed(messages.BARRIER, b""):
-            self.barriers[digest] = request
+            self.reads_by_barrier_digest[digest] = request
         else:
             self.effects.reply.append(Reply(request, Refused(REASON_OVERLOADED)))
 
     def submit_signed(self, kind: Literal[0, 1, 2], payload: bytes) -> bytes:
         """Sign and submit a request as this replica. Return its digest, or b"" if it was rejected."""
-        request = Request(kind, self.node, self.key, self.stream.word().to_bytes(8, "big"), payload)
+        request = Request(kind, self.node, self.public_key, self.rng.word().to_bytes(8, "big"), payload)
         if not is_allowed(self.charter, request):
             return b""
-        digest = request.digest(self.identity)
+        digest = request.digest(self.keyspace_id)
         request = msgspec.structs.replace(request, signature=signatures.sign(self.context.secret, digest))
         if not self.submit(digest, request):
             return b""
@@ -231,7 +242,7 @@ class ByzantineCore(Core):
     def submit(self, digest: bytes, request: Request) -> bool:
         """Add a verified request to the mempool. Return False if it is unauthorized or there is no room."""
         self._dirty = True
-        return is_allowed(self.charter, request) and self.pool.add(self.node, digest, request)
+        return is_allowed(self.charter, request) and self.mempool.add(self.node, digest, request)
 
     # -- messages from peers
 
@@ -264,20 +275,20 @@ class ByzantineCore(Core):
 
     def on_request(self, now_ns: int, sender: NodeId, request: Request) -> None:
         """Verify a peer's request and add it to the mempool."""
-        digest = request.digest(self.identity)
-        wanted = self.votes and digest not in self.pool.decided
-        if wanted and self.record_validation(self.pool.is_valid(self.charter, digest, request)):
-            self.pool.add(sender, digest, request)
+        digest = request.digest(self.keyspace_id)
+        wanted = self.is_voter and digest not in self.mempool.decided_digests
+        if wanted and self.record_validation(self.mempool.is_valid(self.charter, digest, request)):
+            self.mempool.add(sender, digest, request)
 
     def on_vote(self, now_ns: int, sender: NodeId, vote: Vote) -> None:
         """Verify and count a prevote or precommit."""
         self.suspected.discard(sender)
         if (
             self.is_current_height(sender, vote)
-            and self.height.is_new(vote)
+            and self.height.is_new_vote(vote)
             and self.record_validation(has_valid_signature(self.charter, vote))
         ):
-            self.count(vote)
+            self.count_vote(vote)
 
     def on_proposal(self, now_ns: int, sender: NodeId, proposal: Proposal) -> None:
         """Record a proposal if it is signed by its round's proposer, and count it as that replica's
@@ -287,10 +298,10 @@ class ByzantineCore(Core):
         if self.is_current_height(sender, proposal) and self.record_validation(
             (vote.node, vote.step) == (self.charter.proposer(vote.height, vote.round), PREVOTE)
             and vote.block == digest_of(proposal.block)
-            and (self.height.earlier(vote) == vote or has_valid_signature(self.charter, vote))
+            and (self.height.earlier_vote(vote) == vote or has_valid_signature(self.charter, vote))
         ):
             self.height.add_proposal(proposal)
-            self.count(vote)
+            self.count_vote(vote)
 
     def on_certificate(self, now_ns: int, sender: NodeId, certificate: Certificate) -> None:
         """Verify and accept a quorum certificate, even if its signers sent us conflicting votes."""
@@ -298,14 +309,14 @@ class ByzantineCore(Core):
             self.height.is_quorum(votes := certificate.votes())
         ):
             for vote in votes:
-                self.count(vote)
+                self.count_vote(vote)
             self.height.add_certificate(certificate, votes[0].block)
 
-    def count(self, vote: Vote) -> None:
+    def count_vote(self, vote: Vote) -> None:
         """Count a verified vote, or report equivocation if it conflicts with an earlier one."""
-        earlier = self.height.earlier(vote)
+        earlier = self.height.earlier_vote(vote)
         if earlier is None:
-            self.height.count(vote)
+            self.height.count_vote(vote)
         elif earlier.block != vote.block:
             self.on_equivocation(DoubleVote(earlier, vote))
 
@@ -326,7 +337,7 @@ class ByzantineCore(Core):
         if status.height < self.height.number:
             self.catch_up.send_decisions(now_ns, sender, status.height, gone=sender not in self.peers)
         elif status.base >= self.height.number:
-            self.transfer_client.needed, self._dirty = self.height.number, True
+            self.transfer_client.needed_height, self._dirty = self.height.number, True
         elif status.height > self.height.number:
             self.catch_up.request_decisions(sender)
 
@@ -334,14 +345,14 @@ class ByzantineCore(Core):
         """Register a peer's snapshot request, but only if the block that it needs next has been compacted
         here.
         """
-        if self.key and 0 < wanted.height <= self.block_store.base.height:
+        if self.public_key and 0 < wanted.height <= self.block_store.base.height:
             self.transfer_server.on_request(now_ns, sender, wanted)
             self.block_store.flush_needed = self._dirty = True
 
     def on_offer(self, now_ns: int, sender: NodeId, offer: messages.SnapshotOffer) -> None:
         """Accept a snapshot offer only from its signer. A Byzantine peer could replay expired offers."""
         if offer.node == sender:
-            self.transfer_client.on_offer(now_ns, self.newest, offer)
+            self.transfer_client.on_offer(now_ns, self.newest_charter, offer)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
         """Stop waiting for proposals from a peer that has exited."""
@@ -350,24 +361,28 @@ class ByzantineCore(Core):
 
     # -- the rules
 
-    def advance(self, now_ns: int) -> bool:
+    def apply_next_rule(self, now_ns: int) -> bool:
         """Apply one enabled consensus rule. Return False if there is none."""
         height = self.height
         if height.decision is not None:
             self.decide(height.decision)
-        elif self.catch_up.early and (early := self.catch_up.pop_ready()):
+        elif self.catch_up.early_messages and (early := self.catch_up.pop_ready()):
             self.receive(now_ns, *early)
-        elif not self.votes or not (height.reached or height.own_messages or self.pool):
+        elif not self.is_voter or not (height.latest_step_by_voter or height.own_messages or self.mempool):
             # A height starts only when there is something to decide.
             return False
         elif (later := height.honest_round()) > height.round:
             self.begin_round(later)
         elif height.step == PROPOSE:
             return self.prevote(now_ns)
-        elif height.step == PREVOTE and height.valid is not None and height.valid.round == height.round:
-            height.lock(height.valid)  # Line 36.
-            self.block_store.record_vote(height.valid)
-            self.vote(PRECOMMIT, digest_of(height.valid.block))
+        elif (
+            height.step == PREVOTE
+            and height.latest_prevote_certificate is not None
+            and height.latest_prevote_certificate.round == height.round
+        ):
+            height.lock(height.latest_prevote_certificate)  # Line 36.
+            self.block_store.record_vote(height.latest_prevote_certificate)
+            self.vote(PRECOMMIT, digest_of(height.latest_prevote_certificate.block))
         elif not (
             height.has_nil_quorum()
             or (height.has_any_quorum() and self.step_timed_out(now_ns, self.options.vote_ns))
@@ -388,17 +403,17 @@ class ByzantineCore(Core):
 
     def begin_round(self, round_: int) -> None:
         """Enter a new round (line 11)."""
-        self.height.enter(round_)
-        self.forward()
+        self.height.enter_round(round_)
+        self.broadcast_prevote_certificate()
 
-    def forward(self) -> None:
+    def broadcast_prevote_certificate(self) -> None:
         """Broadcast the latest prevote certificate that we know of.
 
         A Byzantine voter may have let only one replica see a quorum and lock. Unless the others see that
         quorum too, they never propose a block that the locked replica can vote for.
         """
-        if self.height.valid is not None:
-            self.broadcast(self.height.valid)
+        if self.height.latest_prevote_certificate is not None:
+            self.broadcast(self.height.latest_prevote_certificate)
 
     def prevote(self, now_ns: int) -> bool:
         """Propose or prevote for the current round if possible (lines 14 to 33, 57). Return True if
@@ -410,15 +425,19 @@ class ByzantineCore(Core):
             height.proposals.get(height.round),
         )
         if proposer == self.node:
-            valid = height.valid
+            valid = height.latest_prevote_certificate
             block = (
-                valid.block if valid else messages.encode(Block(self.context.wall_ms(), self.pool.block()))
+                valid.block
+                if valid
+                else messages.encode(Block(self.context.wall_ms(), self.mempool.select_block_requests()))
             )
             self.vote(PREVOTE, digest_of(block), block)
-        elif proposal is not None and height.allows(digest := proposal.vote.block):
+        elif proposal is not None and height.lock_allows(digest := proposal.vote.block):
             self.vote(
                 PREVOTE,
-                digest if digest in height.prevote_round_by_block or self.is_valid(proposal.block) else NIL,
+                digest
+                if digest in height.prevote_round_by_block or self.is_valid_block(proposal.block)
+                else NIL,
             )
         # Skip the timeout in early rounds only, in case the proposer is merely slow.
         elif proposal is None and proposer in self.suspected and height.round <= self.charter.max_faulty:
@@ -430,7 +449,7 @@ class ByzantineCore(Core):
             return False
         return True
 
-    def is_valid(self, data: bytes) -> bool:
+    def is_valid_block(self, data: bytes) -> bool:
         """Return True if the block's time and size are in range and its requests are authorized and signed.
 
         This is the paper's valid(v).
@@ -441,7 +460,8 @@ class ByzantineCore(Core):
             and block.stamp_ms <= self.context.wall_ms() + self.options.ahead_ms
             and sum([len(request.payload) for request in block.requests]) <= self.options.block_bytes
             and all(
-                self.pool.is_valid(self.charter, each.digest(self.identity), each) for each in block.requests
+                self.mempool.is_valid(self.charter, each.digest(self.keyspace_id), each)
+                for each in block.requests
             )
         )
 
@@ -452,7 +472,7 @@ class ByzantineCore(Core):
         """
         height = self.height
         vote = Vote(height.number, height.round, step, digest, self.node)
-        signature = signatures.sign(self.context.secret, vote.digest(self.identity))
+        signature = signatures.sign(self.context.secret, vote.digest(self.keyspace_id))
         vote = msgspec.structs.replace(vote, signature=signature)
         outgoing: Vote | Proposal = vote
         if block:
@@ -464,18 +484,19 @@ class ByzantineCore(Core):
             [*height.own_messages[-1:], outgoing],
         )
         self.block_store.record_vote(vote)
-        self.unsynced_votes.append((self.block_store.count, vote))
+        self.unsynced_votes.append((self.block_store.record_count, vote))
         self.broadcast_durable(outgoing)
         self._retries_since_vote = 0
 
     def decide(self, certificate: Certificate) -> None:
         """Commit the certified block, complete its read barriers, and move to the next height (line 49)."""
         digests = [
-            each.digest(self.identity) for each in self.block_store.decide(certificate, self.height.locked)
+            each.digest(self.keyspace_id)
+            for each in self.block_store.decide(certificate, self.height.locked_certificate)
         ]
-        self.pool.remove(digests)
+        self.mempool.remove(digests)
         for digest in digests:
-            if (request := self.barriers.pop(digest, None)) is not None:
+            if (request := self.reads_by_barrier_digest.pop(digest, None)) is not None:
                 self.effects.reply.append(Reply(request, ReadAt(certificate.height)))
         self._next_height()
 
@@ -483,7 +504,7 @@ class ByzantineCore(Core):
         if self.block_store.charter.version != self.charter.version:
             self._adopt_charter()
             self.context.note("charter in force", version=self.charter.version)
-        self.height = Height(self.block_store.last + 1, self.charter)
+        self.height = Height(self.block_store.last_height + 1, self.charter)
         self._retries_since_vote = self._retries_at_height = 0
         self._dirty = True
 
@@ -491,14 +512,16 @@ class ByzantineCore(Core):
         """Pass the decided blocks that have not been applied yet to the state machine, unless a state
         transfer has paused that.
         """
-        while self.delivered < self.block_store.last and not self._is_paused():
-            self.delivered += 1
-            certificate, charter = self.block_store.at(self.delivered)
-            self.effects.apply.append(Committed(self.delivered, TERM, EntryKind.COMMAND, certificate.block))
-            self.transfer_server.on_applied(now_ns, self.delivered, charter, idle=False)
+        while self.delivered_height < self.block_store.last_height and not self._is_apply_paused():
+            self.delivered_height += 1
+            certificate, charter = self.block_store.decision_at(self.delivered_height)
+            self.effects.apply.append(
+                Committed(self.delivered_height, TERM, EntryKind.COMMAND, certificate.block)
+            )
+            self.transfer_server.on_applied(now_ns, self.delivered_height, charter, idle=False)
 
-    def _is_paused(self) -> bool:
-        return bool(self.transfer_server.opening) or self.transfer_client.installing
+    def _is_apply_paused(self) -> bool:
+        return bool(self.transfer_server.opening_height) or self.transfer_client.installing
 
     # -- disk
 
@@ -506,7 +529,7 @@ class ByzantineCore(Core):
         """Count our own votes that have become durable."""
         while self.unsynced_votes and self.unsynced_votes[0][0] <= records:
             if (vote := self.unsynced_votes.popleft()[1]).height == self.height.number:
-                self.height.count(vote)
+                self.height.count_vote(vote)
                 self._dirty = True
 
     def compact(self, now_ns: int, index: int) -> None:
@@ -534,7 +557,7 @@ class ByzantineCore(Core):
         """
         return (
             self.block_store.entries()
-            if self.block_store.size <= most_bytes or len(self.block_store.decisions) < 2
+            if self.block_store.size_bytes <= most_bytes or len(self.block_store.decisions) < 2
             else ()
         )
 
@@ -544,7 +567,7 @@ class ByzantineCore(Core):
 
     def snapshot_staged(self, now_ns: int) -> None:
         """Fetch the next snapshot chunk, now that the node has stored the previous one."""
-        self.transfer_client.staged(now_ns)
+        self.transfer_client.on_chunk_staged(now_ns)
 
     def snapshot_refused(self, now_ns: int) -> None:
         """Abandon the state transfer. A later status message starts another."""
@@ -553,10 +576,10 @@ class ByzantineCore(Core):
     def snapshot_installed(self, now_ns: int, index: int) -> None:
         """Resume consensus after the installed snapshot, under the charter that came with it."""
         assert self.transfer_client.trusted_offer is not None
-        if index > self.block_store.last:
-            self.block_store.skip(Base(index, self.transfer_client.trusted_offer.charter))
+        if index > self.block_store.last_height:
+            self.block_store.reset_to_base(Base(index, self.transfer_client.trusted_offer.charter))
             self._next_height()
-        self.delivered = max(self.delivered, index)
+        self.delivered_height = max(self.delivered_height, index)
         self.transfer_client.end()
         self.broadcast(self.catch_up.status())
 
@@ -565,24 +588,29 @@ class ByzantineCore(Core):
     def check(self) -> None:
         """Raise `InvariantBroken` if the height, the block store and the applied index are inconsistent."""
         height, block_store = self.height, self.block_store
-        if not height.number - 1 == block_store.last == block_store.base.height + len(block_store.decisions):
+        if (
+            not height.number - 1
+            == block_store.last_height
+            == block_store.base.height + len(block_store.decisions)
+        ):
             raise InvariantBroken(
-                f"height {height.number} is being decided, but the block store ends at {block_store.last}"
+                f"height {height.number} is being decided, but the block store ends at "
+                f"{block_store.last_height}"
             )
-        if self.delivered < block_store.base.height:
+        if self.delivered_height < block_store.base.height:
             raise InvariantBroken(
-                f"decisions up to {block_store.base.height} are gone, {self.delivered} applied"
+                f"decisions up to {block_store.base.height} are gone, {self.delivered_height} applied"
             )
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's status, including equivocation proofs that anyone can verify."""
         return {
-            "role": "replica" if self.votes else "onlooker",
+            "role": "replica" if self.is_voter else "onlooker",
             "leader": 0,
             "term": self.charter.version,
             "round": self.height.round,
-            "commit": self.block_store.last,
-            "last": self.block_store.last,
+            "commit": self.block_store.last_height,
+            "last": self.block_store.last_height,
             "members": {"voters": list(self._members.voters), "outgoing": [], "learners": []},
             "dropped": self.dropped,
             "double_votes": msgspec.to_builtins(self.block_store.double_votes, str_keys=True),

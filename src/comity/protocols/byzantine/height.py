@@ -32,9 +32,9 @@ class Height:
         """The last step in which this replica voted in this round, or PROPOSE if it has not voted."""
         self.deadline_ns = NEVER
         """The timeout of the current step, or NEVER if it is not running."""
-        self.locked: Certificate | None = None
+        self.locked_certificate: Certificate | None = None
         """The prevote certificate behind our last precommit of a block: lockedValue and lockedRound."""
-        self.valid: Certificate | None = None
+        self.latest_prevote_certificate: Certificate | None = None
         """The latest known prevote certificate: validValue and validRound."""
         self.decision: Certificate | None = None
         self.prevote_round_by_block: dict[bytes, int] = {}
@@ -43,12 +43,12 @@ class Height:
         """The proposals, by round."""
         self.votes: dict[tuple[int, int], dict[NodeId, Vote]] = {}
         """The votes, by (round, step) and then by voter."""
-        self.reached: dict[NodeId, tuple[int, int]] = {}
+        self.latest_step_by_voter: dict[NodeId, tuple[int, int]] = {}
         """The latest (round, step) in which each replica has voted."""
         self.own_messages: list[Vote | Proposal] = []
         """This replica's last two votes or proposals, kept for retransmission."""
 
-    def enter(self, round_: int) -> None:
+    def enter_round(self, round_: int) -> None:
         """Move to a later round, and discard the votes and proposals of distant rounds."""
         self.round, self.step, self.deadline_ns = round_, PROPOSE, NEVER
         self.votes = {key: votes for key, votes in self.votes.items() if self.is_round_in_window(key[0])}
@@ -58,20 +58,22 @@ class Height:
         """Return True if `round_` is close enough to the current round for its messages to be kept."""
         return abs(round_ - self.round) <= ROUND_WINDOW
 
-    def earlier(self, vote: Vote) -> Vote | None:
+    def earlier_vote(self, vote: Vote) -> Vote | None:
         """Return the vote already counted for the same replica, round and step, or None."""
         return self.votes.get((vote.round, vote.step), {}).get(vote.node)
 
-    def is_new(self, vote: Vote) -> bool:
+    def is_new_vote(self, vote: Vote) -> bool:
         """Return True if `vote` could add information, so that its signature is worth verifying."""
-        if earlier := self.earlier(vote):
+        if earlier := self.earlier_vote(vote):
             return earlier.block != vote.block
         return vote.step == PRECOMMIT or self.prevote_round_by_block.get(vote.block) != vote.round
 
-    def count(self, vote: Vote) -> None:
+    def count_vote(self, vote: Vote) -> None:
         """Count a vote, unless its replica has already voted in that round and step."""
         # Track every voter's progress, but keep the votes of nearby rounds only.
-        self.reached[vote.node] = max(self.reached.get(vote.node, (0, 0)), (vote.round, vote.step))
+        self.latest_step_by_voter[vote.node] = max(
+            self.latest_step_by_voter.get(vote.node, (0, 0)), (vote.round, vote.step)
+        )
         if self.is_round_in_window(vote.round):
             self.votes.setdefault((vote.round, vote.step), {}).setdefault(vote.node, vote)
             self.certify(vote.round, vote.step)
@@ -84,7 +86,7 @@ class Height:
             self.certify(round_, PREVOTE)
             self.certify(round_, PRECOMMIT)
 
-    def voters(self, round_: int, step: int, block: bytes) -> list[Vote]:
+    def votes_for(self, round_: int, step: int, block: bytes) -> list[Vote]:
         """Return the votes for digest `block`, which may be `NIL`, in a round and step."""
         return [vote for vote in self.votes.get((round_, step), {}).values() if vote.block == block]
 
@@ -93,7 +95,7 @@ class Height:
         proposal = self.proposals.get(round_)
         if (
             proposal is not None
-            and len(votes := self.voters(round_, step, proposal.vote.block)) >= self.quorum
+            and len(votes := self.votes_for(round_, step, proposal.vote.block)) >= self.quorum
         ):
             signed = [(vote.node, vote.signature) for vote in votes]
             certificate = Certificate(self.number, round_, votes[0].step, proposal.block, signed)
@@ -108,41 +110,47 @@ class Height:
             self.decision = certificate
             return
         self.prevote_round_by_block[block] = max(certificate.round, self.prevote_round_by_block.get(block, 0))
-        if self.valid is None or certificate.round > self.valid.round:
-            self.valid = certificate
+        if (
+            self.latest_prevote_certificate is None
+            or certificate.round > self.latest_prevote_certificate.round
+        ):
+            self.latest_prevote_certificate = certificate
 
     def is_quorum(self, votes: list[Vote]) -> bool:
         """Return True if `votes` are validly signed by a quorum of distinct replicas."""
         return len({vote.node for vote in votes}) == len(votes) >= self.quorum and all(
-            self.earlier(vote) == vote or has_valid_signature(self.charter, vote) for vote in votes
+            self.earlier_vote(vote) == vote or has_valid_signature(self.charter, vote) for vote in votes
         )
 
     def lock(self, certificate: Certificate) -> None:
         """Lock on the block of a prevote certificate, before precommitting it."""
-        self.locked = certificate
+        self.locked_certificate = certificate
         self.add_certificate(certificate, digest_of(certificate.block))
 
-    def allows(self, block: bytes) -> bool:
+    def lock_allows(self, block: bytes) -> bool:
         """Return True if our lock permits a prevote for the digest `block` (lines 23 and 29 of the
         algorithm).
 
         It does if we hold no lock, or if a quorum prevoted for the block in or after the locked round.
         """
-        return self.locked is None or self.prevote_round_by_block.get(block, -1) >= self.locked.round
+        return (
+            self.locked_certificate is None
+            or self.prevote_round_by_block.get(block, -1) >= self.locked_certificate.round
+        )
 
     def has_nil_quorum(self) -> bool:
         """Return True if a quorum has voted nil in the current step."""
-        return len(self.voters(self.round, self.step, NIL)) >= self.quorum
+        return len(self.votes_for(self.round, self.step, NIL)) >= self.quorum
 
     def has_any_quorum(self) -> bool:
         """Return True if a quorum of replicas has voted, for any block or nil, in the current step or a later
         one.
         """
         here = self.round, self.step
-        return sum([reached >= here for reached in self.reached.values()]) >= self.quorum
+        return sum([reached >= here for reached in self.latest_step_by_voter.values()]) >= self.quorum
 
     def honest_round(self) -> int:
         """Return the latest round that f+1 replicas, and thus at least one honest replica, have reached."""
-        rounds = sorted([round_ for round_, _ in self.reached.values()], reverse=True)
+        rounds = sorted([round_ for round_, _ in self.latest_step_by_voter.values()], reverse=True)
         max_faulty = self.charter.max_faulty
         return rounds[max_faulty] if len(rounds) > max_faulty else 0

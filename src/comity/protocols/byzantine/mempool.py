@@ -7,13 +7,20 @@ from collections.abc import Iterable
 from itertools import chain, zip_longest
 
 from comity.protocols.byzantine import signatures
-from comity.protocols.byzantine.charter import CHARTER_BYTES, Charter
-from comity.protocols.byzantine.messages import AMENDMENT, BARRIER, BATCHES, BLOCK_REQUESTS, ORDER, Request
+from comity.protocols.byzantine.charter import MAX_CHARTER_BYTES, Charter
+from comity.protocols.byzantine.messages import (
+    AMENDMENT,
+    BARRIER,
+    BATCHES,
+    MAX_BLOCK_REQUESTS,
+    ORDER,
+    Request,
+)
 from comity.replica import NodeId
 
 MAX_QUEUED_BLOCKS = 4
 """The capacity of each source's queue, in blocks."""
-MAX_PAYLOAD_BYTES = {BARRIER: 0, AMENDMENT: CHARTER_BYTES}
+MAX_PAYLOAD_BYTES = {BARRIER: 0, AMENDMENT: MAX_CHARTER_BYTES}
 MAX_DECIDED_DIGESTS = 4096
 """The number of decided digests kept to filter duplicates. The state machine deduplicates the rest."""
 
@@ -34,7 +41,7 @@ class Mempool:
     def __init__(self, block_bytes: int) -> None:
         self.block_bytes = block_bytes
         self.queues: dict[NodeId, dict[bytes, Request]] = {}
-        self.decided: OrderedDict[bytes, None] = OrderedDict()
+        self.decided_digests: OrderedDict[bytes, None] = OrderedDict()
 
     def __bool__(self) -> bool:
         return any(self.queues.values())
@@ -50,19 +57,22 @@ class Mempool:
         """Queue a request unless it is already decided. Return False if the source's queue is full."""
         queue = self.queues.setdefault(source, {})
         size = sum([len(each.payload) for each in queue.values()])
-        if len(queue) >= MAX_QUEUED_BLOCKS * BLOCK_REQUESTS or size >= MAX_QUEUED_BLOCKS * self.block_bytes:
+        if (
+            len(queue) >= MAX_QUEUED_BLOCKS * MAX_BLOCK_REQUESTS
+            or size >= MAX_QUEUED_BLOCKS * self.block_bytes
+        ):
             return False
-        if digest not in self.decided:
+        if digest not in self.decided_digests:
             queue[digest] = request
         return True
 
-    def block(self) -> list[Request]:
+    def select_block_requests(self) -> list[Request]:
         """Select the requests for a block, round-robin across sources, and rotate the first source."""
         chosen: dict[bytes, Request] = {}
         room = self.block_bytes
         rows = zip_longest(*[queue.items() for queue in self.queues.values()])
         for digest, request in filter(None, chain.from_iterable(rows)):
-            if digest not in chosen and len(request.payload) <= room and len(chosen) < BLOCK_REQUESTS:
+            if digest not in chosen and len(request.payload) <= room and len(chosen) < MAX_BLOCK_REQUESTS:
                 chosen[digest] = request
                 room -= len(request.payload)
         if self.queues:
@@ -73,9 +83,9 @@ class Mempool:
     def remove(self, digests: Iterable[bytes]) -> None:
         """Remove decided requests, and remember their digests."""
         for digest in digests:
-            self.decided[digest] = None
-            if len(self.decided) > MAX_DECIDED_DIGESTS:
-                self.decided.popitem(last=False)
+            self.decided_digests[digest] = None
+            if len(self.decided_digests) > MAX_DECIDED_DIGESTS:
+                self.decided_digests.popitem(last=False)
             for queue in self.queues.values():
                 queue.pop(digest, None)
 

@@ -31,7 +31,7 @@ ORDER: Final = 3
 
 MAX_MESSAGE_BYTES = 8 << 20
 """The maximum encoded size of a message."""
-BLOCK_REQUESTS = 256
+MAX_BLOCK_REQUESTS = 256
 """The maximum number of requests in a block. Each has one signature and may hold many commands."""
 
 
@@ -59,7 +59,7 @@ class Block(Message, frozen=True):
     """The value decided at one height: the proposer's timestamp and a list of requests."""
 
     stamp_ms: Natural
-    requests: Annotated[list[Request], msgspec.Meta(max_length=BLOCK_REQUESTS)]
+    requests: Annotated[list[Request], msgspec.Meta(max_length=MAX_BLOCK_REQUESTS)]
 
 
 class Vote(Message, frozen=True, tag=2):
@@ -194,7 +194,7 @@ _message = msgspec.msgpack.Decoder(
 )
 
 
-def read(decoder: msgspec.msgpack.Decoder[Any], data: bytes | memoryview) -> Any:
+def decode_or_none(decoder: msgspec.msgpack.Decoder[Any], data: bytes | memoryview) -> Any:
     """Decode `data`, or return None if it is malformed."""
     try:
         return decoder.decode(data)
@@ -204,7 +204,7 @@ def read(decoder: msgspec.msgpack.Decoder[Any], data: bytes | memoryview) -> Any
 
 def read_block(data: bytes) -> Block | None:
     """Decode a block, or return None if it is malformed."""
-    block: Block | None = read(_block, data)
+    block: Block | None = decode_or_none(_block, data)
     return block
 
 

@@ -21,7 +21,7 @@ def digest_of(*parts: object) -> bytes:
     return sha256(_encode(parts)).digest()
 
 
-def key_of(secret: bytes) -> bytes:
+def public_key_of(secret: bytes) -> bytes:
     """Return the public key for the private key `secret`."""
     return _private(secret).public_key().public_bytes_raw()
 

@@ -68,7 +68,7 @@ class StateTransferServer:
         self.node, self.secret, self.options, self.effects = node, secret, options, effects
         self.transfers: dict[NodeId, PeerTransfer] = {}
         self.checkpoints: dict[int, Checkpoint] = {}
-        self.opening = 0
+        self.opening_height = 0
         """The height of a checkpoint whose storage snapshot is not open yet, or 0. No blocks are applied
         until it is.
         """
@@ -103,7 +103,7 @@ class StateTransferServer:
             if transfer.checkpoint is None and (idle or not height % transfer.wanted.stride):
                 if height not in self.checkpoints:
                     self.checkpoints[height] = Checkpoint(height, charter, now_ns)
-                    self.opening = height
+                    self.opening_height = height
                     self.effects().snapshot.append(SnapshotRead(SELF, height, b""))
                 transfer.checkpoint = self.checkpoints[height]
 
@@ -121,8 +121,8 @@ class StateTransferServer:
         A `chunk` of None means that the snapshot is unavailable, so the checkpoint and its transfers are
         discarded.
         """
-        if (request.peer, request.snapshot) == (SELF, self.opening):
-            self.opening = 0
+        if (request.peer, request.snapshot) == (SELF, self.opening_height):
+            self.opening_height = 0
         if transfer := self.transfers.get(request.peer):
             transfer.reading = False
         taken = self.checkpoints.get(request.snapshot)
@@ -168,8 +168,8 @@ class StateTransferClient:
     """Requests a checkpoint from all replicas, and installs the one that f+1 of them have signed."""
 
     def __init__(self, options: ByzantineOptions, stream: SeededRng, effects: Callable[[], Effects]) -> None:
-        self.options, self.stream, self.effects = options, stream, effects
-        self.needed = 0
+        self.options, self.rng, self.effects = options, stream, effects
+        self.needed_height = 0
         """Our next height, if a peer has reported it as compacted; otherwise 0."""
         self.trusted_offer: SnapshotOffer | None = None
         self.staging = self.installing = False
@@ -195,22 +195,22 @@ class StateTransferClient:
                 self._timeouts += 1
                 self._sources.append(self._sources.pop(0))
                 self._fetch(now_ns)
-        elif self.needed == height:
+        elif self.needed_height == height:
             if now_ns >= self._retry_deadline_ns:
                 self._retry_deadline_ns = now_ns + (
                     OFFER_TIMEOUT * self.options.retry_ns << self._attempts // 2
                 )
-                self._attempt_id, self._attempts = self.stream.below(1 << 48), min(self._attempts + 1, 9)
+                self._attempt_id, self._attempts = self.rng.below(1 << 48), min(self._attempts + 1, 9)
             wanted = SnapshotWanted(height, self._attempt_id, 2 << self._attempts)
             self.effects().send.extend(Send(peer, wanted) for peer in peers)
-        elif self.needed:
+        elif self.needed_height:
             self.end()
 
     def on_offer(self, now_ns: int, charter: Charter, offer: SnapshotOffer) -> None:
         """Record a signed offer, and start fetching once f+1 offers match."""
         if (
             self.trusted_offer is not None
-            or not 0 < self.needed <= offer.height
+            or not 0 < self.needed_height <= offer.height
             or not has_valid_signature(charter, offer)
         ):
             return
@@ -231,7 +231,7 @@ class StateTransferClient:
             Send(self._sources[0], SnapshotFetch(self.trusted_offer.height, self._next_chunk_index))
         )
 
-    def is_next(self, piece: SnapshotPiece) -> bool:
+    def is_next_chunk(self, piece: SnapshotPiece) -> bool:
         """Return True if `piece` matches the next signed chunk digest."""
         return (
             self.trusted_offer is not None
@@ -240,14 +240,14 @@ class StateTransferClient:
 
     def on_piece(self, piece: SnapshotPiece) -> None:
         """Have the node store the snapshot chunk `piece` for installation, if it is the next expected one."""
-        if self.trusted_offer is not None and not self.staging and self.is_next(piece):
+        if self.trusted_offer is not None and not self.staging and self.is_next_chunk(piece):
             self.staging, self.installing, self._timeouts = True, not piece.next_cursor, 0
             chunk = SnapshotChunk(
                 self.trusted_offer.height, TERM, b"", piece.cursor, piece.next_cursor, piece.data
             )
             self.effects().snapshot.append(SnapshotWrite(chunk))
 
-    def staged(self, now_ns: int) -> None:
+    def on_chunk_staged(self, now_ns: int) -> None:
         """Fetch the next snapshot chunk, now that the node has stored the previous one."""
         self.staging = False
         self._next_chunk_index += 1
@@ -257,4 +257,4 @@ class StateTransferClient:
         """Reset after the transfer has finished or been abandoned."""
         self.trusted_offer, self._offers = None, {}
         self.staging = self.installing = False
-        self.needed = self._attempts = self._retry_deadline_ns = 0
+        self.needed_height = self._attempts = self._retry_deadline_ns = 0

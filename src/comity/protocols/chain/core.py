@@ -67,7 +67,7 @@ class ChainCore(LoggedCore):
         self.options = options
         self.chain = Chain(context.node, context.members.known, self.disk)
         self.chain.set_view(durable.view)
-        self.chain.count(durable.counted)
+        self.chain.require_for_commits(durable.counted)
         self.log.matched = self.recovered_match()
         self.leases = Leases(context, options, self.chain, self.log, self.fresh)
         self.queries = VersionQueries(self.chain, options, context.stream("chain.reads").word() >> 3)
@@ -81,11 +81,11 @@ class ChainCore(LoggedCore):
         """
         self.acknowledgement_due = False
         """Whether to send the predecessor an AppendReply at the end of this turn."""
-        self.peer_reads: dict[NodeId, int] = {}
+        self.deferred_peer_queries: dict[NodeId, int] = {}
         """Tail only: the ID of each peer's version query that waits until the commit index is known."""
         self.min_commit = 0
         """Tail only: the highest index that this replica may have reported as committed before a restart."""
-        self.reported: tuple[NodeId, ...] = ()
+        self.reported_caught_up: tuple[NodeId, ...] = ()
         """The joining nodes that the tail reports to the metadata group as caught up. They are durably
         recorded as required for commits.
         """
@@ -114,7 +114,7 @@ class ChainCore(LoggedCore):
         self.history.remember("start", now_ns, chain.epoch, log.base, log.commit, log.last)
         if chain.epoch:
             self.min_commit = log.last if self.has_epoch_entry() else 0
-            self.reported = chain.counted if chain.position.is_tail else ()
+            self.reported_caught_up = chain.required_joiners if chain.position.is_tail else ()
             self.assume_role(now_ns)
         self.view(now_ns, self.context.view)
 
@@ -131,9 +131,9 @@ class ChainCore(LoggedCore):
         self.history.remember("view", now_ns, view.epoch, view.nodes, view.joining)
         self.leases.fence_ns = max(self.leases.fence_ns, self.leases.fence_for(now_ns, view))
         self.chain.adopt(view)
-        self.reported, self.min_commit = (), 0
+        self.reported_caught_up, self.min_commit = (), 0
         self.unreported_caught_up.clear()
-        self.peer_reads.clear()
+        self.deferred_peer_queries.clear()
         self.log.matched = self.recovered_match()
         self.leases.begin_epoch()
         self.assume_role(now_ns)
@@ -161,10 +161,10 @@ class ChainCore(LoggedCore):
                 self.followers.retransmit(now_ns, self.own_match())
         if now_ns >= self.queries.retry_ns:
             self.queries.on_timer(now_ns)
-            self.followers.pending = True
+            self.followers.has_pending_sends = True
         if now_ns >= leases.fence_ns > leases.fence_seen_ns:
             leases.fence_seen_ns = leases.fence_ns
-            self.followers.pending = True
+            self.followers.has_pending_sends = True
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
@@ -175,7 +175,7 @@ class ChainCore(LoggedCore):
 
     def take(self, now_ns: int) -> Effects:
         """Send the messages batched during this turn and return the turn's effects."""
-        if self.followers.pending:
+        if self.followers.has_pending_sends:
             self.end_turn(now_ns)
         taken, self.effects = self.effects, Effects()
         self.disk.effects = self.effects
@@ -184,7 +184,7 @@ class ChainCore(LoggedCore):
     @property
     def busy(self) -> bool:
         """Whether there are effects to return, or work to do at the end of the turn."""
-        return self.followers.pending or bool(self.effects)
+        return self.followers.has_pending_sends or bool(self.effects)
 
     def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
         """Validate a peer's message and dispatch it to its handler.
@@ -214,7 +214,7 @@ class ChainCore(LoggedCore):
             self.acknowledgement_due = True
         self.follow_commit()
         self.report_caught_up()
-        self.followers.pending = True
+        self.followers.has_pending_sends = True
 
     def end_turn(self, now_ns: int) -> None:
         """Commit, forward entries to the successors, acknowledge to the predecessor, and process reads."""
@@ -226,7 +226,7 @@ class ChainCore(LoggedCore):
             self.acknowledge()
         self.send_query(now_ns)
         self.answer_peer_queries()
-        self.followers.pending = False
+        self.followers.has_pending_sends = False
 
     # -- the head
 
@@ -260,7 +260,7 @@ class ChainCore(LoggedCore):
         """
         self.log.write([Entry(self.chain.epoch, kind, payload)])
         self.log.matched = self.log.last
-        self.followers.pending = True
+        self.followers.has_pending_sends = True
 
     # -- log positions
 
@@ -305,7 +305,7 @@ class ChainCore(LoggedCore):
         else:
             log.take_over(previous, message.entries)
             log.matched = max(log.matched, previous + len(message.entries))
-            self.followers.pending = True
+            self.followers.has_pending_sends = True
             if log.matched <= log.durable:
                 self.acknowledgement_due = True  # Otherwise `persisted` acknowledges them.
             self.learn_commit(message.commit)
@@ -317,7 +317,7 @@ class ChainCore(LoggedCore):
             reply = AppendReply(self.chain.epoch, self.own_match(), self.log.commit)
             self.disk.send(predecessor, reply)
 
-    def successor(self, now_ns: int, sender: NodeId, message: Any) -> Progress | None:
+    def successor_progress(self, now_ns: int, sender: NodeId, message: Any) -> Progress | None:
         """Return the sender's progress and record the contact, or drop the message if not from a
         successor.
         """
@@ -330,7 +330,7 @@ class ChainCore(LoggedCore):
 
     def on_append_reply(self, now_ns: int, sender: NodeId, message: AppendReply) -> None:
         """Update a successor's progress, and adopt the commit index that it reports."""
-        peer = self.successor(now_ns, sender, message)
+        peer = self.successor_progress(now_ns, sender, message)
         if peer is None:
             return
         if max(message.match, message.rejected, message.commit) > self.log.last:
@@ -340,34 +340,38 @@ class ChainCore(LoggedCore):
             self.learn_commit(message.commit)
         if message.rejected:
             self.followers.on_append_rejected(peer, message.rejected, message.hint_index, message.hint_term)
-        if self.followers.acknowledged(now_ns, peer, message.match):
-            self.followers.pending = True
-        if self.chain.position.is_tail and sender not in self.chain.counted and self.may_count(now_ns, peer):
-            self.count(now_ns, sender)
+        if self.followers.on_ack(now_ns, peer, message.match):
+            self.followers.has_pending_sends = True
+        if (
+            self.chain.position.is_tail
+            and sender not in self.chain.required_joiners
+            and self.may_require_for_commits(now_ns, peer)
+        ):
+            self.require_for_commits(now_ns, sender)
 
     # -- commitment
 
-    def committable(self) -> int:
+    def committable_index(self) -> int:
         """Return the highest index that is durable here and on all joining nodes required for commits.
 
         On the tail, such an index is durable on the whole chain.
         """
         progress = self.followers.progress
-        matches = [progress[node].match if node in progress else 0 for node in self.chain.counted]
+        matches = [progress[node].match if node in progress else 0 for node in self.chain.required_joiners]
         return min([self.own_match(), *matches])
 
     def advance_commit(self, now_ns: int) -> None:
         """Tail only: advance the commit index, unless a removed node may still hold a lease."""
         if self.leases.fenced(now_ns) or self.incoming.installing or not self.disk.hard_state_durable():
             return
-        index = self.committable()
+        index = self.committable_index()
         if index > self.log.commit:
             self.commit_to(index)
 
     def commit_to(self, index: int) -> None:
         """Commit up to `index`, and schedule an acknowledgement that carries it up the chain."""
         self.log.commit_to(index)
-        self.followers.pending = self.acknowledgement_due = True
+        self.followers.has_pending_sends = self.acknowledgement_due = True
 
     def learn_commit(self, index: int) -> None:
         """Adopt a peer's commit index, capped at the end of our log, and commit as far as possible."""
@@ -382,7 +386,7 @@ class ChainCore(LoggedCore):
 
     # -- joining at the tail
 
-    def may_count(self, now_ns: int, peer: Progress) -> bool:
+    def may_require_for_commits(self, now_ns: int, peer: Progress) -> bool:
         """Return True if a joining node holds every committed entry, so that commits can start to wait for
         it.
 
@@ -391,10 +395,10 @@ class ChainCore(LoggedCore):
         """
         return not self.leases.fenced(now_ns) and self.knows_commit() and peer.match >= self.log.commit
 
-    def count(self, now_ns: int, node: NodeId) -> None:
+    def require_for_commits(self, now_ns: int, node: NodeId) -> None:
         """Make all further commits in this epoch wait for the joining `node`, and persist that decision."""
-        self.chain.count((node,))
-        self.chain.write_counted()
+        self.chain.require_for_commits((node,))
+        self.chain.write_required_joiners()
         self.unreported_caught_up[node] = self.disk.written
         self.leases.renew()
         self.history.remember("count", now_ns, node)
@@ -404,13 +408,15 @@ class ChainCore(LoggedCore):
         for node, written in list(self.unreported_caught_up.items()):
             if written <= self.disk.synced:
                 del self.unreported_caught_up[node]
-                done = {*self.reported, node}
-                self.reported = tuple(other for other in self.chain.counted if other in done)
+                done = {*self.reported_caught_up, node}
+                self.reported_caught_up = tuple(
+                    other for other in self.chain.required_joiners if other in done
+                )
 
     @property
     def caught_up(self) -> tuple[NodeId, ...]:
         """The joining nodes that hold every committed entry and are required for further commits."""
-        return self.reported
+        return self.reported_caught_up
 
     # -- reads, at any replica (CRAQ 2.3)
 
@@ -422,15 +428,15 @@ class ChainCore(LoggedCore):
         if self.chain.position.role is OUT:
             self.reply(request, Refused(REASON_NO_LEADER, "this node is not an active member of the chain"))
         elif (clean := self.can_read_locally()) and self.has_lease(now_ns):
-            self.queries.clean += 1
+            self.queries.clean_read_count += 1
             self.reply(request, ReadAt(self.log.commit))
         elif waiting >= self.options.max_waiting_reads:
             self.reply(
                 request, Refused(REASON_OVERLOADED, f"{waiting} reads are waiting for the tail of the chain")
             )
         else:
-            self.queries.wait(now_ns, request, clean)
-            self.followers.pending = True
+            self.queries.enqueue_read(now_ns, request, clean)
+            self.followers.has_pending_sends = True
 
     def has_lease(self, now_ns: int) -> bool:
         """Return True if this replica holds a lease, which proves that it is still in the chain."""
@@ -482,7 +488,11 @@ class ChainCore(LoggedCore):
     def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
         """Record a peer's confirmation of the epoch. The tail's reply also carries the commit index."""
         queries = self.queries
-        if not queries.inflight or message.number != queries.number or sender not in queries.answers:
+        if (
+            not queries.inflight
+            or message.number != queries.query_id
+            or sender not in queries.replied_by_node
+        ):
             return
         if not set(message.counted) <= set(self.chain.view.joining):
             self.drop(sender, message, "counts who does not join")
@@ -496,39 +506,39 @@ class ChainCore(LoggedCore):
         """Answer the in-flight reads once every queried node has replied."""
         if self.queries.all_replied:
             alone = self.chain.position.is_tail or self.can_read_locally()
-            self.queries.complete(now_ns, self.log.commit if alone else self.queries.index)
-            self.followers.pending = self.followers.pending or bool(self.queries.waiting)
+            self.queries.complete(now_ns, self.log.commit if alone else self.queries.tail_commit_index)
+            self.followers.has_pending_sends = self.followers.has_pending_sends or bool(self.queries.waiting)
 
     def on_read_index(self, now_ns: int, sender: NodeId, message: ReadIndex) -> None:
         """Confirm the epoch to a peer. The tail defers its reply until it knows the commit index."""
         if self.chain.position.is_tail:
-            self.peer_reads[sender] = message.number
-            self.followers.pending = True
+            self.deferred_peer_queries[sender] = message.number
+            self.followers.has_pending_sends = True
         else:
             self.disk.send(sender, ReadIndexReply(self.chain.epoch, message.number, 0))
 
     def answer_peer_queries(self) -> None:
         """Tail only: answer the deferred version queries, if the commit index is known."""
-        if self.peer_reads and self.knows_commit():
-            for node, number in self.peer_reads.items():
-                reply = ReadIndexReply(self.chain.epoch, number, self.log.commit, self.chain.counted)
+        if self.deferred_peer_queries and self.knows_commit():
+            for node, number in self.deferred_peer_queries.items():
+                reply = ReadIndexReply(self.chain.epoch, number, self.log.commit, self.chain.required_joiners)
                 self.disk.send(node, reply)
-            self.peer_reads.clear()
+            self.deferred_peer_queries.clear()
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
         """Process a peer's heartbeat: its lease grant, log position and commit index."""
         if not set(message.counted) <= set(self.chain.view.joining):
             self.drop(sender, message, "counts who does not join")
             return
-        if sender == self.chain.position.tail and message.counted != self.chain.counted:
-            self.chain.count(message.counted)
+        if sender == self.chain.position.tail and message.counted != self.chain.required_joiners:
+            self.chain.require_for_commits(message.counted)
         self.leases.on_heartbeat(now_ns, sender, message)
         if (peer := self.followers.progress.get(sender)) is not None:
             peer.last_contact_ns = now_ns
             peer.received = min(message.received, self.log.last)
             if peer.received < peer.match and peer.state is REPLICATE and not peer.inflight:
                 peer.become_probe(peer.match + 1)  # The successor restarted or lost acknowledged entries.
-                self.followers.pending = True
+                self.followers.has_pending_sends = True
         if message.commit > self.log.commit:
             self.learn_commit(message.commit)
 
@@ -541,7 +551,7 @@ class ChainCore(LoggedCore):
         elif reason := flaw_of_snapshot(message):
             self.drop(sender, message, reason)
         elif message.index <= self.log.commit:
-            self.acknowledgement_due = self.followers.pending = True
+            self.acknowledgement_due = self.followers.has_pending_sends = True
         else:
             self.incoming.stage(now_ns, sender, message)
 
@@ -549,7 +559,7 @@ class ChainCore(LoggedCore):
         """Record that the node has stored a received snapshot chunk, and resume the transfer if it was
         paused.
         """
-        self.incoming.staged(self.chain.epoch, self.chain.position.predecessor)
+        self.incoming.on_chunk_staged(self.chain.epoch, self.chain.position.predecessor)
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
         """Reset the log to the snapshot just installed. A head that was waiting for it opens its epoch."""
@@ -557,13 +567,13 @@ class ChainCore(LoggedCore):
         log.install(index, self.incoming.on_installed(index).term)
         log.matched = max(log.matched, index)
         log.write_base()
-        self.acknowledgement_due = self.followers.pending = True
+        self.acknowledgement_due = self.followers.has_pending_sends = True
         self.follow_commit()
         self.open_epoch()
 
     def on_snapshot_reply(self, now_ns: int, sender: NodeId, message: SnapshotReply) -> None:
         """Continue a snapshot transfer from the cursor that the successor requests."""
-        if peer := self.successor(now_ns, sender, message):
+        if peer := self.successor_progress(now_ns, sender, message):
             self.followers.on_snapshot_reply(now_ns, peer, message)
 
     def checkpoint(self) -> Sequence[Record]:
@@ -571,8 +581,8 @@ class ChainCore(LoggedCore):
         and the compaction point.
         """
         records = [view_record(self.chain.view)]
-        if self.chain.counted and self.chain.position.is_tail:
-            records.append(counted_record(self.chain.epoch, self.chain.counted))
+        if self.chain.required_joiners and self.chain.position.is_tail:
+            records.append(counted_record(self.chain.epoch, self.chain.required_joiners))
         return [*records, *self.log.checkpoint()]
 
     # -- introspection
@@ -606,12 +616,12 @@ class ChainCore(LoggedCore):
             "leader": chain.position.head,
             "chain": list(chain.view.nodes),
             "joining": list(chain.view.joining),
-            "counted": list(chain.counted),
-            "caught_up": list(self.reported),
+            "counted": list(chain.required_joiners),
+            "caught_up": list(self.reported_caught_up),
             "matched": log.matched,
             "dirty": log.last - log.commit,
-            "reads_clean": queries.clean,
-            "reads_dirty": queries.dirty,
+            "reads_clean": queries.clean_read_count,
+            "reads_dirty": queries.dirty_read_count,
             "reads_waiting": len(queries.inflight) + len(queries.waiting),
             "members": {"voters": list(self.members.voters), "learners": list(self.members.learners)},
             **super().status(),
@@ -630,13 +640,20 @@ class ChainCore(LoggedCore):
             return f"snapshot {self.incoming.installing} is installed, but {log.commit} is applied"
         if place != position_of(self.node, chain.view) or tuple(self.followers.progress) != place.successors:
             return f"the position or successors disagree with the view: {tuple(self.followers.progress)}"
-        if not set(self.reported) <= set(chain.counted) <= set(chain.view.joining):
-            return f"{self.reported} were reported, {chain.counted} count, {chain.view.joining} join"
-        if set(self.reported) & set(self.unreported_caught_up) or (self.reported and not place.is_tail):
-            return f"{self.reported} are reported as caught up while still pending, or by a non-tail"
+        if not set(self.reported_caught_up) <= set(chain.required_joiners) <= set(chain.view.joining):
+            return (
+                f"{self.reported_caught_up} were reported, {chain.required_joiners} count, "
+                f"{chain.view.joining} join"
+            )
+        if set(self.reported_caught_up) & set(self.unreported_caught_up) or (
+            self.reported_caught_up and not place.is_tail
+        ):
+            return (
+                f"{self.reported_caught_up} are reported as caught up while still pending, or by a non-tail"
+            )
         if place.is_head and not self.has_epoch_entry() and not self.incoming.installing:
             return "a head without an entry of its epoch"
-        if self.peer_reads and not place.is_tail:
+        if self.deferred_peer_queries and not place.is_tail:
             return "a non-tail has deferred version queries"
         for peer in self.followers.peers:
             if peer.inflight and peer.inflight[-1][0] > log.durable:

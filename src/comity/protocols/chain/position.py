@@ -98,9 +98,9 @@ class Chain:
 
     def __init__(self, node: NodeId, known: tuple[Member, ...], disk: DurabilityTracker) -> None:
         self.node = node
-        self.known = known
+        self.known_members = known
         self.disk = disk
-        self.counted: tuple[NodeId, ...] = ()
+        self.required_joiners: tuple[NodeId, ...] = ()
         """The joining nodes that the tail requires for commits."""
         self.set_view(View(0, ()))
 
@@ -109,31 +109,33 @@ class Chain:
         self.view, self.epoch = view, view.epoch
         self.position = position_of(self.node, view)
         learners = tuple(sorted(set(view.joining) - set(view.nodes)))
-        self.members = Members(voters=tuple(sorted(view.nodes)), learners=learners, known=self.known)
+        self.members = Members(voters=tuple(sorted(view.nodes)), learners=learners, known=self.known_members)
 
     def adopt(self, view: View) -> None:
         """Adopt a newer view and persist it. Messages wait until it is durable."""
         self.set_view(view)
-        self.counted = ()
+        self.required_joiners = ()
         self.write_view()
 
     def write_view(self) -> None:
         """Write the view to the WAL as hard state."""
         self.disk.write_hard_state(view_record(self.view))
 
-    def count(self, nodes: tuple[NodeId, ...]) -> None:
+    def require_for_commits(self, nodes: tuple[NodeId, ...]) -> None:
         """Add `nodes` to the joining nodes whose acknowledgements commits must wait for."""
-        self.counted = tuple(node for node in self.view.joining if node in {*self.counted, *nodes})
+        self.required_joiners = tuple(
+            node for node in self.view.joining if node in {*self.required_joiners, *nodes}
+        )
 
-    def write_counted(self) -> None:
+    def write_required_joiners(self) -> None:
         """Write the joining nodes required for commits to the WAL. They are reported as caught up only once
         this is durable.
         """
-        self.disk.write(counted_record(self.epoch, self.counted))
+        self.disk.write(counted_record(self.epoch, self.required_joiners))
 
-    def grantors(self) -> tuple[NodeId, ...]:
+    def lease_grantors(self) -> tuple[NodeId, ...]:
         """Return the peers that must confirm that the view is still current.
 
         Every commit in a later view involves one of them, or a node that one of them brought up to date.
         """
-        return (*self.position.chain, *(node for node in self.counted if node != self.node))
+        return (*self.position.chain, *(node for node in self.required_joiners if node != self.node))

@@ -32,25 +32,25 @@ class VersionQueries:
         self.waiting: list[PendingRead] = []
         self.inflight: list[PendingRead] = []
         """The reads covered by the query in flight."""
-        self.number = number
+        self.query_id = number
         """The ID of that query. It starts at a random value, so that a late reply to a query from before a
         restart is not mistaken for a current one.
         """
-        self.answers: dict[NodeId, bool] = {}
+        self.replied_by_node: dict[NodeId, bool] = {}
         """For each queried node, whether it has replied."""
-        self.everyone = False
+        self.asked_all_grantors = False
         """Whether the query went to all peers that must confirm the view, because this replica had
         no lease.
         """
-        self.index = -1
+        self.tail_commit_index = -1
         """The commit index that the tail reported, or -1 until it replies."""
         self.retry_ns = NEVER
-        self.clean = self.dirty = 0
+        self.clean_read_count = self.dirty_read_count = 0
         """The numbers of queried reads that completed, by whether this replica knew the commit index when
         they arrived (clean) or not (dirty).
         """
 
-    def wait(self, now_ns: int, request: RequestId, clean: bool) -> None:
+    def enqueue_read(self, now_ns: int, request: RequestId, clean: bool) -> None:
         """Queue a read for the next query."""
         self.waiting.append(PendingRead(request, clean, now_ns + self.options.read_timeout_ns))
         self.set_deadline(now_ns)
@@ -64,42 +64,44 @@ class VersionQueries:
         """
         place = self.chain.position
         self.inflight, self.waiting = self.waiting, []
-        self.number += 1
-        self.index = -1
-        self.everyone = everyone
-        nodes = self.chain.grantors() if everyone else () if place.is_tail else (place.tail,)
-        self.answers = {}
+        self.query_id += 1
+        self.tail_commit_index = -1
+        self.asked_all_grantors = everyone
+        nodes = self.chain.lease_grantors() if everyone else () if place.is_tail else (place.tail,)
+        self.replied_by_node = {}
         self.send(nodes)
         self.set_deadline(now_ns)
 
     def send(self, nodes: Iterable[NodeId]) -> None:
         """Send the current query to `nodes`."""
-        message = ReadIndex(self.chain.epoch, self.number)
+        message = ReadIndex(self.chain.epoch, self.query_id)
         for node in nodes:
-            self.answers[node] = False
+            self.replied_by_node[node] = False
             self.disk.send(node, message)
 
     def on_reply(self, sender: NodeId, message: ReadIndexReply) -> None:
         """Record a reply to the current query."""
-        self.answers[sender] = True
+        self.replied_by_node[sender] = True
         if sender == self.chain.position.tail:
-            self.index = message.index
-            if self.everyone:
+            self.tail_commit_index = message.index
+            if self.asked_all_grantors:
                 # A later view could consist of counted joining nodes alone, so they must confirm too.
-                self.send([node for node in message.counted if node not in {*self.answers, self.chain.node}])
+                self.send(
+                    [node for node in message.counted if node not in {*self.replied_by_node, self.chain.node}]
+                )
 
     @property
     def all_replied(self) -> bool:
         """Whether a query is in flight and every queried node has replied."""
-        return bool(self.inflight) and all(self.answers.values())
+        return bool(self.inflight) and all(self.replied_by_node.values())
 
     def complete(self, now_ns: int, index: int) -> None:
         """Complete the in-flight reads at read index `index`."""
-        completed, self.inflight, self.answers = self.inflight, [], {}
+        completed, self.inflight, self.replied_by_node = self.inflight, [], {}
         for read in completed:
             self.disk.effects.reply.append(Reply(read.request, ReadAt(index)))
-            self.clean += read.clean
-            self.dirty += not read.clean
+            self.clean_read_count += read.clean
+            self.dirty_read_count += not read.clean
         self.set_deadline(now_ns)
 
     # -- time and views
@@ -118,14 +120,14 @@ class VersionQueries:
         self.inflight = [read for read in self.inflight if read.deadline_ns > now_ns]
         self.waiting = [read for read in self.waiting if read.deadline_ns > now_ns]
         if self.inflight:
-            self.send([node for node, answered in self.answers.items() if not answered])
+            self.send([node for node, answered in self.replied_by_node.items() if not answered])
         else:
-            self.answers = {}
+            self.replied_by_node = {}
         self.set_deadline(now_ns)
 
     def on_view_change(self, now_ns: int) -> None:
         """Requeue the in-flight reads after a view change, or reject all reads if this node was removed."""
-        self.waiting, self.inflight, self.answers = [*self.inflight, *self.waiting], [], {}
+        self.waiting, self.inflight, self.replied_by_node = [*self.inflight, *self.waiting], [], {}
         if self.chain.position.role is OUT:
             self.reject(self.waiting, "this node was removed from the chain")
             self.waiting = []
@@ -140,4 +142,6 @@ class VersionQueries:
         """Describe a violated invariant of the query state, or return ""."""
         if bool(self.inflight or self.waiting) != (self.retry_ns != NEVER):
             return "reads wait without a deadline, or a deadline without reads"
-        return "a version query is in flight without reads" if self.answers and not self.inflight else ""
+        return (
+            "a version query is in flight without reads" if self.replied_by_node and not self.inflight else ""
+        )

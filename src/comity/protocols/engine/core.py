@@ -50,7 +50,7 @@ from comity.replica.keyed import Cells, RegisterSemantics
 
 RETRY_NS = 100_000_000
 FENCED = Refused("fenced")
-LARGE_BYTES, LARGE_KEYS = 16 << 10, 1000
+LARGE_VALUE_BYTES, MAX_LARGE_VALUE_KEYS = 16 << 10, 1000
 """The size above which a value's size is remembered, and the maximum number of keys remembered."""
 
 Outcomes = dict[RequestId, Outcome]
@@ -71,7 +71,7 @@ class EngineCore(KeyedCore):
 
     ask: Ask
     space = Space("", 0)
-    marking = False
+    marks_changed_keys = False
     """Whether the keyspace is being migrated, so that each write must also store a marker row that flags its
     key as changed. The node sets this attribute.
     """
@@ -84,15 +84,15 @@ class EngineCore(KeyedCore):
         self.abilities: Abilities | None = None
         self.last_error = ""
         """The error of the last backend call, or "" if it succeeded."""
-        self.sizes: OrderedDict[bytes, int] = OrderedDict()
-        self.expiring: list[bytes] = []
+        self.large_value_sizes: OrderedDict[bytes, int] = OrderedDict()
+        self.keys_with_ttl: list[bytes] = []
         """The keys just read from the backend that have a TTL. The node drains this list."""
         self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
         self._view = context.view
-        self._keys: dict[RequestId, bytes] = {}
-        self._waiting: dict[bytes, OrderedDict[RequestId, KeyOperation]] = {}
+        self._key_by_request: dict[RequestId, bytes] = {}
+        self._operations_by_key: dict[bytes, OrderedDict[RequestId, KeyOperation]] = {}
         """All unanswered operations, by key."""
-        self._ready: OrderedDict[bytes, None] = OrderedDict()
+        self._ready_keys: OrderedDict[bytes, None] = OrderedDict()
         """The keys that have queued client operations and are not part of a backend call in flight, oldest
         first.
         """
@@ -100,7 +100,7 @@ class EngineCore(KeyedCore):
         """The keys in a backend call in flight, each with the last client request that the call covers. Later
         requests need a fresh read.
         """
-        self._sent: set[RequestId] = set()
+        self._sent_requests: set[RequestId] = set()
         self._calls_in_flight = 0
         self._needs_backoff = False
 
@@ -115,36 +115,36 @@ class EngineCore(KeyedCore):
 
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
         """Queue an operation for the next backend call."""
-        key = self._keys[request] = operation.key
-        self._waiting.setdefault(key, OrderedDict())[request] = operation
+        key = self._key_by_request[request] = operation.key
+        self._operations_by_key.setdefault(key, OrderedDict())[request] = operation
         if key not in self._keys_in_flight:
-            self._ready[key] = None
+            self._ready_keys[key] = None
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
         """Cancel a timed-out request. Its outcome is unknown if it may be part of a write already sent."""
-        sent = request in self._sent or request not in self._keys
-        self._forget(request)
+        sent = request in self._sent_requests or request not in self._key_by_request
+        self._forget_request(request)
         return Unknown("deadline") if sent else self._rejection(self.last_error or "the request timed out")
 
     def _rejection(self, why: object, reason: str = REASON_BUSY) -> Refused:
         return Refused(reason, f"the engine of '{self.context.group}': {why}")
 
-    def _forget(self, request: RequestId) -> None:
-        if (key := self._keys.pop(request, None)) is not None:
-            self._sent.discard(request)
-            del self._waiting[key][request]
-            if not self._waiting[key]:
-                del self._waiting[key]
-                self._ready.pop(key, None)
+    def _forget_request(self, request: RequestId) -> None:
+        if (key := self._key_by_request.pop(request, None)) is not None:
+            self._sent_requests.discard(request)
+            del self._operations_by_key[key][request]
+            if not self._operations_by_key[key]:
+                del self._operations_by_key[key]
+                self._ready_keys.pop(key, None)
 
-    def _settle(self, key: bytes, outcomes: Outcomes) -> None:
+    def _finish_key(self, key: bytes, outcomes: Outcomes) -> None:
         """Finish a key's backend call: reply with `outcomes`, and requeue any remaining operations."""
         del self._keys_in_flight[key]
         for request, outcome in outcomes.items():
-            self._forget(request)
+            self._forget_request(request)
             self.effects.reply.append(Reply(request, outcome))
-        if key in self._waiting:
-            self._ready[key] = None
+        if key in self._operations_by_key:
+            self._ready_keys[key] = None
 
     # -- calls
 
@@ -157,23 +157,26 @@ class EngineCore(KeyedCore):
         max_keys = self.abilities.keys_at_once // 2 if self.abilities else 1  # The other half is for marks.
         for _ in range(self.options.in_flight - self._calls_in_flight):
             # While another call is in flight, only a full batch is worth sending.
-            if len(self._ready) >= (max_keys if self._calls_in_flight else 1) and self.deadline_ns == NEVER:
-                self._begin(list(islice(self._ready, max_keys)))
-        if self._ready and not self._calls_in_flight:
+            if (
+                len(self._ready_keys) >= (max_keys if self._calls_in_flight else 1)
+                and self.deadline_ns == NEVER
+            ):
+                self._start_batch(list(islice(self._ready_keys, max_keys)))
+        if self._ready_keys and not self._calls_in_flight:
             self.deadline_ns = now_ns if self.deadline_ns == NEVER else self.deadline_ns
         return super().take(now_ns)
 
-    def _begin(self, keys: list[bytes]) -> None:
+    def _start_batch(self, keys: list[bytes]) -> None:
         for key in keys:
-            del self._ready[key]
-            self._keys_in_flight[key] = next(reversed(self._waiting[key]))
+            del self._ready_keys[key]
+            self._keys_in_flight[key] = next(reversed(self._operations_by_key[key]))
         # After a failure, read even before a blind write. A failed read leaves no outcome in doubt.
         unknown = [key for key in keys if self.last_error or not self._has_only_blind_writes(key)]
         space, places = self.space, list(map(place_of, unknown))
         if self.abilities is None:
-            self._call(keys, lambda engine: engine.abilities, partial(self._on_abilities, keys))
+            self._call_backend(keys, lambda engine: engine.abilities, partial(self._on_abilities, keys))
         elif unknown:
-            self._call(
+            self._call_backend(
                 keys,
                 lambda engine: engine.read(space, places),
                 partial(self._apply_operations, keys, unknown),
@@ -187,9 +190,11 @@ class EngineCore(KeyedCore):
 
     def _has_only_blind_writes(self, key: bytes) -> bool:
         """Return True if all operations waiting on `key` overwrite it, so that it need not be read."""
-        return all(self.semantics.overwrites(each.payload) for each in self._waiting[key].values())
+        return all(self.semantics.overwrites(each.payload) for each in self._operations_by_key[key].values())
 
-    def _call(self, keys: list[bytes], call: Callable[[Any], Any], then: Callable[[Any], None]) -> None:
+    def _call_backend(
+        self, keys: list[bytes], call: Callable[[Any], Any], then: Callable[[Any], None]
+    ) -> None:
         def done(result: Any) -> None:
             self._calls_in_flight -= 1
             if self.last_error:
@@ -199,12 +204,12 @@ class EngineCore(KeyedCore):
 
         self._calls_in_flight += 1
         self.counts["calls"] += 1
-        self.ask(call, done, partial(self._failed, keys))
+        self.ask(call, done, partial(self._on_call_failed, keys))
 
     def _on_abilities(self, keys: list[bytes], abilities: Abilities) -> None:
         self.abilities = abilities
         for key in keys:
-            self._settle(key, {})
+            self._finish_key(key, {})
 
     def _apply_operations(self, keys: list[bytes], unknown: list[bytes], found: list[Row]) -> None:
         """Apply the waiting operations to the rows that were read, and write the changed rows in one call.
@@ -217,21 +222,21 @@ class EngineCore(KeyedCore):
         pending: dict[bytes, Outcomes] = {}
         room, work = self.abilities.value_bytes, ANSWER_BYTES
         for key in keys:
-            if key in unread or work <= 0 or key not in self._waiting:
-                self._settle(key, {})
+            if key in unread or work <= 0 or key not in self._operations_by_key:
+                self._finish_key(key, {})
                 continue
             before = known.get(key) or Row(place_of(key), None, ANY)
             value, outcomes, work = self._evaluate(key, before.value, work)
             size = 3 * len(before.place) + len(value or b"")
             if value == before.value:
-                self._settle(key, outcomes)
+                self._finish_key(key, outcomes)
             elif rows and size > room:
-                self._settle(key, {})
+                self._finish_key(key, {})
             else:
                 room -= size
                 rows.append(Row(before.place, value, before.version, self.semantics.expiry(value)[1]))
                 pending[key] = outcomes
-                self._sent.update(outcomes)
+                self._sent_requests.update(outcomes)
         if rows:
             self._write(rows, pending)
 
@@ -245,12 +250,12 @@ class EngineCore(KeyedCore):
         now_ms, last, abilities = self.context.wall_ms(), self._keys_in_flight[key], self.abilities
         first_ms, last_ms = self.semantics.expiry(value)
         if first_ms:
-            self.expiring.append(key)
+            self.keys_with_ttl.append(key)
         if 0 < last_ms <= now_ms:
             # Delete it before replying, or a node with a slower clock would show it again.
             value = None
         outcomes: Outcomes = {}
-        for request, operation in self._waiting[key].items():
+        for request, operation in self._operations_by_key[key].items():
             if request > last or work <= 0:
                 break
             try:
@@ -270,28 +275,28 @@ class EngineCore(KeyedCore):
                 outcomes[request] = self._rejection(f"{key[:64]!r} is too large: {limits}", REASON_INVALID)
             else:
                 value, outcomes[request] = after, Answered(reply)
-        if value is not None and len(value) > LARGE_BYTES:
-            self.sizes[key] = len(value)
-            if len(self.sizes) > LARGE_KEYS:
-                self.sizes.popitem(last=False)
+        if value is not None and len(value) > LARGE_VALUE_BYTES:
+            self.large_value_sizes[key] = len(value)
+            if len(self.large_value_sizes) > MAX_LARGE_VALUE_KEYS:
+                self.large_value_sizes.popitem(last=False)
         return value, outcomes, work
 
     def _write(self, rows: list[Row], pending: dict[bytes, Outcomes]) -> None:
         space = self.space
-        if self.marking:
+        if self.marks_changed_keys:
             rows += [Row(place_of(row.place[PLACE_BYTES:], MARKS), b"", ANY) for row in rows]
-        self._call(
+        self._call_backend(
             list(pending), lambda engine: engine.write(space, rows), partial(self._on_write_finished, pending)
         )
 
     def _on_write_finished(self, pending: dict[bytes, Outcomes], written: list[bool]) -> None:
         for (key, outcomes), done in zip(pending.items(), written, strict=False):
             if not done:
-                self._sent.difference_update(outcomes)
+                self._sent_requests.difference_update(outcomes)
                 self.counts["conflicts"] += 1
-            self._settle(key, outcomes if done else {})
+            self._finish_key(key, outcomes if done else {})
 
-    def _failed(self, keys: list[bytes], error: EngineError) -> None:
+    def _on_call_failed(self, keys: list[bytes], error: EngineError) -> None:
         self._calls_in_flight -= 1
         fenced = isinstance(error, Fenced)
         self.counts["fenced" if fenced else "failures"] += 1
@@ -300,18 +305,18 @@ class EngineCore(KeyedCore):
                 self.context.note("engine failed", reason=str(error))
             self.last_error, self._needs_backoff = str(error), not isinstance(error, Rejected)
         for key in keys:
-            waiting = list(self._waiting.get(key, ()))
-            sent = [request for request in waiting if request in self._sent]
-            self._sent.difference_update(sent)
+            waiting = list(self._operations_by_key.get(key, ()))
+            sent = [request for request in waiting if request in self._sent_requests]
+            self._sent_requests.difference_update(sent)
             match error:
                 case Fenced():
-                    self._settle(key, dict.fromkeys(waiting, FENCED))
+                    self._finish_key(key, dict.fromkeys(waiting, FENCED))
                 case Rejected():
-                    self._settle(key, dict.fromkeys(waiting, self._rejection(error, REASON_INVALID)))
+                    self._finish_key(key, dict.fromkeys(waiting, self._rejection(error, REASON_INVALID)))
                 case Unavailable():
-                    self._settle(key, {})
+                    self._finish_key(key, {})
                 case _:
-                    self._settle(key, dict.fromkeys(sent, Unknown(str(error))))
+                    self._finish_key(key, dict.fromkeys(sent, Unknown(str(error))))
 
     # -- the rest of the contract
 
@@ -351,7 +356,7 @@ class EngineCore(KeyedCore):
         """Raise `InvariantBroken` unless every key with unanswered operations is either in a backend call or
         queued for the next one.
         """
-        if self._waiting.keys() - self._keys_in_flight.keys() != self._ready.keys() or (
+        if self._operations_by_key.keys() - self._keys_in_flight.keys() != self._ready_keys.keys() or (
             self._keys_in_flight and not self._calls_in_flight
         ):
             raise InvariantBroken(f"keys of {self.context.group} are neither in a call nor queued")

@@ -20,7 +20,7 @@ class CausalBuffer:
 
     def add(self, batch: Batch) -> bool:
         """Buffer a batch, ignoring duplicates. Return False if the buffer is full."""
-        if self.next(batch.origin, batch.previous) is not None:
+        if self.batch_after(batch.origin, batch.previous) is not None:
             return True
         if self.size_bytes + batch.size_bytes > self.max_bytes:
             return False
@@ -29,7 +29,7 @@ class CausalBuffer:
         self.count += 1
         return True
 
-    def next(self, origin: int, have: int) -> Batch | None:
+    def batch_after(self, origin: int, have: int) -> Batch | None:
         """Return the buffered batch of `origin` that directly follows counter `have`, if any."""
         waiting = self.by_origin.get(origin)
         return waiting.get(have) if waiting else None
@@ -54,12 +54,12 @@ class CausalBuffer:
         self.by_origin.clear()
         self.size_bytes = self.count = 0
 
-    def all(self) -> list[Batch]:
+    def all_batches(self) -> list[Batch]:
         return [batch for waiting in self.by_origin.values() for batch in waiting.values()]
 
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
-        waiting = len(self.all())
+        waiting = len(self.all_batches())
         if waiting != self.count or not 0 <= self.size_bytes <= self.max_bytes:
             return f"{waiting} batches wait, {self.count} of {self.size_bytes} bytes are counted"
         return ""

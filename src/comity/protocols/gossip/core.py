@@ -18,7 +18,7 @@ from comity.protocols.gossip.records import BOOKKEEPING, Bookkeeping, decode_boo
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.transfer import IncomingState
-from comity.protocols.gossip.vectors import Counts, decode_token, dominates, joined_tokens, merged
+from comity.protocols.gossip.vectors import Counts, decode_token, dominates, joined_tokens, pointwise_max
 from comity.replica import (
     CAUSAL,
     EVENTUAL,
@@ -45,7 +45,7 @@ from comity.replica import (
 from comity.replica.registers import RegisterCore
 
 LEVELS = (CAUSAL, SESSION, EVENTUAL)
-TOO_STRONG = (
+LEVEL_TOO_STRONG_MESSAGE = (
     "gossip cannot be {level}: each replica serves requests on its own, even during a partition (CAP "
     "theorem). Supported levels: causal, session, eventual. For {level}, use raft, paxos, chain or "
     "primary-backup"
@@ -92,7 +92,7 @@ class GossipCore(RegisterCore):
         """The version vector when the last local batch was published. Empty after a restart, so that the
         first batch lists all its dependencies.
         """
-        self.waiting: dict[RequestId, tuple[KeyOperation, Counts]] = {}
+        self.waiting_for_session: dict[RequestId, tuple[KeyOperation, Counts]] = {}
         """Operations waiting for this replica to catch up with their session tokens, in order of arrival."""
         self.recheck_waiting = False
         """Whether the replica has made progress that may unblock the operations waiting on their session
@@ -127,7 +127,7 @@ class GossipCore(RegisterCore):
         if now_ns >= self.exchange.round_deadline_ns:
             self.begin_round(now_ns)
         if now_ns >= self.retry_deadline_ns:
-            self.retry(now_ns)
+            self.pull_missing_dependencies(now_ns)
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
@@ -148,8 +148,10 @@ class GossipCore(RegisterCore):
             self.execute_waiting(now_ns)
         published = self.publish(now_ns) if self.deltas else None
         if published is not None:
-            self.stability.count_reports()
-        if self.states.collectable and (collected := self.stability.collect(self.options.collect_keys)):
+            self.stability.adopt_delivered_reports()
+        if self.states.collectable and (
+            collected := self.stability.collect_tombstones(self.options.collect_keys)
+        ):
             self.report.count("collected", collected)
             self.metadata_dirty = True
         if now_ns >= self.incoming.deadline_ns:
@@ -160,7 +162,7 @@ class GossipCore(RegisterCore):
             self.metadata.stamp = self.clock.time.pack()
             self.disk.put(BOOKKEEPING, encode(self.metadata))
             self.metadata_dirty = False
-        self.pending_acks.close(self.vector)
+        self.pending_acks.close_turn(self.vector)
         return super().take(now_ns)
 
     @property
@@ -170,7 +172,7 @@ class GossipCore(RegisterCore):
             self.deltas
             or self.disk.dirty
             or self.metadata_dirty
-            or (self.recheck_waiting and self.waiting)
+            or (self.recheck_waiting and self.waiting_for_session)
             or self.states.collectable
             or self.now_ns >= self.incoming.deadline_ns
             or any(
@@ -231,16 +233,16 @@ class GossipCore(RegisterCore):
             self.on_batch(now_ns, peer.node, batch)
         if message.part is not None:
             self.on_chunk(now_ns, peer, message.part)
-        peer.reported = dict(message.vector)
+        peer.reported_vector = dict(message.vector)
         # Stability counts only reports made in the current view, which include all of its members' writes.
         if same_view:
-            self.stability.on_report(peer, peer.reported)
+            self.stability.on_report(peer, peer.reported_vector)
         peer.pull_received = peer.pull_received or message.pull
         peer.chunk_requested = message.wanted if message.wanted >= 0 else peer.chunk_requested
         peer.send_pull = peer.send_pull or (message.more and not self.incoming.receiving)
         if message.behind:
             self.on_fell_behind(now_ns, peer)
-        if message.batches or peer.reported != self.vector:
+        if message.batches or peer.reported_vector != self.vector:
             self.exchange.expedite_round(now_ns)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
@@ -291,7 +293,7 @@ class GossipCore(RegisterCore):
         metadata, epoch, peers = self.metadata, self.metadata.view.epoch, self.membership.peers.values()
         self.report.remember("start over", epoch)
         self.context.note("gossip.start_over", epoch=epoch)
-        seen = max((peer.reported.get(metadata.origin, 0) for peer in peers), default=0)
+        seen = max((peer.reported_vector.get(metadata.origin, 0) for peer in peers), default=0)
         metadata.discarded += max(self.vector.get(metadata.origin, 0) - seen, 0)
         for request in self.pending_acks.unanswered:
             self.reply(
@@ -335,7 +337,9 @@ class GossipCore(RegisterCore):
         if message.joined:
             self.bootstrap_deadline_ns = NEVER
             self.begin_transfer(now_ns, wipe=False)
-        elif membership.all_peers_in_view() and not any(peer.joined for peer in membership.peers.values()):
+        elif membership.all_peers_in_view() and not any(
+            peer.joined_epoch for peer in membership.peers.values()
+        ):
             # Every replica is new, so there is no state to fetch.
             self.bootstrap()
 
@@ -414,7 +418,7 @@ class GossipCore(RegisterCore):
             return False
         for key, state in after:
             states.store(key, state)
-        rival = self.buffer.next(batch.origin, batch.previous)
+        rival = self.buffer.batch_after(batch.origin, batch.previous)
         if rival is not None:
             self.buffer.remove(rival)  # A different batch for the same counters can never be delivered now.
         self.clock.observe(batch.stamp)
@@ -428,7 +432,9 @@ class GossipCore(RegisterCore):
         while progress:
             progress = False
             for origin in sorted(buffer.by_origin):
-                while (batch := buffer.next(origin, self.vector.get(origin, 0))) and self.may_deliver(batch):
+                while (batch := buffer.batch_after(origin, self.vector.get(origin, 0))) and self.may_deliver(
+                    batch
+                ):
                     if self.disk.cells.full:
                         # This turn's storage budget is spent. No deliverable batch may stay buffered, so drop
                         # them all and let anti-entropy fetch them again.
@@ -441,7 +447,7 @@ class GossipCore(RegisterCore):
         self.recheck_waiting = True
         if self.incoming.complete():
             self.finish_transfer()
-        self.stability.count_reports()
+        self.stability.adopt_delivered_reports()
 
     def log_batch(self, now_ns: int, batch: Batch) -> None:
         """Append an applied batch to its origin's delta log, and advance the version vector."""
@@ -463,13 +469,14 @@ class GossipCore(RegisterCore):
             self.reply(request, refused)
         elif self.can_execute(operation, seen):
             self.execute_now(now_ns, request, operation, seen)
-        elif len(self.waiting) >= self.options.max_waiting:
+        elif len(self.waiting_for_session) >= self.options.max_waiting:
             detail = (
-                f"{len(self.waiting)} requests are waiting for this replica to catch up with their sessions"
+                f"{len(self.waiting_for_session)} requests are waiting for this replica to catch up "
+                "with their sessions"
             )
             self.reply(request, Refused(REASON_OVERLOADED, detail))
         else:
-            self.waiting[request] = (operation, seen)
+            self.waiting_for_session[request] = (operation, seen)
 
     def validate(self, operation: KeyOperation) -> Refused | None:
         """Return the rejection for an operation that is invalid or cannot be admitted here, or None."""
@@ -480,7 +487,9 @@ class GossipCore(RegisterCore):
                 f"{', '.join(LEVELS)}"
             )
             strong = operation.level in (LINEARIZABLE, SEQUENTIAL)
-            return Refused(REASON_INVALID, TOO_STRONG.format(level=operation.level) if strong else known)
+            return Refused(
+                REASON_INVALID, LEVEL_TOO_STRONG_MESSAGE.format(level=operation.level) if strong else known
+            )
         if operation.read_quorum > 1 or operation.write_quorum > 1:
             return Refused(REASON_INVALID, "gossip does not use quorums; use a quorum keyspace to set them")
         if view.epoch and self.node not in view.nodes:
@@ -514,13 +523,13 @@ class GossipCore(RegisterCore):
     def execute_waiting(self, now_ns: int) -> None:
         """Execute or reject the waiting operations that are no longer blocked, in order of arrival."""
         self.recheck_waiting = False
-        for request, (operation, seen) in list(self.waiting.items()):
+        for request, (operation, seen) in list(self.waiting_for_session.items()):
             if self.disk.cells.full:
                 self.recheck_waiting = True  # Continue in the next turn.
                 return
             refused = self.validate(operation)
             if refused is not None or self.can_execute(operation, seen):
-                del self.waiting[request]
+                del self.waiting_for_session[request]
                 if refused is not None:
                     self.reply(request, refused)
                 else:
@@ -539,7 +548,7 @@ class GossipCore(RegisterCore):
             )
             if delta is not None:
                 self.write(now_ns, key, state, delta)
-                self.reply_when_durable(self.pending_acks.open, request, reply, seen, writes=True)
+                self.reply_when_durable(self.pending_acks.open_turn, request, reply, seen, writes=True)
                 return
         self.reply_when_durable(self.pending_acks.read_barrier(key), request, reply, seen, writes=False)
 
@@ -550,7 +559,7 @@ class GossipCore(RegisterCore):
         if turn is None:
             self.reply(request, self.pending_acks.build_reply(reply, seen))
         else:
-            self.pending_acks.wait(turn, request, reply, seen, writes=writes)
+            self.pending_acks.hold_reply(turn, request, reply, seen, writes=writes)
 
     def write(self, now_ns: int, key: bytes, state: bytes | None, delta: bytes) -> None:
         """Apply a local delta, and queue it for publication at the end of the turn."""
@@ -568,7 +577,7 @@ class GossipCore(RegisterCore):
         It is refused if it is known to have written nothing. Otherwise its outcome is unknown.
         """
         self.now_ns = now_ns
-        if self.waiting.pop(request, None) is not None:
+        if self.waiting_for_session.pop(request, None) is not None:
             if self.membership.ready:
                 why = (
                     "this replica has not caught up with the session (the session's previous node has the "
@@ -620,12 +629,12 @@ class GossipCore(RegisterCore):
 
         The replica is reset if its state transfer can never complete.
         """
-        self.states.scan(self.options.scan_keys)
+        self.states.scan_for_tombstones(self.options.scan_keys)
         if self.is_transfer_stuck():
             self.reset_replica(now_ns)
         self.exchange.pull_from_some(now_ns)
 
-    def retry(self, now_ns: int) -> None:
+    def pull_missing_dependencies(self, now_ns: int) -> None:
         """Schedule a pull from one peer if buffered batches are still missing their dependencies."""
         self.retry_deadline_ns = NEVER
         peers = self.membership.peers
@@ -642,7 +651,11 @@ class GossipCore(RegisterCore):
 
     def on_fell_behind(self, now_ns: int, peer: Peer) -> None:
         """Start a state transfer if `peer` has writes that we lack and no longer has their deltas."""
-        if peer.joined and not self.incoming.receiving and not dominates(self.vector, peer.reported):
+        if (
+            peer.joined_epoch
+            and not self.incoming.receiving
+            and not dominates(self.vector, peer.reported_vector)
+        ):
             self.begin_transfer(now_ns, wipe=False)
 
     def begin_transfer(self, now_ns: int, *, wipe: bool) -> None:
@@ -657,13 +670,13 @@ class GossipCore(RegisterCore):
 
     def request_next_chunk(self, now_ns: int) -> None:
         """Schedule a request for the next chunk of the full state, from a different peer if possible."""
-        sources = self.membership.sources(self.incoming.source)
+        sources = self.membership.state_transfer_sources(self.incoming.source)
         if sources:
             source = self.random.pick(sources)
             source.send_status = True
-            self.incoming.expect(now_ns, source.node)
+            self.incoming.expect_chunk_from(now_ns, source.node)
         else:
-            self.incoming.expect(now_ns, 0)
+            self.incoming.expect_chunk_from(now_ns, 0)
             self.exchange.pull_from_all(now_ns)
 
     def on_chunk(self, now_ns: int, peer: Peer, part: Part) -> None:
@@ -682,14 +695,14 @@ class GossipCore(RegisterCore):
                 self.on_last_chunk(now_ns, transfer.start or {})
             else:
                 peer.send_status = True
-                self.incoming.expect(now_ns, peer.node)
+                self.incoming.expect_chunk_from(now_ns, peer.node)
 
     def on_last_chunk(self, now_ns: int, start: Counts) -> None:
         """Finish receiving the full state, and resume delivering deltas.
 
         The version vector advances to `start`, the writes that every chunk reflects.
         """
-        self.vector.update(merged(self.vector, start))
+        self.vector.update(pointwise_max(self.vector, start))
         self.logs.skip_to_vector()
         self.buffer.purge(self.vector)
         self.incoming.deadline_ns = NEVER
@@ -701,7 +714,7 @@ class GossipCore(RegisterCore):
         metadata = self.metadata
         self.report.remember("transferred", metadata.view.epoch)
         metadata.transfer = None
-        self.pending_acks.transfer_turn = self.pending_acks.open.number
+        self.pending_acks.transfer_turn = self.pending_acks.open_turn.number
         if not metadata.joined:
             metadata.joined = max(metadata.view.epoch, metadata.admitted.get(self.node, 0))
         self.vector_at_last_publish = {}
@@ -747,10 +760,12 @@ class GossipCore(RegisterCore):
             "buffered_deltas": self.buffer.count,
             "buffered_bytes": self.buffer.size_bytes,
             "tombstones": len(self.states.tombstones),
-            "waiting": len(self.waiting),
+            "waiting": len(self.waiting_for_session),
             "discarded": metadata.discarded,
             "peers": {str(peer.node): self.lag_of(peer) for peer in peers},
-            "holding_up": [peer.node for peer in peers if self.logs.is_held_up_by(peer.counted or {})],
+            "holding_up": [
+                peer.node for peer in peers if self.logs.is_held_up_by(peer.delivered_report or {})
+            ],
             "dropped": dict(sorted(self.report.dropped.items())),
         }
 
@@ -758,7 +773,7 @@ class GossipCore(RegisterCore):
         """Return a peer's replication lag by its last report: the number of missing writes and the age of the
         oldest.
         """
-        writes, since_ns = self.logs.lag(peer.reported)
+        writes, since_ns = self.logs.lag(peer.reported_vector)
         return {
             "ready": peer.ready,
             "lag_deltas": writes,
@@ -780,9 +795,9 @@ class GossipCore(RegisterCore):
             return f"stable {metadata.stable} is not covered by what was delivered, {self.vector}"
         if self.incoming.complete():
             return "the transfer is complete, and it does not serve"
-        if len(self.waiting) > self.options.max_waiting:
-            return f"{len(self.waiting)} operations wait"
-        for batch in self.buffer.all():
+        if len(self.waiting_for_session) > self.options.max_waiting:
+            return f"{len(self.waiting_for_session)} operations wait"
+        for batch in self.buffer.all_batches():
             if batch.previous < self.vector.get(batch.origin, 0) or self.may_deliver(batch):
                 return f"the batch of {batch.origin} after {batch.previous} should not wait any more"
         return (

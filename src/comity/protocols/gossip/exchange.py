@@ -15,7 +15,7 @@ from comity.protocols.gossip.membership import Membership, Peer
 from comity.protocols.gossip.messages import Batch, Cells, Gossip
 from comity.protocols.gossip.options import GossipOptions
 from comity.protocols.gossip.transfer import IncomingState
-from comity.protocols.gossip.vectors import merged, pairs
+from comity.protocols.gossip.vectors import pointwise_max, sorted_pairs
 from comity.replica import NEVER, NodeId, SeededRng
 
 
@@ -83,7 +83,7 @@ class Exchange:
             and self.states.scan_cursor < 0
             and self.membership.ready
             and self.membership.in_sync()
-            and all(peer.counted is not None for peer in self.membership.peers.values())
+            and all(peer.delivered_report is not None for peer in self.membership.peers.values())
         )
 
     def expedite_round(self, now_ns: int) -> None:
@@ -96,7 +96,7 @@ class Exchange:
     def messages(self, now_ns: int, published: Batch | None) -> Iterator[tuple[NodeId, Gossip]]:
         """Yield this turn's (peer, message) pairs. `published` is the batch of this turn's writes, if any."""
         confirmed = self.membership.confirmed
-        self.advertised_vector = pairs(self.metadata.vector) if confirmed else []
+        self.advertised_vector = sorted_pairs(self.metadata.vector) if confirmed else []
         pushed: Gossip | None = None
         for peer in self.membership.peers.values():
             news = [published] if published is not None and self.may_push(peer, published) else []
@@ -123,7 +123,7 @@ class Exchange:
                 part = self.read_chunk(now_ns, peer.chunk_requested)
             if peer.pull_received:
                 batches, more, behind = self.logs.missing_batches(
-                    peer.reported, self.options.max_message_bytes
+                    peer.reported_vector, self.options.max_message_bytes
                 )
         peer.unacked_bytes += sum(batch.size_bytes for batch in batches)
         wanted = self.incoming.cursor_for(peer.node) if peer.send_status else -1
@@ -137,7 +137,7 @@ class Exchange:
     def message(self, batches: list[Batch], **more: Any) -> Gossip:
         """Build a message with `batches` and this replica's current status."""
         metadata = self.metadata
-        admitted = pairs(metadata.admitted)
+        admitted = sorted_pairs(metadata.admitted)
         return Gossip(
             metadata.view.epoch,
             metadata.joined,
@@ -154,7 +154,9 @@ class Exchange:
         transfer = self.metadata.transfer
         # If we are in a transfer ourselves, our keys may reflect writes beyond our own vector.
         horizon = (
-            pairs(merged(self.metadata.vector, transfer.horizon)) if transfer else self.advertised_vector
+            sorted_pairs(pointwise_max(self.metadata.vector, transfer.horizon))
+            if transfer
+            else self.advertised_vector
         )
         end, cells = self.states.read_chunk(start, self.options.max_message_bytes)
         return Cells(start, end, self.advertised_vector, horizon, cells)

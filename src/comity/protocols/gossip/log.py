@@ -19,13 +19,13 @@ from comity.replica.registers import DurabilityTracker
 class LogEntry:
     """A batch in a delta log."""
 
-    __slots__ = ("batch", "position", "since_ns", "size_bytes")
+    __slots__ = ("batch", "delivered_ns", "position", "size_bytes")
 
     def __init__(self, position: int, batch: Batch, since_ns: int) -> None:
         self.position = position
         """The batch's position in this replica's delivery order, across all origins."""
         self.batch = batch
-        self.since_ns = since_ns
+        self.delivered_ns = since_ns
         self.size_bytes = batch.size_bytes
 
 
@@ -60,7 +60,7 @@ class DeltaLog:
         self.floor = held.batch.last
         return held.batch
 
-    def after(self, counter: int) -> list[LogEntry]:
+    def entries_after(self, counter: int) -> list[LogEntry]:
         """Return the logged batches that contain writes after the origin's write `counter`, oldest first."""
         found: list[LogEntry] = []
         for held in reversed(self.entries):
@@ -157,7 +157,7 @@ class DeltaLogs:
             if have < log.floor:
                 return [], False, True
             if have < log.last:
-                found.append(log.after(have))
+                found.append(log.entries_after(have))
         batches: list[Batch] = []
         size_bytes = 0
         for held in merge(*found, key=lambda held: held.position):
@@ -177,8 +177,8 @@ class DeltaLogs:
         """
         vector = self.metadata.vector
         writes = sum(max(vector.get(origin, 0) - reported.get(origin, 0), 0) for origin in self.by_origin)
-        missing = [log.after(reported.get(origin, 0)) for origin, log in self.by_origin.items()]
-        return writes, min((held[0].since_ns for held in missing if held), default=NEVER)
+        missing = [log.entries_after(reported.get(origin, 0)) for origin, log in self.by_origin.items()]
+        return writes, min((held[0].delivered_ns for held in missing if held), default=NEVER)
 
     def status(self) -> dict[str, Any]:
         """Return the total size and length of the logs, for status output."""

@@ -23,21 +23,21 @@ class Peer:
     def __init__(self, node: NodeId) -> None:
         self.node = node
         self.epoch = 0
-        self.joined = 0
+        self.joined_epoch = 0
         self.ready = False
-        self.reported: dict[int, int] = {}
+        self.reported_vector: dict[int, int] = {}
         """The version vector in the peer's last message."""
         self.last_contact_ns = -1
         """Arrival time of the peer's last message, or -1 if there was none."""
-        self.counted: Counts | None = None
+        self.delivered_report: Counts | None = None
         """The newest version vector that the peer reported in the current view and whose writes have all been
         delivered here too.
         """
-        self.pending: Counts | None = None
+        self.pending_report: Counts | None = None
         """The peer's oldest reported vector with writes not yet delivered here. Newer reports do not replace
         it, so that stability advances even if this replica always lags.
         """
-        self.latest: Counts | None = None
+        self.latest_report: Counts | None = None
         self.pull_received = False
         """Whether the peer has asked for the batches that it lacks."""
         self.chunk_requested = -1
@@ -51,7 +51,7 @@ class Peer:
 
     def on_message(self, now_ns: int, message: Gossip) -> None:
         """Record the status in a message from this peer, and reset the count of unacknowledged bytes."""
-        self.epoch, self.joined, self.last_contact_ns = message.epoch, message.joined, now_ns
+        self.epoch, self.joined_epoch, self.last_contact_ns = message.epoch, message.joined, now_ns
         self.unacked_bytes = 0
 
 
@@ -81,7 +81,7 @@ class Membership:
         others = [node for node in self.metadata.view.everyone() if node != self.node and self.is_member]
         self.peers = {node: self.peers.get(node) or Peer(node) for node in others}
         for peer in self.peers.values():
-            peer.counted = peer.pending = peer.latest = None
+            peer.delivered_report = peer.pending_report = peer.latest_report = None
 
     def merge_admissions(self, admitted: Iterable[tuple[NodeId, int]]) -> bool:
         """Merge a peer's (node, admission epoch) pairs. Return True if any was new."""
@@ -114,7 +114,7 @@ class Membership:
         """Return True if `peer` was removed and readmitted but has not reset its state, so its data is
         unsafe.
         """
-        return 0 < peer.joined < self.metadata.admitted.get(peer.node, 0)
+        return 0 < peer.joined_epoch < self.metadata.admitted.get(peer.node, 0)
 
     def all_peers_in_view(self) -> bool:
         """Return True if every peer's last message carried the epoch of the current view."""
@@ -123,20 +123,24 @@ class Membership:
 
     def in_sync(self) -> bool:
         """Return True if every peer last reported the same version vector as ours."""
-        return all(peer.reported == self.metadata.vector for peer in self.peers.values())
+        return all(peer.reported_vector == self.metadata.vector for peer in self.peers.values())
 
     def peers_ahead(self) -> list[Peer]:
         """Return the peers that reported writes that we lack."""
-        return [peer for peer in self.peers.values() if not dominates(self.metadata.vector, peer.reported)]
+        return [
+            peer for peer in self.peers.values() if not dominates(self.metadata.vector, peer.reported_vector)
+        ]
 
-    def sources(self, last: NodeId) -> list[Peer]:
+    def state_transfer_sources(self, last: NodeId) -> list[Peer]:
         """Return the candidates to send the full state, preferring ready peers and avoiding the `last`
         source.
 
         A source need not be ready: two replicas that each need the other's state would otherwise deadlock.
         """
         epoch = self.metadata.view.epoch
-        able = [p for p in self.peers.values() if p.joined and p.epoch >= epoch and not self.is_fenced(p)]
+        able = [
+            p for p in self.peers.values() if p.joined_epoch and p.epoch >= epoch and not self.is_fenced(p)
+        ]
         able = [peer for peer in able if peer.ready] or able
         return [peer for peer in able if peer.node != last] or able
 
@@ -150,11 +154,14 @@ class Membership:
         if not self.is_member or not self.ready:
             return before
         staying = [peer for node, peer in self.peers.items() if node in view.nodes or node in view.joining]
-        if any(peer.epoch != view.epoch or not peer.ready or peer.counted is None for peer in staying):
+        if any(
+            peer.epoch != view.epoch or not peer.ready or peer.delivered_report is None for peer in staying
+        ):
             return before
         for left in self.peers.values():
             if left not in staying and (
-                left.counted is None or not all(dominates(peer.reported, left.counted) for peer in staying)
+                left.delivered_report is None
+                or not all(dominates(peer.reported_vector, left.delivered_report) for peer in staying)
             ):
                 return before
         return view.epoch

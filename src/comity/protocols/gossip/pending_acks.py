@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from comity.protocols.gossip.vectors import Counts, dominates, encode_token, merged
+from comity.protocols.gossip.vectors import Counts, dominates, encode_token, pointwise_max
 from comity.replica import Answered, RequestId
 from comity.replica.registers import DurabilityTracker
 
@@ -29,9 +29,9 @@ class PendingAcks:
 
     def __init__(self, disk: DurabilityTracker, vector: Counts) -> None:
         self.disk = disk
-        self.open = UnsyncedTurn(1)
+        self.open_turn = UnsyncedTurn(1)
         self.unsynced: deque[UnsyncedTurn] = deque()
-        self.dirty: dict[bytes, int] = {}
+        self.unsynced_turn_by_key: dict[bytes, int] = {}
         """For each key written by a finished turn that is not yet durable, the number of the last turn that
         wrote it.
         """
@@ -41,11 +41,11 @@ class PendingAcks:
         """
         self.unanswered: dict[RequestId, bool] = {}
         """Requests that were executed but not answered yet, mapped to True for writes."""
-        self.vector: Counts = dict(vector)
+        self.durable_vector: Counts = dict(vector)
         """The version vector at the end of the last durable turn."""
         self.token = encode_token(vector)
 
-    def wait(
+    def hold_reply(
         self, turn: UnsyncedTurn, request: RequestId, reply: bytes, seen: Counts, *, writes: bool
     ) -> None:
         """Hold a reply until `turn` is durable."""
@@ -56,20 +56,20 @@ class PendingAcks:
         """Return the turn whose writes must be durable before a read of `key` is answered, or None if it need
         not wait.
         """
-        if key in self.open.keys or self.transfer_turn == self.open.number:
-            return self.open
-        number = max(self.dirty.get(key, 0), self.transfer_turn)
+        if key in self.open_turn.keys or self.transfer_turn == self.open_turn.number:
+            return self.open_turn
+        number = max(self.unsynced_turn_by_key.get(key, 0), self.transfer_turn)
         return self.unsynced[number - self.unsynced[0].number] if number > self.disk.synced else None
 
-    def close(self, vector: Counts) -> None:
+    def close_turn(self, vector: Counts) -> None:
         """Close the current turn, if it wrote anything, and record its version vector."""
         if not self.disk.close_turn():
             return
-        turn = self.open
+        turn = self.open_turn
         turn.vector = dict(vector)
-        self.dirty.update(dict.fromkeys(turn.keys, turn.number))
+        self.unsynced_turn_by_key.update(dict.fromkeys(turn.keys, turn.number))
         self.unsynced.append(turn)
-        self.open = UnsyncedTurn(turn.number + 1)
+        self.open_turn = UnsyncedTurn(turn.number + 1)
 
     def persisted(self, writes: int) -> list[PendingReply]:
         """Record that the first `writes` write batches (one per turn) are durable, and return the client
@@ -79,28 +79,28 @@ class PendingAcks:
         answers: list[PendingReply] = []
         while self.unsynced and self.unsynced[0].number <= writes:
             turn = self.unsynced.popleft()
-            self.vector = turn.vector
+            self.durable_vector = turn.vector
             answers += [answer for answer in turn.answers if self.unanswered.pop(answer[0], None) is not None]
             for key in turn.keys:
-                if self.dirty.get(key) == turn.number:
-                    del self.dirty[key]
-        self.token = encode_token(self.vector)
+                if self.unsynced_turn_by_key.get(key) == turn.number:
+                    del self.unsynced_turn_by_key[key]
+        self.token = encode_token(self.durable_vector)
         return answers
 
     def build_reply(self, reply: bytes, seen: Counts) -> Answered:
         """Build a client reply whose session token covers both the session's version vector `seen` and all
         writes that are durable here.
         """
-        if dominates(self.vector, seen):
+        if dominates(self.durable_vector, seen):
             return Answered(reply, self.token)
-        return Answered(reply, encode_token(merged(self.vector, seen)))
+        return Answered(reply, encode_token(pointwise_max(self.durable_vector, seen)))
 
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
         synced, written = self.disk.synced, self.disk.written
         if [turn.number for turn in self.unsynced] != list(range(synced + 1, written + 1)):
             return f"{len(self.unsynced)} turns wait, {synced} of {written} are durable"
-        for key, number in self.dirty.items():
+        for key, number in self.unsynced_turn_by_key.items():
             if not synced < number <= written:
                 return f"key {key!r} waits for turn {number}"
         return ""

@@ -11,7 +11,7 @@ from __future__ import annotations
 from comity.protocols.gossip.log import DeltaLogs
 from comity.protocols.gossip.membership import Membership, Peer
 from comity.protocols.gossip.records import Bookkeeping
-from comity.protocols.gossip.vectors import Counts, dominates, merged
+from comity.protocols.gossip.vectors import Counts, dominates, pointwise_max
 
 
 class Stability:
@@ -24,26 +24,30 @@ class Stability:
 
     def on_report(self, peer: Peer, report: Counts) -> None:
         """Record a peer's durable version vector, and advance stability if possible."""
-        peer.latest = report
-        if peer.pending is None:
-            peer.pending = report
-        self.count_reports()
+        peer.latest_report = report
+        if peer.pending_report is None:
+            peer.pending_report = report
+        self.adopt_delivered_reports()
 
     def is_delivered(self, report: Counts) -> bool:
         """Return True if every write in a peer's `report` has been delivered here."""
         return dominates(self.metadata.vector, report)
 
-    def count_reports(self) -> None:
+    def adopt_delivered_reports(self) -> None:
         """Adopt each peer's newest reported vector whose writes are all delivered here, and advance
         stability.
         """
         changed = False
         for peer in self.membership.peers.values():
-            if peer.latest is not None and self.is_delivered(peer.latest):
-                peer.counted, peer.pending, peer.latest = peer.latest, None, None
+            if peer.latest_report is not None and self.is_delivered(peer.latest_report):
+                peer.delivered_report, peer.pending_report, peer.latest_report = (
+                    peer.latest_report,
+                    None,
+                    None,
+                )
                 changed = True
-            elif peer.pending is not None and self.is_delivered(peer.pending):
-                peer.counted, peer.pending = peer.pending, peer.latest
+            elif peer.pending_report is not None and self.is_delivered(peer.pending_report):
+                peer.delivered_report, peer.pending_report = peer.pending_report, peer.latest_report
                 changed = True
         if changed or not self.membership.peers:
             self.advance()
@@ -54,7 +58,7 @@ class Stability:
         """
         result = dict(self.metadata.vector)
         for peer in self.membership.peers.values():
-            counted = peer.counted
+            counted = peer.delivered_report
             if counted is None:
                 return None
             for origin, count in result.items():
@@ -67,13 +71,13 @@ class Stability:
         """Raise the stable vector, and drop the logged batches that it covers."""
         stable = self.delivered_everywhere()
         if stable is not None:
-            self.metadata.stable = merged(self.metadata.stable, stable)
+            self.metadata.stable = pointwise_max(self.metadata.stable, stable)
             self.logs.forget_stable()
 
-    def collect(self, limit: int) -> int:
+    def collect_tombstones(self, limit: int) -> int:
         """Collect the tombstones of up to `limit` keys whose writes are all stable. Return the number of
         keys.
         """
         if not self.membership.ready or not self.logs.evicted_are_stable():
             return 0
-        return self.logs.states.collect(limit)
+        return self.logs.states.collect_tombstones(limit)

@@ -42,7 +42,7 @@ class States:
     def store(self, key: bytes, state: bytes) -> None:
         """Write a key's new state, and update the tombstone index."""
         self.disk.put(CLIENT + key, state)
-        self.pending_acks.open.keys[key] = None
+        self.pending_acks.open_turn.keys[key] = None
         if self.semantics.worth_collecting(state):
             self.tombstones[key] = None
         else:
@@ -51,7 +51,7 @@ class States:
     def remove(self, key: bytes) -> None:
         """Erase a key without leaving a tombstone."""
         self.disk.put(CLIENT + key, None)
-        self.pending_acks.open.keys[key] = None
+        self.pending_acks.open_turn.keys[key] = None
         self.tombstones.pop(key, None)
 
     # -- tombstones
@@ -76,7 +76,7 @@ class States:
         if key in self.tombstones and key not in self.log_refs:
             self.collectable.append(key)
 
-    def collect(self, limit: int) -> int:
+    def collect_tombstones(self, limit: int) -> int:
         """Strip the tombstones from up to `limit` queued keys. Return the number of keys collected."""
         collected = 0
         for _ in range(min(limit, len(self.collectable))):
@@ -85,12 +85,12 @@ class States:
             if key in self.tombstones and key not in self.log_refs:
                 state = self.get(key)
                 self.disk.put(CLIENT + key, None if state is None else self.semantics.collect(state))
-                self.pending_acks.open.keys[key] = None
+                self.pending_acks.open_turn.keys[key] = None
                 del self.tombstones[key]
                 collected += 1
         return collected
 
-    def scan(self, limit: int) -> None:
+    def scan_for_tombstones(self, limit: int) -> None:
         """Scan about `limit` more records to rebuild the tombstone index after a restart."""
         if self.scan_cursor < 0:
             return

@@ -14,7 +14,7 @@ from comity.protocols.gossip.clock import Clock
 from comity.protocols.gossip.messages import Cells
 from comity.protocols.gossip.records import Bookkeeping, Transfer
 from comity.protocols.gossip.states import States
-from comity.protocols.gossip.vectors import common, dominates, merged
+from comity.protocols.gossip.vectors import dominates, pointwise_max, pointwise_min
 from comity.replica import NEVER, NodeId
 
 HASH_SPACE_SIZE = 1 << 64
@@ -48,7 +48,7 @@ class IncomingState:
         self.source = 0
         self.deadline_ns = now_ns
 
-    def expect(self, now_ns: int, source: NodeId) -> None:
+    def expect_chunk_from(self, now_ns: int, source: NodeId) -> None:
         """Record that the next chunk is requested from `source`, and start the retry timer."""
         self.source = source
         self.deadline_ns = now_ns + self.retry_ns
@@ -62,7 +62,7 @@ class IncomingState:
         """Merge a chunk and advance the cursor. Return why the chunk is invalid, or "" on success."""
         transfer, states = self.metadata.transfer, self.states
         vector = dict(part.vector)
-        horizon = merged(vector, dict(part.horizon))
+        horizon = pointwise_max(vector, dict(part.horizon))
         if transfer is None or 0 < part.end <= part.start:
             return "malformed cells"
         if not self.clock.is_plausible(horizon, self.metadata.vector):
@@ -80,8 +80,8 @@ class IncomingState:
         for key, state in cells.items():
             states.store(key, state if transfer.wipe else states.merge(states.get(key), state))
             states.queue_if_collectable(key)
-        transfer.start = vector if transfer.start is None else common(transfer.start, vector)
-        transfer.horizon = merged(transfer.horizon, horizon)
+        transfer.start = vector if transfer.start is None else pointwise_min(transfer.start, vector)
+        transfer.horizon = pointwise_max(transfer.horizon, horizon)
         transfer.cursor = part.end or -1
         return ""
 

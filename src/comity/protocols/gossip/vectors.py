@@ -21,7 +21,7 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(list[tuple[int, int]])
 
 
-def pairs(counts: Counts) -> list[tuple[int, int]]:
+def sorted_pairs(counts: Counts) -> list[tuple[int, int]]:
     """Return a vector's nonzero (origin, counter) pairs, sorted by origin."""
     return [(node, counts[node]) for node in sorted(counts) if counts[node]]
 
@@ -34,7 +34,7 @@ def dominates(counts: Counts, other: Counts | Sequence[tuple[int, int]]) -> bool
     return True
 
 
-def merged(left: Counts, right: Counts) -> dict[int, int]:
+def pointwise_max(left: Counts, right: Counts) -> dict[int, int]:
     """Return the pointwise maximum of two version vectors."""
     result = dict(left)
     for node, count in right.items():
@@ -43,14 +43,14 @@ def merged(left: Counts, right: Counts) -> dict[int, int]:
     return result
 
 
-def common(left: Counts, right: Counts) -> dict[int, int]:
+def pointwise_min(left: Counts, right: Counts) -> dict[int, int]:
     """Return the pointwise minimum of two version vectors."""
     return {node: min(left[node], right[node]) for node in sorted(left) if right.get(node, 0)}
 
 
 def encode_token(counts: Counts) -> bytes:
     """Encode a version vector as a session token."""
-    return _encoder.encode(pairs(counts))
+    return _encoder.encode(sorted_pairs(counts))
 
 
 @lru_cache(TOKEN_CACHE_SIZE)
@@ -73,4 +73,4 @@ def joined_tokens(first: bytes, second: bytes) -> bytes:
     left, right = decode_token(first), decode_token(second)
     if left is None or right is None:
         return second if left is None else first
-    return encode_token(merged(left, right)) if left or right else b""
+    return encode_token(pointwise_max(left, right)) if left or right else b""

@@ -11,7 +11,7 @@ import msgspec
 
 from comity.protocols.paxos.acceptor import Acceptance, Acceptor
 from comity.protocols.paxos.ballots import ABOVE_ALL_NODES, NONE, Ballot
-from comity.protocols.paxos.common import FLOOR, SharedState, encode
+from comity.protocols.paxos.common import BALLOT_FLOOR_KEY, SharedState, encode
 from comity.protocols.paxos.key_cache import KeyCache
 from comity.protocols.paxos.messages import (
     Accept,
@@ -46,7 +46,7 @@ class AcceptorTable:
     def __init__(self, common: SharedState) -> None:
         self.common = common
         self.disk = common.disk
-        self.floor = common.load_int(FLOOR)
+        self.erased_ballot_floor = common.load_int(BALLOT_FLOOR_KEY)
         """The highest ballot counter of any erased tombstone. An absent key accepts only higher ballots."""
         self.known_chosen: KeyCache[Ballot] = KeyCache(common.options.max_cached)
         """For recently used keys, the highest ballot known to be chosen. Not persisted."""
@@ -59,10 +59,12 @@ class AcceptorTable:
         """
         cell = self.disk.cells.get(CLIENT + key)
         if cell is None:
-            return Acceptance((self.floor, ABOVE_ALL_NODES) if self.floor else NONE)
-        return self.read(cell)
+            return Acceptance(
+                (self.erased_ballot_floor, ABOVE_ALL_NODES) if self.erased_ballot_floor else NONE
+            )
+        return self.decode_state(cell)
 
-    def read(self, cell: bytes) -> Acceptance:
+    def decode_state(self, cell: bytes) -> Acceptance:
         """Decode a stored acceptor state. Raises `InvariantBroken` if it is corrupt."""
         try:
             return decode_acceptance(cell)
@@ -77,7 +79,7 @@ class AcceptorTable:
         """Return True if the encoded acceptor state `cell` exists but holds no client value: a tombstone, or
         only a promise.
         """
-        return cell is not None and decode_register(self.read(cell).value).value is None
+        return cell is not None and decode_register(self.decode_state(cell).value).value is None
 
     def mark_chosen(self, key: bytes, ballot: Ballot) -> None:
         """Record that `ballot` is chosen for `key`, which allows local session reads of its value."""
@@ -157,7 +159,7 @@ class AcceptorTable:
             return None
         cell = self.disk.cells.get(CLIENT + item.key)
         if cell is not None:
-            if not self.may_erase(self.read(cell), item.ballot):
+            if not self.may_erase(self.decode_state(cell), item.ballot):
                 return Erased(item.key, item.ballot, False)
             self.disk.put(CLIENT + item.key, None)
             self.known_chosen.pop(item.key)
@@ -176,16 +178,16 @@ class AcceptorTable:
 
     def raise_floor(self, floor: int) -> None:
         """Raise and persist the floor: the ballot counter that a proposal for an absent key must exceed."""
-        if floor > self.floor:
-            self.floor = floor
-            self.disk.put(FLOOR, encode(floor))
+        if floor > self.erased_ballot_floor:
+            self.erased_ballot_floor = floor
+            self.disk.put(BALLOT_FLOOR_KEY, encode(floor))
 
     def find_violation(self, key: bytes) -> str:
         """Describe a violated invariant of the acceptor state of `key`, or return ""."""
         cell = self.disk.cells.get(CLIENT + key)
         if cell is None:
             return ""
-        held = self.read(cell)
+        held = self.decode_state(cell)
         if held.promise < held.accepted:
             return f"accepted {held.accepted}, above the promise {held.promise}"
         if (held.value is None) != (held.accepted == NONE):

@@ -25,21 +25,21 @@ class Counter:
     `durable` that of the last block synced. A ballot above `durable` must not be sent.
     """
 
-    __slots__ = ("block", "durable", "reserved", "unsynced", "value")
+    __slots__ = ("block_size", "durable", "reserved", "unsynced", "value")
 
     def __init__(self, recovered: int, block: int) -> None:
         self.value = recovered
         self.reserved = recovered
         self.durable = recovered
-        self.block = block
+        self.block_size = block
         self.unsynced: deque[tuple[int, int]] = deque()
 
-    def draw(self) -> int:
+    def allocate(self) -> int:
         """Increment the ballot counter and return it. This node has never used the result before."""
         self.value += 1
         return self.value
 
-    def jump(self, counter: int) -> None:
+    def advance_past(self, counter: int) -> None:
         """Make all ballot counters issued from now on greater than `counter`."""
         self.value = max(self.value, counter)
 
@@ -48,12 +48,12 @@ class Counter:
 
         Return the new upper bound, which the caller must write to disk, or 0 if no block was reserved.
         """
-        if self.value + self.block // 2 < self.reserved:
+        if self.value + self.block_size // 2 < self.reserved:
             return 0
-        self.reserved = self.value + self.block
+        self.reserved = self.value + self.block_size
         return self.reserved
 
-    def written(self, number: int) -> None:
+    def on_reservation_written(self, number: int) -> None:
         """Record that the upper bound of the latest reserved block is in the disk write with sequence number
         `number`.
         """
@@ -67,6 +67,6 @@ class Counter:
             self.durable = self.unsynced.popleft()[1]
 
     @property
-    def safe(self) -> bool:
+    def is_durably_reserved(self) -> bool:
         """Whether every counter used so far is durably reserved, so that ballots may be sent at once."""
         return self.value <= self.durable

@@ -17,12 +17,12 @@ from comity.replica.registers import DurabilityTracker, Report
 BALLOTS_PER_MS = 1000
 """An upper bound on the rate at which a replica uses ballots."""
 
-RESERVED = b"b"
+RESERVED_BALLOTS_KEY = b"b"
 """The storage key of the upper bound of the reserved ballot counters. Client keys start with b"k"."""
-FLOOR = b"f"
-VIEW = b"v"
-SETTLED = b"s"
-WIPING = b"w"
+BALLOT_FLOOR_KEY = b"f"
+VIEW_KEY = b"v"
+SETTLED_EPOCH_KEY = b"s"
+WIPING_EPOCH_KEY = b"w"
 
 encode = msgspec.msgpack.Encoder().encode
 _number = msgspec.msgpack.Decoder(int).decode
@@ -44,9 +44,11 @@ class SharedState:
         self.options = options
         self.disk = disk
         self.report = report
-        self.counter = Counter(self.first_counter(self.load_int(RESERVED)), options.reserve_ballots)
-        self.quorums = QuorumConfig(context.node, disk.recovered(VIEW, _view, View(0, ())))
-        self.quorums.wiping = self.load_int(WIPING)
+        self.counter = Counter(
+            self.first_counter(self.load_int(RESERVED_BALLOTS_KEY)), options.reserve_ballots
+        )
+        self.quorums = QuorumConfig(context.node, disk.recovered(VIEW_KEY, _view, View(0, ())))
+        self.quorums.wiping_epoch = self.load_int(WIPING_EPOCH_KEY)
         self.timers = Timers()
         self.rtt = QuorumRtt(options, self.quorums)
 
@@ -63,8 +65,8 @@ class SharedState:
     def reserve_ballots(self) -> None:
         """Reserve another block of ballots on disk if the current one is running out."""
         if bound := self.counter.bound_to_write():
-            self.disk.put(RESERVED, encode(bound))
-            self.counter.written(self.disk.turn)
+            self.disk.put(RESERVED_BALLOTS_KEY, encode(bound))
+            self.counter.on_reservation_written(self.disk.turn)
 
     def observe_counter(self, sender: NodeId, message: Any, counter: int) -> bool:
         """Raise our ballot counter to a peer's. Drop the message and return False if `counter` is
@@ -75,5 +77,5 @@ class SharedState:
             if not within_reach(counter, own, self.context.wall_ms(), BALLOTS_PER_MS):
                 self.report.drop(sender, message, "a ballot ahead of time")
                 return False
-            self.counter.jump(counter)
+            self.counter.advance_past(counter)
         return True

@@ -7,7 +7,7 @@ from collections.abc import Collection as Nodes
 from typing import Any
 
 from comity.protocols.paxos.acceptor_table import AcceptorTable
-from comity.protocols.paxos.common import VIEW, SharedState, encode
+from comity.protocols.paxos.common import VIEW_KEY, SharedState, encode
 from comity.protocols.paxos.messages import (
     Accept,
     Accepted,
@@ -88,7 +88,7 @@ class PaxosCore(RegisterCore):
             common, self.acceptors, self.outbox, self.collector, self.reconfigurer, semantics
         )
         self.reads = Reads(self.proposers)
-        self.behind = 0
+        self.highest_peer_epoch = 0
         """The highest epoch seen from a peer that was ahead of this replica's view."""
         answerers |= {
             Prepare: self.acceptors.prepare,
@@ -115,8 +115,8 @@ class PaxosCore(RegisterCore):
             KeyMigration: self.reconfigurer.on_timer,
             LearnTimer: self.outbox.flush_chosen,
             SweepTimer: self.collector.sweep,
-            CollectTimer: self.collect,
-            WipeTimer: self.wipe,
+            CollectTimer: self.collect_due_tombstones,
+            WipeTimer: self.wipe_old_registers,
         }
 
     # -- lifecycle
@@ -124,11 +124,13 @@ class PaxosCore(RegisterCore):
     def start(self, now_ns: int) -> None:
         """Adopt the given view or resume the stored one, and reserve a block of ballots."""
         epoch = self.quorums.view.epoch
-        self.report.remember("start", now_ns, epoch, self.common.counter.value, self.acceptors.floor)
+        self.report.remember(
+            "start", now_ns, epoch, self.common.counter.value, self.acceptors.erased_ballot_floor
+        )
         if self.context.view.epoch > epoch:
             self.view(now_ns, self.context.view)
         elif epoch:
-            self.wipe(now_ns, self.reconfigurer.wipe_timer)
+            self.wipe_old_registers(now_ns, self.reconfigurer.wipe_timer)
             self.begin_migration(now_ns)
             self.collector.start_sweep(now_ns)
         self.common.reserve_ballots()
@@ -145,15 +147,15 @@ class PaxosCore(RegisterCore):
 
     def take(self, now_ns: int) -> Effects:
         """Start the pending rounds and reads, batch the messages per peer, and return the turn's effects."""
-        self.begin(now_ns)
+        self.start_ready_work(now_ns)
         # The local acceptor's responses count at once only while nothing awaits an fsync.
         while self.outbox.local_responses and self.outbox.local_state_durable():
             answers, self.outbox.local_responses = self.outbox.local_responses, []
             for answer in answers:
                 self.response_handlers[type(answer)](now_ns, self.node, answer)
-            self.begin(now_ns)
+            self.start_ready_work(now_ns)
         self.common.reserve_ballots()
-        self.outbox.flush(now_ns, self.acceptors.floor)
+        self.outbox.flush(now_ns, self.acceptors.erased_ballot_floor)
         self.disk.close_turn()
         if self.outbox.local_responses:
             self.outbox.hold_local_responses()
@@ -161,26 +163,26 @@ class PaxosCore(RegisterCore):
             self.common.rtt.invalidate()
         return super().take(now_ns)
 
-    def begin(self, now_ns: int) -> None:
+    def start_ready_work(self, now_ns: int) -> None:
         """Start the pending migrations of keys into a new view, the queued quorum reads, and the Paxos rounds
         that are ready.
         """
-        if self.reconfigurer.move is not None:
-            for key in self.reconfigurer.next_keys(self.reconfigurer.move):
+        if self.reconfigurer.migration is not None:
+            for key in self.reconfigurer.next_keys(self.reconfigurer.migration):
                 self.reads.add(now_ns, key, PendingOperation(0, None))
-            if self.reconfigurer.is_migration_complete(self.reconfigurer.move):
-                self.reconfigurer.settle()
+            if self.reconfigurer.is_migration_complete(self.reconfigurer.migration):
+                self.reconfigurer.finish_migration()
         self.reads.begin(now_ns)
-        self.proposers.begin(now_ns)
+        self.proposers.start_ready_rounds(now_ns)
 
     @property
     def busy(self) -> bool:
         """Whether there are effects to return, or work to do at the end of the turn."""
-        outbox, move = self.outbox, self.reconfigurer.move
+        outbox, move = self.outbox, self.reconfigurer.migration
         return bool(
             self.disk.dirty
-            or self.proposers.ready
-            or self.reads.fresh
+            or self.proposers.ready_slots
+            or self.reads.new_reads
             or outbox.local_responses
             or outbox.broadcasts
             or outbox.requests
@@ -225,7 +227,7 @@ class PaxosCore(RegisterCore):
         """Return the rejection for an operation that this replica cannot run, or None."""
         if self.node not in self.quorums.voters:
             return self.not_a_replica()
-        if self.quorums.wiping:
+        if self.quorums.wiping_epoch:
             return Refused(REASON_BUSY, "this replica is still joining the keyspace")
         if operation.level not in LEVELS:
             known = ", ".join(LEVELS)
@@ -273,7 +275,7 @@ class PaxosCore(RegisterCore):
             if kind is Asks:
                 self.effects.send.append(Send(sender, Stale(self.quorums.view.epoch)))
         elif later > 0:
-            self.behind = max(self.behind, message.epoch)
+            self.highest_peer_epoch = max(self.highest_peer_epoch, message.epoch)
             self.report.count("too_new")
             self.early.keep(sender, message)
         elif sender not in self.quorums.voters:
@@ -310,7 +312,7 @@ class PaxosCore(RegisterCore):
     def on_stale(self, sender: NodeId, message: Stale) -> None:
         """Record that a peer is in a newer view than this replica."""
         if message.epoch > self.quorums.view.epoch:
-            self.behind = max(self.behind, message.epoch)
+            self.highest_peer_epoch = max(self.highest_peer_epoch, message.epoch)
             self.context.note("paxos.behind", sender=sender, epoch=message.epoch)
 
     # -- views
@@ -324,16 +326,16 @@ class PaxosCore(RegisterCore):
             return
         self.report.remember("view", now_ns, view.epoch, view.nodes, view.outgoing)
         quorums.adopt(view)
-        self.disk.put(VIEW, encode(view))
-        self.common.rtt.table.keep(quorums.peers)
+        self.disk.put(VIEW_KEY, encode(view))
+        self.common.rtt.table.retain_only(quorums.peers)
         self.common.rtt.invalidate()
         self.outbox.drop()
-        self.reconfigurer.move = None
+        self.reconfigurer.migration = None
         if self.is_joining(view):
-            self.reconfigurer.enter()
-        self.wipe(now_ns, self.reconfigurer.wipe_timer)
+            self.reconfigurer.mark_for_wipe()
+        self.wipe_old_registers(now_ns, self.reconfigurer.wipe_timer)
         if self.node not in quorums.voters:
-            self.leave()
+            self.fail_pending_after_removal()
         for collection in list(self.collector.collections.values()):
             self.collector.end(now_ns, collection)
         self.proposers.on_view_change()
@@ -345,7 +347,7 @@ class PaxosCore(RegisterCore):
         """Return True if `view` adds this node to the group."""
         return self.node in view.nodes and bool(view.outgoing) and self.node not in view.outgoing
 
-    def leave(self) -> None:
+    def fail_pending_after_removal(self) -> None:
         """Fail all pending operations, because this node was removed from the view."""
         for pending in list(self.proposers.pending_operations.values()):
             exposed = self.proposers.may_be_accepted(pending)
@@ -353,11 +355,11 @@ class PaxosCore(RegisterCore):
             outcome = Unknown("this replica left the keyspace") if exposed else self.not_a_replica()
             self.proposers.reply(pending, outcome)
 
-    def wipe(self, now_ns: int, timer: WipeTimer) -> None:
+    def wipe_old_registers(self, now_ns: int, timer: WipeTimer) -> None:
         """Delete a batch of the registers left from an earlier membership. Once none remain, this replica
         starts to serve.
         """
-        if self.quorums.wiping and self.reconfigurer.wipe(now_ns):
+        if self.quorums.wiping_epoch and self.reconfigurer.wipe_old_registers(now_ns):
             self.collector.tombstones.clear()
             self.acceptors.known_chosen.clear()
             self.begin_migration(now_ns)
@@ -378,10 +380,10 @@ class PaxosCore(RegisterCore):
         """The highest epoch for which this replica has finished migrating its registers."""
         return self.reconfigurer.settled
 
-    def collect(self, now_ns: int, timer: CollectTimer) -> None:
+    def collect_due_tombstones(self, now_ns: int, timer: CollectTimer) -> None:
         """Start collecting the tombstones whose delay has expired."""
-        for key in self.collector.due(now_ns):
-            self.proposers.collect(now_ns, key)
+        for key in self.collector.pop_due_keys(now_ns):
+            self.proposers.schedule_tombstone_round(now_ns, key)
 
     # -- introspection
 
@@ -389,7 +391,7 @@ class PaxosCore(RegisterCore):
         """Return the client value in the encoded acceptor state `cell`: the one last accepted, whether chosen
         or not.
         """
-        return decode_register(self.acceptors.read(cell).value).value
+        return decode_register(self.acceptors.decode_state(cell).value).value
 
     @property
     def listable(self) -> bool:
@@ -400,7 +402,7 @@ class PaxosCore(RegisterCore):
 
     def version(self, cell: bytes) -> tuple[int, int]:
         """Return the last accepted ballot in the encoded acceptor state `cell`."""
-        return self.acceptors.read(cell).accepted
+        return self.acceptors.decode_state(cell).accepted
 
     def is_read_quorum(self, nodes: Nodes[NodeId]) -> bool:
         """Return True if `nodes` is a quorum, and therefore intersects every other quorum."""
@@ -424,7 +426,7 @@ class PaxosCore(RegisterCore):
         counts, proposers = self.report.counts, self.proposers
         rounds = counts.get("rounds", 0)
         view = self.quorums.view
-        role = "replica" if self.quorums.active else "joining" if self.quorums.wiping else "spare"
+        role = "replica" if self.quorums.active else "joining" if self.quorums.wiping_epoch else "spare"
         return {
             "role": role,
             "ballot": self.common.counter.value,
@@ -432,17 +434,17 @@ class PaxosCore(RegisterCore):
             "epoch": view.epoch,
             "members": {"nodes": list(view.nodes), "outgoing": list(view.outgoing)},
             "settled": self.settled,
-            "behind": self.behind,
-            "moved": self.reconfigurer.moved,
+            "behind": self.highest_peer_epoch,
+            "moved": self.reconfigurer.migrated_key_count,
             "keys": len(self.disk.cells),
             "round_trip_ns": self.common.rtt.estimate()[0],
-            "floor": self.acceptors.floor,
+            "floor": self.acceptors.erased_ballot_floor,
             "waiting": len(proposers.pending_operations),
             "keys_waiting": len(proposers.slots),
             "reading": len(self.reads.inflight),
             "rounds": rounds,
             "one_round_trip_share": round(counts.get("one_round_trip", 0) / rounds, 4) if rounds else 0.0,
-            "cached": len(proposers.cache),
+            "cached": len(proposers.promise_cache),
             "conflicts": counts.get("conflicts", 0),
             "backoffs": counts.get("backoffs", 0),
             "tombstones": len(self.collector.tombstones) + len(self.collector.collections),

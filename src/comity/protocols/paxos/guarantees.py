@@ -6,11 +6,11 @@ from comity.protocols.paxos.options import PaxosOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
 from comity.replica.guarantees import ANYWHERE, KNOWN, QUORUM, LevelGuarantees, RoundTrips, counted, spelled
 
-CHANGE: RoundTrips = (1, 3)
+WRITE_ROUND_TRIPS: RoundTrips = (1, 3)
 """The round trips of a write: one with a cached promise, two without, and three if another proposer has
 superseded the cached promise without the local acceptor's knowledge.
 """
-QUORUM_READ: RoundTrips = (1, 4)
+READ_ROUND_TRIPS: RoundTrips = (1, 4)
 """The round trips of a read: one if a quorum reports the same ballot, otherwise a write-back as well."""
 
 
@@ -18,8 +18,8 @@ def promise(options: PaxosOptions, replicas: int) -> Guarantees:
     """Return the guarantees of a CASPaxos keyspace with these options and this many replicas."""
     majority = replicas // 2 + 1
     alone = replicas == 1
-    write: RoundTrips = (0, 0) if alone else CHANGE
-    read: RoundTrips = (0, 0) if alone else QUORUM_READ
+    write: RoundTrips = (0, 0) if alone else WRITE_ROUND_TRIPS
+    read: RoundTrips = (0, 0) if alone else READ_ROUND_TRIPS
     session = LevelGuarantees(
         read_quorum=majority,
         write_quorum=majority,

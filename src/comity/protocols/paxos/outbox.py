@@ -42,7 +42,7 @@ class Outbox:
         """For each peer, the timestamp of its first request batch in this turn, to be echoed."""
         self.local_responses: list[Answer] = []
         """The responses to this replica's own requests in this turn."""
-        self.gated: deque[tuple[int, list[Answer]]] = deque()
+        self.held_local_responses: deque[tuple[int, list[Answer]]] = deque()
         """The local acceptor's responses from earlier turns, each list with the number of the disk write that
         must be durable before they count toward a quorum.
         """
@@ -83,14 +83,14 @@ class Outbox:
 
     def durable_local_responses(self) -> Iterator[Answer]:
         """Yield the local responses whose write has become durable."""
-        while self.gated and self.gated[0][0] <= self.common.disk.synced:
-            yield from self.gated.popleft()[1]
+        while self.held_local_responses and self.held_local_responses[0][0] <= self.common.disk.synced:
+            yield from self.held_local_responses.popleft()[1]
 
     def drop(self) -> None:
         """Discard all queued requests and responses, on a view change."""
         self.broadcasts, self.requests, self.responses, self.echo_ns = [], {}, {}, {}
         self.local_responses = []
-        self.gated.clear()
+        self.held_local_responses.clear()
 
     # -- notices of chosen ballots, which let other acceptors serve session reads locally
 
@@ -130,24 +130,27 @@ class Outbox:
         if self.broadcasts or self.requests:
             if self.broadcasts and self.unsent_learns:
                 self.flush_chosen(now_ns, self.learn_timer)  # Piggyback the notices on this broadcast.
-            lane = self.effects.send if self.common.counter.safe else self.effects.send_durable
-            shared = [Asks(epoch, floor, part, now_ns) for part in self.parts(self.broadcasts)]
+            lane = self.effects.send if self.common.counter.is_durably_reserved else self.effects.send_durable
+            shared = [Asks(epoch, floor, part, now_ns) for part in self.split_into_batches(self.broadcasts)]
             for peer in self.common.quorums.peers:
                 messages = shared
                 if self.requests.get(peer):
                     items = [*self.broadcasts, *self.requests[peer]]
-                    messages = [Asks(epoch, floor, part, now_ns) for part in self.parts(items)]
+                    messages = [Asks(epoch, floor, part, now_ns) for part in self.split_into_batches(items)]
                 lane.extend(Send(peer, message) for message in messages)
             self.broadcasts, self.requests = [], {}
         if self.responses:
             lane = self.response_effects()
             for peer, answers in self.responses.items():
                 echo_ns = self.echo_ns.get(peer, 0)
-                lane.extend(Send(peer, Answers(epoch, floor, part, echo_ns)) for part in self.parts(answers))
+                lane.extend(
+                    Send(peer, Answers(epoch, floor, part, echo_ns))
+                    for part in self.split_into_batches(answers)
+                )
             self.responses = {}
         self.echo_ns = {}
 
-    def parts(self, items: Sequence[Any]) -> list[list[Any]]:
+    def split_into_batches(self, items: Sequence[Any]) -> list[list[Any]]:
         """Split `items` into batches that each fit in one message."""
         if len(items) == 1:
             return [[*items]]
@@ -167,7 +170,7 @@ class Outbox:
 
     def hold_local_responses(self) -> None:
         """Hold the remaining local responses until this turn's write is durable."""
-        self.gated.append((self.common.disk.written, self.local_responses))
+        self.held_local_responses.append((self.common.disk.written, self.local_responses))
         self.local_responses = []
 
     def find_violation(self) -> str:
@@ -175,6 +178,6 @@ class Outbox:
         counter = self.common.counter
         if counter.durable > counter.reserved:
             return f"ballots up to {counter.durable} are durable, {counter.reserved} reserved"
-        if self.gated and self.gated[0][0] <= self.common.disk.synced:
+        if self.held_local_responses and self.held_local_responses[0][0] <= self.common.disk.synced:
             return "local responses are held although their write is durable"
         return ""

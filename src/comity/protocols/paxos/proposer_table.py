@@ -26,7 +26,7 @@ from comity.protocols.paxos.registers import (
 )
 from comity.protocols.paxos.slots import Attempt, PendingOperation, Phase, Slot
 from comity.protocols.paxos.tokens import token_after
-from comity.protocols.paxos.tombstone_gc import COLLECT_RESENDS, TombstoneCollector
+from comity.protocols.paxos.tombstone_gc import MAX_COLLECT_RESENDS, TombstoneCollector
 from comity.replica import Answered, NodeId, Outcome, RegisterSemantics, Reply, RequestId, Unknown
 from comity.replica.registers import CLIENT
 
@@ -72,11 +72,11 @@ class ProposerTable:
         self.semantics = semantics
         self.random = common.context.stream("paxos.backoff")
         self.slots: dict[bytes, Slot] = {}
-        self.ready: dict[bytes, Slot] = {}
+        self.ready_slots: dict[bytes, Slot] = {}
         """Keys whose next round may start at the end of this turn."""
         self.pending_operations: dict[RequestId, PendingOperation] = {}
         """The client operations that have no outcome yet."""
-        self.cache: KeyCache[CachedPromise] = KeyCache(self.options.max_cached)
+        self.promise_cache: KeyCache[CachedPromise] = KeyCache(self.options.max_cached)
         """The promises held for the next ballot of recently written keys."""
 
     # -- waiting
@@ -90,11 +90,11 @@ class ProposerTable:
             slot = self.slots[key] = Slot(key)
         slot.waiting.append(pending)
         if slot.phase is Phase.IDLE:
-            self.ready[key] = slot
-        elif slot.collecting:
-            self.end_collecting(now_ns, slot, None)
+            self.ready_slots[key] = slot
+        elif slot.in_tombstone_round:
+            self.end_tombstone_round(now_ns, slot, None)
 
-    def collect(self, now_ns: int, key: bytes) -> None:
+    def schedule_tombstone_round(self, now_ns: int, key: bytes) -> None:
         """Schedule a round that replicates the key's tombstone to all acceptors.
 
         It is deferred if the key is busy or the membership is changing. The round determines whether the
@@ -106,13 +106,13 @@ class ProposerTable:
             self.collector.enqueue(now_ns, key, self.options.collect_ns)
             return
         self.collector.begin(key)
-        slot = self.slots[key] = self.ready[key] = Slot(key)
-        slot.collect = True
+        slot = self.slots[key] = self.ready_slots[key] = Slot(key)
+        slot.tombstone_round_wanted = True
 
-    def begin(self, now_ns: int) -> None:
+    def start_ready_rounds(self, now_ns: int) -> None:
         """Start a round for every ready key."""
-        while self.ready:
-            ready, self.ready = self.ready, {}
+        while self.ready_slots:
+            ready, self.ready_slots = self.ready_slots, {}
             for slot in ready.values():
                 if slot.phase is Phase.IDLE and self.slots.get(slot.key) is slot:
                     self.start_round(now_ns, slot)
@@ -120,14 +120,14 @@ class ProposerTable:
     def start_round(self, now_ns: int, slot: Slot) -> None:
         """Start a round with phase 1, or with phase 2 if a usable promise is cached."""
         if not slot.has_work():
-            self.forget(slot)
+            self.discard_slot(slot)
             return
-        slot.collecting = not slot.waiting
+        slot.in_tombstone_round = not slot.waiting
         slot.resends = 0
-        slot.interval_ns = self.rtt.retry_timeout_ns()
-        cached = self.cache.pop(slot.key)
+        slot.retry_interval_ns = self.rtt.retry_timeout_ns()
+        cached = self.promise_cache.pop(slot.key)
         slot.skipped_prepare = False
-        if cached is not None and not slot.collecting:
+        if cached is not None and not slot.in_tombstone_round:
             held, following = self.acceptors.load(slot.key), (cached.following, self.node)
             # Prepare anyway if the local acceptor has since promised a competing ballot: that costs one more
             # round trip, and a rejected accept would cost two.
@@ -136,18 +136,18 @@ class ProposerTable:
                 slot.proposer = Proposer(following, self.accept_quorum)
                 self.propose(now_ns, slot, slot.proposer, held.value)
                 return
-        counter = self.counter.draw()
+        counter = self.counter.allocate()
         slot.proposer = Proposer((counter, self.node), self.quorums.has_quorum)
         slot.phase = Phase.PREPARE
         self.send_phase(now_ns, slot, Prepare(slot.key, counter))
 
     def send_phase(self, now_ns: int, slot: Slot, item: Prepare | Accept) -> None:
         """Send the current phase's request to every acceptor, and start the retry timer."""
-        slot.item = item
-        self.timers.arm(slot, now_ns + slot.interval_ns)
+        slot.current_request = item
+        self.timers.arm(slot, now_ns + slot.retry_interval_ns)
         self.outbox.broadcast(item)
 
-    def forget(self, slot: Slot) -> None:
+    def discard_slot(self, slot: Slot) -> None:
         """Discard the proposer state of a key that has no waiting operations, and cancel its timer."""
         if self.slots.get(slot.key) is slot:
             del self.slots[slot.key]
@@ -167,9 +167,9 @@ class ProposerTable:
             self.report.drop(sender, item, "impossible promise")
             return
         if proposer.promise(sender, item.accepted, item.value):
-            self.propose(now_ns, slot, proposer, self.base_of(proposer))
+            self.propose(now_ns, slot, proposer, self.base_value_of(proposer))
 
-    def base_of(self, proposer: Proposer) -> bytes | None:
+    def base_value_of(self, proposer: Proposer) -> bytes | None:
         """Return the value with the highest ballot among the promises (P2c)."""
         return proposer.found()[1]
 
@@ -185,9 +185,9 @@ class ProposerTable:
         A tombstone under collection is proposed unchanged, and needs every acceptor (section 3.1, step 2a).
         """
         register = decode_register(base)
-        if slot.collecting:
+        if slot.in_tombstone_round:
             if register.value is not None:
-                self.end_collecting(now_ns, slot, None)
+                self.end_tombstone_round(now_ns, slot, None)
                 return
             after, following = register, 0
             proposer.learner = Learner(self.quorums.has_everyone)
@@ -196,13 +196,13 @@ class ProposerTable:
             if not slot.running:
                 self.after_round(slot)
                 return
-            following = self.counter.draw()
+            following = self.counter.allocate()
             proposer.learner = Learner(self.accept_quorum)
-        slot.removed = after.value is None
+        slot.proposes_tombstone = after.value is None
         value = base if after is register and base is not None else encode_register(after)
         proposer.propose(value, (following, self.node) if following else NONE)
         slot.phase = Phase.ACCEPT
-        slot.interval_ns = self.rtt.retry_timeout_ns()
+        slot.retry_interval_ns = self.rtt.retry_timeout_ns()
         self.send_phase(now_ns, slot, Accept(slot.key, proposer.ballot[0], following, value))
 
     def evaluate(self, slot: Slot, counter: int, register: Register) -> Register:
@@ -214,10 +214,12 @@ class ProposerTable:
         operation has taken effect and keeps its earlier reply. Otherwise it is applied now. It thus takes
         effect at most once, whichever ballot is chosen.
         """
-        if slot.tries and not any(pending.tries for pending in slot.waiting if not pending.abandoned):
-            slot.tries = {}  # No remaining operation depends on them.
+        if slot.undecided_attempts and not any(
+            pending.reply_by_attempt for pending in slot.waiting if not pending.abandoned
+        ):
+            slot.undecided_attempts = {}  # No remaining operation depends on them.
         mark = mark_of(register.marks, self.node)
-        history = slot.lineage(mark) if slot.tries else []
+        history = slot.lineage(mark) if slot.undecided_attempts else []
         slot.running = []
         again: list[tuple[PendingOperation, bytes]] = []
         value = register.value
@@ -225,7 +227,7 @@ class ProposerTable:
         waiting = slot.waiting
         max_operations, room = self.options.max_round_operations, self.options.max_round_bytes
         # Retried operations ignore the batch limits: `finish` discards the attempts that they depend on.
-        while waiting and (waiting[0].tries or (len(slot.running) < max_operations and room > 0)):
+        while waiting and (waiting[0].reply_by_attempt or (len(slot.running) < max_operations and room > 0)):
             pending = waiting.popleft()
             if pending.abandoned:
                 continue
@@ -233,7 +235,7 @@ class ProposerTable:
             if operation is None:
                 slot.running.append((pending, b""))
                 continue
-            reply = self.reply_in(pending, history) if pending.tries else None
+            reply = self.earlier_reply(pending, history) if pending.reply_by_attempt else None
             if reply is None:
                 if self.undecidable(pending, slot):
                     pending.abandoned = True
@@ -246,17 +248,20 @@ class ProposerTable:
             slot.running.append((pending, reply))
         if value == register.value:
             return register  # Nothing changed, so a retry cannot apply anything twice.
-        slot.tries[counter] = Attempt(mark)
+        slot.undecided_attempts[counter] = Attempt(mark)
         for pending, reply in again:
-            pending.tries[counter] = reply
+            pending.reply_by_attempt[counter] = reply
             pending.epoch = self.quorums.view.epoch
         return Register(value, with_mark(register.marks, self.node, counter, self.quorums.voters))
 
-    def reply_in(self, pending: PendingOperation, history: Sequence[int]) -> bytes | None:
+    def earlier_reply(self, pending: PendingOperation, history: Sequence[int]) -> bytes | None:
         """Return the reply that the operation got in one of the ballots in `history`, or None if it was in
         none.
         """
-        return next((pending.tries[counter] for counter in history if counter in pending.tries), None)
+        return next(
+            (pending.reply_by_attempt[counter] for counter in history if counter in pending.reply_by_attempt),
+            None,
+        )
 
     def undecidable(self, pending: PendingOperation, slot: Slot) -> bool:
         """Return True if it is impossible to tell whether an earlier attempt of the operation took effect.
@@ -264,9 +269,12 @@ class ProposerTable:
         A membership change may have dropped the register's record of this node's last change, or there may be
         too many undecided attempts.
         """
-        if not pending.tries:
+        if not pending.reply_by_attempt:
             return False
-        return pending.epoch < self.quorums.since or len(slot.tries) >= self.options.max_tries
+        return (
+            pending.epoch < self.quorums.membership_since_epoch
+            or len(slot.undecided_attempts) >= self.options.max_tries
+        )
 
     def on_accepted(self, now_ns: int, sender: NodeId, item: Accepted) -> None:
         """Record an acceptance, and finish the round once the value is chosen."""
@@ -282,22 +290,22 @@ class ProposerTable:
         self.report.count("rounds")
         self.report.count("one_round_trip" if slot.skipped_prepare else "two_round_trips")
         self.acceptors.mark_chosen(key, ballot)
-        if slot.collecting:
-            self.end_collecting(now_ns, slot, ballot)
+        if slot.in_tombstone_round:
+            self.end_tombstone_round(now_ns, slot, ballot)
             return
-        if self.may_cache(proposer):
-            self.cache.put(key, CachedPromise(proposer.following[0], ballot[0]))
+        if self.may_cache_promise(proposer):
+            self.promise_cache.put(key, CachedPromise(proposer.following[0], ballot[0]))
         self.outbox.announce_chosen(now_ns, key, ballot)
         running, slot.running = slot.running, []
         for pending, reply in running:
             self.succeed(key, pending, reply, ballot)
-        slot.tries = {}
-        slot.losses = 0
-        if slot.removed:
+        slot.undecided_attempts = {}
+        slot.consecutive_conflicts = 0
+        if slot.proposes_tombstone:
             self.collector.enqueue(now_ns, key, self.options.collect_ns)
         self.after_round(slot)
 
-    def may_cache(self, proposer: Proposer) -> bool:
+    def may_cache_promise(self, proposer: Proposer) -> bool:
         """Return True if a quorum both accepted the value and promised the next ballot."""
         return proposer.holds_next()
 
@@ -308,7 +316,7 @@ class ProposerTable:
         if pending.operation is None:
             self.reconfigurer.key_moved(key)
             return
-        pending.tries = {}
+        pending.reply_by_attempt = {}
         self.reply(pending, Answered(reply, token_after(pending.operation.token, key, ballot)))
 
     def reply(self, pending: PendingOperation, outcome: Outcome) -> None:
@@ -321,18 +329,18 @@ class ProposerTable:
     def after_round(self, slot: Slot) -> None:
         """Schedule the key's next round, or discard its proposer state if nothing is waiting."""
         slot.become_idle()
-        if slot.waiting or slot.collect:
-            self.ready[slot.key] = slot
+        if slot.waiting or slot.tombstone_round_wanted:
+            self.ready_slots[slot.key] = slot
         else:
-            self.forget(slot)
+            self.discard_slot(slot)
 
-    def end_collecting(self, now_ns: int, slot: Slot, ballot: Ballot | None) -> None:
+    def end_tombstone_round(self, now_ns: int, slot: Slot, ballot: Ballot | None) -> None:
         """End the round that replicates a tombstone before its collection. `ballot` is the ballot that all
         acceptors hold, or None on failure.
         """
-        slot.collect = slot.collecting = False
+        slot.tombstone_round_wanted = slot.in_tombstone_round = False
         self.after_round(slot)
-        self.collector.replicated(now_ns, slot.key, ballot)
+        self.collector.on_tombstone_replicated(now_ns, slot.key, ballot)
 
     # -- conflicts
 
@@ -350,38 +358,38 @@ class ProposerTable:
         proposer = slot.proposer
         if proposer is not None and proposer.ballot[0] == item.counter:
             proposer.refuse(sender)
-            if slot.collecting or proposer.cannot_reach_quorum(self.quorums.voters):
+            if slot.in_tombstone_round or proposer.cannot_reach_quorum(self.quorums.voters):
                 self.on_round_lost(now_ns, slot)
 
     def on_clean_conflict(self, slot: Slot, sender: NodeId, counter: int) -> None:
         """Record that `sender` never accepted our ballot `counter`. Discard that attempt if no
         acceptor did.
         """
-        attempt = slot.tries.get(counter)
+        attempt = slot.undecided_attempts.get(counter)
         if attempt is None:
             return
-        attempt.clean[sender] = True
-        if self.quorums.has_everyone(attempt.clean):
-            del slot.tries[counter]
+        attempt.never_accepted_by[sender] = True
+        if self.quorums.has_everyone(attempt.never_accepted_by):
+            del slot.undecided_attempts[counter]
             for pending in itertools.chain(slot.waiting, (pending for pending, _ in slot.running)):
-                pending.tries.pop(counter, None)
+                pending.reply_by_attempt.pop(counter, None)
 
     def on_round_lost(self, now_ns: int, slot: Slot) -> None:
         """Requeue the operations of a round that lost to another ballot, and retry after a random backoff."""
         self.report.count("conflicts")
-        if slot.collecting:
-            self.end_collecting(now_ns, slot, None)
+        if slot.in_tombstone_round:
+            self.end_tombstone_round(now_ns, slot, None)
             return
         # A first failure in phase 1 often only means that our counter was behind, so retry at once.
-        too_low = slot.phase is Phase.PREPARE and slot.losses == 0
-        slot.losses += 1
+        too_low = slot.phase is Phase.PREPARE and slot.consecutive_conflicts == 0
+        slot.consecutive_conflicts += 1
         slot.requeue()
         if too_low:
             self.after_round(slot)
             return
         self.report.count("backoffs")
         slot.phase = Phase.BACKOFF
-        self.timers.arm(slot, now_ns + self.backoff_ns(slot.losses))
+        self.timers.arm(slot, now_ns + self.backoff_ns(slot.consecutive_conflicts))
 
     def backoff_ns(self, losses: int) -> int:
         """Return a random, exponentially growing backoff for duelling proposers ("Paxos Made Simple", 2.4).
@@ -400,33 +408,33 @@ class ProposerTable:
         """Handle a key's timer: end the backoff, or resend the request to acceptors that have not replied."""
         if slot.phase is Phase.BACKOFF:
             slot.phase = Phase.IDLE
-            self.ready[slot.key] = slot
+            self.ready_slots[slot.key] = slot
             return
         proposer = slot.proposer
-        if proposer is None or slot.item is None:
+        if proposer is None or slot.current_request is None:
             return
         if not slot.has_work():
-            self.forget(slot)
+            self.discard_slot(slot)
             return
         slot.resends += 1
-        if slot.collecting and slot.resends > COLLECT_RESENDS:
-            self.end_collecting(now_ns, slot, None)
+        if slot.in_tombstone_round and slot.resends > MAX_COLLECT_RESENDS:
+            self.end_tombstone_round(now_ns, slot, None)
             return
         responded = proposer.promises if slot.phase is Phase.PREPARE else proposer.learner.accepted
-        missing = self.quorums.without([*responded, *proposer.refused])
+        missing = self.quorums.voters_except([*responded, *proposer.refused])
         if proposer.refused:
             # Some acceptors rejected the ballot, and the silent ones may be down. Allow those their usual
             # response time, then try a new ballot.
-            more_ns = max(map(self.rtt.table.timeout_ns, missing), default=0) - slot.interval_ns
+            more_ns = max(map(self.rtt.table.timeout_ns, missing), default=0) - slot.retry_interval_ns
             if slot.resends == 1 and more_ns > 0:
                 self.timers.arm(slot, now_ns + min(more_ns, self.options.retry_max_ns))
             else:
                 self.on_round_lost(now_ns, slot)
             return
         self.report.count("resends")
-        self.outbox.send(missing, slot.item)
-        slot.interval_ns = min(slot.interval_ns * 2, self.options.retry_max_ns)
-        self.timers.arm(slot, now_ns + slot.interval_ns)
+        self.outbox.send(missing, slot.current_request)
+        slot.retry_interval_ns = min(slot.retry_interval_ns * 2, self.options.retry_max_ns)
+        self.timers.arm(slot, now_ns + slot.retry_interval_ns)
 
     # -- view changes and tombstone removal
 
@@ -435,26 +443,26 @@ class ProposerTable:
 
         Tombstone rounds and key migrations are dropped.
         """
-        if self.quorums.since == self.quorums.view.epoch:
+        if self.quorums.membership_since_epoch == self.quorums.view.epoch:
             self.forget_promises()
         for slot in list(self.slots.values()):
-            slot.collect = slot.collecting = False
+            slot.tombstone_round_wanted = slot.in_tombstone_round = False
             slot.requeue()
             waiting = [pending for pending in slot.waiting if not pending.abandoned and pending.operation]
             slot.waiting.clear()
             slot.waiting.extend(waiting)
-            slot.losses = 0
+            slot.consecutive_conflicts = 0
             self.after_round(slot)
 
     def forget_promises(self) -> None:
         """Drop the cached promises, which came from quorums of the previous membership."""
-        self.cache.clear()
+        self.promise_cache.clear()
 
     def may_be_accepted(self, pending: PendingOperation) -> bool:
         """Return True if the operation is a write in an undecided attempt or in the current round."""
         if pending.operation is None or not pending.operation.writes:
             return False
-        if pending.tries:
+        if pending.reply_by_attempt:
             return True
         slot = self.slots.get(pending.operation.key)
         return slot is not None and any(other is pending for other, _ in slot.running)
@@ -468,27 +476,30 @@ class ProposerTable:
         """
         if not self.common.observe_counter(sender, item, item.ballot[0]):
             return None
-        self.cache.pop(item.key)
+        self.promise_cache.pop(item.key)
         slot = self.slots.get(item.key)
-        return Released(item.key, item.ballot, self.decided(slot))
+        return Released(item.key, item.ballot, self.has_no_undecided_write(slot))
 
-    def decided(self, slot: Slot | None) -> bool:
+    def has_no_undecided_write(self, slot: Slot | None) -> bool:
         """Return True if this node has proposed no write of the slot's key whose outcome is still unknown."""
-        return slot is None or not slot.tries
+        return slot is None or not slot.undecided_attempts
 
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "". Only a sample of the keys is checked."""
         options, counter = self.options, self.counter.value
         if len(self.pending_operations) > options.max_waiting:
             return f"{len(self.pending_operations)} operations wait"
-        if max(len(self.cache), len(self.acceptors.known_chosen)) > options.max_cached:
-            return f"{len(self.cache)} promises and {len(self.acceptors.known_chosen)} ballots are cached"
-        if self.cache and not self.quorums.active:
+        if max(len(self.promise_cache), len(self.acceptors.known_chosen)) > options.max_cached:
+            return (
+                f"{len(self.promise_cache)} promises and {len(self.acceptors.known_chosen)} ballots "
+                "are cached"
+            )
+        if self.promise_cache and not self.quorums.active:
             return "promises are cached outside the view"
         for key, slot in itertools.islice(self.slots.items(), CHECK_SAMPLE_KEYS):
             if violation := slot.find_violation(self.node, counter) or self.acceptors.find_violation(key):
                 return f"key {key!r}: {violation}"
-        for key, cached in self.cache.latest(CHECK_SAMPLE_KEYS):
+        for key, cached in self.promise_cache.latest(CHECK_SAMPLE_KEYS):
             if cached.following > counter:
                 return f"key {key!r}: the promise {cached.following} is for a ballot that was never issued"
             if key in self.slots and self.slots[key].proposer is not None:

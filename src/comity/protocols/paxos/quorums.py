@@ -29,11 +29,11 @@ class QuorumConfig:
 
     def __init__(self, node: NodeId, view: View) -> None:
         self.node = node
-        self.wiping = 0
+        self.wiping_epoch = 0
         """The epoch in which this replica joined, while it is still deleting its old registers;
         otherwise 0.
         """
-        self.since = 0
+        self.membership_since_epoch = 0
         """The earliest epoch since which the membership is known to be unchanged."""
         self.view = view
         self.adopt(view)
@@ -43,14 +43,14 @@ class QuorumConfig:
         before, self.view = self.view, view
         same = (view.nodes, view.outgoing) == (before.nodes, before.outgoing)
         if not same or view.epoch > before.epoch + 1:
-            self.since = view.epoch
+            self.membership_since_epoch = view.epoch
         self.voters = tuple(sorted({*view.nodes, *view.outgoing}))
         self.peers = tuple(node for node in self.voters if node != self.node)
 
     @property
     def active(self) -> bool:
         """Whether this replica is in the view and has no registers left from an earlier membership."""
-        return self.node in self.voters and not self.wiping
+        return self.node in self.voters and not self.wiping_epoch
 
     def has_quorum(self, nodes: Collection[NodeId]) -> bool:
         """Return True if `nodes` is a quorum of the current view."""
@@ -60,6 +60,6 @@ class QuorumConfig:
         """Return True if `nodes` includes every acceptor."""
         return all(node in nodes for node in self.voters)
 
-    def without(self, nodes: Collection[NodeId]) -> list[NodeId]:
+    def voters_except(self, nodes: Collection[NodeId]) -> list[NodeId]:
         """Return the acceptors that are not in `nodes`."""
         return [node for node in self.voters if node not in nodes]

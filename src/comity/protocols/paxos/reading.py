@@ -31,11 +31,11 @@ class QuorumRead(Timed):
     __slots__ = (
         "disagreed",
         "interval_ns",
-        "item",
         "last_ballot_change_ns",
         "learner",
-        "pendings",
+        "operations",
         "polls",
+        "request",
         "values",
     )
 
@@ -43,8 +43,8 @@ class QuorumRead(Timed):
         self, item: Peek, pendings: list[PendingOperation], learner: PollingLearner, interval_ns: int
     ) -> None:
         super().__init__()
-        self.item = item
-        self.pendings = pendings
+        self.request = item
+        self.operations = pendings
         self.learner = learner
         self.values: dict[NodeId, tuple[Ballot, bytes | None]] = {}
         """The latest ballot and value reported by each acceptor."""
@@ -69,7 +69,7 @@ class Reads:
         self.outbox = proposers.outbox
         self.semantics = proposers.semantics
         self.report = proposers.report
-        self.fresh: dict[bytes, list[PendingOperation]] = {}
+        self.new_reads: dict[bytes, list[PendingOperation]] = {}
         """The reads that arrived in this turn, by key."""
         self.inflight: dict[int, QuorumRead] = {}
 
@@ -82,15 +82,15 @@ class Reads:
         if key in self.proposers.slots:
             self.proposers.enqueue(now_ns, key, pending)
         else:
-            self.fresh.setdefault(key, []).append(pending)
+            self.new_reads.setdefault(key, []).append(pending)
 
     def begin(self, now_ns: int) -> None:
         """Start one quorum read per queued key."""
-        while self.fresh:
-            fresh, self.fresh = self.fresh, {}
+        while self.new_reads:
+            fresh, self.new_reads = self.new_reads, {}
             for key, pendings in fresh.items():
                 # The ballot counter gives IDs that stay unique across restarts.
-                item = Peek(key, self.common.counter.draw())
+                item = Peek(key, self.common.counter.allocate())
                 timeout_ns = self.common.rtt.retry_timeout_ns()
                 reading = QuorumRead(item, pendings, PollingLearner(self.quorums.has_quorum), timeout_ns)
                 self.inflight[item.number] = reading
@@ -110,7 +110,7 @@ class Reads:
             reading.last_ballot_change_ns = now_ns
         reading.values[sender] = (item.accepted, item.value)
         reading.learner.learn(sender, item.accepted)
-        found = self.value_read(reading)
+        found = self.chosen_value(reading)
         if found is not None:
             self.end(reading)
             self.finish(now_ns, reading, *found)
@@ -118,7 +118,7 @@ class Reads:
             reading.disagreed = True  # A write may be in flight, so poll again shortly.
             self.common.timers.arm(reading, now_ns + self.poll_interval_ns())
 
-    def value_read(self, reading: QuorumRead) -> tuple[Ballot, bytes | None] | None:
+    def chosen_value(self, reading: QuorumRead) -> tuple[Ballot, bytes | None] | None:
         """Return the chosen (ballot, value), or None if none is known yet."""
         chosen = reading.learner.chosen
         if chosen is None:
@@ -127,14 +127,14 @@ class Reads:
 
     def finish(self, now_ns: int, reading: QuorumRead, ballot: Ballot, value: bytes | None) -> None:
         """Answer the waiting reads from a chosen value."""
-        self.report.count("quorum_reads", len(reading.pendings))
-        key = reading.item.key
+        self.report.count("quorum_reads", len(reading.operations))
+        key = reading.request.key
         if ballot > NONE:
             self.acceptors.mark_chosen(key, ballot)
         register = decode_register(value)
         now_ms = self.common.context.wall_ms()
         room = self.options.max_round_bytes
-        for pending in reading.pendings:
+        for pending in reading.operations:
             operation = pending.operation
             if pending.abandoned or operation is None:
                 self.proposers.succeed(key, pending, b"", ballot)
@@ -154,7 +154,7 @@ class Reads:
     def end(self, reading: QuorumRead) -> None:
         """Stop tracking a quorum read, so that late responses are ignored."""
         reading.deadline_ns = -1
-        self.inflight.pop(reading.item.number, None)
+        self.inflight.pop(reading.request.number, None)
 
     def poll_interval_ns(self) -> int:
         """Return the polling interval: about half an RTT, as back-to-back writes each last one RTT."""
@@ -168,32 +168,32 @@ class Reads:
 
     def on_timer(self, now_ns: int, reading: QuorumRead) -> None:
         """Handle a read's timer: resend, poll again, or fall back to a Paxos round."""
-        if all(pending.abandoned for pending in reading.pendings):
+        if all(pending.abandoned for pending in reading.operations):
             self.end(reading)
         elif not reading.disagreed:
             self.report.count("resends")
-            self.outbox.send(self.quorums.without(reading.values), reading.item)
+            self.outbox.send(self.quorums.voters_except(reading.values), reading.request)
             reading.interval_ns = min(reading.interval_ns * 2, self.options.retry_max_ns)
             self.common.timers.arm(reading, now_ns + reading.interval_ns)
         elif self.should_poll(now_ns, reading):
             reading.polls += 1
             self.report.count("looks")
-            self.outbox.send(self.quorums.voters, reading.item)
+            self.outbox.send(self.quorums.voters, reading.request)
             self.common.timers.arm(reading, now_ns + self.poll_interval_ns())
         else:
-            self.report.count("identity_reads", len(reading.pendings))
+            self.report.count("identity_reads", len(reading.operations))
             self.end(reading)
-            for pending in reading.pendings:
+            for pending in reading.operations:
                 if not pending.abandoned:
-                    self.proposers.enqueue(now_ns, reading.item.key, pending)
+                    self.proposers.enqueue(now_ns, reading.request.key, pending)
 
     def on_view_change(self, now_ns: int) -> None:
         """Restart all quorum reads after a view change, because old responses no longer count."""
         for reading in list(self.inflight.values()):
             self.end(reading)
-            for pending in reading.pendings:
+            for pending in reading.operations:
                 if not pending.abandoned and pending.operation is not None:
-                    self.add(now_ns, reading.item.key, pending)
+                    self.add(now_ns, reading.request.key, pending)
 
     # -- from the local acceptor
 
@@ -205,7 +205,7 @@ class Reads:
         cell = self.acceptors.disk.cells.get(CLIENT + key)
         ballot, value = NONE, None
         if cell is not None:
-            held = self.acceptors.read(cell)
+            held = self.acceptors.decode_state(cell)
             ballot, value = held.accepted, held.value
         if level == SESSION and not self.session_may_read(key, operation.token, ballot):
             return None

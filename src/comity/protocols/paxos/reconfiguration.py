@@ -7,7 +7,7 @@ the outgoing nodes are no longer needed.
 
 from __future__ import annotations
 
-from comity.protocols.paxos.common import SETTLED, WIPING, SharedState, encode
+from comity.protocols.paxos.common import SETTLED_EPOCH_KEY, WIPING_EPOCH_KEY, SharedState, encode
 from comity.protocols.paxos.messages import Survey, Surveyed
 from comity.protocols.paxos.outbox import Outbox
 from comity.protocols.paxos.timers import Timed
@@ -26,7 +26,7 @@ class WipeTimer(Timed):
 class KeyMigration(Timed):
     """The progress of migrating this replica's registers into the current view."""
 
-    __slots__ = ("confirmed", "inflight", "position", "survey", "walked")
+    __slots__ = ("confirmed", "inflight", "position", "scan_finished", "survey")
 
     def __init__(self, survey: Survey) -> None:
         super().__init__()
@@ -38,7 +38,7 @@ class KeyMigration(Timed):
         """The (hash, key) scan position of the last key started."""
         self.inflight: dict[bytes, int] = {}
         """The keys being migrated, each with the size of its stored acceptor state in bytes."""
-        self.walked = False
+        self.scan_finished = False
         """Whether the scan has reached the last key."""
 
 
@@ -51,24 +51,24 @@ class Reconfigurer:
         self.disk = common.disk
         self.quorums = common.quorums
         self.outbox = outbox
-        self.settled = common.load_int(SETTLED)
+        self.settled = common.load_int(SETTLED_EPOCH_KEY)
         """The highest epoch for which this replica has finished migrating its registers."""
-        self.moved = 0
+        self.migrated_key_count = 0
         """The number of keys migrated since this process started."""
-        self.move: KeyMigration | None = None
+        self.migration: KeyMigration | None = None
         self.wipe_timer = WipeTimer()
 
     # -- joining
 
-    def enter(self) -> None:
+    def mark_for_wipe(self) -> None:
         """Mark this replica's old registers for deletion, because it is joining the group.
 
         Registers from an earlier membership could bring back keys whose tombstones have since been erased.
         """
-        self.quorums.wiping = self.quorums.view.epoch
-        self.disk.put(WIPING, encode(self.quorums.wiping))
+        self.quorums.wiping_epoch = self.quorums.view.epoch
+        self.disk.put(WIPING_EPOCH_KEY, encode(self.quorums.wiping_epoch))
 
-    def wipe(self, now_ns: int) -> bool:
+    def wipe_old_registers(self, now_ns: int) -> bool:
         """Delete a bounded batch of old registers. Return True once all are gone."""
         names: list[bytes] = []
         for _, name, _ in self.disk.cells.walk():
@@ -78,11 +78,11 @@ class Reconfigurer:
             if name[:1] == CLIENT:
                 names.append(name)
         else:
-            self.quorums.wiping = 0
-            self.disk.put(WIPING, encode(0))
+            self.quorums.wiping_epoch = 0
+            self.disk.put(WIPING_EPOCH_KEY, encode(0))
         for name in names:
             self.disk.put(name, None)
-        return not self.quorums.wiping
+        return not self.quorums.wiping_epoch
 
     # -- migration
 
@@ -91,11 +91,11 @@ class Reconfigurer:
         once.
         """
         if not self.quorums.view.outgoing:
-            self.settle()
-        elif self.move is None:
-            self.move = KeyMigration(Survey(self.common.counter.draw()))
-            self.common.timers.arm(self.move, now_ns + self.common.rtt.retry_timeout_ns())
-            self.outbox.broadcast(self.move.survey)
+            self.finish_migration()
+        elif self.migration is None:
+            self.migration = KeyMigration(Survey(self.common.counter.allocate()))
+            self.common.timers.arm(self.migration, now_ns + self.common.rtt.retry_timeout_ns())
+            self.outbox.broadcast(self.migration.survey)
 
     def next_keys(self, move: KeyMigration) -> list[bytes]:
         """Return the next keys to migrate, and mark them as in flight."""
@@ -105,12 +105,12 @@ class Reconfigurer:
         keys: dict[bytes, int] = {}
         window = options.move_window - len(move.inflight)
         room = options.move_bytes - sum(move.inflight.values())
-        move.walked = True
+        move.scan_finished = True
         for position, name, cell in self.disk.cells.walk(move.position[0]):
             if (position, name) <= move.position:
                 continue
             if len(keys) == window or room <= 0:
-                move.walked = False
+                move.scan_finished = False
                 break
             move.position = (position, name)
             if name[:1] == CLIENT:
@@ -122,15 +122,15 @@ class Reconfigurer:
     def can_start_keys(self, move: KeyMigration) -> bool:
         """Return True if keys remain and at least half of the migration window is free."""
         return (
-            not move.walked
+            not move.scan_finished
             and len(move.inflight) * 2 <= self.options.move_window
             and sum(move.inflight.values()) * 2 <= self.options.move_bytes
         )
 
     def key_moved(self, key: bytes) -> None:
         """Record that the value of `key` is chosen by a quorum of the current view."""
-        if self.move is not None and self.move.inflight.pop(key, None) is not None:
-            self.moved += 1
+        if self.migration is not None and self.migration.inflight.pop(key, None) is not None:
+            self.migrated_key_count += 1
 
     def is_migration_complete(self, move: KeyMigration) -> bool:
         """Return True if all keys are migrated and a quorum has confirmed the view.
@@ -138,26 +138,26 @@ class Reconfigurer:
         The previous view can then choose nothing more, and our minimum ballot for absent keys covers the
         tombstones that it erased.
         """
-        return move.walked and not move.inflight and self.quorums.has_quorum(move.confirmed)
+        return move.scan_finished and not move.inflight and self.quorums.has_quorum(move.confirmed)
 
-    def settle(self) -> None:
+    def finish_migration(self) -> None:
         """Record durably that this replica no longer needs the previous view."""
-        if self.move is not None:
-            self.move.deadline_ns = -1
-            self.move = None
+        if self.migration is not None:
+            self.migration.deadline_ns = -1
+            self.migration = None
         self.settled = self.quorums.view.epoch
-        self.disk.put(SETTLED, encode(self.settled))
+        self.disk.put(SETTLED_EPOCH_KEY, encode(self.settled))
         self.common.report.remember("settled", self.settled)
 
     def on_surveyed(self, now_ns: int, sender: NodeId, item: Surveyed) -> None:
         """Record that `sender` has adopted the current view."""
-        if self.move is not None and self.move.survey.number == item.number:
-            self.move.confirmed[sender] = True
+        if self.migration is not None and self.migration.survey.number == item.number:
+            self.migration.confirmed[sender] = True
 
     def on_timer(self, now_ns: int, move: KeyMigration) -> None:
         """Ask the silent replicas again to confirm the view, until a quorum has done so."""
-        if move is self.move and not self.quorums.has_quorum(move.confirmed):
-            self.outbox.send(self.quorums.without(move.confirmed), move.survey)
+        if move is self.migration and not self.quorums.has_quorum(move.confirmed):
+            self.outbox.send(self.quorums.voters_except(move.confirmed), move.survey)
             self.common.timers.arm(move, now_ns + self.options.retry_max_ns)
 
     def find_violation(self) -> str:
@@ -165,6 +165,6 @@ class Reconfigurer:
         epoch = self.quorums.view.epoch
         if self.settled > epoch:
             return f"settled in {self.settled}, a later view than its own"
-        if self.move is not None and self.settled == epoch:
+        if self.migration is not None and self.settled == epoch:
             return "a migration is running in a settled view"
         return ""

@@ -42,33 +42,33 @@ class RttEstimate:
 class RttTable:
     """The RTT estimates of all peers that have responded."""
 
-    __slots__ = ("to",)
+    __slots__ = ("estimate_by_peer",)
 
     def __init__(self) -> None:
-        self.to: dict[NodeId, RttEstimate] = {}
+        self.estimate_by_peer: dict[NodeId, RttEstimate] = {}
 
     def add(self, peer: NodeId, took_ns: int) -> None:
         """Add an RTT sample for `peer`, unless it is out of range."""
         if not 0 <= took_ns <= MAX_SAMPLE_NS:
             return
-        trip = self.to.get(peer)
+        trip = self.estimate_by_peer.get(peer)
         if trip is None:
-            self.to[peer] = RttEstimate(took_ns)
+            self.estimate_by_peer[peer] = RttEstimate(took_ns)
         else:
             trip.add(took_ns)
 
-    def keep(self, peers: Collection[NodeId]) -> None:
+    def retain_only(self, peers: Collection[NodeId]) -> None:
         """Discard the estimates of all nodes except `peers`."""
-        self.to = {peer: trip for peer, trip in self.to.items() if peer in peers}
+        self.estimate_by_peer = {peer: trip for peer, trip in self.estimate_by_peer.items() if peer in peers}
 
     def smoothed_ns(self, peer: NodeId) -> int:
         """Return the smoothed RTT to `peer`, or 0 if it is unknown."""
-        trip = self.to.get(peer)
+        trip = self.estimate_by_peer.get(peer)
         return 0 if trip is None else trip.smoothed_ns
 
     def timeout_ns(self, peer: NodeId) -> int:
         """Return the retransmission timeout for `peer`, or 0 if it is unknown."""
-        trip = self.to.get(peer)
+        trip = self.estimate_by_peer.get(peer)
         return 0 if trip is None else trip.timeout_ns
 
 
@@ -98,7 +98,7 @@ class QuorumRtt:
         self.table = RttTable()
         self.has_new_sample = False
         """Whether this turn has added an RTT sample."""
-        self.known: tuple[int, int] | None = None
+        self.cached_estimate: tuple[int, int] | None = None
 
     def add_sample(self, peer: NodeId, took_ns: int) -> None:
         """Add an RTT sample for `peer`."""
@@ -108,17 +108,17 @@ class QuorumRtt:
     def invalidate(self) -> None:
         """Invalidate the cached estimate, after new samples or a view change."""
         self.has_new_sample = False
-        self.known = None
+        self.cached_estimate = None
 
     def estimate(self) -> tuple[int, int]:
         """Return (smoothed RTT, retransmission timeout) of the fastest quorum, with 0 for unknown."""
-        if self.known is None:
+        if self.cached_estimate is None:
             node, peers, decide = self.quorums.node, self.quorums.peers, self.quorums.has_quorum
-            self.known = (
+            self.cached_estimate = (
                 quorum_wait_ns(node, peers, self.table.smoothed_ns, decide),
                 quorum_wait_ns(node, peers, self.table.timeout_ns, decide),
             )
-        return self.known
+        return self.cached_estimate
 
     def retry_timeout_ns(self) -> int:
         """Return the first retransmission timeout of a request, clamped to the configured limits."""

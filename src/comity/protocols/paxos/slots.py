@@ -28,12 +28,12 @@ class PendingOperation:
     effect. `epoch` is that of the last attempt.
     """
 
-    __slots__ = ("abandoned", "epoch", "operation", "request", "tries")
+    __slots__ = ("abandoned", "epoch", "operation", "reply_by_attempt", "request")
 
     def __init__(self, request: RequestId, operation: KeyOperation | None) -> None:
         self.request = request
         self.operation = operation
-        self.tries: dict[int, bytes] = {}
+        self.reply_by_attempt: dict[int, bytes] = {}
         self.epoch = 0
         self.abandoned = False
 
@@ -45,11 +45,11 @@ class Attempt:
     also tracks the acceptors that never accepted it and never will.
     """
 
-    __slots__ = ("clean", "parent")
+    __slots__ = ("never_accepted_by", "parent")
 
     def __init__(self, parent: int) -> None:
         self.parent = parent
-        self.clean: dict[NodeId, bool] = {}
+        self.never_accepted_by: dict[NodeId, bool] = {}
 
 
 class Slot(Timed):
@@ -61,19 +61,19 @@ class Slot(Timed):
     """
 
     __slots__ = (
-        "collect",
-        "collecting",
-        "interval_ns",
-        "item",
+        "consecutive_conflicts",
+        "current_request",
+        "in_tombstone_round",
         "key",
-        "losses",
         "phase",
         "proposer",
-        "removed",
+        "proposes_tombstone",
         "resends",
+        "retry_interval_ns",
         "running",
         "skipped_prepare",
-        "tries",
+        "tombstone_round_wanted",
+        "undecided_attempts",
         "waiting",
     )
 
@@ -82,16 +82,16 @@ class Slot(Timed):
         self.key = key
         self.waiting: deque[PendingOperation] = deque()
         self.running: list[tuple[PendingOperation, bytes]] = []
-        self.tries: dict[int, Attempt] = {}
+        self.undecided_attempts: dict[int, Attempt] = {}
         self.phase = Phase.IDLE
         self.proposer: Proposer | None = None
-        self.item: Prepare | Accept | None = None
-        self.removed = False
+        self.current_request: Prepare | Accept | None = None
+        self.proposes_tombstone = False
         self.skipped_prepare = False
-        self.collect = False
-        self.collecting = False
-        self.losses = 0
-        self.interval_ns = 0
+        self.tombstone_round_wanted = False
+        self.in_tombstone_round = False
+        self.consecutive_conflicts = 0
+        self.retry_interval_ns = 0
         self.resends = 0
 
     def lineage(self, mark: int) -> list[int]:
@@ -101,9 +101,9 @@ class Slot(Timed):
         `mark` is the counter of the ballot in which this node last changed that value.
         """
         found = []
-        while mark in self.tries:
+        while mark in self.undecided_attempts:
             found.append(mark)
-            mark = self.tries[mark].parent
+            mark = self.undecided_attempts[mark].parent
         return found
 
     def requeue(self) -> None:
@@ -111,19 +111,19 @@ class Slot(Timed):
         self.waiting.extendleft(pending for pending, _ in reversed(self.running))
         self.running = []
         self.proposer = None
-        self.item = None
+        self.current_request = None
 
     def become_idle(self) -> None:
         """Return to the idle phase and cancel the timer."""
         self.phase = Phase.IDLE
         self.proposer = None
-        self.item = None
+        self.current_request = None
         self.deadline_ns = -1
 
     def has_work(self) -> bool:
         """Return True if an operation or a tombstone collection is still waiting for this key."""
         return (
-            self.collect
+            self.tombstone_round_wanted
             or any(not pending.abandoned for pending in self.waiting)
             or any(not pending.abandoned for pending, _ in self.running)
         )
@@ -146,6 +146,10 @@ class Slot(Timed):
             if proposer.chosen:
                 return "a chosen value is still being proposed"
         for pending in self.waiting:
-            if pending.tries and not pending.abandoned and not pending.tries.keys() & self.tries.keys():
+            if (
+                pending.reply_by_attempt
+                and not pending.abandoned
+                and not pending.reply_by_attempt.keys() & self.undecided_attempts.keys()
+            ):
                 return "an undecided operation cannot be looked up"
         return ""

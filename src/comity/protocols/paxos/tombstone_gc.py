@@ -21,22 +21,22 @@ from comity.protocols.paxos.timers import Timed
 from comity.replica import NEVER, NodeId
 from comity.replica.registers import CLIENT
 
-TOMBSTONE_BYTES = 4096
+MAX_TOMBSTONE_BYTES = 4096
 """An upper bound on the stored size of a tombstone."""
-COLLECT_RESENDS = 3
+MAX_COLLECT_RESENDS = 3
 
 
 class Collection(Timed):
     """The progress of collecting one tombstone."""
 
-    __slots__ = ("answered", "ballot", "item", "key", "resends")
+    __slots__ = ("answered", "ballot", "current_request", "key", "resends")
 
     def __init__(self, key: bytes) -> None:
         super().__init__()
         self.key = key
         self.ballot: Ballot = NONE
         """The ballot at which every acceptor holds the tombstone."""
-        self.item: Release | Erase | None = None
+        self.current_request: Release | Erase | None = None
         """The request of the current step, or None while the tombstone is being replicated."""
         self.answered: dict[NodeId, bool] = {}
         self.resends = 0
@@ -84,7 +84,7 @@ class TombstoneCollector:
         if self.collect_timer.deadline_ns > now_ns + delay_ns or self.collect_timer.deadline_ns < 0:
             self.common.timers.arm(self.collect_timer, now_ns + delay_ns)
 
-    def due(self, now_ns: int) -> Iterator[bytes]:
+    def pop_due_keys(self, now_ns: int) -> Iterator[bytes]:
         """Dequeue and yield the keys whose tombstones are due for collection, within the limit on concurrent
         collections.
         """
@@ -116,7 +116,7 @@ class TombstoneCollector:
                 break
             seen += 1
             last = (position, name)
-            if name[:1] == CLIENT and len(cell) <= TOMBSTONE_BYTES and self.acceptors.is_tombstone(cell):
+            if name[:1] == CLIENT and len(cell) <= MAX_TOMBSTONE_BYTES and self.acceptors.is_tombstone(cell):
                 if len(self.tombstones) < options.max_tombstones:
                     self.enqueue(now_ns, name[1:], self.retry_delay_ns())
                 else:
@@ -134,14 +134,14 @@ class TombstoneCollector:
         """Start tracking a collection, whose first step replicates the tombstone to all acceptors (2a)."""
         self.collections[key] = Collection(key)
 
-    def replicated(self, now_ns: int, key: bytes, ballot: Ballot | None) -> None:
+    def on_tombstone_replicated(self, now_ns: int, key: bytes, ballot: Ballot | None) -> None:
         """Handle the end of the round that replicates a tombstone to all acceptors.
 
         If all accepted it at `ballot`, ask the proposers to release the key (step 2b). If `ballot` is None,
         abort the collection.
         """
         collection = self.collections.get(key)
-        if collection is None or collection.item is not None:
+        if collection is None or collection.current_request is not None:
             return
         if ballot is None:
             self.end(now_ns, collection)
@@ -153,7 +153,7 @@ class TombstoneCollector:
         """Start the next step of a tombstone's collection by sending `item` to all replicas, which must all
         agree.
         """
-        collection.item = item
+        collection.current_request = item
         collection.answered = {}
         collection.resends = 0
         self.common.timers.arm(collection, now_ns + self.common.rtt.retry_timeout_ns())
@@ -177,7 +177,11 @@ class TombstoneCollector:
     ) -> Collection | None:
         """Record a response, and return its collection once all replicas agree. One refusal aborts it."""
         collection = self.collections.get(item.key)
-        if collection is None or type(collection.item) is not kind or collection.ballot != item.ballot:
+        if (
+            collection is None
+            or type(collection.current_request) is not kind
+            or collection.ballot != item.ballot
+        ):
             return None
         if not agreed:
             self.end(now_ns, collection)
@@ -198,11 +202,11 @@ class TombstoneCollector:
 
     def on_timer(self, now_ns: int, collection: Collection) -> None:
         """Resend the current step to the replicas that have not replied, or abort after too many resends."""
-        if collection.resends >= COLLECT_RESENDS or collection.item is None:
+        if collection.resends >= MAX_COLLECT_RESENDS or collection.current_request is None:
             self.end(now_ns, collection)
             return
         collection.resends += 1
-        self.outbox.send(self.common.quorums.without(collection.answered), collection.item)
+        self.outbox.send(self.common.quorums.voters_except(collection.answered), collection.current_request)
         self.common.timers.arm(collection, now_ns + self.common.rtt.retry_timeout_ns() * 2)
 
     def find_violation(self) -> str:

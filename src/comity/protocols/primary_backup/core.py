@@ -28,7 +28,7 @@ from comity.protocols.primary_backup.records import (
     replaced_record,
     replacing_record,
 )
-from comity.protocols.primary_backup.terms import MAX_EPOCH, epoch_of, start_of
+from comity.protocols.primary_backup.terms import MAX_EPOCH, epoch_of, start_count_of
 from comity.protocols.primary_backup.view_state import OUTSIDE, PRIMARY, ViewState
 from comity.replica import (
     NEVER,
@@ -60,7 +60,7 @@ from comity.replica.logged import (
     Replicator,
     flaw_of,
     flaw_of_snapshot,
-    next_on_grid,
+    next_aligned_ns,
 )
 
 SUPERSEDED = "this replica has not received the latest membership yet"
@@ -88,15 +88,15 @@ class PrimaryBackupCore(LoggedCore):
         number = context.stream("primary_backup.reads").word() >> 3
         self.read_index = ReadIndexClient(disk, ReadIndex, number, options.retry_ns, options.read_expiry_ns)
         self.leases = Leases(options)
-        self.losses = LossTracker(options, log)
-        self.joining = Joining(options, self.view_state, self.followers, self.losses)
+        self.loss_tracker = LossTracker(options, log)
+        self.joining = Joining(options, self.view_state, self.followers, self.loss_tracker)
         self.reported_commit = 0
         """Backup only: the highest commit index that the primary has reported in this term."""
         self.acknowledgement_due = False
         """Backup only: whether to send an AppendReply at the end of this turn. One covers all Appends."""
         self.hold_deadline_ns = NEVER
         """Primary only: the time at which the earlier primaries' leases expire and commits may resume."""
-        self.superseded = self.superseded_ns = 0
+        self.superseding_epoch = self.superseded_ns = 0
         """Primary only: a newer epoch that a member has reported (0 for none), and when it last did so."""
         self.handlers: dict[type, Handler] = {
             Append: self.on_append,
@@ -136,7 +136,7 @@ class PrimaryBackupCore(LoggedCore):
                 self.hold_deadline_ns = NEVER
                 self.advance_commit(now_ns)
             if now_ns >= self.rounds.commit_deadline_ns:
-                self.followers.pending = True
+                self.followers.has_pending_sends = True
         elif now_ns >= self.read_index.retry_ns:
             self.read_index.on_timer(now_ns, self.view_state.term, self.view_state.primary)
 
@@ -150,9 +150,9 @@ class PrimaryBackupCore(LoggedCore):
     def take(self, now_ns: int) -> Effects:
         """Send the messages batched during this turn and return the turn's effects."""
         if self.role is PRIMARY:
-            if self.followers.pending:
+            if self.followers.has_pending_sends:
                 self.end_primary_turn(now_ns)
-        elif self.acknowledgement_due or self.read_index.waiting:
+        elif self.acknowledgement_due or self.read_index.waiting_reads:
             self.end_backup_turn(now_ns)
         taken, self.effects = self.effects, Effects()
         self.disk.effects = self.effects
@@ -162,16 +162,16 @@ class PrimaryBackupCore(LoggedCore):
     def busy(self) -> bool:
         """Whether there are effects to return, or work to do at the end of the turn."""
         if self.role is PRIMARY:
-            if self.followers.pending:
+            if self.followers.has_pending_sends:
                 return True
-        elif self.acknowledgement_due or (self.read_index.waiting and not self.read_index.inflight):
+        elif self.acknowledgement_due or (self.read_index.waiting_reads and not self.read_index.inflight):
             return True
         return bool(self.effects)
 
     def persisted(self, now_ns: int, records: int) -> None:
         """Advance the durable index, and resume the commits and snapshot installs that waited for it."""
         self.log.persisted(records)
-        self.incoming.release()
+        self.incoming.release_last_chunk()
         if self.role is PRIMARY:
             self.advance_commit(now_ns)
             self.joining.advance(now_ns)
@@ -187,16 +187,16 @@ class PrimaryBackupCore(LoggedCore):
             self.drop(sender, message, "not a message of primary-backup")
         elif sender == self.node or sender < 1:
             self.drop(sender, message, "impossible sender")
-        elif self.admits(now_ns, sender, message):
+        elif self.admits_message(now_ns, sender, message):
             handler(now_ns, sender, message)
 
-    def admits(self, now_ns: int, sender: NodeId, message: Any) -> bool:
+    def admits_message(self, now_ns: int, sender: NodeId, message: Any) -> bool:
         """Return True if `message` belongs to the current epoch; otherwise drop it.
 
         The sender of an older epoch gets `Fenced`. A newer epoch is not adopted from a peer, because only the
         metadata group issues views.
         """
-        if self.view_state.fences(message.term):
+        if self.view_state.is_from_older_epoch(message.term):
             self.drop(sender, message, "an epoch that is over")
             # Never answer Fenced with Fenced, or two replicas could exchange them for ever.
             if not isinstance(message, Fenced):
@@ -204,7 +204,7 @@ class PrimaryBackupCore(LoggedCore):
             return False
         if epoch_of(message.term) > self.view_state.epoch:
             self.drop(sender, message, "an epoch not adopted yet")
-            self.supersede(now_ns, sender, epoch_of(message.term))
+            self.on_newer_epoch_reported(now_ns, sender, epoch_of(message.term))
             return False
         return True
 
@@ -212,7 +212,7 @@ class PrimaryBackupCore(LoggedCore):
         """Drop a `Fenced` message of the current epoch. Those of other epochs never reach this handler."""
         self.drop(sender, message, "fenced in the epoch in force")
 
-    def supersede(self, now_ns: int, sender: NodeId, epoch: int) -> None:
+    def on_newer_epoch_reported(self, now_ns: int, sender: NodeId, epoch: int) -> None:
         """Suspend this primary, because a member reports a newer epoch and further writes would be lost.
 
         The report is unverified, so it expires after `silent_ns`. If it is true, the member's reply to every
@@ -220,12 +220,12 @@ class PrimaryBackupCore(LoggedCore):
         """
         if sender not in self.followers.progress:
             return
-        if not self.superseded:
+        if not self.superseding_epoch:
             self.history.remember("superseded", now_ns, epoch, "by", sender)
             self.context.note("primary_backup.superseded", epoch=epoch, adopted=self.view_state.epoch)
             self.suspend_reads()
             self.read_index.reject_all(SUPERSEDED)
-        self.superseded, self.superseded_ns = epoch, now_ns
+        self.superseding_epoch, self.superseded_ns = epoch, now_ns
 
     # -- views and roles
 
@@ -261,13 +261,13 @@ class PrimaryBackupCore(LoggedCore):
         self.suspend_reads()
         self.rounds.end()
         self.followers.clear()
-        self.joining.required = self.joining.declared = ()
-        self.hold_deadline_ns, self.superseded = NEVER, 0
+        self.joining.required_backups = self.joining.declared_caught_up = ()
+        self.hold_deadline_ns, self.superseding_epoch = NEVER, 0
         self.acknowledgement_due = self.incoming.diverged = False
 
     def suspend_reads(self) -> None:
         """Move all pending local reads back to the waiting queue. Peers will retry their own."""
-        self.read_index.waiting = [*self.rounds.drain(), *self.read_index.drain()]
+        self.read_index.waiting_reads = [*self.rounds.drain(), *self.read_index.drain()]
 
     def begin_following(self) -> None:
         """Start following, and tell the primary where our log ends so that it need not probe."""
@@ -286,12 +286,12 @@ class PrimaryBackupCore(LoggedCore):
         adopted.begin_term(adopted.next_term())
         self.reset_match()
         self.rounds.begin(now_ns)
-        self.rounds.waiting = self.read_index.drain()
+        self.rounds.waiting_reads = self.read_index.drain()
         self.joining.commit_at_last_heartbeat = log.commit
         self.followers.term = adopted.term
         everyone = {*adopted.view.nodes, *adopted.view.joining} - {self.node}
         self.followers.set_followers(now_ns, sorted(everyone), log.last + 1)
-        self.losses.begin()
+        self.loss_tracker.begin()
         self.joining.update_required()
         self.view_state.first_index = log.last + 1
         self.history.remember("primary", now_ns, adopted.term, self.view_state.first_index)
@@ -302,12 +302,12 @@ class PrimaryBackupCore(LoggedCore):
 
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
         """Append `payload` to the log. Reject it on a non-primary, under overload, or at the loss limit."""
-        if self.superseded:
+        if self.superseding_epoch:
             self.reply(request, Refused(REASON_NO_LEADER, SUPERSEDED))
         elif self.role is not PRIMARY:
             reason = REASON_NOT_LEADER if self.leader else REASON_NO_LEADER
             self.reply(request, Refused(reason, "not the primary", self.leader))
-        elif detail := self.overload_reason(payload) or self.beyond_loss_bound(payload):
+        elif detail := self.overload_reason(payload) or self.loss_limit_reason(payload):
             self.reply(request, Refused(REASON_OVERLOADED, detail, self.node))
         else:
             self.append(COMMAND, payload)
@@ -319,21 +319,25 @@ class PrimaryBackupCore(LoggedCore):
         It is sent to the backups at the end of the turn, in parallel with the local fsync.
         """
         self.log.write([Entry(self.view_state.term, kind, payload)])
-        self.losses.unreplicated_bytes += len(payload)
-        self.followers.pending = True
+        self.loss_tracker.unreplicated_bytes += len(payload)
+        self.followers.has_pending_sends = True
 
-    def beyond_loss_bound(self, payload: bytes) -> str:
+    def loss_limit_reason(self, payload: bytes) -> str:
         """Return why `payload` would exceed the async loss limit, or "" if it would not.
 
         Without a backup there can be no failover, so the limit does not apply.
         """
-        return "" if self.options.sync or not self.joining.required else self.losses.reject_reason(payload)
+        return (
+            ""
+            if self.options.sync or not self.joining.required_backups
+            else self.loss_tracker.reject_reason(payload)
+        )
 
     def end_primary_turn(self, now_ns: int) -> None:
         """Start a heartbeat round for waiting reads if they need one, and send new entries and the commit
         index.
         """
-        self.followers.pending = False
+        self.followers.has_pending_sends = False
         if self.rounds.needs_read_round and self.may_serve_reads():
             self.rounds.begin_reads()
             if self.can_read_locally(now_ns):
@@ -349,12 +353,12 @@ class PrimaryBackupCore(LoggedCore):
 
     def quorum_match(self) -> int:
         """Return the largest index durable on the primary and, in sync mode, on all required backups."""
-        matches = [peer.match for peer in self.joining.required] if self.options.sync else []
+        matches = [peer.match for peer in self.joining.required_backups] if self.options.sync else []
         return min([self.own_match(), *matches])
 
-    def hold_until_ns(self) -> int:
+    def commits_blocked_until_ns(self) -> int:
         """Return the time at which all leases granted to earlier primaries outside this view expire."""
-        return self.leases.latest_expiry_ns((*self.view_state.view.nodes, *self.view_state.counted))
+        return self.leases.latest_expiry_ns((*self.view_state.view.nodes, *self.view_state.required_joiners))
 
     def advance_commit(self, now_ns: int) -> None:
         """Commit the entries that are durable on all required replicas.
@@ -362,16 +366,16 @@ class PrimaryBackupCore(LoggedCore):
         Commits wait while this primary is superseded, or while an earlier primary may still hold a lease.
         """
         index = self.quorum_match()
-        if index <= self.log.commit or self.superseded:
+        if index <= self.log.commit or self.superseding_epoch:
             return
-        hold_ns = self.hold_until_ns()
+        hold_ns = self.commits_blocked_until_ns()
         # An earlier primary may still be serving lease reads, which would miss these entries.
         if hold_ns > now_ns:
             self.hold_deadline_ns = min(self.hold_deadline_ns, hold_ns)
         elif self.log.term(index) == self.view_state.term:
             # Entries of earlier terms commit only together with one of this term.
             self.log.commit_to(index)
-            self.followers.pending = True
+            self.followers.has_pending_sends = True
 
     def responder_progress(self, now_ns: int, sender: NodeId, message: Any, index: int) -> Progress | None:
         """Return the progress of a response's sender and record the contact, or drop it and return None.
@@ -402,10 +406,10 @@ class PrimaryBackupCore(LoggedCore):
                 followers.begin_snapshot(now_ns, peer)
         elif message.rejected:
             followers.on_append_rejected(peer, message.rejected, message.hint_index, message.hint_term)
-            if peer.retracted:
-                self.losses.update(self.joining.required)
-        elif followers.acknowledged(now_ns, peer, message.match):
-            self.losses.update(self.joining.required)
+            if peer.has_lost_entries:
+                self.loss_tracker.update(self.joining.required_backups)
+        elif followers.on_ack(now_ns, peer, message.match):
+            self.loss_tracker.update(self.joining.required_backups)
             self.advance_commit(now_ns)
             self.joining.advance(now_ns)
 
@@ -423,14 +427,14 @@ class PrimaryBackupCore(LoggedCore):
     @property
     def caught_up(self) -> tuple[NodeId, ...]:
         """The joining nodes that may become members of the next view."""
-        return self.joining.declared
+        return self.joining.declared_caught_up
 
     # -- the log, as a backup
 
     def accepts_primary(self, now_ns: int, sender: NodeId, message: Any) -> bool:
         """Return True, and adopt its term, if `sender` is the view's primary and its term is not stale."""
         term = message.term
-        if sender != self.view_state.primary or start_of(term) == 0:
+        if sender != self.view_state.primary or start_count_of(term) == 0:
             self.drop(sender, message, "not from the primary")
         elif self.role is OUTSIDE:
             self.drop(sender, message, "not a member")
@@ -456,7 +460,7 @@ class PrimaryBackupCore(LoggedCore):
             self.reported_commit = max(self.reported_commit, message.commit)
             self.follow_commit()
 
-    def follow_limit(self) -> int:
+    def matched_commit_index(self) -> int:
         """Return the primary's commit index, capped at the prefix known to match its log."""
         return min(self.reported_commit, self.log.matched)
 
@@ -466,7 +470,7 @@ class PrimaryBackupCore(LoggedCore):
         Nothing commits while a snapshot is being installed, the state has diverged, or the view is not
         durable.
         """
-        index, incoming = self.follow_limit(), self.incoming
+        index, incoming = self.matched_commit_index(), self.incoming
         # The view must be durable first. Otherwise a crash could leave a state machine from a view that the
         # WAL does not record.
         free = not incoming.installing and not incoming.diverged and self.disk.hard_state_durable()
@@ -480,7 +484,7 @@ class PrimaryBackupCore(LoggedCore):
             self.acknowledgement_due = False
             if self.role is not OUTSIDE and not self.incoming.diverged:
                 self.acknowledge(adopted.primary, AppendReply(adopted.term, self.log.matched))
-        if self.read_index.waiting and self.role is not OUTSIDE:
+        if self.read_index.waiting_reads and self.role is not OUTSIDE:
             self.read_index.send_batch(now_ns, adopted.term, adopted.primary)
 
     def acknowledge(self, primary: NodeId, reply: AppendReply) -> None:
@@ -491,9 +495,9 @@ class PrimaryBackupCore(LoggedCore):
 
     def tick(self, now_ns: int) -> None:
         """Run the heartbeat timer: start a round, retransmit lost messages, and check the joining nodes."""
-        self.rounds.deadline_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
-        if self.superseded and now_ns - self.superseded_ns >= self.options.silent_ns:
-            self.superseded = 0
+        self.rounds.deadline_ns = next_aligned_ns(now_ns, self.options.heartbeat_ns)
+        if self.superseding_epoch and now_ns - self.superseded_ns >= self.options.silent_ns:
+            self.superseding_epoch = 0
             self.advance_commit(now_ns)
         self.start_round(now_ns)
         self.followers.retransmit(now_ns, self.log.last)
@@ -509,7 +513,7 @@ class PrimaryBackupCore(LoggedCore):
         """Return the number of the latest heartbeat round that every backup required for commits has
         acknowledged.
         """
-        return min((peer.round for peer in self.joining.required), default=self.rounds.round)
+        return min((peer.round for peer in self.joining.required_backups), default=self.rounds.round)
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
         """Adopt the primary's commit index, renew its lease, and acknowledge the round."""
@@ -531,7 +535,7 @@ class PrimaryBackupCore(LoggedCore):
             # The backup restarted. It has the entries, but cannot commit them until a probe shows that they
             # match our log.
             peer.become_probe(peer.match + 1)
-            self.followers.pending = True
+            self.followers.has_pending_sends = True
         if message.round > peer.round:
             peer.round = message.round
             self.rounds.confirm(self.confirmed_round())
@@ -540,7 +544,7 @@ class PrimaryBackupCore(LoggedCore):
 
     def read(self, now_ns: int, request: RequestId) -> None:
         """Request an index at which a local read is linearizable."""
-        if self.superseded:
+        if self.superseding_epoch:
             self.reply(request, Refused(REASON_NO_LEADER, SUPERSEDED))
         elif self.role is OUTSIDE:
             detail = (
@@ -552,7 +556,7 @@ class PrimaryBackupCore(LoggedCore):
         elif self.role is PRIMARY:
             self.rounds.read(request, self.can_read_locally(now_ns))
         else:
-            self.read_index.waiting.append(request)
+            self.read_index.waiting_reads.append(request)
 
     def may_serve_reads(self) -> bool:
         """Return True once an entry of this term is committed, so that the commit index is up to date."""
@@ -566,7 +570,7 @@ class PrimaryBackupCore(LoggedCore):
         """
         if not self.may_serve_reads():
             return False
-        return not self.joining.required or not self.options.sync or self.has_lease(now_ns)
+        return not self.joining.required_backups or not self.options.sync or self.has_lease(now_ns)
 
     def has_lease(self, now_ns: int) -> bool:
         """Return True if the lease from every required backup is still valid."""
@@ -575,7 +579,7 @@ class PrimaryBackupCore(LoggedCore):
 
     def on_read_index(self, now_ns: int, sender: NodeId, message: ReadIndex) -> None:
         """Handle a backup's request for a read index. Refuse it unless this is the active primary."""
-        if self.role is not PRIMARY or self.superseded:
+        if self.role is not PRIMARY or self.superseding_epoch:
             self.disk.send(sender, ReadIndexReply(message.term, message.number, 0, refused=True))
         elif sender not in self.followers.progress:
             self.drop(sender, message, "not a member")
@@ -585,7 +589,7 @@ class PrimaryBackupCore(LoggedCore):
     def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
         """Complete or reject the in-flight batch of reads. Replies for earlier batches are ignored."""
         if (
-            message.number != self.read_index.number
+            message.number != self.read_index.batch_id
             or not self.read_index.inflight
             or sender != self.view_state.primary
         ):
@@ -612,7 +616,7 @@ class PrimaryBackupCore(LoggedCore):
         paused.
         """
         following = self.role not in {OUTSIDE, PRIMARY}
-        self.incoming.staged(self.view_state.term, self.view_state.primary if following else 0)
+        self.incoming.on_chunk_staged(self.view_state.term, self.view_state.primary if following else 0)
 
     def snapshot_refused(self, now_ns: int) -> None:
         """Abandon the incoming snapshot, and take up a primary role that was waiting for it."""
@@ -622,11 +626,11 @@ class PrimaryBackupCore(LoggedCore):
     def snapshot_installed(self, now_ns: int, index: int) -> None:
         """Reset the log to the snapshot just installed."""
         arrived, log, incoming = self.incoming.on_installed(index), self.log, self.incoming
-        replaces_history = incoming.replaces or index <= log.base
-        log.install(index, arrived.term, keep=not incoming.replaces)
+        replaces_history = incoming.replaces_history or index <= log.base
+        log.install(index, arrived.term, keep=not incoming.replaces_history)
         log.write_base(replaced_record(index, log.base_term) if replaces_history else None)
-        incoming.diverged = incoming.replaces = False
-        if arrived.source == self.view_state.term:
+        incoming.diverged = incoming.replaces_history = False
+        if arrived.sender_term == self.view_state.term:
             log.matched = max(log.matched, index)
             self.acknowledgement_due = True
         self.assume_role(now_ns)
@@ -638,9 +642,9 @@ class PrimaryBackupCore(LoggedCore):
 
     def checkpoint(self) -> Sequence[Record]:
         """Return the records that start a new WAL segment."""
-        records = [hard_state_record(*self.view_state.written), *self.log.checkpoint()]
+        records = [hard_state_record(*self.view_state.written_hard_state), *self.log.checkpoint()]
         arriving = self.incoming.partial
-        if self.incoming.installing and self.incoming.replaces and arriving is not None:
+        if self.incoming.installing and self.incoming.replaces_history and arriving is not None:
             records.append(replacing_record(arriving.index, arriving.term))
         return records
 
@@ -652,7 +656,7 @@ class PrimaryBackupCore(LoggedCore):
         active.
         """
         primary = self.view_state.primary
-        return 0 if self.superseded or (primary == self.node and self.role is not PRIMARY) else primary
+        return 0 if self.superseding_epoch or (primary == self.node and self.role is not PRIMARY) else primary
 
     @property
     def current(self) -> View:
@@ -668,27 +672,27 @@ class PrimaryBackupCore(LoggedCore):
     def position(self) -> tuple[int, int]:
         """The (term, index) of the last durable entry, or (0, 0) if the local state is being discarded."""
         index, incoming = self.log.durable, self.incoming
-        given_up = incoming.diverged or (incoming.installing and incoming.replaces)
+        given_up = incoming.diverged or (incoming.installing and incoming.replaces_history)
         return (0, 0) if given_up else (self.log.term(index), index)
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's role, view, log positions and replication lag for status reports."""
-        view, losses, options = self.view_state.view, self.losses, self.options
-        alone = not self.joining.required
+        view, losses, options = self.view_state.view, self.loss_tracker, self.options
+        alone = not self.joining.required_backups
         return {
             "role": self.role.name.lower(),
             "term": view.epoch,
             "epoch": view.epoch,
-            "start": start_of(self.view_state.term),
+            "start": start_count_of(self.view_state.term),
             "leader": self.leader,
             "mode": options.mode,
             "reads": options.reads,
             "members": {"voters": list(view.nodes), "outgoing": [], "learners": list(view.joining)},
-            "superseded": self.superseded,
+            "superseded": self.superseding_epoch,
             "diverged": self.incoming.diverged,
             "installing": self.incoming.installing,
             "caught_up": list(self.caught_up),
-            "unreplicated_entries": 0 if alone else self.log.last - losses.secured,
+            "unreplicated_entries": 0 if alone else self.log.last - losses.replicated_index,
             "unreplicated_bytes": 0 if alone else losses.unreplicated_bytes,
             "loss_bound_entries": options.loss_entries,
             "loss_bound_bytes": options.loss_bytes,
@@ -702,19 +706,21 @@ class PrimaryBackupCore(LoggedCore):
             return violation
         if epoch_of(log.last_term) > adopted.epoch:
             return f"an entry of term {log.last_term} under term {adopted.term}"
-        if bool(incoming.last) > bool(incoming.installing) or (incoming.installing and not incoming.partial):
+        if bool(incoming.held_last_chunk) > bool(incoming.installing) or (
+            incoming.installing and not incoming.partial
+        ):
             return "a last chunk is held without an install, or an install has no snapshot"
         if self.role is PRIMARY:
             return self.find_primary_violation()
         if (
             self.rounds.deadline_ns != NEVER
             or self.followers.peers
-            or self.joining.declared
-            or self.superseded
+            or self.joining.declared_caught_up
+            or self.superseding_epoch
         ):
             return "a non-primary has primary state"
         if self.role is OUTSIDE:
-            waits = self.read_index.waiting or self.read_index.inflight
+            waits = self.read_index.waiting_reads or self.read_index.inflight
             return "reads are waiting on a replica outside the view" if waits else ""
         if self.node not in (*view.nodes[1:], *view.joining):
             return "a backup is not in its view"
@@ -725,7 +731,11 @@ class PrimaryBackupCore(LoggedCore):
     def find_primary_violation(self) -> str:
         """Describe a violated invariant of the primary role, or return ""."""
         adopted, log, first = self.view_state, self.log, self.view_state.first_index
-        if adopted.primary != self.node or not start_of(adopted.term) or self.rounds.deadline_ns == NEVER:
+        if (
+            adopted.primary != self.node
+            or not start_count_of(adopted.term)
+            or self.rounds.deadline_ns == NEVER
+        ):
             return "the primary is not the view's, has no term, or has no heartbeat timer"
         if self.read_index.inflight or self.incoming.installing or self.incoming.diverged:
             return "the primary has a ReadIndex in flight, is installing a snapshot, or has diverged"

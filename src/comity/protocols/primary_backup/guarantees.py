@@ -132,7 +132,7 @@ def _async(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
             SINGLE_REPLICA
             if alone
             else "if the primary is on this side, it keeps acknowledging writes"
-            + (f" until {' or '.join(bounds)} are {_missing(options)}" if bounds else "")
+            + (f" until {' or '.join(bounds)} are {_lagging_backups_phrase(options)}" if bounds else "")
             + ". Those writes are lost when a backup is promoted. Without the primary, writes fail at "
             "the request deadline"
         ),
@@ -163,7 +163,7 @@ def _loss_limit_scope(options: PrimaryBackupOptions) -> str:
     )
 
 
-def _missing(options: PrimaryBackupOptions) -> str:
+def _lagging_backups_phrase(options: PrimaryBackupOptions) -> str:
     """Return a phrase that says which backups must lag before a partitioned primary stops writing."""
     return "missing on any backup" if options.loss_counts == EVERY else "missing on every reachable backup"
 

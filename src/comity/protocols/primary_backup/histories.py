@@ -33,9 +33,9 @@ class IncomingHistory(IncomingSnapshot):
         self.sync = options.sync
         self.diverged = False
         """Whether an applied entry is missing from the primary's log. Only a snapshot can repair that."""
-        self.replaces = False
+        self.replaces_history = False
         """Whether the snapshot being installed may roll back applied entries."""
-        self.last: SnapshotWrite | None = None
+        self.held_last_chunk: SnapshotWrite | None = None
         """The snapshot's last chunk, held back until the WAL records that must precede it are durable."""
         self.records_before_last_chunk = 0
 
@@ -127,18 +127,18 @@ class IncomingHistory(IncomingSnapshot):
         # In async mode, applied entries that were never matched may have diverged. Compacted ones can no
         # longer be compared, so assume that they have.
         unknown = not self.sync and log.matched < log.commit
-        self.replaces = unknown or self.diverged or arriving.index <= log.commit
+        self.replaces_history = unknown or self.diverged or arriving.index <= log.commit
         self.records_before_last_chunk = disk.hard_state_written
-        if self.replaces:
+        if self.replaces_history:
             disk.write(replacing_record(arriving.index, arriving.term))
             self.records_before_last_chunk = disk.written
-        self.last = SnapshotWrite(last, self.replaces)
-        self.release()
+        self.held_last_chunk = SnapshotWrite(last, self.replaces_history)
+        self.release_last_chunk()
 
-    def release(self) -> None:
+    def release_last_chunk(self) -> None:
         """Pass the snapshot's last chunk to the node for installation, if the WAL records that it waits for
         are durable.
         """
-        if self.last is not None and self.disk.synced >= self.records_before_last_chunk:
-            self.disk.effects.snapshot.append(self.last)
-            self.last = None
+        if self.held_last_chunk is not None and self.disk.synced >= self.records_before_last_chunk:
+            self.disk.effects.snapshot.append(self.held_last_chunk)
+            self.held_last_chunk = None

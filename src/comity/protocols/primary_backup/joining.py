@@ -19,26 +19,26 @@ class Joining:
     ) -> None:
         self.options, self.view_state, self.followers, self.losses = options, adopted, followers, losses
         self.log = followers.log
-        self.required: tuple[Progress, ...] = ()
+        self.required_backups: tuple[Progress, ...] = ()
         """The backups that sync commits wait for: the other members, and the joining nodes that have come
         within `join_lag_entries` of the primary.
         """
-        self.declared: tuple[NodeId, ...] = ()
+        self.declared_caught_up: tuple[NodeId, ...] = ()
         """The joining nodes reported as caught up in this view."""
         self.commit_at_last_heartbeat = 0
         """The commit index as of the last heartbeat."""
 
-    def counting(self) -> set[NodeId]:
+    def required_nodes(self) -> set[NodeId]:
         """Return the view's members, and the joining nodes that are required for commits."""
-        return {*self.view_state.view.nodes, *self.view_state.counted}
+        return {*self.view_state.view.nodes, *self.view_state.required_joiners}
 
     def update_required(self) -> None:
         """Recompute the backups required for commits, after a view change or after adding a joining node."""
-        counting = self.counting()
-        self.required = tuple(peer for peer in self.followers.peers if peer.node in counting)
-        self.losses.update(self.required)
+        counting = self.required_nodes()
+        self.required_backups = tuple(peer for peer in self.followers.peers if peer.node in counting)
+        self.losses.update(self.required_backups)
 
-    def may_count(self, peer: Progress) -> bool:
+    def may_require_for_commits(self, peer: Progress) -> bool:
         """Return True if a joining node lags so little that commits can start to wait for it."""
         return peer.state is REPLICATE and self.log.last - peer.match <= self.options.join_lag_entries
 
@@ -64,25 +64,33 @@ class Joining:
             return
         for node in adopted.view.joining:
             peer = self.followers.progress.get(node)
-            if peer is None or node in self.declared:
+            if peer is None or node in self.declared_caught_up:
                 continue
-            if node not in adopted.counted:
-                if not self.may_count(peer):
+            if node not in adopted.required_joiners:
+                if not self.may_require_for_commits(peer):
                     continue
-                adopted.count(node)
+                adopted.require_for_commits(node)
                 self.update_required()
                 disk.history.remember("counts", now_ns, node, peer.match)
             if disk.hard_state_durable() and self.is_caught_up(peer):
-                self.declared = (*self.declared, node)
+                self.declared_caught_up = (*self.declared_caught_up, node)
                 disk.history.remember("caught up", now_ns, node, peer.match, self.log.commit)
 
     def find_violation(self) -> str:
         """Describe a violated invariant of the required backups, or return ""."""
-        commit, held = self.log.commit, self.losses.replicated_match(self.required)
+        commit, held = self.log.commit, self.losses.replicated_match(self.required_backups)
         if self.options.sync and commit >= self.view_state.first_index:
-            behind = [peer.node for peer in self.required if peer.match < commit and not peer.retracted]
-            if any(node in self.view_state.view.nodes or node in self.declared for node in behind):
+            behind = [
+                peer.node
+                for peer in self.required_backups
+                if peer.match < commit and not peer.has_lost_entries
+            ]
+            if any(node in self.view_state.view.nodes or node in self.declared_caught_up for node in behind):
                 return f"replicas {behind} are required but lack committed entries (up to {commit})"
-        if not set(self.declared) <= set(self.view_state.counted):
+        if not set(self.declared_caught_up) <= set(self.view_state.required_joiners):
             return "a joining replica is declared caught up but not counted"
-        return "" if self.losses.secured == held else f"the backups hold {held}, not {self.losses.secured}"
+        return (
+            ""
+            if self.losses.replicated_index == held
+            else f"the backups hold {held}, not {self.losses.replicated_index}"
+        )

@@ -19,7 +19,7 @@ class Leases:
 
     def __init__(self, options: PrimaryBackupOptions) -> None:
         self.lease_ns = options.lease_ns if options.reads == LEASE else 0
-        self.until_ns: dict[NodeId, int] = {}
+        self.expiry_ns_by_primary: dict[NodeId, int] = {}
         """The expiry time of the lease granted to each primary."""
         self.pre_restart_expiry_ns = LONG_AGO_NS
         """The time by which any lease granted before the last restart has expired."""
@@ -32,14 +32,16 @@ class Leases:
     def grant(self, now_ns: int, primary: NodeId) -> None:
         """Record a lease for `primary`, whose heartbeat round is about to be acknowledged."""
         if self.lease_ns:
-            if len(self.until_ns) >= MAX_GRANTS:
-                self.until_ns = {node: until for node, until in self.until_ns.items() if until > now_ns}
-            self.until_ns[primary] = now_ns + self.lease_ns
+            if len(self.expiry_ns_by_primary) >= MAX_GRANTS:
+                self.expiry_ns_by_primary = {
+                    node: until for node, until in self.expiry_ns_by_primary.items() if until > now_ns
+                }
+            self.expiry_ns_by_primary[primary] = now_ns + self.lease_ns
 
     def latest_expiry_ns(self, members: Iterable[NodeId]) -> int:
         """Return the latest expiry of the leases granted to nodes outside `members`.
 
         A member's lease needs no wait: it must acknowledge each commit, and has given up its lease by then.
         """
-        others = [until_ns for node, until_ns in self.until_ns.items() if node not in members]
+        others = [until_ns for node, until_ns in self.expiry_ns_by_primary.items() if node not in members]
         return max([self.pre_restart_expiry_ns, *others])

@@ -21,7 +21,7 @@ class LossTracker:
 
     def begin(self) -> None:
         """Reset for a new term, treating the whole log as unreplicated until backups acknowledge it."""
-        self.secured = 0
+        self.replicated_index = 0
         """The highest log index that is durable on the most up-to-date backup or on all backups, depending on
         the `loss_counts` option.
         """
@@ -40,12 +40,14 @@ class LossTracker:
         indexes.
         """
         best, log = self.replicated_match(backups), self.log
-        if log.base <= self.secured < best:
-            first = self.secured - log.base
-            self.unreplicated_bytes -= payload_bytes(log.entries[first : first + best - self.secured])
-        elif best != self.secured:
+        if log.base <= self.replicated_index < best:
+            first = self.replicated_index - log.base
+            self.unreplicated_bytes -= payload_bytes(
+                log.entries[first : first + best - self.replicated_index]
+            )
+        elif best != self.replicated_index:
             self.unreplicated_bytes = payload_bytes(log.after(best))
-        self.secured = best
+        self.replicated_index = best
 
     def exceeds_limit(self, match: int) -> bool:
         """Return True if promoting a replica at index `match` would exceed a loss limit."""
@@ -58,13 +60,13 @@ class LossTracker:
     def reject_reason(self, payload: bytes) -> str:
         """Return why proposing `payload` would exceed a loss limit, or "" if it would not."""
         options = self.options
-        lacking = self.log.last - self.secured
+        lacking = self.log.last - self.replicated_index
         if options.loss_entries and lacking >= options.loss_entries:
             state = (
                 f"{lacking} entries are not on the backups, and the loss limit is {options.loss_entries} "
                 "entries"
             )
-        elif options.loss_bytes and self.secured < self.log.base:
+        elif options.loss_bytes and self.replicated_index < self.log.base:
             state = f"the backups are behind the start of the retained log (index {self.log.base})"
         elif options.loss_bytes and self.unreplicated_bytes + len(payload) > options.loss_bytes:
             state = (

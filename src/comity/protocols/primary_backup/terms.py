@@ -9,7 +9,7 @@ records call it `reign`.
 from __future__ import annotations
 
 START_BITS = 20
-MAX_START = (1 << START_BITS) - 1
+MAX_START_COUNT = (1 << START_BITS) - 1
 MAX_EPOCH = (1 << 42) - 1
 
 
@@ -23,6 +23,6 @@ def epoch_of(term: int) -> int:
     return term >> START_BITS
 
 
-def start_of(term: int) -> int:
+def start_count_of(term: int) -> int:
     """Return the start count of a term, which is 1 for the primary's first start in an epoch."""
-    return term & MAX_START
+    return term & MAX_START_COUNT

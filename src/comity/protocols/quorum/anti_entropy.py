@@ -71,7 +71,7 @@ class AntiEntropy:
         self.options = copies.options
         self.placement = copies.placement
         self.report = copies.report
-        self.current: Round | None = None
+        self.current_round: Round | None = None
         self.next_round_ns = NEVER
         self.retry_ns = NEVER
         self.next_peer_index = 0
@@ -97,13 +97,13 @@ class AntiEntropy:
 
     def on_view_change(self) -> None:
         """Abort the current round and forget completed ones, which say nothing about the new view."""
-        self.end()
+        self.end_round()
         self.synced_ns.clear()
         self.inbound_rounds.clear()
 
     def rebalance_complete(self) -> bool:
         """Return True if every key held when the view was adopted has reached its new replicas."""
-        if not self.copies.trees_built or self.copies.strays:
+        if not self.copies.trees_built or self.copies.stray_keys:
             return False
         view, own = self.placement.view, self.copies.node
         return not view.outgoing or all(node == own or node in self.synced_ns for node in view.nodes)
@@ -117,7 +117,7 @@ class AntiEntropy:
 
     # -- initiator
 
-    def schedule(self, now_ns: int) -> None:
+    def schedule_round(self, now_ns: int) -> None:
         """Schedule the next round: soon while rebalancing, otherwise with jitter to desynchronize
         the nodes.
         """
@@ -125,12 +125,12 @@ class AntiEntropy:
         pause_ns += 0 if self.rebalancing else self.random.below(pause_ns // 4 + 1)
         self.next_round_ns = now_ns + (self.options.settle_ns if self.rebalancing else pause_ns)
 
-    def begin(self, now_ns: int) -> None:
+    def begin_round(self, now_ns: int) -> None:
         """Start a round with the next unsuspected peer, round-robin. While rebalancing, prefer unsynced
         peers.
         """
-        self.schedule(now_ns)
-        if self.current is not None:
+        self.schedule_round(now_ns)
+        if self.current_round is not None:
             return
         partners = [node for node in self.placement.nodes if node != self.copies.node]
         if self.rebalancing:
@@ -143,9 +143,9 @@ class AntiEntropy:
             self.next_peer_index += 1
             if peer not in self.handoff.suspected:
                 break
-        self.current = Round(self.copies.stamps.next_number(), peer, now_ns)
+        self.current_round = Round(self.copies.stamps.next_id(), peer, now_ns)
         self.report.count("rounds_begun")
-        self.compare(now_ns, self.current, [ROOT])
+        self.compare(now_ns, self.current_round, [ROOT])
 
     def send_step(self, now_ns: int, current: Round, kind: type, *fields: Any) -> None:
         """Send the round's next request and start its retransmission timer."""
@@ -157,19 +157,19 @@ class AntiEntropy:
 
     def retry(self, now_ns: int) -> None:
         """Retransmit the request in flight. After `round_attempts`, abort the round and suspect the peer."""
-        current = self.current
+        current = self.current_round
         assert current is not None
         current.attempts += 1
         if current.attempts >= self.options.round_attempts:
             self.handoff.suspect(now_ns, current.peer)
             self.report.count("rounds_given_up")
-            self.end()
+            self.end_round()
             return
         self.retry_ns = now_ns + self.options.retry_ns
         self.outbox.send_durable(current.peer, current.message)
 
-    def end(self) -> None:
-        self.current = None
+    def end_round(self) -> None:
+        self.current_round = None
         self.retry_ns = NEVER
 
     def compare(self, now_ns: int, current: Round, nodes: list[int]) -> None:
@@ -178,7 +178,7 @@ class AntiEntropy:
 
     def on_differ(self, now_ns: int, sender: NodeId, differ: Differ) -> None:
         """Queue the tree nodes that the peer reports as different, and continue the round."""
-        current, forest = self.current, self.copies.forest
+        current, forest = self.current_round, self.copies.forest
         if current is None or not current.awaits(sender, differ, Compare):
             return
         current.nonce = current.nonce or differ.proof
@@ -187,7 +187,7 @@ class AntiEntropy:
             return
         for node in differ.nodes:
             if forest.is_leaf(node):
-                current.ranges.append(forest.bounds(node))
+                current.ranges.append(forest.hash_range_of(node))
             else:
                 current.nodes.append(node)
         self.advance(now_ns, current)
@@ -208,8 +208,8 @@ class AntiEntropy:
             return
         agreed = Agreed(self.placement.view.epoch, current.number, current.nonce)
         self.outbox.send_durable(current.peer, agreed)
-        self.end()
-        self.complete(current.peer, current.began_ns)
+        self.end_round()
+        self.record_completed_round(current.peer, current.began_ns)
 
     def list_range(self, now_ns: int, current: Round) -> None:
         """Send the keys and digests of as much of the next differing range as fits into a message."""
@@ -217,7 +217,7 @@ class AntiEntropy:
         keys: list[bytes] = []
         digests: list[int] = []
         end, before = last, -1
-        for position, key, cell in self.shared_cells(current.peer, first, last):
+        for position, key, cell in self.shared_copies(current.peer, first, last):
             full = len(keys) >= self.options.sync_keys or (keys and self.copies.cells.full)
             # The next listing resumes at a hash, so keys with equal hashes must not be split.
             if full and position > before:
@@ -230,7 +230,7 @@ class AntiEntropy:
 
     def on_missing(self, now_ns: int, sender: NodeId, missing: Missing) -> None:
         """Merge the copies that the peer sent, and start pushing those that it asked for."""
-        current = self.current
+        current = self.current_round
         if current is None or not current.awaits(sender, missing, Listing):
             return
         first, last = current.ranges[-1]
@@ -269,7 +269,7 @@ class AntiEntropy:
 
     def on_pushed(self, now_ns: int, sender: NodeId, pushed: Pushed) -> None:
         """Continue the round now that the peer has persisted the pushed copies."""
-        current = self.current
+        current = self.current_round
         if current is not None and current.awaits(sender, pushed, Push):
             self.push(now_ns, current)
 
@@ -286,7 +286,7 @@ class AntiEntropy:
         elif self.copies.trees_built:
             inbound = self.inbound_rounds.get(sender)
             if inbound is None or inbound[0] != compare.round:
-                name = self.copies.stamps.next_number()
+                name = self.copies.stamps.next_id()
                 inbound = self.inbound_rounds[sender] = (compare.round, now_ns, name)
             mine = self.copies.forest.hashes(sender, nodes)
             differing = [
@@ -310,7 +310,7 @@ class AntiEntropy:
         keys: list[bytes] = []
         cells: list[bytes] = []
         size, before, end = 0, -1, listing.last
-        for position, key, cell in self.shared_cells(sender, listing.low, listing.last):
+        for position, key, cell in self.shared_copies(sender, listing.low, listing.last):
             full = len(keys) >= options.sync_keys or size >= options.sync_bytes
             if position > before and (full or (before >= 0 and copies.cells.full)):
                 end = position - 1
@@ -323,7 +323,7 @@ class AntiEntropy:
             cells.append(cell)
             size += len(key) + len(cell)
         self.report.count("keys_pushed", len(keys))
-        wants = [key for key in wanted if listing.low <= copies.position_of(key) <= end]
+        wants = [key for key in wanted if listing.low <= copies.hash_of(key) <= end]
         answer = Missing(listing.epoch, listing.round, listing.step, end, keys, cells, wants)
         self.outbox.send_durable(sender, answer)
 
@@ -340,7 +340,7 @@ class AntiEntropy:
         number, began_ns, proof = self.inbound_rounds.get(sender, (0, 0, 0))
         if number == agreed.round and self.nonce_matches(proof, agreed):
             del self.inbound_rounds[sender]
-            self.complete(sender, began_ns)
+            self.record_completed_round(sender, began_ns)
 
     def nonce_matches(self, proof: int, agreed: Agreed) -> bool:
         """Return True if `agreed` echoes our nonce `proof`, so its round ran against this process and not one
@@ -350,7 +350,7 @@ class AntiEntropy:
 
     # -- both roles
 
-    def complete(self, peer: NodeId, began_ns: int) -> None:
+    def record_completed_round(self, peer: NodeId, began_ns: int) -> None:
         """Record that this node and `peer` have exchanged everything they held at `began_ns`."""
         self.report.count("rounds")
         self.synced_ns[peer] = max(began_ns, self.synced_ns.get(peer, began_ns))
@@ -365,7 +365,7 @@ class AntiEntropy:
             node == own or self.synced_ns.get(node, -1) > since_ns for node in self.placement.replicas(key)
         )
 
-    def shared_cells(self, peer: NodeId, first: int, last: int) -> Iterator[tuple[int, bytes, bytes]]:
+    def shared_copies(self, peer: NodeId, first: int, last: int) -> Iterator[tuple[int, bytes, bytes]]:
         """Yield (hash, key, stored copy) for the keys in a hash range that this node and `peer` both
         replicate.
         """
@@ -399,7 +399,7 @@ class AntiEntropy:
 
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
-        current = self.current
+        current = self.current_round
         if (current is None) != (self.retry_ns == NEVER):
             return "a round without a deadline, or a deadline without a round"
         if current is not None and (current.peer == self.copies.node or not self.copies.trees_built):

@@ -47,7 +47,7 @@ from comity.protocols.quorum.phases import NOT_STARTED, PendingOperation, Phase,
 from comity.protocols.quorum.placement import Placement
 from comity.protocols.quorum.repairs import Repair, Repairs
 from comity.protocols.quorum.timestamps import TimestampAllocator
-from comity.protocols.quorum.versions import MAX_STAMP, NOTHING, Copy, Siblings, decode_copy, encode_copy
+from comity.protocols.quorum.versions import EMPTY_COPY, MAX_STAMP, Copy, Siblings, decode_copy, encode_copy
 from comity.replica import (
     EVENTUAL,
     LINEARIZABLE,
@@ -71,7 +71,7 @@ from comity.replica import (
 )
 from comity.replica.registers import CLIENT, Handler, RegisterCore
 
-VIEW_CELL = b"q-view"
+VIEW_KEY = b"q-view"
 TOKEN_BYTES = 8
 MAX_CACHED_REJECTIONS = 256
 BACKLOG_KEYS, BACKLOG_SPEEDUP = 250, 100
@@ -104,9 +104,9 @@ class QuorumCore(RegisterCore):
         self.options = options
         self.semantics = semantics
         self.placement = Placement(self.recovered_view(), options.n, options.r, options.w)
-        self.stamps = TimestampAllocator(context.wall_ms, self.disk)
-        self.copies = LocalStore(self.node, options, self.disk, self.placement, self.stamps, self.report)
-        self.outbox = MessageOutbox(self.effects, self.placement, self.stamps, options.sync_bytes)
+        self.timestamps = TimestampAllocator(context.wall_ms, self.disk)
+        self.copies = LocalStore(self.node, options, self.disk, self.placement, self.timestamps, self.report)
+        self.outbox = MessageOutbox(self.effects, self.placement, self.timestamps, options.sync_bytes)
         self.hints = Hints(self.copies)
         self.handoff = Handoff(self.copies, self.hints, self.outbox)
         self.anti_entropy = AntiEntropy(
@@ -137,16 +137,16 @@ class QuorumCore(RegisterCore):
 
     def recovered_view(self) -> View:
         """Return the newer of the persisted and the given view, so that fencing survives a crash."""
-        stored = self.disk.recovered(VIEW_CELL, msgspec.msgpack.Decoder(View).decode, self.context.view)
+        stored = self.disk.recovered(VIEW_KEY, msgspec.msgpack.Decoder(View).decode, self.context.view)
         return max(self.context.view, stored, key=lambda view: view.epoch)
 
     def start(self, now_ns: int) -> None:
         """Start building the Merkle trees, and schedule the first anti-entropy round."""
         self.report.remember("start", now_ns, self.placement.view)
-        self.stamps.begin_numbering()
-        self.copies.begin_building(now_ns)
+        self.timestamps.begin_numbering()
+        self.copies.begin_building_trees(now_ns)
         self.anti_entropy.check_settled(now_ns)
-        self.anti_entropy.schedule(now_ns)
+        self.anti_entropy.schedule_round(now_ns)
         self.handoff.arm_heartbeat(now_ns)
 
     def view(self, now_ns: int, view: View) -> None:
@@ -157,12 +157,12 @@ class QuorumCore(RegisterCore):
         if view.epoch <= self.placement.view.epoch:
             return
         self.report.remember("view", now_ns, view)
-        self.disk.put(VIEW_CELL, msgspec.msgpack.encode(view))
+        self.disk.put(VIEW_KEY, msgspec.msgpack.encode(view))
         self.placement.adopt(view)
         self.anti_entropy.on_view_change()
         self.handoff.on_view_change()
-        self.repairs.finished.clear()
-        self.copies.begin_building(now_ns)
+        self.repairs.finished_reads.clear()
+        self.copies.begin_building_trees(now_ns)
         self.anti_entropy.check_settled(now_ns)
         for pending in list(self.phases.pending.values()):
             if pending.phase.store is None:
@@ -170,14 +170,14 @@ class QuorumCore(RegisterCore):
             else:
                 # Keep the tag: the write may already be visible, and a new tag would apply it twice.
                 self.begin_store(now_ns, pending, decode_copy(pending.phase.store), [])
-        self.anti_entropy.schedule(now_ns)
+        self.anti_entropy.schedule_round(now_ns)
         self.handoff.arm_heartbeat(now_ns)
         self.hear_early(now_ns, view.epoch)
 
     def wake(self, now_ns: int) -> None:
         """Run the timers that have expired."""
         if now_ns >= self.copies.build_deadline_ns:
-            self.copies.build(now_ns)
+            self.copies.build_trees_step(now_ns)
             self.anti_entropy.check_settled(now_ns)
             self.handoff.arm_heartbeat(now_ns)
         for pending in self.phases.overdue(now_ns):
@@ -187,7 +187,7 @@ class QuorumCore(RegisterCore):
         if now_ns >= self.anti_entropy.retry_ns:
             self.anti_entropy.retry(now_ns)
         if now_ns >= self.anti_entropy.next_round_ns:
-            self.anti_entropy.begin(now_ns)
+            self.anti_entropy.begin_round(now_ns)
         if now_ns >= self.copies.collect_deadline_ns:
             self.collect_tombstones(now_ns)
 
@@ -297,7 +297,7 @@ class QuorumCore(RegisterCore):
         for store in turn.stores:
             if self.turn_budget_spent():
                 break
-            if self.accept(now_ns, sender, store) and store.number:
+            if self.accept_store(now_ns, sender, store) and store.number:
                 stored.append(store.number)
         if stored:
             self.outbox.batch_for(sender).stored += stored
@@ -318,7 +318,7 @@ class QuorumCore(RegisterCore):
             return True
         return False
 
-    def accept(self, now_ns: int, sender: NodeId, store: Store) -> bool:
+    def accept_store(self, now_ns: int, sender: NodeId, store: Store) -> bool:
         """Merge a `Store` into the local copy, or keep it as a hint. Return True if it may be
         acknowledged.
         """
@@ -331,7 +331,7 @@ class QuorumCore(RegisterCore):
         if not self.options.sloppy or self.node in replicas or store.hint not in replicas:
             self.report.drop(sender, store, "a hint for the wrong node")
             return False
-        held = self.hints.hold(store.hint, store.key, copy)
+        held = self.hints.store(store.hint, store.key, copy)
         self.handoff.arm_heartbeat(now_ns)
         return held
 
@@ -341,7 +341,7 @@ class QuorumCore(RegisterCore):
         If `values` is false, the result may omit the values and keep only their tags.
         """
         cell = self.disk.cells.get(CLIENT + key)
-        hinted = self.hints.merged_for_key(key) if self.hints.by_target else NOTHING
+        hinted = self.hints.merged_for_key(key) if self.hints.by_target else EMPTY_COPY
         if not hinted.entries and (values or cell is None or len(cell) <= STRIP_VALUES_ABOVE_BYTES):
             return cell
         copy = self.copies.merge(decode_copy(cell), hinted)
@@ -359,7 +359,7 @@ class QuorumCore(RegisterCore):
             self.local_replies.append(
                 (self.disk.turn, item.number, self.read_copy(item.key, item.values), True)
             )
-        elif self.accept(now_ns, peer, item) and item.number:
+        elif self.accept_store(now_ns, peer, item) and item.number:
             self.local_replies.append((self.disk.turn, item.number, None, False))
 
     def is_turn_durable(self, turn: int) -> bool:
@@ -387,7 +387,7 @@ class QuorumCore(RegisterCore):
         if refusal is None and operation.writes:
             # Evaluate the write against an absent key. A write that depends on the old value cannot be atomic
             # here, so it is allowed only if it creates nothing, as with DEL.
-            now_ms = self.stamps.wall_ms()
+            now_ms = self.timestamps.wall_ms()
             pending.value, pending.answer = self.semantics.change(operation.payload, None, now_ms)
             pending.removes = not self.semantics.blind(operation.payload)
             if pending.removes and pending.value is not None:
@@ -412,7 +412,7 @@ class QuorumCore(RegisterCore):
             seen = int.from_bytes(operation.token, "big")
             if len(operation.token) != TOKEN_BYTES or seen > MAX_STAMP:
                 return Refused(REASON_INVALID, "the token is not from a quorum keyspace: start a new session")
-            if not self.stamps.plausible(seen):
+            if not self.timestamps.plausible(seen):
                 detail = (
                     "the token's timestamp is far ahead of this node's clock: check the clocks of the nodes"
                 )
@@ -438,7 +438,7 @@ class QuorumCore(RegisterCore):
     def validate_quorums(self, operation: KeyOperation) -> Refused | None:
         """Return a rejection if the key's quorums cannot provide the requested consistency level, or None."""
         options, level = self.options, operation.level
-        for nodes, quorums in self.placement.lists(operation.key):
+        for nodes, quorums in self.placement.preference_lists(operation.key):
             if level != EVENTUAL and options.sloppy:
                 return Refused(
                     REASON_INVALID, f"sloppy quorums support only {EVENTUAL} consistency; set sloppy=false"
@@ -465,7 +465,7 @@ class QuorumCore(RegisterCore):
 
     def preference_lists(self, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
         """Return the replicas and quorums of `key`, one entry for each membership (two during a change)."""
-        return self.placement.lists(key)
+        return self.placement.preference_lists(key)
 
     def needs_query_phase(self, pending: PendingOperation) -> bool:
         """Return True if a write must query a read quorum first.
@@ -485,7 +485,7 @@ class QuorumCore(RegisterCore):
             RequiredQuorum(nodes, self.required_reads(q, operation))
             for nodes, q in self.preference_lists(operation.key)
         ]
-        self.begin(now_ns, pending, Phase(self.stamps.next_number(), parts, None, values))
+        self.begin_phase(now_ns, pending, Phase(self.timestamps.next_id(), parts, None, values))
 
     def begin_write(self, now_ns: int, pending: PendingOperation, seen: Copy) -> None:
         """Give the new value a version tag above that of `seen`, and start the store phase. From here on, a
@@ -499,7 +499,7 @@ class QuorumCore(RegisterCore):
 
     def stamp_after(self, pending: PendingOperation, seen: Copy) -> int:
         """Allocate a timestamp above the tag of `seen` and above everything the session has seen."""
-        return self.stamps.next(max(seen.tag[0], self.session_time(pending)))
+        return self.timestamps.next(max(seen.tag[0], self.session_time(pending)))
 
     def session_time(self, pending: PendingOperation) -> int:
         """Return the timestamp that a write must exceed (monotonic writes, writes follow reads)."""
@@ -514,10 +514,10 @@ class QuorumCore(RegisterCore):
             RequiredQuorum(nodes, self.required_acks(q, operation))
             for nodes, q in self.preference_lists(operation.key)
         ]
-        phase = Phase(self.stamps.next_number(), parts, encode_copy(copy), False, dict.fromkeys(holding))
-        self.begin(now_ns, pending, phase)
+        phase = Phase(self.timestamps.next_id(), parts, encode_copy(copy), False, dict.fromkeys(holding))
+        self.begin_phase(now_ns, pending, phase)
 
-    def begin(self, now_ns: int, pending: PendingOperation, phase: Phase) -> None:
+    def begin_phase(self, now_ns: int, pending: PendingOperation, phase: Phase) -> None:
         """Register `phase` as the operation's current phase and send its requests."""
         self.phases.begin(now_ns, pending, phase)
         self.send_phase(now_ns, pending, phase)
@@ -561,7 +561,7 @@ class QuorumCore(RegisterCore):
         """Count a replica's query response. One that arrives after its phase ended goes to read repair."""
         pending = self.phases.by_number.get(number)
         if pending is None:
-            self.repair(now_ns, self.repairs.on_late_answer(node, number, cell))
+            self.send_read_repairs(now_ns, self.repairs.on_late_answer(node, number, cell))
             return
         phase = pending.phase
         place = phase.replica_for(node)
@@ -577,7 +577,7 @@ class QuorumCore(RegisterCore):
 
     def on_query_complete(self, now_ns: int, pending: PendingOperation, phase: Phase) -> None:
         """Merge the copies from a read quorum, then finish the read or start the write."""
-        copy = NOTHING
+        copy = EMPTY_COPY
         for held in phase.answers.values():
             if held is not None and held.entries:
                 copy = self.copies.merge(copy, held) if copy.entries else held
@@ -585,7 +585,7 @@ class QuorumCore(RegisterCore):
         if not operation.writes or pending.removes:
             # Evaluate TTLs by the wall clock, not the tag: another node's fast clock may have pushed the tag
             # past the expiry.
-            now_ms = self.stamps.wall_ms()
+            now_ms = self.timestamps.wall_ms()
             pending.value, pending.answer = self.semantics.change(operation.payload, copy.value, now_ms)
         # A delete that changes nothing is just a read.
         if not operation.writes or (pending.removes and pending.value == copy.value):
@@ -606,7 +606,7 @@ class QuorumCore(RegisterCore):
             self.begin_store(now_ns, pending, copy, phase.replicas_with(copy))
         else:
             self.succeed(pending)
-            self.repair(now_ns, self.repairs.on_read(pending.operation.key, phase, copy))
+            self.send_read_repairs(now_ns, self.repairs.on_read(pending.operation.key, phase, copy))
 
     def must_write_back(self, pending: PendingOperation, phase: Phase, copy: Copy) -> bool:
         """Return True if `copy` must be stored on a write quorum so that no later read returns older data
@@ -627,7 +627,7 @@ class QuorumCore(RegisterCore):
             for nodes, quorums in self.preference_lists(pending.operation.key)
         )
 
-    def repair(self, now_ns: int, repairs: Iterable[Repair]) -> None:
+    def send_read_repairs(self, now_ns: int, repairs: Iterable[Repair]) -> None:
         """Send read repairs, unacknowledged: the next read or anti-entropy makes up for a lost one."""
         for node, key, copy in repairs:
             if copy.entries:
@@ -689,7 +689,7 @@ class QuorumCore(RegisterCore):
             young = copies.within_grace(copy)
             if not copy.entries or not copy.removed:
                 del copies.tombstones[key]
-            elif key not in copies.strays and not young and self.anti_entropy.synced_since(key, since_ns):
+            elif key not in copies.stray_keys and not young and self.anti_entropy.synced_since(key, since_ns):
                 copies.remove(key)
                 self.report.count("tombstones_collected")
             else:
@@ -746,7 +746,7 @@ class QuorumCore(RegisterCore):
         """Drop the expired parts of the local values of `key`. `remainder` maps a value to its unexpired
         part, or to None.
         """
-        self.copies.trim(now_ns, key, remainder)
+        self.copies.drop_expired(now_ns, key, remainder)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
         """Merge two session tokens by keeping the later timestamp."""
@@ -764,7 +764,7 @@ class QuorumCore(RegisterCore):
         if self.local_replies and self.local_replies[-1][0] > self.disk.turn:
             return "an own part waits for a turn that is not there"
         parts = (
-            self.stamps,
+            self.timestamps,
             self.phases,
             self.repairs,
             self.hints,
@@ -783,7 +783,7 @@ class QuorumCore(RegisterCore):
     def status(self) -> Mapping[str, Any]:
         """Return the replica's state and counters for status output and the dashboard."""
         view, options, resolver = self.placement.view, self.options, self.copies.resolver
-        now_ns, current = self.last_turn_ns, self.anti_entropy.current
+        now_ns, current = self.last_turn_ns, self.anti_entropy.current_round
         status: dict[str, Any] = {
             "role": "replica" if self.node in self.placement.nodes else "outside",
             "term": view.epoch,
@@ -796,7 +796,7 @@ class QuorumCore(RegisterCore):
             "suspected": sorted(self.handoff.suspected),
             "hints": self.hints.count,
             "hint_bytes": self.hints.size_bytes,
-            "strays": len(self.copies.strays),
+            "strays": len(self.copies.stray_keys),
             "tombstones": len(self.copies.tombstones),
             "round_with": current.peer if current is not None else 0,
             "trees_built": self.copies.trees_built,
@@ -804,7 +804,7 @@ class QuorumCore(RegisterCore):
                 str(node): now_ns - at for node, at in sorted(self.anti_entropy.synced_ns.items())
             },
             "staleness_ns": self.anti_entropy.staleness_ns(now_ns),
-            "siblings_dropped": resolver.trimmed if isinstance(resolver, Siblings) else 0,
+            "siblings_dropped": resolver.dropped_sibling_count if isinstance(resolver, Siblings) else 0,
             "counts": dict(sorted(self.report.counts.items())),
             "dropped": dict(sorted(self.report.dropped.items())),
         }

@@ -43,7 +43,7 @@ class Handoff:
         self.suspected: dict[NodeId, int] = {}
         """Suspected peers, each with the time when the suspicion began."""
         self.inflight_copies: dict[int, InflightCopy] = {}
-        self.in_flight: dict[tuple[NodeId, bytes], int] = {}
+        self.number_by_target_and_key: dict[tuple[NodeId, bytes], int] = {}
         """The request number of each unacknowledged handoff, by (target node, key)."""
         self.heartbeat_deadline_ns = NEVER
 
@@ -66,7 +66,7 @@ class Handoff:
         other nodes.
         """
         if self.heartbeat_deadline_ns == NEVER and (
-            self.suspected or self.hints.by_target or self.copies.strays
+            self.suspected or self.hints.by_target or self.copies.stray_keys
         ):
             self.heartbeat_deadline_ns = now_ns + self.options.heartbeat_ns
 
@@ -125,13 +125,13 @@ class Handoff:
         if self.copies.node in replicas:
             self.copies.merge_in(now_ns, key, copy)
         else:
-            self.hints.hold(replicas[0], key, copy)
+            self.hints.store(replicas[0], key, copy)
 
     def send_strays(self, now_ns: int) -> None:
         """Send keys that now belong to other nodes to their new replicas, up to the limits on data
         in flight.
         """
-        strays = self.copies.strays
+        strays = self.copies.stray_keys
         room = self.options.handoff_batch - len(self.inflight_copies)
         room_bytes = self.available_bytes()
         for key in list(islice(strays, 2 * self.options.handoff_batch)):
@@ -155,11 +155,11 @@ class Handoff:
     def send_copy(self, handover: InflightCopy) -> bool:
         """Send a copy to its target. Return False if that key is already in flight to it."""
         place = (handover.target, handover.key)
-        if place in self.in_flight:
+        if place in self.number_by_target_and_key:
             return False
-        number = self.copies.stamps.next_number()
+        number = self.copies.stamps.next_id()
         self.inflight_copies[number] = handover
-        self.in_flight[place] = number
+        self.number_by_target_and_key[place] = number
         self.outbox.batch_for(handover.target).stores.append(Store(number, handover.key, handover.cell))
         return True
 
@@ -169,7 +169,7 @@ class Handoff:
         if handover.target != target:
             return
         del self.inflight_copies[number]
-        self.in_flight.pop((target, handover.key), None)
+        self.number_by_target_and_key.pop((target, handover.key), None)
         self.report.count("handed_over")
         if handover.hint:
             held = self.hints.get(target, handover.key)
@@ -179,11 +179,11 @@ class Handoff:
             if target in self.hints.by_target:
                 self.send_hints(now_ns, target)
             return
-        waiting = self.copies.strays.get(handover.key)
+        waiting = self.copies.stray_keys.get(handover.key)
         if waiting is not None and encode_copy(self.copies.get(handover.key)) == handover.cell:
             waiting.pop(target, None)
             if not waiting:  # Every new replica has the key.
-                del self.copies.strays[handover.key]
+                del self.copies.stray_keys[handover.key]
                 self.copies.remove(handover.key)
             self.send_strays(now_ns)
 
@@ -194,17 +194,17 @@ class Handoff:
         for number, handover in list(self.inflight_copies.items()):
             if handover.sent_ns + 2 * self.options.heartbeat_ns <= now_ns:
                 del self.inflight_copies[number]
-                del self.in_flight[handover.target, handover.key]
+                del self.number_by_target_and_key[handover.target, handover.key]
                 self.suspect(now_ns, handover.target)
 
     def on_view_change(self) -> None:
         """Forget the handoffs in flight: their acknowledgements carry the old epoch and will be rejected."""
         self.inflight_copies.clear()
-        self.in_flight.clear()
+        self.number_by_target_and_key.clear()
         self.forget_non_members()
 
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
-        if len(self.in_flight) != len(self.inflight_copies):
-            return f"{len(self.inflight_copies)} handovers, {len(self.in_flight)} places"
+        if len(self.number_by_target_and_key) != len(self.inflight_copies):
+            return f"{len(self.inflight_copies)} handovers, {len(self.number_by_target_and_key)} places"
         return ""

@@ -7,10 +7,10 @@ from itertools import islice
 import msgspec
 
 from comity.protocols.quorum.local_store import LocalStore
-from comity.protocols.quorum.versions import NOTHING, Copy, decode_copy, encode_copy
+from comity.protocols.quorum.versions import EMPTY_COPY, Copy, decode_copy, encode_copy
 from comity.replica import NodeId
 
-HINT = b"h"
+HINT_KEY_PREFIX = b"h"
 MAX_EXPIRED_PER_PASS = 1000
 
 
@@ -28,7 +28,7 @@ _decode = msgspec.msgpack.Decoder(Hint).decode
 
 def hint_key(target: NodeId, key: bytes) -> bytes:
     """Return the storage key of the hint for `target` and `key`."""
-    return HINT + target.to_bytes(8, "big") + key
+    return HINT_KEY_PREFIX + target.to_bytes(8, "big") + key
 
 
 class Hints:
@@ -46,7 +46,7 @@ class Hints:
         self.count = 0
         self.size_bytes = 0
         for _, cell_key, value in self.disk.cells.walk():
-            if cell_key[:1] == HINT and len(cell_key) >= 9:
+            if cell_key[:1] == HINT_KEY_PREFIX and len(cell_key) >= 9:
                 try:
                     hint = _decode(value)
                 except msgspec.DecodeError:
@@ -82,20 +82,20 @@ class Hints:
                 del self.by_target[target]
 
     def get(self, target: NodeId, key: bytes) -> Copy:
-        """Return the copy of `key` kept for `target`, or `NOTHING`."""
+        """Return the copy of `key` kept for `target`, or `EMPTY_COPY`."""
         if key not in self.by_target.get(target, ()):
-            return NOTHING
+            return EMPTY_COPY
         cell = self.disk.cells.get(hint_key(target, key))
-        return decode_copy(_decode(cell).cell) if cell is not None else NOTHING
+        return decode_copy(_decode(cell).cell) if cell is not None else EMPTY_COPY
 
     def merged_for_key(self, key: bytes) -> Copy:
         """Return the merge of the hints for `key` across all targets."""
-        copy = NOTHING
+        copy = EMPTY_COPY
         for target in self.by_target:
             copy = self.copies.merge(copy, self.get(target, key))
         return copy
 
-    def hold(self, target: NodeId, key: bytes, copy: Copy) -> bool:
+    def store(self, target: NodeId, key: bytes, copy: Copy) -> bool:
         """Store a hint for `target`, merged with any existing one.
 
         Return False if there is no existing hint and a new one would exceed the limits.
@@ -147,5 +147,5 @@ class Hints:
 
     def find_storage_violation(self) -> str:
         """Scan the store and describe any mismatch with the hint count, or return ""."""
-        stored = sum(cell_key[:1] == HINT for _, cell_key, _ in self.disk.cells.walk())
+        stored = sum(cell_key[:1] == HINT_KEY_PREFIX for _, cell_key, _ in self.disk.cells.walk())
         return "" if stored == self.count else f"{self.count} hints are counted, {stored} are stored"

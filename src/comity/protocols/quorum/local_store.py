@@ -12,11 +12,11 @@ from comity.protocols.quorum.merkle import Forest
 from comity.protocols.quorum.options import QuorumOptions
 from comity.protocols.quorum.placement import Placement
 from comity.protocols.quorum.timestamps import MILLISECOND_NS, TimestampAllocator
-from comity.protocols.quorum.versions import NOTHING, Copy, decode_copy, encode_copy, resolver_of
+from comity.protocols.quorum.versions import EMPTY_COPY, Copy, decode_copy, encode_copy, resolver_of
 from comity.replica import NEVER, NodeId
 from comity.replica.registers import CLIENT, DurabilityTracker, Report
 
-LAST_POSITION = (1 << 64) - 1
+MAX_KEY_HASH = (1 << 64) - 1
 BUILD_PAUSE_NS = 1_000_000
 
 
@@ -46,7 +46,7 @@ class LocalStore:
         every hash.
         """
         self.build_deadline_ns = NEVER
-        self.strays: dict[bytes, dict[NodeId, None]] = {}
+        self.stray_keys: dict[bytes, dict[NodeId, None]] = {}
         """Local keys that now belong to other nodes, each with the new replicas that have not acknowledged
         it.
         """
@@ -57,7 +57,7 @@ class LocalStore:
     # -- single keys
 
     def get(self, key: bytes) -> Copy:
-        """Return the local copy of a client key, or `NOTHING`."""
+        """Return the local copy of a client key, or `EMPTY_COPY`."""
         return decode_copy(self.cells.get(CLIENT + key))
 
     def merge(self, ours: Copy, theirs: Copy) -> Copy:
@@ -75,7 +75,7 @@ class LocalStore:
         self.track_tombstone(now_ns, key, merged)
         return True
 
-    def trim(self, now_ns: int, key: bytes, remainder: Callable[[bytes], bytes | None]) -> None:
+    def drop_expired(self, now_ns: int, key: bytes, remainder: Callable[[bytes], bytes | None]) -> None:
         """Replace each value of `key` by `remainder(value)`: its unexpired part, or None for a tombstone.
 
         The tags stay the same, so neither the Merkle trees nor the outcome of conflicts change.
@@ -95,7 +95,7 @@ class LocalStore:
         """Erase a key from storage and the Merkle trees, leaving no tombstone."""
         held = self.get(key)
         self.disk.put(CLIENT + key, None)
-        self.update_trees(key, held, NOTHING)
+        self.update_trees(key, held, EMPTY_COPY)
         self.tombstones.pop(key, None)
 
     def track_tombstone(self, now_ns: int, key: bytes, copy: Copy) -> None:
@@ -160,13 +160,13 @@ class LocalStore:
 
     # -- Merkle trees
 
-    def position_of(self, key: bytes) -> int:
+    def hash_of(self, key: bytes) -> int:
         """Return the hash of a client key, which is its position in `Cells.walk`."""
         return xxh3_64_intdigest(CLIENT + key)
 
     def update_trees(self, key: bytes, held: Copy, copy: Copy) -> None:
         """Replace the digest of the old copy `held` by that of `copy` in the key's Merkle tree."""
-        position = self.position_of(key)
+        position = self.hash_of(key)
         if position >= self.build_cursor:
             return  # The build in progress will add this key when it gets there.
         group = self.placement.replicas(key)
@@ -179,18 +179,18 @@ class LocalStore:
     @property
     def trees_built(self) -> bool:
         """Whether the Merkle trees cover all stored keys."""
-        return self.build_cursor > LAST_POSITION
+        return self.build_cursor > MAX_KEY_HASH
 
-    def begin_building(self, now_ns: int) -> None:
+    def begin_building_trees(self, now_ns: int) -> None:
         """Start rebuilding the Merkle trees and the index of keys that belong to other nodes, after a restart
         or a view change.
         """
         self.forest = Forest(self.options.merkle_depth)
         self.build_cursor = 0
-        self.strays = {}
-        self.build(now_ns)
+        self.stray_keys = {}
+        self.build_trees_step(now_ns)
 
-    def build(self, now_ns: int) -> None:
+    def build_trees_step(self, now_ns: int) -> None:
         """Add the next slice of stored keys to the trees. Keys with equal hashes stay in one slice."""
         self.build_deadline_ns = NEVER
         before = -1
@@ -202,7 +202,7 @@ class LocalStore:
             before = position
             if cell_key[:1] == CLIENT:
                 key, copy = cell_key[1:], decode_copy(cell)
-                if position != self.position_of(key):
+                if position != self.hash_of(key):
                     raise self.report.broken(
                         f"cells are walked in another order than that of xxh3_64: {position}"
                     )
@@ -212,8 +212,8 @@ class LocalStore:
                     if copy.removed and key not in self.tombstones:
                         self.track_tombstone(now_ns, key, copy)
                 elif replicas:
-                    self.strays[key] = dict.fromkeys(replicas)
-        self.build_cursor = LAST_POSITION + 1
+                    self.stray_keys[key] = dict.fromkeys(replicas)
+        self.build_cursor = MAX_KEY_HASH + 1
 
     # -- introspection
 
@@ -237,7 +237,7 @@ class LocalStore:
                 forest.toggle(replicas, position, copy.digest(key))
                 if copy.removed != (key in self.tombstones):
                     return f"the tombstone of {key!r} disagrees with the tombstone index"
-            elif replicas and key not in self.strays:
+            elif replicas and key not in self.stray_keys:
                 return f"{key!r} belongs elsewhere and is not among the strays"
         if self.forest.content() != forest.content():
             return "the Merkle trees do not match the stored keys"

@@ -69,13 +69,13 @@ class Forest:
             tree = self.trees[group] = MerkleTree(self.depth)
         tree.toggle(position, digest)
 
-    def shared(self, peer: NodeId) -> list[MerkleTree]:
+    def trees_shared_with(self, peer: NodeId) -> list[MerkleTree]:
         """Return the trees of the replica sets that include `peer`."""
         return [tree for group, tree in self.trees.items() if peer in group]
 
     def hashes(self, peer: NodeId, nodes: Iterable[int]) -> list[int]:
         """Return the hashes of the given tree nodes, combined over all trees shared with `peer`."""
-        trees = [tree.nodes for tree in self.shared(peer)]
+        trees = [tree.nodes for tree in self.trees_shared_with(peer)]
         found = []
         for node in nodes:
             value = 0
@@ -92,7 +92,7 @@ class Forest:
         levels = min(levels, self.depth + 1 - node.bit_length())
         return list(range(node << levels, (node + 1) << levels))
 
-    def bounds(self, leaf: int) -> tuple[int, int]:
+    def hash_range_of(self, leaf: int) -> tuple[int, int]:
         """Return the first and last key hash that a leaf covers."""
         width = 64 - self.depth
         first = (leaf - (1 << self.depth)) << width

@@ -32,14 +32,14 @@ class Placement:
     """
 
     def __init__(self, view: View, n: int, r: int, w: int) -> None:
-        self.configured = (n, r, w)
+        self.configured_nrw = (n, r, w)
         self.adopt(view)
 
     def adopt(self, view: View) -> None:
         """Switch to `view` and clear the caches."""
         self.view = view
         self.memberships: list[tuple[tuple[NodeId, ...], Quorums]] = [
-            (nodes, quorums_of(len(nodes), *self.configured))
+            (nodes, quorums_of(len(nodes), *self.configured_nrw))
             for nodes in (view.nodes, view.outgoing)
             if nodes
         ]
@@ -50,7 +50,7 @@ class Placement:
         self.rejection_cache: dict[tuple[str, int, int], Refused | None] = {}
         """Validation results by (level, read quorum, write quorum). Used only when `fully_replicated`."""
 
-    def lists(self, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
+    def preference_lists(self, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
         """Return the replicas of `key` and their quorum sizes for each membership, the new
         membership first.
         """
@@ -66,7 +66,9 @@ class Placement:
         if found is None:
             if len(self.cache) >= MAX_CACHED_KEYS:
                 self.cache.clear()
-            found = self.cache[key] = tuple(sorted({node for nodes, _ in self.lists(key) for node in nodes}))
+            found = self.cache[key] = tuple(
+                sorted({node for nodes, _ in self.preference_lists(key) for node in nodes})
+            )
         return found
 
     def fallback_nodes(self, key: bytes) -> tuple[NodeId, ...]:

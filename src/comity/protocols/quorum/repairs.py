@@ -37,7 +37,7 @@ class Repairs:
     def __init__(self, copies: LocalStore) -> None:
         self.copies = copies
         self.options = copies.options
-        self.finished: OrderedDict[int, FinishedRead] = OrderedDict()
+        self.finished_reads: OrderedDict[int, FinishedRead] = OrderedDict()
 
     def on_read(self, key: bytes, phase: Phase, copy: Copy) -> Iterator[Repair]:
         """Yield repairs for the replicas that returned a stale copy, and remember the read for late
@@ -53,20 +53,20 @@ class Repairs:
             if held is None or held.entries != copy.entries:
                 yield node, key, copy
         if waiting and copy.size_bytes <= MAX_RETAINED_BYTES:
-            if len(self.finished) >= self.options.max_repairs:
-                self.finished.popitem(last=False)
-            self.finished[phase.number] = FinishedRead(key, copy, waiting, responded)
+            if len(self.finished_reads) >= self.options.max_repairs:
+                self.finished_reads.popitem(last=False)
+            self.finished_reads[phase.number] = FinishedRead(key, copy, waiting, responded)
 
     def on_late_answer(self, node: NodeId, number: int, cell: bytes | None) -> Iterator[Repair]:
         """Yield repairs after a late response: for its sender if it is stale, and for the others if it is
         newer.
         """
-        finished = self.finished.get(number)
+        finished = self.finished_reads.get(number)
         if finished is None or node not in finished.waiting:
             return
         finished.waiting.remove(node)
         if not finished.waiting:
-            del self.finished[number]
+            del self.finished_reads[number]
         held = self.copies.decode_peer_copy(node, None, cell)
         if held is None:
             return
@@ -81,5 +81,5 @@ class Repairs:
 
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
-        count = len(self.finished)
+        count = len(self.finished_reads)
         return "" if count <= self.options.max_repairs else f"{count} reads wait for late answers"

@@ -17,7 +17,7 @@ RESERVE_NS = 1_000_000_000
 MILLISECOND_NS = 1_000_000
 MAX_CLOCK_SKEW_NS = 7 * 86_400 * 1_000_000_000
 """The tolerated clock skew: one week, so that writes from a clock set to the wrong day are not rejected."""
-CLOCK_CELL = b"q-clock"
+CEILING_KEY = b"q-clock"
 
 
 class TimestampAllocator:
@@ -34,7 +34,7 @@ class TimestampAllocator:
         """The highest local wall-clock reading, or the upper bound on timestamps recovered at startup. Peers'
         timestamps do not raise it.
         """
-        self.number = 0
+        self.last_id = 0
         """The last ID given to a phase, round or handoff. IDs are unique on this node, even across
         restarts.
         """
@@ -43,7 +43,7 @@ class TimestampAllocator:
         """Read the persisted upper bound on the timestamps allocated before the restart, or 0 if there is
         none.
         """
-        return int.from_bytes(self.disk.cells.get(CLOCK_CELL) or b"", "big")
+        return int.from_bytes(self.disk.cells.get(CEILING_KEY) or b"", "big")
 
     def next(self, after: int = 0) -> int:
         """Allocate a timestamp above `after` and all earlier ones, and no lower than the wall clock."""
@@ -55,7 +55,7 @@ class TimestampAllocator:
         self.last = stamp
         if stamp >= self.ceiling:
             self.ceiling = stamp + RESERVE_NS
-            self.disk.put(CLOCK_CELL, self.ceiling.to_bytes(8, "big"))
+            self.disk.put(CEILING_KEY, self.ceiling.to_bytes(8, "big"))
             self.ceiling_turn = self.disk.turn
         return stamp
 
@@ -65,12 +65,12 @@ class TimestampAllocator:
         IDs are used more slowly than one per nanosecond, so the sequences before and after a restart cannot
         overlap.
         """
-        self.number = self.next()
+        self.last_id = self.next()
 
-    def next_number(self) -> int:
+    def next_id(self) -> int:
         """Allocate an ID for a phase, anti-entropy round or handoff."""
-        self.number += 1
-        return self.number
+        self.last_id += 1
+        return self.last_id
 
     def durable(self) -> bool:
         """Return True if the upper bound on timestamps is durable, so that the allocated ones may be sent to

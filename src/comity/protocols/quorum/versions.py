@@ -25,7 +25,7 @@ Tag = tuple[int, int]
 """A write's version, (packed hybrid timestamp, node). Tags are totally ordered."""
 Entry = tuple[int, int, tuple[bytes | None, ...]]
 
-ZERO: Tag = (0, 0)
+ZERO_TAG: Tag = (0, 0)
 MAX_STAMP = 1 << 62
 """Upper bound on timestamps, which a correct clock reaches in 2116."""
 MAX_ENTRIES = 1024
@@ -46,7 +46,7 @@ class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
         if len(self.entries) == 1:
             node, stamp, _ = self.entries[0]
             return stamp, node
-        return max(((stamp, node) for node, stamp, _ in self.entries), default=ZERO)
+        return max(((stamp, node) for node, stamp, _ in self.entries), default=ZERO_TAG)
 
     @property
     def value(self) -> bytes | None:
@@ -54,7 +54,7 @@ class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
         if len(self.entries) == 1:
             values = self.entries[0][2]
             return values[0] if values else None
-        best, found = ZERO, None
+        best, found = ZERO_TAG, None
         for node, stamp, values in self.entries:
             if values and (stamp, node) > best:
                 best, found = (stamp, node), values[0]
@@ -97,7 +97,7 @@ class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return VectorClock(tuple((node, stamp) for node, stamp, _ in self.entries))
 
 
-NOTHING = Copy()
+EMPTY_COPY = Copy()
 
 _decode = msgspec.msgpack.Decoder(Copy).decode
 encode_copy: Callable[[Copy], bytes] = msgspec.msgpack.Encoder().encode
@@ -105,11 +105,11 @@ encode_copy: Callable[[Copy], bytes] = msgspec.msgpack.Encoder().encode
 
 
 def decode_copy(cell: bytes | None) -> Copy:
-    """Decode a copy; None gives `NOTHING`. Raises `msgspec.DecodeError` for malformed or
+    """Decode a copy; None gives `EMPTY_COPY`. Raises `msgspec.DecodeError` for malformed or
     out-of-range input.
     """
     if cell is None:
-        return NOTHING
+        return EMPTY_COPY
     copy = _decode(cell)
     previous = 0
     if len(copy.entries) > MAX_ENTRIES:
@@ -167,7 +167,7 @@ class Siblings(Resolver):
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self.trimmed = 0
+        self.dropped_sibling_count = 0
 
     def merge(self, ours: Copy, theirs: Copy) -> Copy:
         """Keep the values that neither copy supersedes, dropping the oldest beyond the limits."""
@@ -176,9 +176,9 @@ class Siblings(Resolver):
         if not theirs.entries:
             return ours
         mine: VersionSet[bytes | None] = VersionSet(ours.entries)
-        return self.bounded(Copy(mine.sync(VersionSet(theirs.entries)).entries))
+        return self.drop_excess_siblings(Copy(mine.sync(VersionSet(theirs.entries)).entries))
 
-    def bounded(self, copy: Copy) -> Copy:
+    def drop_excess_siblings(self, copy: Copy) -> Copy:
         """Drop the oldest siblings that exceed the limit on their number or `MAX_SIBLING_BYTES`.
 
         Their tags stay in the causal context, so other replicas drop them too.
@@ -193,7 +193,7 @@ class Siblings(Resolver):
             size -= length
         if not dropped:
             return copy
-        self.trimmed += len(dropped)
+        self.dropped_sibling_count += len(dropped)
         return Copy(
             tuple(
                 (node, stamp, () if (stamp, node) in dropped else values)

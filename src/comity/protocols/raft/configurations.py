@@ -77,7 +77,7 @@ class Configurations:
         """Return the members of all tracked configurations, including nodes that are being removed."""
         return {node for _, members in self.entries for node in members.everyone()}
 
-    def votes(self, node: NodeId) -> bool:
+    def is_voter(self, node: NodeId) -> bool:
         """Return True if `node` is a voter in any tracked configuration.
 
         A node may still be needed as leader until its removal is committed (thesis 4.2.2).

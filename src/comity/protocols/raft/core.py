@@ -64,7 +64,7 @@ from comity.replica.logged import (
     Replicator,
     flaw_of,
     flaw_of_snapshot,
-    next_on_grid,
+    next_aligned_ns,
 )
 
 
@@ -95,7 +95,7 @@ class RaftCore(LoggedCore):
         self.rounds = HeartbeatRounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)
         number = context.stream("raft.reads").word() >> 3
         self.read_index = ReadIndexClient(disk, ReadIndex, number, options.retry_ns, options.election_ns)
-        self.changes = ConfChanges(options, self.configurations, self.followers)
+        self.conf_changes = ConfChanges(options, self.configurations, self.followers)
         self.transfer = LeadershipTransfer(self.followers, options.election_ns)
         self.quiescence = Quiescence(
             context, self.configurations, self.elections, self.followers, self.rounds
@@ -145,7 +145,7 @@ class RaftCore(LoggedCore):
             if now_ns >= self.transfer.deadline_ns:
                 self.transfer.abort()
             if now_ns >= self.rounds.commit_deadline_ns:
-                self.followers.pending = True
+                self.followers.has_pending_sends = True
         else:
             if now_ns >= elections.deadline_ns:
                 elections.on_timer(now_ns)
@@ -164,9 +164,9 @@ class RaftCore(LoggedCore):
     def take(self, now_ns: int) -> Effects:
         """Send the messages batched during this turn and return the turn's effects."""
         if self.elections.role is LEADER:
-            if self.followers.pending:
+            if self.followers.has_pending_sends:
                 self.end_leader_turn(now_ns)
-        elif self.acknowledgement_due or self.read_index.waiting:
+        elif self.acknowledgement_due or self.read_index.waiting_reads:
             self.end_follower_turn(now_ns)
         taken, self.effects = self.effects, Effects()
         self.disk.effects = self.effects
@@ -176,9 +176,9 @@ class RaftCore(LoggedCore):
     def busy(self) -> bool:
         """Whether there are effects to return, or work to do at the end of the turn."""
         if self.elections.role is LEADER:
-            if self.followers.pending:
+            if self.followers.has_pending_sends:
                 return True
-        elif self.acknowledgement_due or (self.read_index.waiting and not self.read_index.inflight):
+        elif self.acknowledgement_due or (self.read_index.waiting_reads and not self.read_index.inflight):
             return True
         return bool(self.effects)
 
@@ -277,7 +277,7 @@ class RaftCore(LoggedCore):
         """Clear leader state and fail the pending reads and administrative requests."""
         self.transfer.end(successor)
         # The outcome is unknown: the next leader either completes the change or overwrites it.
-        self.changes.reply(Unknown("leadership was lost during the request"))
+        self.conf_changes.reply(Unknown("leadership was lost during the request"))
         self.rounds.reject_peer_reads()
         for request in self.rounds.drain():
             self.reply(request, Refused(REASON_NO_LEADER, "leadership was lost"))
@@ -330,7 +330,7 @@ class RaftCore(LoggedCore):
         It is replicated at the end of the turn, in parallel with the local write (thesis 10.2.1).
         """
         self.log.write([Entry(self.elections.term, kind, payload)])
-        self.followers.pending = True
+        self.followers.has_pending_sends = True
         return self.log.last
 
     def end_leader_turn(self, now_ns: int) -> None:
@@ -341,7 +341,7 @@ class RaftCore(LoggedCore):
         if self.transfer.target:
             self.transfer.advance()
         followers, rounds = self.followers, self.rounds
-        followers.pending = False
+        followers.has_pending_sends = False
         if rounds.needs_read_round and self.may_serve_reads():
             rounds.begin_reads()
             self.start_round(now_ns)
@@ -357,11 +357,11 @@ class RaftCore(LoggedCore):
             return
         if message.rejected:
             self.followers.on_append_rejected(peer, message.rejected, message.hint_index, message.hint_term)
-        elif self.followers.acknowledged(now_ns, peer, message.match):
+        elif self.followers.on_ack(now_ns, peer, message.match):
             self.advance_commit(now_ns)
             if self.transfer.target:
                 # The transfer target may have caught up now.
-                self.followers.pending = True
+                self.followers.has_pending_sends = True
 
     def responder_progress(self, now_ns: int, sender: NodeId, message: Any, index: int) -> Progress | None:
         """Return the progress of a response's sender and record the contact, or None to ignore the response.
@@ -403,7 +403,7 @@ class RaftCore(LoggedCore):
         index = self.quorum_match()
         if index > self.log.commit and self.may_commit(index):
             self.commit_to(index)
-            self.followers.pending = True
+            self.followers.has_pending_sends = True
             if self.conf_change_pending:
                 self.advance_conf_change(now_ns)
 
@@ -452,7 +452,7 @@ class RaftCore(LoggedCore):
             self.acknowledgement_due = False
             if elections.leader and elections.role is FOLLOWER:
                 self.acknowledge(elections.leader, AppendReply(elections.term, self.log.matched))
-        if self.read_index.waiting and elections.leader:
+        if self.read_index.waiting_reads and elections.leader:
             self.quiescence.end(now_ns)
             self.read_index.send_batch(now_ns, elections.term, elections.leader)
 
@@ -464,7 +464,7 @@ class RaftCore(LoggedCore):
 
     def tick(self, now_ns: int) -> None:
         """Run the heartbeat timer: check the quorum, start a round, and retransmit lost messages."""
-        self.rounds.deadline_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
+        self.rounds.deadline_ns = next_aligned_ns(now_ns, self.options.heartbeat_ns)
         # After two election timeouts a reachable majority has elected another leader. A shorter limit would
         # depose a leader whose followers are only busy.
         timeout_ns = 2 * self.options.election_max_ns
@@ -480,11 +480,11 @@ class RaftCore(LoggedCore):
         """Start a heartbeat round and count the leader's own acknowledgement."""
         self.rounds.start(now_ns, quiet)
         self.followers.progress[self.node].round = self.rounds.round
-        self.count_round()
+        self.confirm_quorum_round()
         if quiet:
             self.quiescence.on_agreement(self.node, self.rounds.round)
 
-    def count_round(self) -> None:
+    def confirm_quorum_round(self) -> None:
         """Confirm the latest heartbeat round that a quorum has acknowledged."""
         progress = self.followers.progress.items()
         self.rounds.confirm(self.configurations.quorum_value({node: peer.round for node, peer in progress}))
@@ -514,11 +514,11 @@ class RaftCore(LoggedCore):
             # The follower restarted. It has the entries, but cannot commit them until a probe shows that they
             # match our log.
             peer.become_probe(peer.match + 1)
-            self.followers.pending = True
+            self.followers.has_pending_sends = True
         if message.round > peer.round:
             peer.round = message.round
-            if message.round > self.rounds.confirmed:
-                self.count_round()
+            if message.round > self.rounds.confirmed_round:
+                self.confirm_quorum_round()
         if message.quiet:
             self.quiescence.on_agreement(sender, message.round)
 
@@ -529,7 +529,7 @@ class RaftCore(LoggedCore):
         if self.elections.role is LEADER:
             self.rounds.read(request, self.can_read_under_lease(now_ns))
         elif self.elections.leader:
-            self.read_index.waiting.append(request)
+            self.read_index.waiting_reads.append(request)
         else:
             self.reply(request, Refused(REASON_NO_LEADER, "no leader is known"))
 
@@ -566,7 +566,7 @@ class RaftCore(LoggedCore):
 
     def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
         """Complete or reject the in-flight batch of reads. Replies for earlier batches are ignored."""
-        if message.number != self.read_index.number or not self.read_index.inflight:
+        if message.number != self.read_index.batch_id or not self.read_index.inflight:
             return
         if message.refused or message.term < self.elections.term:
             self.read_index.reject_all("the leader is gone")
@@ -593,7 +593,7 @@ class RaftCore(LoggedCore):
         """Record that the node has stored a received snapshot chunk, and resume the transfer if it was
         paused.
         """
-        self.incoming.staged(self.elections.term, self.elections.leader)
+        self.incoming.on_chunk_staged(self.elections.term, self.elections.leader)
 
     def snapshot_installed(self, now_ns: int, index: int) -> None:
         """Reset the log and membership to the snapshot just installed (figure 13, steps 6 to 8)."""
@@ -631,7 +631,7 @@ class RaftCore(LoggedCore):
             self.transfer.begin(now_ns, request, operation.node, self.members)
         elif self.change_in_progress():
             self.reply(request, Refused(REASON_BUSY, "another membership change is in progress", self.node))
-        elif (step := self.changes.begin(now_ns, request, operation)) is not None:
+        elif (step := self.conf_changes.begin(now_ns, request, operation)) is not None:
             self.append_members(now_ns, step)
 
     def change_in_progress(self) -> bool:
@@ -645,7 +645,7 @@ class RaftCore(LoggedCore):
     @property
     def caught_up(self) -> tuple[NodeId, ...]:
         """Leader only: the other voters, and the learners that are ready for promotion."""
-        return self.changes.caught_up()
+        return self.conf_changes.caught_up()
 
     @property
     def steady(self) -> bool:
@@ -667,7 +667,7 @@ class RaftCore(LoggedCore):
         if members.joint:
             self.append_members(now_ns, leave_joint(members))
             return
-        self.changes.reply(Done(describe(members)))
+        self.conf_changes.reply(Done(describe(members)))
         self.conf_change_pending = False
         # Tell the removed nodes that their removal is committed before we stop sending to them.
         self.rounds.send_commit(

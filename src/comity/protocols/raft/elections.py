@@ -88,7 +88,7 @@ class Elections:
         self.role = FOLLOWER
         self.term = durable.term
         self.vote: NodeId = durable.vote
-        self.written = (self.term, self.vote)
+        self.written_hard_state = (self.term, self.vote)
         """The (term, vote) last written to the WAL. Equals the current pair between calls."""
         # The leader of the current term, or 0 if none is known.
         self.leader: NodeId = 0
@@ -99,15 +99,15 @@ class Elections:
         """The time of the last message from the leader."""
         self.last_leader: NodeId = 0
         """The leader last heard from, even if the term has advanced since."""
-        self.silence_ns = 0
+        self.max_leader_gap_ns = 0
         """The longest recent gap between messages from the leader. Decays by 1/64 per message."""
         self.quiesced = False
         """Follower only: whether the group is quiesced, so node liveness stands in for heartbeats."""
-        self.timeouts = context.stream("raft.election")
+        self.timeout_rng = context.stream("raft.election")
         self.timeout_ns = self.random_timeout()
         self.deadline_ns = NEVER
         """The election deadline. Heartbeats do not move it; `on_timer` extends it when it expires."""
-        self.attempt = 0
+        self.campaign_count = 0
         """The number of campaigns since a leader was last known."""
         self.yielded_to_rival = False
         """Whether this replica has delayed its campaign for a rival candidate since it last knew a leader."""
@@ -125,18 +125,20 @@ class Elections:
 
     def random_timeout(self) -> int:
         """Return a random election timeout. Randomization makes split votes rare (5.2)."""
-        return self.timeouts.between(self.options.election_ns, self.options.election_max_ns)
+        return self.timeout_rng.between(self.options.election_ns, self.options.election_max_ns)
 
     def on_leader_contact(self, now_ns: int) -> None:
         """Record a message from the current leader."""
-        self.silence_ns = max(now_ns - self.leader_contact_ns, self.silence_ns - self.silence_ns // 64)
+        self.max_leader_gap_ns = max(
+            now_ns - self.leader_contact_ns, self.max_leader_gap_ns - self.max_leader_gap_ns // 64
+        )
         self.leader_contact_ns = now_ns
 
     def adaptive_timeout_ns(self) -> int:
         """Return the election timeout, extended if there were recently long gaps between the leader's
         messages.
         """
-        return max(self.timeout_ns, min(4 * self.silence_ns, 2 * self.options.election_max_ns))
+        return max(self.timeout_ns, min(4 * self.max_leader_gap_ns, 2 * self.options.election_max_ns))
 
     def set_timer(self, now_ns: int) -> None:
         """Restart the election timer with a new random timeout."""
@@ -149,9 +151,9 @@ class Elections:
         The delay doubles with each attempt, to suit slow networks and disks. A new group does not back off,
         because its members are only waiting for each other to start.
         """
-        doublings = min(max(self.attempt - 1, 0), 20) if self.term or self.log.last else 0
+        doublings = min(max(self.campaign_count - 1, 0), 20) if self.term or self.log.last else 0
         base = min(self.options.campaign_ns << doublings, self.options.election_ns)
-        self.deadline_ns = now_ns + self.timeouts.between(base, 2 * base)
+        self.deadline_ns = now_ns + self.timeout_rng.between(base, 2 * base)
 
     def start(self, now_ns: int, fresh: bool) -> None:
         """Start the election timer. `fresh` means that this replica started with an empty disk."""
@@ -187,21 +189,21 @@ class Elections:
         self.leader, self.changed = 0, True
         self.leader_contact_ns = LONG_AGO_NS
         if self.may_campaign():
-            delay_ns = self.timeouts.between(self.options.hint_min_ns, self.options.hint_max_ns)
+            delay_ns = self.timeout_rng.between(self.options.hint_min_ns, self.options.hint_max_ns)
             self.deadline_ns = min(self.deadline_ns, now_ns + delay_ns)
 
     # -- campaigning
 
     def may_campaign(self) -> bool:
         """Return True if this replica is a voter and is not installing a snapshot, which blocks applying."""
-        return not self.incoming.installing and self.configurations.votes(self.node)
+        return not self.incoming.installing and self.configurations.is_voter(self.node)
 
     def campaign(self, now_ns: int, transfer: bool = False) -> None:
         """Start a pre-vote or an election. `transfer` means that the leader requested it."""
         if not self.may_campaign():
             self.set_timer(now_ns)
             return
-        self.attempt += 1
+        self.campaign_count += 1
         if transfer or not self.options.pre_vote:
             self.become_candidate(now_ns, transfer)
         else:
@@ -236,7 +238,7 @@ class Elections:
         self.history.remember(role.name, now_ns, self.term)
         self.role, self.leader, self.changed = role, leader, True
         if leader:
-            self.attempt, self.yielded_to_rival, self.transferring = 0, False, False
+            self.campaign_count, self.yielded_to_rival, self.transferring = 0, False, False
 
     def become_pre_candidate(self, now_ns: int) -> None:
         """Start a pre-vote, which changes neither term nor vote (thesis 9.6)."""
@@ -290,7 +292,7 @@ class Elections:
     def write_hard_state(self) -> None:
         """Write term and vote to the WAL. Messages that depend on them are held until the fsync."""
         self.disk.write_hard_state(hard_state_record(self.term, self.vote))
-        self.written = (self.term, self.vote)
+        self.written_hard_state = (self.term, self.vote)
 
     def accept_leader(self, now_ns: int, sender: NodeId, term: int) -> bool:
         """Follow `sender` in `term`, which must not be stale. Return False if the term has another leader.
@@ -372,7 +374,7 @@ class Elections:
         """
         return (
             self.role is PRE_CANDIDATE
-            and self.attempt <= 1
+            and self.campaign_count <= 1
             and self.node < sender
             and message.term == self.term + 1
             and (message.last_index, message.last_term) == (self.log.last, self.log.last_term)
@@ -427,8 +429,8 @@ class Elections:
 
     def find_violation(self) -> str:
         """Describe a violated invariant of the election state, or return ""."""
-        if self.written != (self.term, self.vote):
-            return f"term and vote {self.written} were written, not ({self.term}, {self.vote})"
+        if self.written_hard_state != (self.term, self.vote):
+            return f"term and vote {self.written_hard_state} were written, not ({self.term}, {self.vote})"
         if self.log.last_term > self.term or (self.term == 0 and self.vote):
             return f"last term {self.log.last_term}, vote {self.vote} in term {self.term}"
         if (self.role is LEADER) != (self.leader == self.node) or (self.deadline_ns == NEVER) != (

@@ -16,7 +16,7 @@ from comity.protocols.raft.configurations import Configurations
 from comity.protocols.raft.elections import LEADER, Elections
 from comity.protocols.raft.messages import Heartbeat, HeartbeatReply, Message, RequestPreVote, RequestVote
 from comity.replica import NEVER, CoreContext, NodeId
-from comity.replica.logged import LONG_AGO_NS, HeartbeatRounds, Replicator, next_on_grid
+from comity.replica.logged import LONG_AGO_NS, HeartbeatRounds, Replicator, next_aligned_ns
 
 
 class Quiescence:
@@ -34,17 +34,17 @@ class Quiescence:
         self.allowed = (
             context.silent is not None and options.quiet_ns > 0 and options.pre_vote and options.check_quorum
         )
-        self.silent = () if context.silent is None else context.silent
+        self.silent_nodes = () if context.silent is None else context.silent
         self.configurations, self.elections = configurations, elections
         self.followers, self.rounds, self.log = followers, rounds, followers.log
         self.quiesced = False
-        self.agreed: set[NodeId] = set()
+        self.agreed_nodes: set[NodeId] = set()
         """Leader only: the replicas that agreed to quiesce in the latest round."""
-        self.round = 0
+        self.proposal_round = 0
         """Leader only: the heartbeat round that proposed quiescence, or 0 after any activity."""
         self.last_activity_ns = LONG_AGO_NS
         """Leader only: the time of the last activity."""
-        self.last = 0
+        self.last_index_at_activity = 0
         """Leader only: the last log index at the time of the last activity."""
 
     # -- as a leader
@@ -55,26 +55,26 @@ class Quiescence:
         The group must have been idle for `quiet_ns`, and every live follower must have the whole log.
         """
         log, rounds, options = self.log, self.rounds, self.options
-        self.agreed.clear()
-        if rounds.had_reads or log.last != self.last or log.commit < log.last:
-            rounds.had_reads, self.last, self.last_activity_ns = False, log.last, now_ns
+        self.agreed_nodes.clear()
+        if rounds.had_reads or log.last != self.last_index_at_activity or log.commit < log.last:
+            rounds.had_reads, self.last_index_at_activity, self.last_activity_ns = False, log.last, now_ns
         idle = (
             self.allowed
             and now_ns - self.last_activity_ns >= options.quiet_ns
             and all(peer.match == log.last or not self.must_agree(peer.node) for peer in self.followers.peers)
         )
-        self.round = rounds.round + 1 if idle else 0
+        self.proposal_round = rounds.round + 1 if idle else 0
         return idle
 
     def on_agreement(self, node: NodeId, number: int) -> None:
         """Record that `node` quiesced in round `number`. The leader quiesces once all live followers have."""
         rounds = self.rounds
-        if self.quiesced or number != self.round:
+        if self.quiesced or number != self.proposal_round:
             return
-        self.agreed.add(node)
+        self.agreed_nodes.add(node)
         peers = self.followers.peers
-        if rounds.confirmed == number and all(
-            peer.node in self.agreed or not self.must_agree(peer.node) for peer in peers
+        if rounds.confirmed_round == number and all(
+            peer.node in self.agreed_nodes or not self.must_agree(peer.node) for peer in peers
         ):
             self.quiesced = True
             rounds.deadline_ns = rounds.commit_deadline_ns = (
@@ -83,7 +83,7 @@ class Quiescence:
 
     def must_agree(self, node: NodeId) -> bool:
         """Return True if `node` is live, so that it must agree before the leader quiesces."""
-        return node not in self.silent
+        return node not in self.silent_nodes
 
     # -- as a follower
 
@@ -117,17 +117,17 @@ class Quiescence:
 
     def end(self, now_ns: int, leader_alive: bool = True) -> None:
         """Leave quiescence and restart the timers. `leader_alive` is False if the leader may be gone."""
-        self.round = 0
+        self.proposal_round = 0
         if not self.quiesced:
             return
         elections = self.elections
         self.quiesced = elections.quiesced = False
         if elections.role is LEADER:
             self.last_activity_ns = now_ns
-            self.rounds.deadline_ns = next_on_grid(now_ns, self.options.heartbeat_ns)
+            self.rounds.deadline_ns = next_aligned_ns(now_ns, self.options.heartbeat_ns)
             # These followers were silent by agreement, so their silence must not count as a failure.
             for peer in self.followers.peers:
-                if peer.node in self.agreed and peer.node not in self.silent:
+                if peer.node in self.agreed_nodes and peer.node not in self.silent_nodes:
                     peer.last_contact_ns = now_ns
         elif leader_alive:
             elections.leader_contact_ns = now_ns
@@ -141,12 +141,12 @@ class Quiescence:
 
         Waking every group for a node that was only slow would add load to a cluster that is already busy.
         """
-        silent, elections = self.silent, self.elections
+        silent, elections = self.silent_nodes, self.elections
         if elections.role is not LEADER:
             if node == elections.leader and node in silent:
                 self.end(now_ns, leader_alive=False)
         elif node not in silent:
-            if node not in self.agreed:
+            if node not in self.agreed_nodes:
                 # The node was down when the group quiesced and may need to catch up.
                 self.end(now_ns)
         elif not self.configurations.members.quorum(self.configurations.everyone() - set(silent)):

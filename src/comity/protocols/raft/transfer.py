@@ -65,7 +65,7 @@ class LeadershipTransfer:
             self.followers.log.disk.history.remember("transfer", now_ns, node)
             self.target, self.timeout_now_sent = node, False
             self.deadline_ns = now_ns + self.timeout_ns
-            self.followers.pending = True
+            self.followers.has_pending_sends = True
 
     def reply(self, outcome: Outcome) -> None:
         """Reply to the pending transfer request, if there is one."""

@@ -78,7 +78,7 @@ class Participant:
 
     def __init__(self, node: int, able: bool = True) -> None:
         self.node = node
-        self.able = able
+        self.can_commit = able
         self.others: tuple[int, ...] = ()
         self.voted: bool | None = None
         self.committed: bool | None = None
@@ -91,7 +91,7 @@ class Participant:
     def prepare(self, participants: Collection[int]) -> Vote:
         """Return this participant's vote. It is no if an Inquiry arrived before the Prepare."""
         if self.voted is None:
-            self.voted = self.able and self.committed is None
+            self.voted = self.can_commit and self.committed is None
             self.others = tuple(other for other in participants if other != self.node)
         if not self.voted:
             self.committed = False

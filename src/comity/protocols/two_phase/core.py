@@ -29,10 +29,10 @@ class TxnState:
         "acknowledged",
         "committed",
         "in_turn",
-        "own",
         "participants",
         "retry_at_ns",
         "retry_delay_ns",
+        "started_here",
         "step",
         "votes",
     )
@@ -41,7 +41,7 @@ class TxnState:
         self.participants = tuple(participants)
         self.in_turn = in_turn
         """Whether the participants are prepared one at a time."""
-        self.own = own
+        self.started_here = own
         """Whether this node began the transaction, as opposed to resolving it for another."""
         self.step = Step.PREPARE if own else Step.ASK
         self.votes: dict[int, bool] = {}
@@ -54,7 +54,7 @@ class TxnState:
         self.retry_delay_ns = RETRY_NS
 
     @property
-    def missing(self) -> list[int]:
+    def missing_participants(self) -> list[int]:
         """The participants that have not responded to the current step."""
         answered: Iterable[int] = self.votes if self.committed is None else self.acknowledged
         return [participant for participant in self.participants if participant not in answered]
@@ -69,7 +69,7 @@ class CommitProtocol:
         self.transactions: dict[Name, TxnState] = {}
         self.requests: list[Request] = []
         self.decided: list[Decided] = []
-        self._number = 0
+        self._last_txn_number = 0
         self._unfinished_numbers: dict[int, None] = {}
         """The numbers of this node's unfinished transactions, in ascending order."""
         self._floor_sent: dict[int, int] = {}
@@ -88,9 +88,9 @@ class CommitProtocol:
         With `in_turn`, participants are prepared one at a time. If all contending transactions do that in the
         same order, one of them always succeeds.
         """
-        self._number += 1
-        self._unfinished_numbers[self._number] = None
-        name = (self.node, self.incarnation, self._number)
+        self._last_txn_number += 1
+        self._unfinished_numbers[self._last_txn_number] = None
+        name = (self.node, self.incarnation, self._last_txn_number)
         self._start(name, TxnState(participants, own=True, in_turn=in_turn))
         return name
 
@@ -148,10 +148,10 @@ class CommitProtocol:
             return
         txn.acknowledged.add(participant)
         txn.retry_at_ns.pop(participant, None)
-        if txn.missing:
+        if txn.missing_participants:
             return
         # Our own transactions need no FORGET round, because a later floor covers them.
-        if txn.own or step is Step.FORGET:
+        if txn.started_here or step is Step.FORGET:
             self._end(now_ns, name, txn)
         else:
             txn.step = Step.FORGET
@@ -161,7 +161,7 @@ class CommitProtocol:
     def on_failure(self, now_ns: int, name: Name, participant: int) -> None:
         """Schedule a retry, with exponential backoff, of a participant's failed request."""
         txn = self.transactions.get(name)
-        if txn is not None and participant in txn.missing:
+        if txn is not None and participant in txn.missing_participants:
             txn.retry_at_ns[participant] = now_ns + txn.retry_delay_ns
             self._retry_deadline_ns = min(self._retry_deadline_ns, now_ns + txn.retry_delay_ns)
             txn.retry_delay_ns = min(2 * txn.retry_delay_ns, MAX_RETRY_NS)
@@ -201,16 +201,20 @@ class CommitProtocol:
     @property
     def floor(self) -> int:
         """The sequence number up to which all transactions that this node began have finished."""
-        return next(iter(self._unfinished_numbers), self._number + 1) - 1
+        return next(iter(self._unfinished_numbers), self._last_txn_number + 1) - 1
 
     def _request(self, name: Name, txn: TxnState, participant: int) -> Request:
         floor = 0
-        if txn.own:
+        if txn.started_here:
             floor = self._floor_sent[participant] = self.floor
         return Request(name, participant, txn.step, bool(txn.committed), floor)
 
     def _queue_requests(self, name: Name, txn: TxnState) -> None:
-        recipients = txn.missing[:1] if txn.in_turn and txn.committed is None else txn.missing
+        recipients = (
+            txn.missing_participants[:1]
+            if txn.in_turn and txn.committed is None
+            else txn.missing_participants
+        )
         self.requests += [self._request(name, txn, participant) for participant in recipients]
 
     def _decide(self, name: Name, txn: TxnState, committed: bool) -> None:
@@ -221,7 +225,7 @@ class CommitProtocol:
 
     def _end(self, now_ns: int, name: Name, txn: TxnState) -> None:
         del self.transactions[name]
-        if txn.own:
+        if txn.started_here:
             del self._unfinished_numbers[name[2]]
             self._floor_deadline_ns = min(self._floor_deadline_ns, now_ns + FLOOR_INTERVAL_NS)
 
@@ -231,6 +235,6 @@ class CommitProtocol:
             yes = [participant for participant, vote in txn.votes.items() if vote]
             if txn.committed and txn.votes and not all(txn.votes.values()):
                 return f"transaction {name} is committed by {yes}, and not by all of {txn.participants}"
-            if txn.own and name[2] <= self.floor:
+            if txn.started_here and name[2] <= self.floor:
                 return f"transaction {name} is unfinished, but at or below the floor"
         return ""

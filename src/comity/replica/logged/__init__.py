@@ -15,7 +15,7 @@ from comity.replica.logged.core import Handler, LoggedCore
 from comity.replica.logged.durability import DebugTrail, DurabilityTracker
 from comity.replica.logged.durable import DurableLog
 from comity.replica.logged.follower_reads import ReadIndexClient
-from comity.replica.logged.heartbeats import LONG_AGO_NS, HeartbeatRounds, next_on_grid
+from comity.replica.logged.heartbeats import LONG_AGO_NS, HeartbeatRounds, next_aligned_ns
 from comity.replica.logged.log import ENTRY_OVERHEAD_BYTES, Log, size_of
 from comity.replica.logged.messages import (
     COMMAND,
@@ -78,6 +78,6 @@ __all__ = [
     "entry_records",
     "flaw_of",
     "flaw_of_snapshot",
-    "next_on_grid",
+    "next_aligned_ns",
     "size_of",
 ]

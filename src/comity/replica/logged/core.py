@@ -94,13 +94,13 @@ class LoggedCore(Core):
         """
         if not self.incoming.installing:
             options = self.options
-            held = self.followers.retain_after(now_ns)
+            held = self.followers.min_retained_index(now_ns)
             self.log.shorten(index, held, options.keep_log_bytes, options.max_log_bytes)
 
     def compact_unneeded(self, now_ns: int, index: int) -> None:
         """Like `compact`, but ignore `keep_log_bytes`: keep only the entries that a live follower lacks."""
         if not self.incoming.installing:
-            self.log.shorten(index, self.followers.retain_after(now_ns), 0, self.options.max_log_bytes)
+            self.log.shorten(index, self.followers.min_retained_index(now_ns), 0, self.options.max_log_bytes)
 
     def compact_all(self, index: int) -> None:
         """Drop every entry up to `index`, unless a snapshot is being installed. Followers that lack one will

@@ -28,12 +28,12 @@ class ReadIndexClient:
     ) -> None:
         self.disk = disk
         self.request_type = request_type
-        self.number = number
+        self.batch_id = number
         """The ID of the latest batch. It starts at a random value, so that a late reply to a request from
         before a restart is not mistaken for a current one.
         """
         self.first_retry_ns, self.min_timeout_ns = retry_ns, min_timeout_ns
-        self.waiting: list[RequestId] = []
+        self.waiting_reads: list[RequestId] = []
         self.inflight: list[RequestId] = []
         """The reads covered by the ReadIndex request in flight."""
         self.sent_ns = 0
@@ -50,16 +50,16 @@ class ReadIndexClient:
 
     def send_batch(self, now_ns: int, term: int, leader: NodeId) -> None:
         """Send a ReadIndex for the waiting reads, unless one is already in flight."""
-        if self.waiting and not self.inflight:
-            self.inflight, self.waiting = self.waiting, []
-            self.number += 1
+        if self.waiting_reads and not self.inflight:
+            self.inflight, self.waiting_reads = self.waiting_reads, []
+            self.batch_id += 1
             self.sent_ns, self.interval_ns = now_ns, self.first_retry_ns
             self.expiry_ns = now_ns + self.timeout_ns
             self._send(now_ns, term, leader)
 
     def _send(self, now_ns: int, term: int, leader: NodeId) -> None:
         self.retry_ns = min(now_ns + self.interval_ns, self.expiry_ns)
-        self.disk.send(leader, self.request_type(term, self.number))
+        self.disk.send(leader, self.request_type(term, self.batch_id))
 
     def on_timer(self, now_ns: int, term: int, leader: NodeId) -> None:
         """Resend the request with exponential backoff, or reject its reads once it has timed out.
@@ -91,8 +91,8 @@ class ReadIndexClient:
 
     def drain(self) -> list[RequestId]:
         """Remove and return all in-flight and waiting reads."""
-        taken = [*self.inflight, *self.waiting]
-        self.inflight, self.waiting, self.retry_ns, self.expiry_ns = [], [], NEVER, NEVER
+        taken = [*self.inflight, *self.waiting_reads]
+        self.inflight, self.waiting_reads, self.retry_ns, self.expiry_ns = [], [], NEVER, NEVER
         return taken
 
     def reject_all(self, detail: str) -> None:

@@ -20,10 +20,10 @@ from comity.replica.logged.replicator import Replicator
 LONG_AGO_NS = -(1 << 62)
 """The timestamp of an event that has never happened."""
 
-MAX_ROUNDS = 256
+MAX_RECORDED_ROUNDS = 256
 
 
-def next_on_grid(now_ns: int, interval_ns: int) -> int:
+def next_aligned_ns(now_ns: int, interval_ns: int) -> int:
     """Return the next multiple of `interval_ns`. Aligned timers let all groups wake and send together."""
     return (now_ns // interval_ns + 1) * interval_ns
 
@@ -48,7 +48,7 @@ class HeartbeatRounds:
         """The maximum delay before followers are sent a new commit index."""
         self.deadline_ns = self.commit_deadline_ns = NEVER
         """The times at which the next heartbeat and the next announcement of the commit index are due."""
-        self.waiting: list[RequestId] = []
+        self.waiting_reads: list[RequestId] = []
         """Reads of this node that wait for the next round."""
         self.waiting_peer_reads: dict[NodeId, int] = {}
         """For each follower, the ID of its ReadIndex batch that waits for the next round."""
@@ -61,11 +61,11 @@ class HeartbeatRounds:
 
     def begin(self, now_ns: int) -> None:
         """Reset the rounds and start the heartbeat timer, on becoming leader."""
-        self.round = self.confirmed = 0
+        self.round = self.confirmed_round = 0
         """The numbers of the latest round started and of the latest one that a quorum acknowledged, which is
         never higher.
         """
-        self.sent: deque[int] = deque(maxlen=MAX_ROUNDS)
+        self.round_sent_times_ns: deque[int] = deque(maxlen=MAX_RECORDED_ROUNDS)
         """The send times of the most recent rounds."""
         self.confirmed_ns = LONG_AGO_NS
         """The send time of the latest confirmed round."""
@@ -75,7 +75,7 @@ class HeartbeatRounds:
         """The round that will confirm `reads` and `peer_reads` (0 for none), and their read index."""
         self.reads: list[RequestId] = []
         self.peer_reads: dict[NodeId, int] = {}
-        self.deadline_ns = next_on_grid(now_ns, self.interval_ns)
+        self.deadline_ns = next_aligned_ns(now_ns, self.interval_ns)
 
     def reject_peer_reads(self) -> None:
         """Reject the followers' pending ReadIndex requests, on losing leadership.
@@ -88,7 +88,7 @@ class HeartbeatRounds:
 
     def drain(self) -> list[RequestId]:
         """Remove and return all pending local reads, and forget those of followers."""
-        taken, self.waiting = [*self.reads, *self.waiting], []
+        taken, self.waiting_reads = [*self.reads, *self.waiting_reads], []
         self.reads, self.peer_reads, self.waiting_peer_reads, self.read_round = [], {}, {}, 0
         return taken
 
@@ -101,18 +101,22 @@ class HeartbeatRounds:
     def start(self, now_ns: int, *more: Any) -> None:
         """Start a round by sending a heartbeat to every follower. `more` holds protocol-specific fields."""
         self.round += 1
-        self.sent.append(now_ns)
+        self.round_sent_times_ns.append(now_ns)
         self.send_commit(self.followers.peers, self.round, *more)
 
     def sent_ns(self, number: int) -> int:
         """Return the send time of round `number`, or `LONG_AGO_NS` if it is no longer recorded."""
-        position = number - self.round + len(self.sent) - 1
-        return self.sent[position] if 0 <= position < len(self.sent) else LONG_AGO_NS
+        position = number - self.round + len(self.round_sent_times_ns) - 1
+        return (
+            self.round_sent_times_ns[position]
+            if 0 <= position < len(self.round_sent_times_ns)
+            else LONG_AGO_NS
+        )
 
     def confirm(self, number: int) -> None:
         """Record that a quorum has acknowledged round `number`, and complete the reads that it covers."""
-        if number > self.confirmed:
-            self.confirmed, self.confirmed_ns = number, self.sent_ns(number)
+        if number > self.confirmed_round:
+            self.confirmed_round, self.confirmed_ns = number, self.sent_ns(number)
             if 0 < self.read_round <= number:
                 self.answer_reads()
 
@@ -165,8 +169,8 @@ class HeartbeatRounds:
         if at_once:
             self.disk.effects.reply.append(Reply(request, ReadAt(self.log.commit)))
         else:
-            self.waiting.append(request)
-            self.followers.pending = True
+            self.waiting_reads.append(request)
+            self.followers.has_pending_sends = True
 
     def on_read_index(self, node: NodeId, message: ReadIndex, at_once: bool) -> None:
         """Answer a follower's ReadIndex if `at_once` is set, or queue it for the next round."""
@@ -175,17 +179,17 @@ class HeartbeatRounds:
             self.disk.send(node, self.reply(self.followers.term, message.number, self.log.commit))
         elif self.peer_reads.get(node) != message.number:
             self.waiting_peer_reads[node] = message.number
-            self.followers.pending = True
+            self.followers.has_pending_sends = True
 
     @property
     def needs_read_round(self) -> bool:
         """Whether reads are waiting and no heartbeat round for earlier reads is in flight."""
-        return not self.read_round and bool(self.waiting or self.waiting_peer_reads)
+        return not self.read_round and bool(self.waiting_reads or self.waiting_peer_reads)
 
     def begin_reads(self) -> None:
         """Assign all waiting reads to the next round, with the current commit index as their read index."""
         self.read_index = self.log.commit
-        self.reads, self.waiting = self.waiting, []
+        self.reads, self.waiting_reads = self.waiting_reads, []
         self.peer_reads, self.waiting_peer_reads = self.waiting_peer_reads, {}
         self.read_round = self.round + 1
 
@@ -197,10 +201,10 @@ class HeartbeatRounds:
         for node, number in self.peer_reads.items():
             self.disk.send(node, self.reply(self.followers.term, number, self.read_index))
         self.reads, self.peer_reads, self.read_round = [], {}, 0
-        self.followers.pending = True
+        self.followers.has_pending_sends = True
 
     def find_violation(self) -> str:
         """Describe a violated invariant of the round numbers, or return ""."""
-        if not self.confirmed <= self.round or self.read_round > self.round:
-            return f"round {self.round}, confirmed {self.confirmed}, reads in {self.read_round}"
+        if not self.confirmed_round <= self.round or self.read_round > self.round:
+            return f"round {self.round}, confirmed {self.confirmed_round}, reads in {self.read_round}"
         return ""

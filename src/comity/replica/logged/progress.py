@@ -40,6 +40,7 @@ class Progress:
         "catch_up_window",
         "commit_sent",
         "eager_commit_until_ns",
+        "has_lost_entries",
         "inflight",
         "inflight_bytes",
         "last_contact_ns",
@@ -49,7 +50,6 @@ class Progress:
         "paused",
         "probe_bytes",
         "received",
-        "retracted",
         "round",
         "sent_ns",
         "state",
@@ -67,7 +67,7 @@ class Progress:
         """The time of the follower's last message."""
         self.received = 0
         """The index that the follower last reported as received, durable or not."""
-        self.retracted = False
+        self.has_lost_entries = False
         """Whether the follower has ever lost entries that it had acknowledged."""
         self.sent_ns = now_ns
         """The time at which the last Append was sent."""
@@ -111,7 +111,7 @@ class Progress:
         self._enter(SNAPSHOT)
         self.transfer = Transfer(retry_ns)
 
-    def sent(self, last_index: int, size_bytes: int, now_ns: int) -> None:
+    def on_append_sent(self, last_index: int, size_bytes: int, now_ns: int) -> None:
         """Record that an Append ending at `last_index` was sent."""
         self.sent_ns = now_ns
         if self.state is REPLICATE:
@@ -122,7 +122,7 @@ class Progress:
             self.paused = True
             self.probe_bytes = size_bytes
 
-    def acknowledged(self, index: int) -> bool:
+    def on_ack(self, index: int) -> bool:
         """Record an acknowledgement up to `index`. Return True if `match` advanced."""
         inflight = self.inflight
         while inflight and inflight[0][0] <= index:
@@ -134,10 +134,10 @@ class Progress:
         self.match = index
         return True
 
-    def retract(self, index: int) -> None:
+    def lower_match(self, index: int) -> None:
         """Lower `match` to `index` for a follower that lost acknowledged entries, so that they are resent."""
         self.match = min(self.match, index)
-        self.retracted = True
+        self.has_lost_entries = True
 
     def overdue(self, now_ns: int, retry_ns: int) -> bool:
         """Return True if the Appends in flight have timed out. `retry_ns` is the timeout of a small one."""

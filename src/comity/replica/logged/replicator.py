@@ -39,7 +39,7 @@ class Replicator:
         self.disk = log.disk
         self.options = options
         self.append, self.install = append, install
-        self.silent_ns = silent_ns
+        self.silence_timeout_ns = silent_ns
         """A follower that is silent for this long gets no retransmissions and no longer holds back
         compaction.
         """
@@ -50,7 +50,7 @@ class Replicator:
         self.progress: dict[NodeId, Progress] = {}
         self.peers: tuple[Progress, ...] = ()
         """The values of `progress`, without this replica's own."""
-        self.pending = False
+        self.has_pending_sends = False
         """Whether there may be something to send at the end of this event-loop turn."""
 
     def set_followers(self, now_ns: int, nodes: Iterable[NodeId], next_index: int) -> None:
@@ -58,11 +58,11 @@ class Replicator:
         known = self.progress
         self.progress = {node: known.get(node) or Progress(node, next_index, now_ns) for node in nodes}
         self.peers = tuple(peer for node, peer in self.progress.items() if node != self.node)
-        self.pending = True
+        self.has_pending_sends = True
 
     def clear(self) -> None:
         """Stop replicating and forget all followers."""
-        self.progress, self.peers, self.pending = {}, (), False
+        self.progress, self.peers, self.has_pending_sends = {}, (), False
 
     # -- entries
 
@@ -104,16 +104,16 @@ class Replicator:
             message = self.append(self.term, first - 1, log.term(first - 1), log.commit, entries)
             ready = built[first] = (message, first - 1 + len(entries), size_bytes)
         self.disk.send(peer.node, ready[0])
-        peer.sent(ready[1], ready[2], now_ns)
+        peer.on_append_sent(ready[1], ready[2], now_ns)
         peer.commit_sent = log.commit
 
-    def acknowledged(self, now_ns: int, peer: Progress, match: int) -> bool:
+    def on_ack(self, now_ns: int, peer: Progress, match: int) -> bool:
         """Handle a follower's acknowledgement up to `match`. Return True if its match index advanced."""
-        advanced = peer.acknowledged(match)
+        advanced = peer.on_ack(match)
         if peer.state is not REPLICATE:
             self.leave_probe(now_ns, peer)
         elif peer.next <= self.log.last:
-            self.pending = True
+            self.has_pending_sends = True
             if advanced and not peer.inflight:
                 peer.catch_up_window.on_ack(now_ns - peer.sent_ns)
         return advanced
@@ -126,7 +126,7 @@ class Replicator:
         transfer = peer.transfer
         if peer.match >= self.log.base if transfer is not None else peer.match + 1 >= peer.next:
             peer.become_replicate()
-            self.pending = True
+            self.has_pending_sends = True
         elif transfer is not None and 0 < transfer.index <= peer.match:
             self.begin_snapshot(now_ns, peer)  # The log was compacted past it meanwhile.
 
@@ -151,9 +151,9 @@ class Replicator:
         if index > self.log.base:
             index = self.log.last_at_or_below(index, term)
         if retracts:
-            peer.retract(index)
+            peer.lower_match(index)
         peer.become_probe(index + 1)
-        self.pending = True
+        self.has_pending_sends = True
 
     def retransmit(self, now_ns: int, last: int) -> None:
         """Retry timed-out snapshot chunks, and mark timed-out Appends for resending by `replicate`.
@@ -162,7 +162,7 @@ class Replicator:
         """
         options = self.options
         for peer in self.peers:
-            if now_ns - peer.last_contact_ns >= self.silent_ns:
+            if now_ns - peer.last_contact_ns >= self.silence_timeout_ns:
                 continue
             if peer.transfer is not None:
                 if peer.transfer.overdue(now_ns):
@@ -170,11 +170,11 @@ class Replicator:
             elif (peer.paused or peer.inflight) and peer.overdue(now_ns, options.retry_ns):
                 known = peer.next if peer.state is PROBE else peer.match + 1
                 peer.become_probe(min(max(known, peer.received + 1), last + 1))
-                self.pending = True
+                self.has_pending_sends = True
 
-    def retain_after(self, now_ns: int) -> int:
+    def min_retained_index(self, now_ns: int) -> int:
         """Return the index after which live followers still need entries."""
-        silent_ns = self.silent_ns
+        silent_ns = self.silence_timeout_ns
         needs = [peer.retain_after for peer in self.peers if now_ns - peer.last_contact_ns < silent_ns]
         return min(needs, default=self.log.commit)
 

@@ -102,7 +102,7 @@ class PartialSnapshot(msgspec.Struct):
     Cursors are specific to a sender, so chunks sent in different terms are never mixed.
     """
 
-    source: int
+    sender_term: int
     """The sender's term."""
     index: int
     term: int
@@ -117,7 +117,7 @@ class IncomingSnapshot:
         self.disk = disk
         self.reply = reply
         self.partial: PartialSnapshot | None = None
-        self.staging = 0
+        self.chunks_being_staged = 0
         """The number of received chunks that were passed to the node and are not stored yet."""
         self.installing = 0
         """The index of the snapshot being installed, or 0. No entries are applied during installation."""
@@ -125,7 +125,7 @@ class IncomingSnapshot:
 
     def ready(self, now_ns: int) -> bool:
         """Return True if another chunk can be accepted."""
-        return self.staging < MAX_STAGING_CHUNKS and now_ns >= self.pause_until_ns
+        return self.chunks_being_staged < MAX_STAGING_CHUNKS and now_ns >= self.pause_until_ns
 
     def stage(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
         """Pass a chunk to the host for storage if it is the expected one, and ask the sender for the next.
@@ -136,12 +136,12 @@ class IncomingSnapshot:
         if self.installing or not self.ready(now_ns):
             return
         arriving = self.partial
-        if arriving is None or (arriving.source, arriving.index) != (message.term, message.index):
+        if arriving is None or (arriving.sender_term, arriving.index) != (message.term, message.index):
             arriving = PartialSnapshot(message.term, message.index, message.last_term, message.members)
         if message.cursor == arriving.cursor:
             self.partial = arriving
             arriving.cursor = message.next_cursor
-            self.staging += 1
+            self.chunks_being_staged += 1
             if not message.next_cursor:
                 self.installing = message.index
                 self.install(arriving, message.chunk())
@@ -154,19 +154,19 @@ class IncomingSnapshot:
         """Ask the host to stage the last chunk and replace the state machine."""
         self.disk.effects.snapshot.append(SnapshotWrite(last))
 
-    def staged(self, term: int, sender: NodeId) -> None:
+    def on_chunk_staged(self, term: int, sender: NodeId) -> None:
         """Note that the host has stored a chunk. If backpressure had paused the current leader's transfer,
         resume it.
         """
-        full = self.staging == MAX_STAGING_CHUNKS
-        self.staging -= 1
+        full = self.chunks_being_staged == MAX_STAGING_CHUNKS
+        self.chunks_being_staged -= 1
         arriving = self.partial
-        if full and sender and arriving is not None and arriving.source == term:
+        if full and sender and arriving is not None and arriving.sender_term == term:
             self.disk.send(sender, self.reply(term, arriving.index, arriving.cursor))
 
     def on_rejected(self, now_ns: int) -> None:
         """Discard the snapshot after the host rejected a chunk, and pause before accepting another."""
-        self.staging -= 1
+        self.chunks_being_staged -= 1
         self.partial = None
         self.installing = 0
         self.pause_until_ns = now_ns + REJECTED_PAUSE_NS
@@ -176,6 +176,6 @@ class IncomingSnapshot:
         arriving = self.partial
         if arriving is None or index != self.installing:
             raise self.disk.history.broken(f"snapshot {index} installed, {self.installing} expected")
-        self.staging -= 1
+        self.chunks_being_staged -= 1
         self.partial, self.installing = None, 0
         return arriving

@@ -34,7 +34,7 @@ from comity.protocols.engine.contract import (
 
 ADDRESS = r"(?:[\w.-]+|\[[0-9a-fA-F:]+\])(?::\d{1,5})?"
 URL = re.compile(rf"etcd(s?)://(?:([\w.-]+)@)?({ADDRESS}(?:,{ADDRESS}){{0,8}})(?:/([\w./-]{{0,100}}))?")
-OPTIONS = [
+GRPC_CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", ANSWER_BYTES),
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
@@ -53,7 +53,13 @@ NOT_EXECUTED_ERRORS = (
     "too many requests",
 )
 STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
-REJECTED = ("permission denied", "user name is", "authentication", "request is too", "too many operations")
+REJECTED_ERRORS = (
+    "permission denied",
+    "user name is",
+    "authentication",
+    "request is too",
+    "too many operations",
+)
 """`NOT_EXECUTED_ERRORS`, `STALE_TOKEN` and this tuple hold the message prefixes of errors that guarantee that
 the request was not executed.
 """
@@ -75,19 +81,19 @@ class Member:
             trust = grpc.ssl_channel_credentials(
                 *[Path(path).read_bytes() if path else None for path in paths]
             )
-            self.channel = grpc.secure_channel(self.address, trust, OPTIONS)
+            self.channel = grpc.secure_channel(self.address, trust, GRPC_CHANNEL_OPTIONS)
         else:
-            self.channel = grpc.insecure_channel(self.address, OPTIONS)
-        self.keys = rpc.KVStub(self.channel)
+            self.channel = grpc.insecure_channel(self.address, GRPC_CHANNEL_OPTIONS)
+        self.kv_stub = rpc.KVStub(self.channel)
 
 
 class Watch:
     """Collects the changed keys under a prefix, until the stream fails or too many accumulate."""
 
     def __init__(self, stream: Any, skipped: int) -> None:
-        self.stream, self.skipped = stream, skipped
-        self.places: list[bytes] = []
-        self.begun = False
+        self.stream, self.prefix_length = stream, skipped
+        self.changed_keys: list[bytes] = []
+        self.established = False
         self.polled_s = time.monotonic()
         self.thread = threading.Thread(target=self._listen, name="comity-etcd-watch", daemon=True)
         self.thread.start()
@@ -95,10 +101,10 @@ class Watch:
     def _listen(self) -> None:
         with suppress(grpc.RpcError):
             for news in self.stream:
-                if news.canceled or len(self.places) > MAX_CHANGES:
+                if news.canceled or len(self.changed_keys) > MAX_CHANGES:
                     break
-                self.begun = True
-                self.places.extend([event.kv.key[self.skipped :] for event in news.events])
+                self.established = True
+                self.changed_keys.extend([event.kv.key[self.prefix_length :] for event in news.events])
         self.stream.cancel()
 
 
@@ -148,7 +154,7 @@ class Etcd:
         message = f"{member.address}: {details}"[:300]
         if "message larger than max" in message:
             raise ResponseTooLarge(message)
-        if details.startswith(REJECTED):
+        if details.startswith(REJECTED_ERRORS):
             raise Rejected(message)
         if details.startswith(STALE_TOKEN):
             self._token = ""
@@ -174,7 +180,7 @@ class Etcd:
         fence, above = self._fence_key(space.name), b"%020d" % (space.epoch + 1)
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.LESS, value=above)
         request.failure.add().request_range.key = fence
-        answer = self._call(lambda member: member.keys.Txn, request)
+        answer = self._call(lambda member: member.kv_stub.Txn, request)
         if not answer.succeeded:
             found = answer.responses[0].response_range.kvs
             space.check(int(found[0].value) if found else None)
@@ -190,7 +196,7 @@ class Etcd:
         fence, value, request = self._fence_key(space.name), b"%020d" % space.epoch, rpc.TxnRequest()
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.GREATER, value=value)
         request.failure.add().request_txn.success.add(request_put=rpc.PutRequest(key=fence, value=value))
-        self._call(lambda member: member.keys.Txn, request)
+        self._call(lambda member: member.kv_stub.Txn, request)
 
     def _fetch_adaptively(self, what: str, ask: Callable[[int], list[Row]]) -> list[Row]:
         """Fetch rows with an adaptive batch size.
@@ -280,26 +286,26 @@ class Etcd:
             stream = rpc.WatchStub(self._member.channel).Watch(iter([request]), metadata=self._metadata())
             self._watches[space.name] = Watch(stream, len(fence) + 1)
             return None
-        places, watch.polled_s = watch.places[:], now_s
-        del watch.places[: len(places)]
+        places, watch.polled_s = watch.changed_keys[:], now_s
+        del watch.changed_keys[: len(places)]
         if b"" in places:  # The fencing epoch was raised, so the keys may have migrated.
             watch.stream.cancel()
             watch.thread.join()
             return None
-        return places if watch.begun else None
+        return places if watch.established else None
 
     def erase(self, name: str) -> bool:
         """Delete one batch of a namespace's rows. Return True if none remain."""
         start, end = self._fence_key(name) + b"/", self._fence_key(name) + b"0"
         request = rpc.RangeRequest(key=start, range_end=end, limit=ANSWER_BYTES // 4400, keys_only=True)
-        found = self._call(lambda member: member.keys.Range, request)
+        found = self._call(lambda member: member.kv_stub.Range, request)
         request = rpc.DeleteRangeRequest(key=start, range_end=found.kvs[-1].key if found.more else end)
-        self._call(lambda member: member.keys.DeleteRange, request)
+        self._call(lambda member: member.kv_stub.DeleteRange, request)
         return not found.more
 
     def inspect(self) -> Findings:
         """Report etcd's members and alarms. Its command-line flags are not available."""
-        self._call(lambda member: member.keys.Range, rpc.RangeRequest(key=self._fence_key("")))
+        self._call(lambda member: member.kv_stub.Range, rpc.RangeRequest(key=self._fence_key("")))
         status = self._call(lambda member: rpc.MaintenanceStub(member.channel).Status, rpc.StatusRequest())
         listed = self._call(
             lambda member: rpc.ClusterStub(member.channel).MemberList, rpc.MemberListRequest()

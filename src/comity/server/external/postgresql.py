@@ -28,9 +28,9 @@ from comity.protocols.engine.contract import (
     Unavailable,
 )
 
-SESSION = """SET default_transaction_isolation = 'read committed'; SET statement_timeout = 2500;
+SESSION_SETUP_SQL = """SET default_transaction_isolation = 'read committed'; SET statement_timeout = 2500;
     SET client_min_messages = warning; SET enable_seqscan = off; SET jit = off"""
-TABLES = """DO $$ BEGIN
+CREATE_TABLES_SQL = """DO $$ BEGIN
     IF to_regclass('comity_rows') IS NULL THEN
         PERFORM pg_advisory_xact_lock(hashtext('comity'));
         CREATE TABLE IF NOT EXISTS comity_spaces (space text COLLATE "C" PRIMARY KEY, fence bigint NOT NULL);
@@ -81,9 +81,9 @@ INSPECT = """SELECT name, setting FROM pg_settings WHERE name IN
         FROM pg_stat_replication
     UNION ALL SELECT 'unlogged', relname FROM pg_class
         WHERE oid IN (to_regclass('comity_rows'), to_regclass('comity_spaces')) AND relpersistence <> 'p'"""
-IN_DOUBT = ("08", "40003")
+IN_DOUBT_SQLSTATES = ("08", "40003")
 """SQLSTATEs with an unknown outcome: the connection failed, or a proxy reports that it does not know."""
-TRANSIENT = ("25", "40", "55", "57")
+TRANSIENT_SQLSTATES = ("25", "40", "55", "57")
 """SQLSTATE classes of transient errors: read-only mode, a conflict, a lock or a timeout."""
 PARAMETERS = {"host", "port", "user", "dbname", "options", "sslmode", "channel_binding", "application_name"}
 """The allowed URL parameters. None names a local file; use libpq's variables for those, such as
@@ -118,12 +118,12 @@ class PostgreSQL:
             )
         usual = {"connect_timeout": 2, "application_name": "comity"}
         self._parameters: dict[str, Any] = {**usual, **given, "target_session_attrs": "read-write"}
-        self._idle: list[psycopg.Connection[Any]] = []
+        self._idle_connections: list[psycopg.Connection[Any]] = []
 
     def _connection(self) -> tuple[psycopg.Connection[Any], bool]:
         """Return an idle or new connection, and whether it is new."""
         with suppress(IndexError):
-            return self._idle.pop(), False
+            return self._idle_connections.pop(), False
         try:
             return psycopg.connect(autocommit=True, **self._parameters), True
         except psycopg.Error as error:
@@ -144,15 +144,17 @@ class PostgreSQL:
         connection.add_notice_handler(warned)
         try:
             if new:
-                connection.execute(SESSION)
+                connection.execute(SESSION_SETUP_SQL)
             cursor = connection.execute(statement, given or None, binary=True)
             rows = cursor.fetchall() if cursor.description else []
         except psycopg.Error as error:
             connection.close()
             self.close()  # The idle connections go to the same server.
-            if error.diag.severity_nonlocalized != "ERROR" or (error.sqlstate or "").startswith(IN_DOUBT):
+            if error.diag.severity_nonlocalized != "ERROR" or (error.sqlstate or "").startswith(
+                IN_DOUBT_SQLSTATES
+            ):
                 raise EngineError(_first_line(error)) from None
-            raise (Unavailable if (error.sqlstate or "").startswith(TRANSIENT) else Rejected)(
+            raise (Unavailable if (error.sqlstate or "").startswith(TRANSIENT_SQLSTATES) else Rejected)(
                 _first_line(error)
             ) from None
         finally:
@@ -160,7 +162,7 @@ class PostgreSQL:
             timer.join()
             line.close()
         connection.remove_notice_handler(warned)
-        self._idle.append(connection)
+        self._idle_connections.append(connection)
         if warnings and statement in (WRITE, FENCE):  # Another session cancelled the wait for the standby.
             raise EngineError(warnings[0])
         return rows
@@ -174,7 +176,7 @@ class PostgreSQL:
 
     def fence(self, space: Space) -> None:
         """Raise the namespace's fencing epoch, after writes in progress have finished."""
-        self._run(TABLES)
+        self._run(CREATE_TABLES_SQL)
         self._run(FENCE, **space._asdict())
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
@@ -205,16 +207,16 @@ class PostgreSQL:
 
     def inspect(self) -> Findings:
         """Report the durability implied by this user's effective settings and by the standbys."""
-        return findings(dict(self._run(INSPECT)))
+        return durability_findings(dict(self._run(INSPECT)))
 
     def close(self) -> None:
         """Close the idle connections."""
         with suppress(IndexError):
             while True:
-                self._idle.pop().close()
+                self._idle_connections.pop().close()
 
 
-def findings(settings: dict[str, str]) -> Findings:
+def durability_findings(settings: dict[str, str]) -> Findings:
     """Interpret server settings, following the manual's chapters "Reliability" and "High Availability"."""
     version, commit = settings.pop("server_version"), settings["synchronous_commit"]
     standbys = settings["standbys"].split()

@@ -28,10 +28,15 @@ from comity.protocols.byzantine.messages import (
 )
 from comity.protocols.byzantine.signatures import digest_of
 from comity.replica import NodeId, SeededRng
-from comity.simulator.byzantine.faulty_node import LIES, MAX_REMEMBERED, FaultyNode, falsified
+from comity.simulator.byzantine.faulty_node import (
+    MAX_REMEMBERED_MESSAGES,
+    MISBEHAVIORS,
+    FaultyNode,
+    falsified,
+)
 from comity.store.batches import encode_batch, encode_proposal
 
-PROTOCOL_ATTACKS = LIES | {
+PROTOCOL_ATTACKS = MISBEHAVIORS | {
     "flatter": "echo each vote or vote nil, and propose blocks that conflict with locks",
     "desert": "stop sending once honest replicas are locked on different blocks",
     "snapshot": "offer a forged snapshot, or send chunks that differ from the signed ones",
@@ -56,26 +61,26 @@ class ProtocolAttacker(FaultyNode):
         elsewhere: Callable[[Vote], list[tuple[NodeId, bytes]]] = lambda _: [],
     ) -> None:
         super().__init__(host, stream, lies)
-        self.secrets, self.elsewhere = secrets, elsewhere
-        self.log = log = host.chartered[0]
+        self.secrets, self.signatures_from_other_keyspace = secrets, elsewhere
+        self.log = log = host.byzantine_replicas[0]
         self.core = log.core
-        self.deserted = False
+        self.has_gone_silent = False
         self._locks: tuple[int, dict[NodeId, bytes]] = (0, {})
-        self._requests: deque[Request] = deque(maxlen=MAX_REMEMBERED)
-        self._answer = b""
+        self._requests: deque[Request] = deque(maxlen=MAX_REMEMBERED_MESSAGES)
+        self._last_signed_reply = b""
         self._original_receive, self._original_checkpoint_chunk = (
             log.core.receive,
             log.machine.checkpoint_chunk,
         )
         vars(log.core)["receive"] = self._on_message
         vars(log.signed_requests)["_reply"] = self._sign_reply
-        self._forges_snapshots = self.should("snapshot", 0.5)
+        self._forges_snapshots = self.should_misbehave("snapshot", 0.5)
         if self._forges_snapshots:
             vars(log.machine)["checkpoint_chunk"] = self._forged_chunk
 
     def _signed(self, vote: Vote) -> Vote:
         secret = self.secrets.get(vote.node, self.core.context.secret)
-        return replace(vote, signature=signatures.sign(secret, vote.digest(self.core.identity)))
+        return replace(vote, signature=signatures.sign(secret, vote.digest(self.core.keyspace_id)))
 
     def _colluding_votes(self, like: Vote) -> list[Vote]:
         """Return the vote `like`, signed by each colluding node."""
@@ -89,21 +94,21 @@ class ProtocolAttacker(FaultyNode):
 
     def rewrite(self, peer: NodeId, body: bytes) -> list[bytes]:
         """Return the messages to send to `peer` in place of `body`."""
-        if self.deserted:
+        if self.has_gone_silent:
             return []
         said: list[Any]
         match messages.CODEC.decode(body):
             case Proposal() as proposal:
                 said = self._proposals(peer, proposal)
             case Vote() as vote:
-                said = self._forged_certificates(vote) if self.should("forge", 0.05) else []
-                if self.should("equivocate") and not self.favours(peer):
+                said = self._forged_certificates(vote) if self.should_misbehave("forge", 0.05) else []
+                if self.should_misbehave("equivocate") and not self.favours(peer):
                     said.append(self._signed(replace(vote, block=NIL)))
-                elif not self.should("flatter"):
+                elif not self.should_misbehave("flatter"):
                     said.append(vote)
-            case Certificate() if self.should("flatter"):
+            case Certificate() if self.should_misbehave("flatter"):
                 said = []
-            case SnapshotPiece() as piece if not self._forges_snapshots and self.should("snapshot"):
+            case SnapshotPiece() as piece if not self._forges_snapshots and self.should_misbehave("snapshot"):
                 said = [replace(piece, data=_falsified_chunk(piece.data))]
             case _:
                 return [body]
@@ -113,19 +118,19 @@ class ProtocolAttacker(FaultyNode):
         block, vote = messages.read_block(proposal.block), proposal.vote
         assert block is not None
         draw = SeededRng(vote.height, f"round {vote.round}")  # The same for all peers.
-        if self.should("replay") and self._requests:
+        if self.should_misbehave("replay") and self._requests:
             block = replace(block, requests=[self._requests[0], *block.requests[:8]])
-        if self.should("forge") and draw.chance(0.3):
+        if self.should_misbehave("forge") and draw.chance(0.3):
             ahead = replace(block, stamp_ms=block.stamp_ms + YEAR_MS)
             block = draw.pick(
                 [ahead, *[replace(block, requests=[each]) for each in self._forged_requests(vote.height)]]
             )
-        if not self.should("equivocate"):
+        if not self.should_misbehave("equivocate"):
             return [self._proposal(vote, block)]
         if not self.favours(peer):
             block = Block(block.stamp_ms - 1, block.requests[:0:-1])
         variant = self._proposal(vote, block)
-        if self.should("flatter"):
+        if self.should_misbehave("flatter"):
             return [variant]
         return [
             variant,
@@ -141,11 +146,12 @@ class ProtocolAttacker(FaultyNode):
         order = encode(SignedRequest(height, height - 1, 2, wipe))
         requests = [
             *[Request(messages.ORDER, 0, key, b"", order) for key in core.charter.clients.values()][:1],
-            Request(messages.BATCHES, core.node, core.key, b"", batch),
-            Request(messages.AMENDMENT, core.node, core.key, b"", msgspec.json.encode(seized)),
+            Request(messages.BATCHES, core.node, core.public_key, b"", batch),
+            Request(messages.AMENDMENT, core.node, core.public_key, b"", msgspec.json.encode(seized)),
         ]
         return [
-            replace(each, signature=signatures.sign(secret, each.digest(core.identity))) for each in requests
+            replace(each, signature=signatures.sign(secret, each.digest(core.keyspace_id)))
+            for each in requests
         ]
 
     def _forged_certificates(self, vote: Vote) -> list[Any]:
@@ -156,17 +162,22 @@ class ProtocolAttacker(FaultyNode):
         borrowed = [(node, own[0][1]) for node in ledger.charter.replicas]
         forged = [
             Certificate(vote.height, vote.round, PRECOMMIT, block, signed)
-            for signed in (own, own[:1] * ledger.charter.quorum, borrowed, self.elsewhere(like))
+            for signed in (
+                own,
+                own[:1] * ledger.charter.quorum,
+                borrowed,
+                self.signatures_from_other_keyspace(like),
+            )
         ]
         forged += [replace(ledger.decisions[-1].certificate, height=vote.height)] if ledger.decisions else []
-        if (valid := self.core.height.valid) is not None:
+        if (valid := self.core.height.latest_prevote_certificate) is not None:
             forged += [replace(valid, step=PRECOMMIT), replace(valid, round=valid.round + 1)]
         return [self.stream.pick(forged)]
 
     def mutated(self, body: bytes) -> bytes:
         """Alter one field of a message. If the result is a vote, sign it again."""
         changed = super().mutated(body)
-        vote = messages.read(_VOTE, changed)
+        vote = messages.decode_or_none(_VOTE, changed)
         return changed if vote is None else encode(self._signed(vote))
 
     # -- incoming messages
@@ -175,8 +186,10 @@ class ProtocolAttacker(FaultyNode):
         match message:
             case Request():
                 self._requests.append(message)
-                if self.should("forge", 0.2):
-                    self.injected.append((sender, self.log.number, encode(replace(message, signature=b"x"))))
+                if self.should_misbehave("forge", 0.2):
+                    self.injected_messages.append(
+                        (sender, self.log.number, encode(replace(message, signature=b"x")))
+                    )
             case Proposal(vote=vote) | (Vote() as vote) if sender not in self.secrets:
                 self._echo_vote(sender, vote)
         self._original_receive(now_ns, sender, message)
@@ -185,8 +198,8 @@ class ProtocolAttacker(FaultyNode):
         if vote.step == PRECOMMIT and vote.block:
             locks = self._locks[1] if self._locks[0] == vote.height else {}
             self._locks = vote.height, {**locks, peer: vote.block}
-            self.deserted |= len(set(self._locks[1].values())) > 1 and self.should("desert")
-        if self.deserted or not self.should("flatter"):
+            self.has_gone_silent |= len(set(self._locks[1].values())) > 1 and self.should_misbehave("desert")
+        if self.has_gone_silent or not self.should_misbehave("flatter"):
             return
         said: list[Any] = self._colluding_votes(vote if self.stream.chance(0.6) else replace(vote, block=NIL))
         following = replace(vote, round=vote.round + 1, node=self.core.node)
@@ -195,8 +208,8 @@ class ProtocolAttacker(FaultyNode):
             and self.core.charter.proposer(vote.height, following.round) == following.node
         ):
             said.append(self._proposal(following, Block(following.round, [])))
-        self.injected += [(peer, self.log.number, encode(each)) for each in said]
-        self.host.context.dirty[self.log.key] = None
+        self.injected_messages += [(peer, self.log.number, encode(each)) for each in said]
+        self.host.context.dirty_groups[self.log.key] = None
 
     # -- snapshots and client replies
 
@@ -206,9 +219,9 @@ class ProtocolAttacker(FaultyNode):
 
     def _sign_reply(self, testimony: SignedReply) -> bytes:
         secret = self.core.context.secret
-        before, self._answer = self._answer, testimony.signed(secret)
-        if not self.should("answer"):
-            return resp.bulk(self._answer)
+        before, self._last_signed_reply = self._last_signed_reply, testimony.signed(secret)
+        if not self.should_misbehave("answer"):
+            return resp.bulk(self._last_signed_reply)
         replies = [b":0\r\n" if reply[:1] == b":" else b"$3\r\nlie\r\n" for reply in testimony.replies or ()]
         wrong = replace(testimony, replies=replies)
         other = replace(wrong, node=self.stream.pick(list(self.core.charter.replicas)))

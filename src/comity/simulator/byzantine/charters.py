@@ -20,17 +20,17 @@ from comity.simulator.byzantine.faulty_node import FaultyNode
 from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import NAME
 
-SMALL = ByzantineOptions(keep_log_bytes=2 << 10, max_log_bytes=256 << 10, chunk_bytes=2 << 10)
+SMALL_LOG_OPTIONS = ByzantineOptions(keep_log_bytes=2 << 10, max_log_bytes=256 << 10, chunk_bytes=2 << 10)
 """Small log limits, so that lagging replicas often need a snapshot."""
 
-_key_of = cache(signatures.key_of)
+_key_of = cache(signatures.public_key_of)
 IDEAL_SIGNATURE_PATCHES = (
     (signatures, "sign", lambda secret, digest: sha256(_key_of(secret) + digest).digest()),
     (signatures, "is_signed", lambda key, digest, signature: signature == sha256(key + digest).digest()),
 )
 
 
-def secret_of(owner: int | str) -> bytes:
+def signing_key_of(owner: int | str) -> bytes:
     """Return the deterministic signing key of a node, the "client" or the "operator"."""
     return sha256(f"secret of {owner}".encode()).digest()
 
@@ -41,15 +41,15 @@ def faulty_node_for(case: Case, host: Host, control: bool) -> FaultyNode:
     With `control` it targets the metadata group, unless the node has a Byzantine keyspace.
     """
     stream = SeededRng(case.seed, f"liar {host.config.node} {host.incarnation}")
-    if not host.chartered:
+    if not host.byzantine_replicas:
         return FaultyNode(host, stream, case.lies, control)
 
     def elsewhere(vote: Vote) -> list[tuple[int, bytes]]:
         digest = vote.digest(b"another keyspace")
-        return [(node, signatures.sign(secret_of(node), digest)) for node in range(1, case.nodes + 1)]
+        return [(node, signatures.sign(signing_key_of(node), digest)) for node in range(1, case.nodes + 1)]
 
     return ProtocolAttacker(
-        host, stream, case.lies, {node: secret_of(node) for node in case.liars}, elsewhere
+        host, stream, case.lies, {node: signing_key_of(node) for node in case.liars}, elsewhere
     )
 
 
@@ -62,15 +62,15 @@ def charter_of(case: Case) -> Charter:
     stock = not all(client.doubts for client in case.clients)
     replicas = {
         node: Replica(
-            _key_of(secret_of(node)), f"node{node}:1", f"node{node}:2", stock and node not in case.liars
+            _key_of(signing_key_of(node)), f"node{node}:1", f"node{node}:2", stock and node not in case.liars
         )
         for node in range(1, case.nodes + 1)
     }
     return Charter(
         name=NAME,
         identity=bytes(32),
-        operator=_key_of(secret_of("operator")),
+        operator=_key_of(signing_key_of("operator")),
         replicas=replicas,
-        clients={"client": _key_of(secret_of("client"))},
-        options=SMALL,
-    ).signed(secret_of("operator"))
+        clients={"client": _key_of(signing_key_of("client"))},
+        options=SMALL_LOG_OPTIONS,
+    ).signed(signing_key_of("operator"))

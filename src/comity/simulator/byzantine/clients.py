@@ -8,7 +8,7 @@ import hiredis
 
 from comity.formats import resp
 from comity.protocols.byzantine.client import BftClient
-from comity.simulator.byzantine.charters import charter_of, secret_of
+from comity.simulator.byzantine.charters import charter_of, signing_key_of
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Client
 from comity.simulator.workloads.clients import MILLISECOND_NS, TIMEOUT_NS, Request, SimulatedClient
@@ -62,9 +62,9 @@ class SimulatedBftClient(SimulatedClient):
 
     def __init__(self, cluster: Cluster, plan: Client) -> None:
         super().__init__(cluster, plan)
-        self.bft_client = BftClient(charter_of(cluster.case), secret_of("client"), b"%d" % plan.number)
+        self.bft_client = BftClient(charter_of(cluster.case), signing_key_of("client"), b"%d" % plan.number)
         self.connections = [ReplicaConnection(cluster, node, self._on_reply) for node in cluster.processes]
-        self.order = b""
+        self.signed_request = b""
 
     def connect(self) -> None:
         """Mark the client as connected. The per-replica connections are opened on demand."""
@@ -72,13 +72,13 @@ class SimulatedBftClient(SimulatedClient):
 
     def send(self, request: Request) -> None:
         """Sign a request and send it to all replicas, retrying until enough replies match or it times out."""
-        self.sent.append(request)
+        self.in_flight.append(request)
         words = self.bft_client.order(resp.RequestParser().feed(request.data))
-        self.order = resp.array([resp.bulk(word) for word in words])
-        self._broadcast(self.order, self.world.now_ns + TIMEOUT_NS)
+        self.signed_request = resp.array([resp.bulk(word) for word in words])
+        self._broadcast(self.signed_request, self.world.now_ns + TIMEOUT_NS)
 
     def _broadcast(self, order: bytes, until_ns: int) -> None:
-        if order is not self.order:
+        if order is not self.signed_request:
             return
         if self.world.now_ns >= until_ns:
             self._finish_request(UNKNOWN)
@@ -88,10 +88,10 @@ class SimulatedBftClient(SimulatedClient):
         self.world.after(RETRY_NS, self._broadcast, order, until_ns)
 
     def _on_reply(self, line: ReplicaConnection, data: bytes) -> None:
-        if self.order and (believed := self.bft_client.on_reply(data)) is not None:
+        if self.signed_request and (believed := self.bft_client.on_reply(data)) is not None:
             self._finish_request(b"".join(believed.replies or [UNKNOWN]))
-        line.send(self.order)
+        line.send(self.signed_request)
 
     def _finish_request(self, replies: bytes) -> None:
-        self.order = b""
+        self.signed_request = b""
         self.received(self.connection, replies)

@@ -17,7 +17,7 @@ from comity.node import Host, Turn
 from comity.node.runtime.messages import KIND_CORE
 from comity.replica import NodeId, SeededRng
 
-LIES = {
+MISBEHAVIORS = {
     "withhold": "temporarily drop messages to some nodes",
     "delay": "send messages late",
     "replay": "resend old messages",
@@ -28,7 +28,7 @@ LIES = {
 """The protocol-independent misbehaviors, with their descriptions."""
 FAVOUR_PERIOD_NS = 400_000_000
 """How long a Byzantine node keeps treating the same peers correctly."""
-MAX_REMEMBERED = 256
+MAX_REMEMBERED_MESSAGES = 256
 _VALUE = re.compile(rb"(?<![a-z])[sgap](?=\d\d)")
 """Matches the first letter of a value written by a simulated client."""
 
@@ -48,17 +48,17 @@ class FaultyNode:
     """
 
     def __init__(self, host: Host, stream: SeededRng, lies: Collection[str], control: bool = False) -> None:
-        self.host, self.stream, self.lies, self.control = host, stream, lies, control
-        self.injected: list[Outgoing] = []
+        self.host, self.stream, self.misbehaviors, self.targets_metadata_group = host, stream, lies, control
+        self.injected_messages: list[Outgoing] = []
         """Extra messages to send at the end of the node's next event loop turn."""
-        self._replayable_messages: deque[Outgoing] = deque(maxlen=MAX_REMEMBERED)
-        self._delayed_messages: deque[tuple[int, Outgoing]] = deque(maxlen=MAX_REMEMBERED)
+        self._replayable_messages: deque[Outgoing] = deque(maxlen=MAX_REMEMBERED_MESSAGES)
+        self._delayed_messages: deque[tuple[int, Outgoing]] = deque(maxlen=MAX_REMEMBERED_MESSAGES)
         self._period = -1
         self._favoured: dict[NodeId, bool] = {}
 
-    def should(self, lie: str, probability: float = 1.0) -> bool:
+    def should_misbehave(self, lie: str, probability: float = 1.0) -> bool:
         """Return True, with the given probability, if the misbehavior `lie` is enabled."""
-        return lie in self.lies and self.stream.chance(probability)
+        return lie in self.misbehaviors and self.stream.chance(probability)
 
     def favours(self, peer: NodeId) -> bool:
         """Return True if `peer` is spared from withholding and equivocation in the current period."""
@@ -74,11 +74,11 @@ class FaultyNode:
         said: list[Outgoing] = []
         for peer, envelopes in turn.frames:
             for number, kind, body in envelopes:
-                if kind == KIND_CORE and self.control == (number == 0):
+                if kind == KIND_CORE and self.targets_metadata_group == (number == 0):
                     said += [(peer, number, each) for each in self.rewrite(peer, bytes(body))]
                 else:
                     frames.setdefault(peer, []).append((number, kind, body))
-        said, self.injected = self._disrupt(said) + self.injected, []
+        said, self.injected_messages = self._disrupt(said) + self.injected_messages, []
         for peer, number, body in said:
             frames.setdefault(peer, []).append((number, KIND_CORE, body))
         turn.frames = list(frames.items())
@@ -86,7 +86,9 @@ class FaultyNode:
 
     def rewrite(self, peer: NodeId, body: bytes) -> list[bytes]:
         """Return the messages to send to `peer` in place of `body`."""
-        lied_to = self.should("forge") or (self.should("equivocate") and not self.favours(peer))
+        lied_to = self.should_misbehave("forge") or (
+            self.should_misbehave("equivocate") and not self.favours(peer)
+        )
         return [falsified(body) if lied_to else body]
 
     def _disrupt(self, said: list[Outgoing]) -> list[Outgoing]:
@@ -97,13 +99,13 @@ class FaultyNode:
         for each in said:
             peer, number, body = each
             self._replayable_messages.append(each)
-            if self.should("replay", 0.1):
+            if self.should_misbehave("replay", 0.1):
                 leaving.append(self._replayable_messages[stream.below(len(self._replayable_messages))])
-            if self.should("mutate", 0.1):
+            if self.should_misbehave("mutate", 0.1):
                 leaving.append((peer, number, self.mutated(body)))
-            elif self.should("delay", 0.2):
+            elif self.should_misbehave("delay", 0.2):
                 self._delayed_messages.append((now_ns + stream.below(FAVOUR_PERIOD_NS), each))
-            elif not self.should("withhold") or self.favours(peer):
+            elif not self.should_misbehave("withhold") or self.favours(peer):
                 leaving.append(each)
         return leaving
 

@@ -13,7 +13,7 @@ from comity.node import Host
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.protocols.byzantine.messages import AMENDMENT
 from comity.replica import RemoveMember, SeededRng, TransferLeadership, View
-from comity.simulator.byzantine.charters import secret_of
+from comity.simulator.byzantine.charters import signing_key_of
 from comity.simulator.byzantine.clients import SimulatedBftClient
 from comity.simulator.errors import ViolationFound
 from comity.simulator.faults.mixed_versions import UPGRADE_FAULTS
@@ -21,9 +21,9 @@ from comity.simulator.runtime.process import Process
 from comity.simulator.settings import Case, Client, Fault, Operation
 from comity.simulator.sim_profiles import NAME
 from comity.simulator.simulation import STEP_NS, Simulation
-from comity.simulator.workloads.clients import PLAIN, SimulatedClient
+from comity.simulator.workloads.clients import PLAIN_COMMANDS, SimulatedClient
 
-BFT_CLIENT_KINDS = frozenset({*PLAIN, "pair", "both", "ttl"})
+BFT_CLIENT_KINDS = frozenset({*PLAIN_COMMANDS, "pair", "both", "ttl"})
 """The operation kinds that BFT clients support."""
 BYZANTINE_FAULTS = ("amend", "usurp")
 """Fault kinds of Byzantine runs (charter amendment, metadata takeover), kept if the faults are
@@ -81,26 +81,26 @@ class ByzantineSimulation(Simulation):
     def _prepare(self) -> None:
         vars(self.nemesis).update(_amend=self._amend, _usurp=self._usurp)
 
-    def _logs(self) -> dict[int, ByzantineReplica]:
+    def _honest_replicas(self) -> dict[int, ByzantineReplica]:
         """Return the replicas of the honest nodes that are running."""
-        hosts = {node: self.cluster.processes[node].host for node in self.cluster.honest}
-        return {node: host.chartered[0] for node, host in hosts.items() if host is not None}
+        hosts = {node: self.cluster.processes[node].host for node in self.cluster.honest_nodes}
+        return {node: host.byzantine_replicas[0] for node, host in hosts.items() if host is not None}
 
     def _amend(self, fault: Fault) -> None:
         """Amend the charter to authorize one more client, as the operator would."""
-        for node, log in list(self._logs().items())[:1]:
+        for node, log in list(self._honest_replicas().items())[:1]:
             charter, process = log.core.charter, self.cluster.processes[node]
             following = replace(
                 charter, version=charter.version + 1, clients={**charter.clients, "new": bytes(32)}
             )
-            data = msgspec.json.encode(following.signed(secret_of("operator")))
+            data = msgspec.json.encode(following.signed(signing_key_of("operator")))
             process.deliver(process.generation, log.core.submit_signed, AMENDMENT, data)
 
     def _usurp(self, fault: Fault) -> None:
         """Make a Byzantine node lead the metadata group, and repeat its attack until an honest node is
         affected.
         """
-        honest = [self.cluster.processes[node] for node in self.cluster.honest]
+        honest = [self.cluster.processes[node] for node in self.cluster.honest_nodes]
         self.takeover_pending = not any(map(_is_affected, honest))
         if not self.takeover_pending:
             return
@@ -112,14 +112,14 @@ class ByzantineSimulation(Simulation):
             leader.deliver(
                 leader.generation, host.administer, "default", TransferLeadership(fault.nodes[0]), _ignore
             )
-        elif host.control.ready:
+        elif host.metadata_group.ready:
             leader.deliver(leader.generation, METADATA_ATTACKS[fault.amount], host)
 
     def _restore_members(self) -> bool:
         return False
 
     def _convergence_blocker(self) -> str | None:
-        logs = self._logs()
+        logs = self._honest_replicas()
         for node, log in logs.items():
             if accused := log.core.block_store.double_votes.keys() - set(self.case.liars):
                 raise ViolationFound(
@@ -127,12 +127,14 @@ class ByzantineSimulation(Simulation):
                 )
             if log.machine.stamp_ms > log.context.wall_ms + DAY_MS:
                 raise ViolationFound("time", "keys expire more than a day early", node)
-        if waiting := sum(len(client.waiting) + len(client.sent) for client in self.clients.values()):
+        if waiting := sum(
+            len(client.queued_operations) + len(client.in_flight) for client in self.clients.values()
+        ):
             return f"{waiting} operations have no reply"
         if self.takeover_pending:
             return "the Byzantine node's change to the metadata group has not been applied"
         applied = {log.machine.applied for log in logs.values()}
-        if len(applied) != 1 or len(logs) < len(self.cluster.honest):
+        if len(applied) != 1 or len(logs) < len(self.cluster.honest_nodes):
             return f"{len(logs)} honest replicas are at applied indexes {sorted(applied)}"
         if len({log.machine.digest() for log in logs.values()}) != 1:
             raise ViolationFound("digest", f"honest replicas differ at height {applied.pop()}")
@@ -143,17 +145,20 @@ def _is_affected(process: Process) -> bool:
     host = process.host
     if process.byzantine_only or host is None:
         return process.byzantine_only
-    return bool(host.control.catalogue.users) or len(host.control.members.voters) < process.case.nodes
+    return (
+        bool(host.metadata_group.catalogue.users)
+        or len(host.metadata_group.members.voters) < process.case.nodes
+    )
 
 
 def _lock_out_users(host: Host, **fields: Any) -> None:
-    catalogue: Catalogue = replace(host.control.catalogue, **fields)
+    catalogue: Catalogue = replace(host.metadata_group.catalogue, **fields)
     users = {b"default": b"off", b"liar": b"on nopass ~* &* +@all"}
-    host.control.propose(definition.with_users(catalogue, users), _ignore)
+    host.metadata_group.propose(definition.with_users(catalogue, users), _ignore)
 
 
 def _claim_keyspace_name(host: Host, number: int) -> None:
-    if host.control.catalogue.numbers:
+    if host.metadata_group.catalogue.numbers:
         _lock_out_users(host, keyspaces={})
         return
     own = (host.context.node,)
@@ -167,11 +172,13 @@ def _claim_keyspace_name(host: Host, number: int) -> None:
         initial_nodes=own,
         view=View(1, own),
     )
-    host.control.propose(replace(host.control.catalogue, keyspaces={NAME: group}, numbers=1), _ignore)
+    host.metadata_group.propose(
+        replace(host.metadata_group.catalogue, keyspaces={NAME: group}, numbers=1), _ignore
+    )
 
 
 def _remove_other_member(host: Host) -> None:
-    other = next(node for node in host.control.members.voters if node != host.context.node)
+    other = next(node for node in host.metadata_group.members.voters if node != host.context.node)
     host.default.administer(RemoveMember(other), _ignore)
 
 
@@ -184,7 +191,7 @@ METADATA_ATTACKS = (
         host, settings={f"maxmemory:{NAME}": "1", f"maxmemory-policy:{NAME}": "allkeys-random"}
     ),
     lambda host: _claim_keyspace_name(host, definition.FIRST_GROUP_ID),
-    lambda host: _claim_keyspace_name(host, host.chartered[0].number),
+    lambda host: _claim_keyspace_name(host, host.byzantine_replicas[0].number),
     lambda host: _lock_out_users(host, format=99),
     _remove_other_member,
 )

@@ -111,17 +111,18 @@ class Axis:
     """
 
     def __init__(self, moments: Iterable[int], left: float, right: float) -> None:
-        self.moments = sorted(set(moments))
+        self.event_times_ns = sorted(set(moments))
         room = [
-            math.log1p(min(end - start, LONG_GAP_NS) / INSTANT_NS) for start, end in pairwise(self.moments)
+            math.log1p(min(end - start, LONG_GAP_NS) / INSTANT_NS)
+            for start, end in pairwise(self.event_times_ns)
         ]
         scale = (right - left) / sum(room)
         self._x_positions = [left + scale * each for each in accumulate(room, initial=0.0)]
 
     def x(self, time_ns: int) -> float:
         """Return the x coordinate of a time, extrapolating beyond the ends."""
-        at = min(max(bisect_right(self.moments, time_ns) - 1, 0), len(self.moments) - 2)
-        (start, end), (left, right) = self.moments[at : at + 2], self._x_positions[at : at + 2]
+        at = min(max(bisect_right(self.event_times_ns, time_ns) - 1, 0), len(self.event_times_ns) - 2)
+        (start, end), (left, right) = self.event_times_ns[at : at + 2], self._x_positions[at : at + 2]
         return left + (right - left) * (time_ns - start) / (end - start)
 
 
@@ -135,7 +136,7 @@ def width_of(words: str) -> float:
 class LabelPlacer:
     """Places labels in a diagram so that they do not overlap."""
 
-    LINE = 14
+    LINE_HEIGHT = 14
 
     def __init__(self, left: float, right: float) -> None:
         self._left, self._right = left, right
@@ -147,7 +148,7 @@ class LabelPlacer:
         for wanted, y in places:
             x = min(max(wanted, self._left + half), self._right - half)
             if all(
-                abs(y - top) >= self.LINE or abs(x - middle) >= half + reach
+                abs(y - top) >= self.LINE_HEIGHT or abs(x - middle) >= half + reach
                 for middle, top, reach in self._placed_labels
             ):
                 self._placed_labels.append((x, y, half))

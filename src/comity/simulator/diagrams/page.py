@@ -10,7 +10,7 @@ from typing import Any
 
 from comity.simulator.diagrams.layout import Window
 from comity.simulator.diagrams.recording import Recording
-from comity.simulator.diagrams.space_time import OUTCOME_WORDS, Drawing, client_name
+from comity.simulator.diagrams.space_time import OUTCOME_LABELS, Drawing, client_name
 from comity.simulator.runtime.message_names import to_display_json
 
 
@@ -53,14 +53,14 @@ def _steps(drawing: Drawing) -> list[dict[str, Any]]:
         (each.start_ns, each.node, "", f"node {each.node} {each.words}") for each in recording.leader_spans
     ]
     for number, frame in enumerate(drawing.frames):
-        fate = " (lost)" if drawing.lost(frame) else ""
+        fate = " (lost)" if drawing.is_lost(frame) else ""
         sends = f"node {frame.source} sends {frame.words} to node {frame.target}{fate}"
         found.append((frame.sent_ns, frame.source, f"m{number}", sends))
         if not fate:
             gets = f"node {frame.target} receives {frame.words} from node {frame.source}"
             found.append((frame.arrival_ns, frame.target, f"m{number}", gets))
     for number, each in enumerate(drawing.operations):
-        who, answer = client_name(each.client), each.answer or OUTCOME_WORDS[each.outcome]
+        who, answer = client_name(each.client), each.answer or OUTCOME_LABELS[each.outcome]
         found.append(
             (each.start_ns, each.node, f"o{number}", f"{who} sends to node {each.node}: {each.words}")
         )

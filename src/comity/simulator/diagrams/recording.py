@@ -130,21 +130,21 @@ def record(case: Case) -> Recording:
     watch = _Recorder()
     result = run_case(case, watch.attach)
     if result.violation is not None and (guilt := result.violation.guilt) is not None:
-        for each in watch.asked:
+        for each in watch.operations:
             each.violates = each.start_ns in guilt.asked_ns and each.key in ("", guilt.key)
     return Recording(
         case=case,
         result=result,
         frames=watch.frames,
         leader_spans=watch.leader_spans,
-        isolations=watch.absences,
-        operations=watch.asked,
+        isolations=watch.isolations,
+        operations=watch.operations,
         events=watch.cluster.events,
         end_ns=watch.cluster.world.now_ns,
         history=watch.cluster.history(),
         levels={
             f"{level}-{keyspace}" if keyspace else level: history
-            for (level, keyspace), recorder in watch.cluster.levels.items()
+            for (level, keyspace), recorder in watch.cluster.recorders_by_level.items()
             if (history := recorder.history()).operations
         },
         colours={drawn.kind: drawn.colour for drawn in watch.styles},
@@ -159,8 +159,8 @@ class _Recorder:
     def __init__(self) -> None:
         self.frames: list[Frame] = []
         self.leader_spans: list[LeaderSpan] = []
-        self.absences: list[Isolation] = []
-        self.asked: list[RecordedOperation] = []
+        self.isolations: list[Isolation] = []
+        self.operations: list[RecordedOperation] = []
         self.statuses: list[tuple[int, int, dict[str, Any]]] = []
         self._style_kind_by_message: dict[str, str] = {}
         self._open_leader_spans: dict[tuple[int, int], LeaderSpan] = {}
@@ -170,7 +170,7 @@ class _Recorder:
         cluster = self.cluster = simulation.cluster
         self.simulation = simulation
         self.styles = [*cluster.trial.diagram_styles, *DRAWN]
-        cluster.network.on_frame = self._frame
+        cluster.network.on_frame = self._record_frame
         network = cluster.network
         cut, reconnect, heal = network.cut, network.reconnect, network.heal
 
@@ -190,7 +190,7 @@ class _Recorder:
         network.reconnect = reconnect_one  # type: ignore[method-assign]
         network.heal = healed  # type: ignore[method-assign]
         cluster.watchers.append(self._watch_replica)
-        event = cluster.event
+        event = cluster.record_event
 
         def happened(node: int, what: str) -> None:
             event(node, what)
@@ -199,7 +199,7 @@ class _Recorder:
                 for number in cluster.codecs:
                     self._end_leadership(node, number)
 
-        cluster.event = happened  # type: ignore[method-assign]
+        cluster.record_event = happened  # type: ignore[method-assign]
         for client in simulation.clients.values():
             self._watch_client(client)
         new_client = simulation.client
@@ -210,7 +210,7 @@ class _Recorder:
 
         simulation.client = heard_client  # type: ignore[method-assign]
 
-    def _frame(
+    def _record_frame(
         self, source: int, target: int, sent_ns: int, arrival_ns: int, envelopes: Sequence[Envelope]
     ) -> None:
         for node, number in list(self._open_leader_spans):
@@ -234,9 +234,9 @@ class _Recorder:
         for node in self.cluster.processes:
             links = [link for pair, link in self.cluster.network.links.items() if node in pair]
             away = bool(links) and all(link.cuts for link in links)
-            open_one = next((each for each in self.absences if each.node == node and each.end_ns < 0), None)
+            open_one = next((each for each in self.isolations if each.node == node and each.end_ns < 0), None)
             if away and open_one is None:
-                self.absences.append(Isolation(node, self.cluster.world.now_ns))
+                self.isolations.append(Isolation(node, self.cluster.world.now_ns))
             elif not away and open_one is not None:
                 open_one.end_ns = self.cluster.world.now_ns
 
@@ -290,15 +290,15 @@ class _Recorder:
             reign.end_ns = self.cluster.world.now_ns
 
     def _watch_client(self, client: SimulatedClient) -> None:
-        send, end, compared = client.send, client.end, client.continue_cas
+        send, end, compared = client.send, client.finish_request, client.continue_cas
 
         def sent(request: Request) -> None:
-            if request.process >= 0 and id(request) not in self._in_flight:
+            if request.history_process >= 0 and id(request) not in self._in_flight:
                 words, now_ns = command_of(request.operation), self.cluster.world.now_ns
                 asked = RecordedOperation(
                     client.plan.number, client.node, words, now_ns, key=request.operation.key
                 )
-                self.asked.append(asked)
+                self.operations.append(asked)
                 self._in_flight[id(request)] = (request, asked)
             send(request)
 
@@ -312,7 +312,7 @@ class _Recorder:
             compared(request)
 
         client.send = sent  # type: ignore[method-assign]
-        client.end = ended  # type: ignore[method-assign]
+        client.finish_request = ended  # type: ignore[method-assign]
         client.continue_cas = compared_or_read  # type: ignore[method-assign]
 
     def _record_outcome(self, request: Request, outcome: str) -> None:

@@ -21,7 +21,7 @@ from comity.simulator.schedule_text import describe_case
 from comity.simulator.simulation import FINAL_READER
 from comity.svg import Markup, circle, document, element, path, rect, text
 
-__all__ = ["OUTCOME_WORDS", "STYLE", "Drawing", "Window", "client_name", "draw"]
+__all__ = ["OUTCOME_LABELS", "STYLE", "Drawing", "Window", "client_name", "draw"]
 
 MILLISECOND_NS = 1_000_000
 WIDTH = 1200
@@ -31,7 +31,7 @@ TOP = 92
 NODE_GAP = 108
 NODE_GAP_MANY = 84
 CLIENT_LANE_HEIGHT = 28
-LINE = 16
+LINE_HEIGHT = 16
 MAX_FRAMES = 700
 MAX_OPERATIONS = 500
 MAX_LABEL_LENGTH = 60
@@ -52,7 +52,7 @@ CRASH_LABELS = {
 
 TERM_COLOURS = ("#f59f00", "#37b24d", "#4263eb", "#d6336c", "#0c8599", "#9c36b5")
 OUTCOME_COLOURS = {"ok": "#2f9e44", "fail": "#f08c00", "info": "#e03131", "": "#ced4da"}
-OUTCOME_WORDS = {"ok": "succeeded", "fail": "rejected", "info": "outcome unknown", "": "no reply"}
+OUTCOME_LABELS = {"ok": "succeeded", "fail": "rejected", "info": "outcome unknown", "": "no reply"}
 STYLE = (
     ".node{font-size:14px;font-weight:600;fill:#212529}"
     ".mark{font-size:11px;font-weight:600;paint-order:stroke;stroke:#fff;stroke-width:3px}"
@@ -93,9 +93,9 @@ class Drawing:
         self.start_ns = recording.began_ns + int(shown.start_ms * MILLISECOND_NS)
         self.end_ns = recording.began_ns + int(shown.end_ms * MILLISECOND_NS)
         self.nodes = case.nodes
-        self.gap = NODE_GAP if self.nodes <= 3 else NODE_GAP_MANY
-        self.down = _spans(recording, CRASH_EVENTS, ("boot",))
-        self.paused = _spans(recording, ("pause",), ("resume", "boot", *CRASH_EVENTS))
+        self.node_gap = NODE_GAP if self.nodes <= 3 else NODE_GAP_MANY
+        self.down_spans = _spans(recording, CRASH_EVENTS, ("boot",))
+        self.paused_spans = _spans(recording, ("pause",), ("resume", "boot", *CRASH_EVENTS))
         asked = [
             each
             for each in recording.operations
@@ -113,13 +113,13 @@ class Drawing:
             ]
         self.operations = asked[:MAX_OPERATIONS]
         self.schedule_lines = describe_case(case)
-        self.top = TOP + (len(self.schedule_lines) + 1) // 2 * LINE
-        self.lanes = sorted({each.client for each in self.operations})
+        self.top = TOP + (len(self.schedule_lines) + 1) // 2 * LINE_HEIGHT
+        self.client_lanes = sorted({each.client for each in self.operations})
         self.lanes_y = self.y(self.nodes) + 54
-        self.axis_y = self.lanes_y + len(self.lanes) * CLIENT_LANE_HEIGHT
+        self.axis_y = self.lanes_y + len(self.client_lanes) * CLIENT_LANE_HEIGHT
         self.close_up = wide or (window is None and len(asked) <= MAX_LABELLED_OPERATIONS)
         self._choose_frames()
-        moments = self._moments()
+        moments = self._axis_times()
         self.width = max(
             WIDTH, EVENT_WIDTH * len(moments) if wide and len(self.frames) > MAX_LABELLED_MESSAGES else 0
         )
@@ -151,7 +151,7 @@ class Drawing:
         self.frames = thin_frames(frames, MAX_FRAMES, list(self.recording.colours))
         self.omitted_frames = len(inside) - len(self.frames)
 
-    def _moments(self) -> set[int]:
+    def _axis_times(self) -> set[int]:
         times = [*self._key_times(), *(each.end_ns for each in self.operations)]
         times += [time_ns for frame in self.frames for time_ns in (frame.sent_ns, self._arrival(frame))]
         return {
@@ -160,16 +160,16 @@ class Drawing:
             *(each for each in times if self.close_up and self._is_visible(each, each)),
         }
 
-    def lost(self, frame: Frame) -> bool:
+    def is_lost(self, frame: Frame) -> bool:
         """Return True if the network dropped `frame`, or its target was down while it was in flight."""
-        down = self.down[frame.target]
+        down = self.down_spans[frame.target]
         return frame.arrival_ns < 0 or any(
             start < frame.arrival_ns and frame.sent_ns < end for start, end in down
         )
 
     def describe(self, frame: Frame) -> str:
         """Describe a frame in one line."""
-        took = "lost" if self.lost(frame) else f"takes {(frame.arrival_ns - frame.sent_ns) / 1e6:.1f} ms"
+        took = "lost" if self.is_lost(frame) else f"takes {(frame.arrival_ns - frame.sent_ns) / 1e6:.1f} ms"
         words = shortened(frame.words, MAX_LABEL_LENGTH)
         return f"{words} {frame.source} to {frame.target}, {self.ms(frame.sent_ns):.1f} ms, {took}"
 
@@ -183,7 +183,7 @@ class Drawing:
         return self.axis.x(min(max(time_ns, self.start_ns), self.end_ns))
 
     def y(self, node: int) -> float:
-        return self.top + 30 + (node - 1) * self.gap
+        return self.top + 30 + (node - 1) * self.node_gap
 
     def _label(
         self, words: str, places: Iterable[tuple[float, float]], colour: str = "", part: str = ""
@@ -230,7 +230,9 @@ class Drawing:
         yield text(24, 56, words, "small")
         for number, line in enumerate(self.schedule_lines):
             column, row = divmod(number, (len(self.schedule_lines) + 1) // 2)
-            yield text(24 + column * 580, TOP + 2 + row * LINE, shortened(line, 99), style="font-size:11px")
+            yield text(
+                24 + column * 580, TOP + 2 + row * LINE_HEIGHT, shortened(line, 99), style="font-size:11px"
+            )
         if violation is None:
             return
         detail = " ".join(TRACEBACK_FRAMES.sub("", violation.detail).split())
@@ -245,14 +247,14 @@ class Drawing:
             yield path(line, violation.kind, stroke=RED, stroke_width=1.5, stroke_dasharray="5 4")
 
     def _axis(self) -> Iterable[Markup]:
-        step = int(_step((self.end_ns - self.start_ns) / MILLISECOND_NS) * MILLISECOND_NS)
+        step = int(_tick_interval_ms((self.end_ns - self.start_ns) / MILLISECOND_NS) * MILLISECOND_NS)
         ticks = list(
             range(self.start_ns + (self.recording.began_ns - self.start_ns) % step, self.end_ns + 1, step)
         )
         if self.close_up:
-            ticks = [each for each in self._key_times() if self._is_visible(each, each)] + self.axis.moments[
-                1:-1
-            ]
+            ticks = [
+                each for each in self._key_times() if self._is_visible(each, each)
+            ] + self.axis.event_times_ns[1:-1]
         lines, room = [], LabelPlacer(0, self.width + 100)
         for at in ticks:
             if place := room.place(56, [(self.x(at), self.axis_y + 16)]):
@@ -268,7 +270,7 @@ class Drawing:
             yield text(24, y + 5, f"node {node}", "node")
             solid, dashed = [], []
             at = self.start_ns
-            for start, end in [*self.down[node], (self.end_ns, self.end_ns)]:
+            for start, end in [*self.down_spans[node], (self.end_ns, self.end_ns)]:
                 if end < self.start_ns or start > self.end_ns:
                     continue
                 if start > at:
@@ -289,7 +291,7 @@ class Drawing:
                     yield rect(x, y - 11, width, 22, "partitioned", rx=4, stroke_dasharray="3 3", **colours)
                     if width > 60:
                         self._label_event(x + width / 2, y, "partitioned", "#e03131")
-            for start, end in self.paused[node]:
+            for start, end in self.paused_spans[node]:
                 if self._is_visible(start, end):
                     x, width = self._span(start, end)
                     colours = {
@@ -332,14 +334,14 @@ class Drawing:
             and sending not in self._labelled_broadcasts
         ):
             along = [(x1 + share * (x2 - x1), y1 + share * (y2 - y1)) for share in LABEL_POSITIONS]
-            free = [(x, y + 4) for x, y in along if 13 < (y - self.y(1)) % self.gap < self.gap - 13]
+            free = [(x, y + 4) for x, y in along if 13 < (y - self.y(1)) % self.node_gap < self.node_gap - 13]
             if self._label(shortened(frame.words, 28), free, self.recording.colours[frame.kind], part):
                 self._labelled_broadcasts.add(sending)
         length = ((x2 - x1) ** 2 + (y2 - y1) ** 2) ** 0.5 or 1.0
         ux, uy = (x2 - x1) / length, (y2 - y1) / length
         line = f"M{x1:.1f} {y1:.1f}L{x2:.1f} {y2:.1f}"
         head = ""
-        if self.lost(frame):
+        if self.is_lost(frame):
             head = f"M{x2 - 3.5:.1f} {y2 - 3.5:.1f}l7 7m0-7l-7 7"
         elif not cut:
             bx, by = x2 - 7 * ux, y2 - 7 * uy
@@ -385,7 +387,7 @@ class Drawing:
                 self._label_event(x, y, what[6:], "#d9480f")
 
     def _clients(self) -> Iterable[Markup]:
-        for position, client in enumerate(self.lanes):
+        for position, client in enumerate(self.client_lanes):
             y = self.lanes_y + position * CLIENT_LANE_HEIGHT
             yield text(20 if client == FINAL_READER else 24, y + 4, client_name(client))
             yield path(f"M{LEFT} {y}H{self.width - RIGHT}", stroke="#f1f3f5")
@@ -402,7 +404,7 @@ class Drawing:
 
     def _operation(self, each: RecordedOperation, y: float, part: str) -> Iterable[Markup]:
         x, width = self._span(each.start_ns, _operation_end_ns(each, self.recording))
-        words = f"{each.words} at node {each.node}: {OUTCOME_WORDS[each.outcome]}"
+        words = f"{each.words} at node {each.node}: {OUTCOME_LABELS[each.outcome]}"
         words += f", from {self.ms(each.start_ns):.1f} ms"
         colour = OUTCOME_COLOURS[each.outcome]
         yield rect(x, y - 4, max(3.0, width), 8, words, rx=2, fill=colour, fill_opacity=0.85, data_part=part)
@@ -419,7 +421,7 @@ class Drawing:
 
     def _label_operation(self, each: RecordedOperation, y: float, part: str) -> None:
         x, width = self._span(each.start_ns, _operation_end_ns(each, self.recording))
-        answer = "in progress" if each.end_ns > self.end_ns else each.answer or OUTCOME_WORDS[each.outcome]
+        answer = "in progress" if each.end_ns > self.end_ns else each.answer or OUTCOME_LABELS[each.outcome]
         words = shortened(f"{each.words} → {answer}", MAX_LABEL_LENGTH)
         half = width_of(words) / 2
         places = [(middle, y - 10) for middle in (x + width / 2, x + half, x + width - half)]
@@ -432,11 +434,11 @@ class Drawing:
             for kind, colour in self.recording.colours.items()
             if any(frame.kind == kind for frame in self.frames)
         ]
-        if any(map(self.lost, self.frames)):
+        if any(map(self.is_lost, self.frames)):
             signs.append(("lost", path("M0 0h16m-3.5-3.5l7 7m0-7l-7 7", class_="m", stroke="#868e96")))
         for outcome, colour in OUTCOME_COLOURS.items():
             if any(each.outcome == outcome for each in self.operations):
-                signs.append((OUTCOME_WORDS[outcome], rect(2, -4, 18, 8, rx=2, fill=colour)))
+                signs.append((OUTCOME_LABELS[outcome], rect(2, -4, 18, 8, rx=2, fill=colour)))
         parts, x, y = [], 24.0, self.axis_y + 40
         for words, sign in signs:
             if x + 40 + width_of(words) > WIDTH:
@@ -473,7 +475,7 @@ def _spans(
     return spans
 
 
-def _step(span_ms: float) -> float:
+def _tick_interval_ms(span_ms: float) -> float:
     """Return a round interval between axis ticks, in milliseconds."""
     step = 0.1
     for step in (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000, 60_000):

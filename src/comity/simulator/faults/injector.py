@@ -64,7 +64,7 @@ KINDS = (
 """The fault kinds that random cases draw from. `Nemesis` implements more, for specific scenarios."""
 
 
-def settings_of(stream: SeededRng, kinds: set[str]) -> Settings:
+def random_settings(stream: SeededRng, kinds: set[str]) -> Settings:
     """Generate random environment settings.
 
     Frame loss, duplication, reordering and misdirected writes are each enabled only if named in `kinds`.
@@ -89,13 +89,15 @@ def settings_of(stream: SeededRng, kinds: set[str]) -> Settings:
     )
 
 
-def plan(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Settings, tuple[Fault, ...]]:
+def plan_settings_and_faults(
+    stream: SeededRng, nodes: int, duration_ms: int
+) -> tuple[Settings, tuple[Fault, ...]]:
     """Generate settings and faults by swarm testing (Groce et al. 2012): each seed uses a random subset of
     kinds.
     """
     world = ("loss", "duplicate", "reorder", "misdirect")
     chosen = {kind for kind in (*KINDS, *world) if stream.chance(0.4)}
-    settings = settings_of(stream, chosen)
+    settings = random_settings(stream, chosen)
     kinds = [kind for kind in KINDS if kind in chosen]
     if settings.lease:
         # A lease holds only where clocks keep their declared rate.
@@ -104,12 +106,12 @@ def plan(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Settings, tup
     at_ms = 300 + stream.below(700)
     gap_ms = stream.pick((250, 700, 1500))
     while kinds and at_ms < duration_ms - 300:
-        faults.append(fault_of(stream, stream.pick(kinds), nodes, at_ms))
+        faults.append(random_fault(stream, stream.pick(kinds), nodes, at_ms))
         at_ms += 1 + stream.below(2 * gap_ms)
     return settings, tuple(faults)
 
 
-def fault_of(stream: SeededRng, kind: str, nodes: int, at_ms: int) -> Fault:
+def random_fault(stream: SeededRng, kind: str, nodes: int, at_ms: int) -> Fault:
     """Generate a fault of the given kind with random targets, duration and magnitude."""
     node = 1 + stream.below(nodes)
     chosen: tuple[int, ...] = (node,)
@@ -154,7 +156,7 @@ class Nemesis:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.world = cluster.world
-        self.injected: dict[str, int] = {}
+        self.injected_counts: dict[str, int] = {}
         self._clock_is_wrong = False
 
     def inject(self, fault: Fault) -> None:
@@ -166,8 +168,8 @@ class Nemesis:
         )
         if self.cluster.healed or not self._applies(fault):
             return
-        self.injected[fault.kind] = self.injected.get(fault.kind, 0) + 1
-        self.cluster.event(fault.nodes[0] if fault.nodes else 0, f"fault {fault.kind}")
+        self.injected_counts[fault.kind] = self.injected_counts.get(fault.kind, 0) + 1
+        self.cluster.record_event(fault.nodes[0] if fault.nodes else 0, f"fault {fault.kind}")
         undo = action(fault)
         if undo is not None:
             self.world.after(fault.duration_ms * MILLISECOND_NS, undo)
@@ -191,7 +193,7 @@ class Nemesis:
         for process in cluster.processes.values():
             remount(process)
             process.fill_disk(False)
-            process.disk.slow = 1
+            process.disk.slowdown_factor = 1
             process.crash_in_turn = False
             process.resume()
             process.boot()
@@ -296,7 +298,7 @@ class Nemesis:
 
     def _slow_link(self, fault: Fault) -> Callable[[], None]:
         link = self.cluster.network.links[fault.nodes[0], fault.nodes[1]]
-        link.slow = fault.amount
+        link.slowdown_factor = fault.amount
         return partial(setattr, link, "slow", 1)
 
     def _freeze_links(self, fault: Fault) -> Callable[[], None]:
@@ -306,7 +308,7 @@ class Nemesis:
 
     def _slow_disk(self, fault: Fault) -> Callable[[], None]:
         disk = self.cluster.processes[fault.nodes[0]].disk
-        disk.slow = fault.amount
+        disk.slowdown_factor = fault.amount
         return partial(setattr, disk, "slow", 1)
 
     def _full_disk(self, fault: Fault) -> Callable[[], None]:
@@ -375,7 +377,7 @@ class Nemesis:
         """Remove a voter, then add it as a learner and promote it."""
         node = fault.nodes[0]
         self._administer(RemoveMember(node))
-        self.world.after(700 * MILLISECOND_NS, self.restore, node)
+        self.world.after(700 * MILLISECOND_NS, self.restore_member, node)
 
     def _replace(self, fault: Fault) -> None:
         """Replace the voters by the fault's nodes in one membership change, after adding any non-members."""
@@ -410,7 +412,7 @@ class Nemesis:
         def holds(catalogue: Catalogue) -> bool:
             return all(group.nodes == wanted for group in catalogue.groups_of(NAME))
 
-        change = leader.host.control.change
+        change = leader.host.metadata_group.change
         leader.deliver(leader.generation, change, edit, f"the move of {NAME}", holds, _ignore_reply)
 
     def _found(self, fault: Fault) -> None:
@@ -446,7 +448,7 @@ class Nemesis:
         if leader is None or leader.host is None:
             return
         host, name = leader.host, spec.name
-        wanted = desired_state_of(host.protocols, len(host.control.members.voters), spec)
+        wanted = desired_state_of(host.protocols, len(host.metadata_group.members.voters), spec)
 
         def edit(catalogue: Catalogue) -> Catalogue:
             if catalogue.format < WITH_SHARDS:
@@ -454,10 +456,15 @@ class Nemesis:
             after = _split_or_merge(catalogue, name, wanted, part) if part else wanted
             wished = migrations.with_desired_state(catalogue, name, after)
             return begin_if_ready(
-                wished, name, host.keyspaces.controller.candidate_nodes, host.control.local_migration_worker
+                wished,
+                name,
+                host.reconciler.controller.candidate_nodes,
+                host.metadata_group.local_migration_worker,
             )
 
-        leader.deliver(leader.generation, host.control.change, edit, name, lambda _: True, _ignore_reply)
+        leader.deliver(
+            leader.generation, host.metadata_group.change, edit, name, lambda _: True, _ignore_reply
+        )
 
     def _follower(self, node: int) -> int:
         """Return `node`, or the next node if `node` is the leader. A follower rejoins quickly after
@@ -499,7 +506,7 @@ class Nemesis:
         trust = self._mistrust(fault)
         node = self._at_leader(fault).nodes[0]
         host = self.cluster.processes[node].host
-        groups = host.control.catalogue.groups_of(NAME) if host is not None else []
+        groups = host.metadata_group.catalogue.groups_of(NAME) if host is not None else []
         holders = {node for group in groups for node in group.view.everyone()}
         links = [
             link
@@ -507,12 +514,12 @@ class Nemesis:
             if target == node and source not in holders
         ]
         for link in links:
-            link.slow = fault.amount
+            link.slowdown_factor = fault.amount
 
         def undo() -> None:
             trust()
             for link in links:
-                link.slow = 1
+                link.slowdown_factor = 1
 
         return undo
 
@@ -540,7 +547,7 @@ class Nemesis:
 
     # -- members
 
-    def restore(self, node: int) -> None:
+    def restore_member(self, node: int) -> None:
         """Request that a node be added back as a learner, and promoted to a voter a little later."""
         member = next(member for member in self.cluster.members if member.node == node)
         self._administer(AddMember(member))
@@ -572,7 +579,7 @@ def _split_or_merge(catalogue: Catalogue, name: str, wanted: DesiredState, part:
     if shards is None or shards.partition != HASH or name in catalogue.desired:
         return wanted
     at = part // 2 % len(shards.groups)
-    pair, middle = shards.groups[at : at + 2], shards.middle_of(shards.groups[at])
+    pair, middle = shards.groups[at : at + 2], shards.middle_slot_of(shards.groups[at])
     chosen = ShardRange(pair) if part % 2 or middle is None else ShardRange(pair[:1], (middle,))
     return msgspec.structs.replace(migrations.current_spec(catalogue, name, 0), part=chosen)
 

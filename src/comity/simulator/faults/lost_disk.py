@@ -18,7 +18,7 @@ MISSED_WRITES_MS = 700
 DISK_LOST_MS = 2000
 
 
-def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
+def lost_disk_episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
     """Return faults that make a minority miss writes, then run it with only one other node, whose disk is
     empty.
 
@@ -43,7 +43,7 @@ def with_lost_disk(seed: int, faults: tuple[Fault, ...], nodes: int, duration_ms
     if seed % EVERY_SEEDS != FIRST_SEED or nodes < 3 or room_ms < 1000:
         return faults
     stream = SeededRng(seed, "lost disk")
-    added = episode(stream, nodes, stream.between(500, room_ms))
+    added = lost_disk_episode(stream, nodes, stream.between(500, room_ms))
     return tuple(sorted((*faults, *added), key=lambda fault: fault.at_ms))
 
 
@@ -65,7 +65,7 @@ def empty_disk(cluster: Cluster, fault: Fault) -> Callable[[], None] | None:
     victim.volume.unmounted = (victim.volume.name, victim.disk, victim.engine)
     victim.volume.name = f"empty disk of {victim.number} in life {victim.generation}"
     victim.disk, victim.engine = Disk(SeededRng(cluster.case.seed, victim.volume.name)), MemoryEngine()
-    cluster.event(victim.number, "disk lost")
+    cluster.record_event(victim.number, "disk lost")
     for process in processes:
         if process.number not in fault.nodes[1:]:
             process.boot()

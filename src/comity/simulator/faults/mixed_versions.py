@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.formats.versions import SUPPORTED, WITH_ELEMENTS, WITH_REVISIONS, Formats
+from comity.formats.versions import SUPPORTED, WITH_COLLECTIONS, WITH_SETTINGS_HISTORY, Formats
 from comity.keyspaces.catalogue import CatalogueDecoder
 from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
@@ -35,11 +35,11 @@ def check_readable(engine: Engine, formats: Formats, node: int) -> None:
             meta = decode_meta(value, layout.group_of(key))
             catalogue, _ = CatalogueDecoder().read(meta.catalogue)
             revised = catalogue.revisions or catalogue.node_overrides
-            readable = formats.include(max(meta.version, WITH_REVISIONS if revised else 0))
+            readable = formats.include(max(meta.version, WITH_SETTINGS_HISTORY if revised else 0))
         else:
             # Values with elements came with format 3.
             only_string = family != layout.FAMILY_CELLS or value[0] % EXPIRES <= STRING
-            readable = formats.include(WITH_ELEMENTS) or (only_string and family != layout.FAMILY_ROWS)
+            readable = formats.include(WITH_COLLECTIONS) or (only_string and family != layout.FAMILY_ROWS)
         if not readable:
             raise ViolationFound(
                 "format",

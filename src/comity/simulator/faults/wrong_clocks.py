@@ -15,7 +15,7 @@ PROBE_KEY, PROBE_TTL_MS = "clock-probe", 200
 PROBE_STEPS = 250
 
 
-def planned(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...]:
+def plan_clock_faults(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...]:
     """Return a seed's clock faults. Each kind occurs in a quarter of the runs that last over a second."""
     return tuple(
         Fault(

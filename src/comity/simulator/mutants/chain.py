@@ -44,8 +44,8 @@ def only_the_tail(self: Chain) -> tuple[NodeId, ...]:
 def count_from_receipt(self: Leases, sender: NodeId, message: Heartbeat) -> None:
     """Start a lease from the latest heartbeat sent, instead of the one that was acknowledged."""
     echoed = any(echo.node == self.chain.node for echo in message.echoes)
-    if echoed and self.sent:
-        self.grants_received_ns[sender] = self.sent[-1][1]
+    if echoed and self.sent_heartbeats:
+        self.grants_received_ns[sender] = self.sent_heartbeats[-1][1]
     self.renew()
 
 
@@ -138,21 +138,21 @@ MUTANTS: tuple[Mutant, ...] = (
         name="chain-joiner-not-counted",
         wrong="commits do not wait for a joining node that was reported as caught up",
         rule="a node holds all committed entries before it joins the chain (van Renesse 2004, 3.1)",
-        replacements=((ChainCore, "committable", ChainCore.own_match),),
+        replacements=((ChainCore, "committable_index", ChainCore.own_match),),
         plan=plans.lossy_false_suspicions,
     ),
     mutant(
         name="chain-joiner-counts-early",
         wrong="a joining node is reported as caught up while it lacks committed entries",
         rule="the new tail has all entries of the old tail (van Renesse 2004, 3.1)",
-        replacements=((ChainCore, "may_count", always(True)),),
+        replacements=((ChainCore, "may_require_for_commits", always(True)),),
         plan=plans.false_suspicions,
     ),
     mutant(
         name="chain-joiner-counts-unknowing",
         wrong="a tail that does not know the commit index reports a joining node as caught up",
         rule="the new tail has all entries of the old tail (van Renesse 2004, 3.1)",
-        replacements=((ChainCore, "may_count", caught_up_to_local_commit),),
+        replacements=((ChainCore, "may_require_for_commits", caught_up_to_local_commit),),
         plan=commit_known_only_to_tail,
         nodes=5,
         duration_ms=5_000,
@@ -183,7 +183,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="chain-trusts-the-tail-alone",
         wrong="a replica confirms its view with the tail alone",
         rule="the tail and the reading replica may both have been removed",
-        replacements=((Chain, "grantors", only_the_tail),),
+        replacements=((Chain, "lease_grantors", only_the_tail),),
         plan=split_off,
         nodes=5,
         duration_ms=5_000,
@@ -201,7 +201,11 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="replicas wait out a lease without allowing for clock drift",
         rule="a lease binds until it has expired on the slowest clock",
         replacements=(
-            (Leases, "wait_ns", lambda leases: min(leases.options.lease_ns, leases.options.lease_wait_ns)),
+            (
+                Leases,
+                "grant_duration_ns",
+                lambda leases: min(leases.options.lease_ns, leases.options.lease_wait_ns),
+            ),
         ),
         plan=plans.bad_clocks,
         duration_ms=6_000,

@@ -8,7 +8,7 @@ from typing import Any
 from comity.protocols.engine.contract import ANY, ERASED, MARKS, EngineError, Row, Space, Unavailable
 from comity.protocols.engine.core import EngineCore
 from comity.replica import SeededRng
-from comity.simulator.faults.injector import fault_of
+from comity.simulator.faults.injector import random_fault
 from comity.simulator.mutants.mutation import Mutant, Replacement
 from comity.simulator.mutants.plans import FaultSeries, world
 from comity.simulator.runtime.external_backend import SimulatedEngine
@@ -44,7 +44,7 @@ def failed_for_certain(self: EngineCore, keys: list[bytes], error: EngineError) 
 
 def _migrate_while_isolated(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     yield Fault(at_ms=at_ms, kind="isolate", nodes=(1 + stream.below(nodes),), duration_ms=2000)
-    yield fault_of(stream, "reshape", nodes, at_ms + stream.between(1, 400))
+    yield random_fault(stream, "reshape", nodes, at_ms + stream.between(1, 400))
 
 
 missed_migrations = world(
@@ -92,6 +92,6 @@ MUTANTS = (
         "repeats-the-unknown",
         "a write whose reply was lost is executed again",
         "an indeterminate outcome is reported as such",
-        (EngineCore, "_failed", failed_for_certain),
+        (EngineCore, "_on_call_failed", failed_for_certain),
     ),
 )

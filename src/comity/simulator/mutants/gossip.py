@@ -68,7 +68,7 @@ def send_at_once(self: GossipCore, peer: NodeId, message: Gossip) -> None:
     self.effects.send.append(Send(peer, message))
 
 
-def has_all_cells(self: IncomingState) -> bool:
+def complete_without_deltas(self: IncomingState) -> bool:
     """Treat a state transfer as complete without the deltas that its chunks depend on."""
     return self.metadata.transfer is not None and not self.receiving
 
@@ -241,7 +241,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="gossip-serves-torn-state",
         wrong="after a state transfer, a replica serves keys whose dependencies are missing",
         rule="an effect becomes visible after its causes (COPS, 4)",
-        replacements=((IncomingState, "complete", has_all_cells),),
+        replacements=((IncomingState, "complete", complete_without_deltas),),
         plan=moves,
         trial="gossip-joins",
         nodes=5,

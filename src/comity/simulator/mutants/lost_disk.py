@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from comity.node import WriteAheadLog
 from comity.node.groups.peers import Peers
-from comity.simulator.faults.lost_disk import episode
+from comity.simulator.faults.lost_disk import lost_disk_episode
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import FaultSeries, quick, world
 
-_begin = WriteAheadLog.begin
+_begin = WriteAheadLog.begin_incarnation
 
-lost_disks = world(quick(), FaultSeries(3200, 3600, episode))
+lost_disks = world(quick(), FaultSeries(3200, 3600, lost_disk_episode))
 
 
 def begin_without_directories(self: WriteAheadLog, default_format: int = 0) -> None:
@@ -25,7 +25,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a node forgets the data directory IDs of other members when it restarts",
         rule="a member that has lost its state must not vote, even after all nodes have restarted",
         replacements=(
-            (WriteAheadLog, "begin", begin_without_directories),
+            (WriteAheadLog, "begin_incarnation", begin_without_directories),
             (Peers, "adopt_directories", always(None)),
         ),
         plan=lost_disks,

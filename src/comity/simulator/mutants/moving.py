@@ -14,7 +14,7 @@ from comity.node.control.migration.log_source import LogSource
 from comity.node.control.migration.worker import MigrationWorker
 from comity.node.groups.log.writes import WritePipeline
 from comity.replica import SeededRng
-from comity.simulator.faults.injector import fault_of
+from comity.simulator.faults.injector import random_fault
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import FaultSeries, often, world
 from comity.simulator.settings import Fault, Settings
@@ -31,9 +31,9 @@ _apply_batch, _propose_batches = vars(StateMachine)["_apply_batch"], vars(WriteP
 
 def step_and_delete(self: MigrationWorker) -> None:
     """Delete the source's keys as soon as they are copied, before the catalogue records the new owner."""
-    done = self.done
+    done = self.stage_done
     _step(self)
-    if self.done and not done and self.migration.stage == FROZEN and self.migration.targets:
+    if self.stage_done and not done and self.migration.stage == FROZEN and self.migration.targets:
         self._send(self.source.group.number, [[b"FLUSHALL"]])
 
 
@@ -55,7 +55,7 @@ def propose_marked(
     self: WritePipeline, batches: list[bytes], own: list[Any], origins: list[int], now_ns: int
 ) -> None:
     """Mark stale batches for rejection, but only if this leader remembers the freeze."""
-    since = vars(self.log).get("refuses_before", 0)
+    since = vars(self.replica).get("refuses_before", 0)
     found = [(data, decode_batch(data)) for data in batches]
     marked = [_marked(batch) if batch.version < since else data for data, batch in found]
     _propose_batches(self, marked, own, origins, now_ns)
@@ -94,14 +94,14 @@ def find_by_sequence(self: Receipts, sequence: int, scope: int, digest: bytes) -
     """Match a deduplication record inherited from another keyspace by sequence number alone, ignoring the
     command.
     """
-    inherited = (receipt for receipt in self.inherited.values() if receipt.sequence == sequence)
+    inherited = (receipt for receipt in self.inherited_receipts.values() if receipt.sequence == sequence)
     return _find_receipt(self, sequence, scope, digest) or next(inherited, None)
 
 
 def _interrupted(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     down_ms = at_ms + stream.between(45, 90)
     return (
-        fault_of(stream, "reshape", nodes, at_ms),
+        random_fault(stream, "reshape", nodes, at_ms),
         Fault(at_ms=down_ms, kind="crash-all", nodes=(1,), duration_ms=20),
     )
 
@@ -111,10 +111,10 @@ interruptions = world(Settings(fsync_us=(1_000, 8_000)), FaultSeries(1000, 1500,
 
 
 def _migrate_while_isolated(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
-    away = fault_of(stream, "isolate", nodes, at_ms)
+    away = random_fault(stream, "isolate", nodes, at_ms)
     return (
         msgspec.structs.replace(away, duration_ms=stream.pick((500, 700, 900))),
-        fault_of(stream, "reshape", nodes, at_ms + stream.between(50, 400)),
+        random_fault(stream, "reshape", nodes, at_ms + stream.between(50, 400)),
     )
 
 
@@ -124,7 +124,7 @@ missed_migrations = world(Settings(jitter_us=1000), FaultSeries(900, 1500, _migr
 
 def _overlap_migrations(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     soon_ms = at_ms + stream.between(5, 30)
-    return fault_of(stream, "found", nodes, at_ms), fault_of(stream, "reshape", nodes, soon_ms)
+    return random_fault(stream, "found", nodes, at_ms), random_fault(stream, "reshape", nodes, soon_ms)
 
 
 overlapping_migrations = world(Settings(), FaultSeries(900, 1500, _overlap_migrations))
@@ -200,7 +200,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="move-misses-changes",
         wrong="keys that change during the copy are not copied again",
         rule="all changes are copied before the target takes over",
-        replacements=((MigrationCursor, "_fresh", always(())),),
+        replacements=((MigrationCursor, "_newly_changed_keys", always(())),),
         plan=world(Settings(), often("reshape", 500, 0)),
         nodes=3,
     ),

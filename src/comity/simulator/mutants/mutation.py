@@ -71,7 +71,7 @@ def _has_attribute(owner: type | ModuleType, name: str) -> bool:
 
 
 @contextmanager
-def replaced(replacements: tuple[Replacement, ...]) -> Iterator[None]:
+def patched_attributes(replacements: tuple[Replacement, ...]) -> Iterator[None]:
     """Replace attributes of classes and modules for the duration of the block.
 
     Raises `StaleTargetError`, before anything is replaced, if a target neither exists nor is inherited.
@@ -94,5 +94,5 @@ def replaced(replacements: tuple[Replacement, ...]) -> Iterator[None]:
 @contextmanager
 def inserted(mutant: Mutant | None) -> Iterator[None]:
     """Insert the mutant's bug for the duration of the block. None inserts nothing."""
-    with replaced(replacements_of(mutant) if mutant else ()):
+    with patched_attributes(replacements_of(mutant) if mutant else ()):
         yield

@@ -28,7 +28,7 @@ _recover, _start, _admit, _stage = (
     BatchDedupTable.admit,
     StateMachine.stage_chunk,
 )
-_skipped: dict[int, set[int]] = {}
+_skipped_sequences: dict[int, set[int]] = {}
 
 
 def recover_torn(segments: Iterable[tuple[str, bytes]], durable: int = 0) -> WriteAheadLog:
@@ -50,15 +50,15 @@ def start_with_local_clock(self: Host, *arguments: Any, **options: Any) -> None:
         return answers
 
     _start(self, *arguments, **options)
-    for group in self.router.logs():
+    for group in self.router.log_replicas():
         group.machine.apply = partial(apply, group.machine.apply)  # type: ignore[method-assign]
 
 
 def admit_again(self: BatchDedupTable, batch: Batch, index: int) -> OriginRow | None:
     """Admit a batch that has already been applied."""
     row = _admit(self, batch, index)
-    if row is not None and batch.sequence <= row.last:
-        row.last = batch.sequence - 1
+    if row is not None and batch.sequence <= row.last_sequence:
+        row.last_sequence = batch.sequence - 1
     return row
 
 
@@ -67,13 +67,13 @@ def admit_gaps(self: BatchDedupTable, batch: Batch, index: int) -> OriginRow | N
     row = _admit(self, batch, index)
     if row is None:
         return None
-    skipped = _skipped.setdefault(id(row), set())
-    if row.last < batch.after:
-        skipped.update(range(row.last + 1, batch.after + 1))
-        row.last = batch.after
+    skipped = _skipped_sequences.setdefault(id(row), set())
+    if row.last_sequence < batch.after:
+        skipped.update(range(row.last_sequence + 1, batch.after + 1))
+        row.last_sequence = batch.after
     elif batch.sequence in skipped:
         skipped.discard(batch.sequence)
-        row.last = batch.sequence - 1
+        row.last_sequence = batch.sequence - 1
     return row
 
 
@@ -83,18 +83,18 @@ def forward_only_new(self: WritePipeline, leader: int, now_ns: int) -> None:
     """
     if now_ns >= self.resend_ns:
         self.resend_ns = now_ns + self.resend_wait_ns
-        batches = [pending.payload for pending in self.pending.values()][::-1]
+        batches = [pending.payload for pending in self.inflight_batches.values()][::-1]
     else:
-        batches = [pending.payload for pending in self.pending.values() if not pending.sent]
-    for pending in self.pending.values():
+        batches = [pending.payload for pending in self.inflight_batches.values() if not pending.sent]
+    for pending in self.inflight_batches.values():
         pending.sent = pending.maybe_logged = True
     if batches:
         self.resend_ns = min(self.resend_ns, now_ns + self.resend_wait_ns)
         body = messages.encode(messages.Forward(batches))
-        self.context.send(leader, self.log.number, messages.KIND_FORWARD, body)
+        self.context.send(leader, self.replica.number, messages.KIND_FORWARD, body)
 
 
-def errors_still_cover(self: ClientManager, runs: Sequence[ClientRequest], error: bytes) -> None:
+def deliver_error_as_reply(self: ClientManager, runs: Sequence[ClientRequest], error: bytes) -> None:
     """Deliver a write's error as an ordinary reply, so that pipelined reads after it skip the read
     barrier.
     """
@@ -183,7 +183,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="refused-writes-cover-reads",
         wrong="pipelined reads after a rejected write skip the read barrier",
         rule="only an applied write makes the reads after it current",
-        replacements=((ClientManager, "deliver_error", errors_still_cover),),
+        replacements=((ClientManager, "deliver_error", deliver_error_as_reply),),
         plan=short_deadlines,
         nodes=3,
     ),

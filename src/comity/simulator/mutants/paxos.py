@@ -55,19 +55,30 @@ short_deadlines = world(
 )
 """A scenario in which requests time out before cut links recover."""
 
-AT_ONCE = {"collect_ns": 2 * MS, "retry_ns": 20 * MS}
+PROMPT_COLLECTION_OPTIONS = {"collect_ns": 2 * MS, "retry_ns": 20 * MS}
 """Options that make tombstones be collected almost immediately."""
 
 removals = world(
-    Settings(latency_us=100, jitter_us=800, loss=0.05, duplicate=0.2, reorder=0.15, options=AT_ONCE),
+    Settings(
+        latency_us=100,
+        jitter_us=800,
+        loss=0.05,
+        duplicate=0.2,
+        reorder=0.15,
+        options=PROMPT_COLLECTION_OPTIONS,
+    ),
     often("one-way freeze-links isolate", 400, 20, 100),
 )
 """A scenario with lost, duplicated and very late messages, and prompt tombstone collection."""
 
-rejoins = world(Settings(replicas=3, options={**AT_ONCE, "sweep_ns": 20 * MS}), often("alter", 250, 0))
+rejoins = world(
+    Settings(replicas=3, options={**PROMPT_COLLECTION_OPTIONS, "sweep_ns": 20 * MS}), often("alter", 250, 0)
+)
 """A scenario in which nodes leave and rejoin while keys are deleted and their tombstones collected."""
 
-hasty_moves = world(bad_links(replicas=3), often("alter", 150, 0), often("isolate freeze-links", 60, 20, 60))
+lossy_membership_changes = world(
+    bad_links(replicas=3), often("alter", 150, 0), often("isolate freeze-links", 60, 20, 60)
+)
 """A scenario with membership changes over lossy links, and short partitions."""
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -109,7 +120,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-builds-on-any-value",
         wrong="a proposer uses the first value it receives",
         rule="P2c: use the value with the highest ballot in a quorum (Paxos Made Simple, 2.2)",
-        replacements=((ProposerTable, "base_of", base_of_first),),
+        replacements=((ProposerTable, "base_value_of", base_of_first),),
         plan=plans.lossy,
     ),
     mutant(
@@ -125,7 +136,7 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="phase 1 is skipped only if the last accept carried the promise (CASPaxos, 2.2.1)",
         replacements=(
             (Acceptor, "promise_after", lambda acceptor, ballot, following: ballot),
-            (ProposerTable, "may_cache", always(True)),
+            (ProposerTable, "may_cache_promise", always(True)),
         ),
         plan=plans.lossy,
     ),
@@ -133,7 +144,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-applies-again",
         wrong="a change from a failed round is retried although it took effect",
         rule="each change applies once, even if another proposer completes it (CASPaxos, 2.2)",
-        replacements=((ProposerTable, "reply_in", always(None)),),
+        replacements=((ProposerTable, "earlier_reply", always(None)),),
         plan=plans.lossy,
         trial="paxos",
     ),
@@ -141,14 +152,14 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-reads-the-highest",
         wrong="a read returns the newest value in a quorum, even if it is not chosen",
         rule="a value is learned once a majority has accepted it in one ballot (Paxos Made Simple, 2.3)",
-        replacements=((Reads, "value_read", read_the_highest),),
+        replacements=((Reads, "chosen_value", read_the_highest),),
         plan=plans.lossy,
     ),
     mutant(
         name="paxos-reads-from-one",
         wrong="a read returns the first acceptor's value",
         rule="a value is learned from a majority (Paxos Made Simple, 2.3)",
-        replacements=((Reads, "value_read", lambda reads, reading: next(iter(reading.values.values()))),),
+        replacements=((Reads, "chosen_value", lambda reads, reading: next(iter(reading.values.values()))),),
         plan=plans.lossy,
     ),
     mutant(
@@ -180,7 +191,9 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-removes-without-floor",
         wrong="an acceptor accepts delayed messages for a removed register",
         rule="messages from before a removal are rejected (CASPaxos, 3.1, step 2b)",
-        replacements=((AcceptorTable, "floor_after", lambda acceptors, ballot: acceptors.floor),),
+        replacements=(
+            (AcceptorTable, "floor_after", lambda acceptors, ballot: acceptors.erased_ballot_floor),
+        ),
         plan=removals,
         trial="paxos-removals",
         per_second=150,
@@ -198,7 +211,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="paxos-removes-undecided",
         wrong="a tombstone is removed while a proposer has an undecided change to the key",
         rule="proposers advance past a tombstone before it is removed (CASPaxos, 3.1, step 2b)",
-        replacements=((ProposerTable, "decided", always(True)),),
+        replacements=((ProposerTable, "has_no_undecided_write", always(True)),),
         plan=removals,
         trial="paxos-removals",
         per_second=150,
@@ -246,7 +259,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a replica accepts messages from an older view",
         rule="a replica rejects older configurations (Vertical Paxos, 2009)",
         replacements=((PaxosCore, "compare_epochs", always(0)),),
-        plan=hasty_moves,
+        plan=lossy_membership_changes,
         nodes=5,
         per_second=150,
     ),

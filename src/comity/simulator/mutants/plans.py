@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from comity.replica import SeededRng
-from comity.simulator.faults.injector import fault_of
+from comity.simulator.faults.injector import random_fault
 from comity.simulator.settings import Fault, Settings
 
 MS = 1_000_000
@@ -40,7 +40,7 @@ def often(kinds: str, every_ms: int, *lasting_ms: int) -> FaultSeries:
     """
 
     def episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:
-        fault = fault_of(stream, stream.pick(kinds.split()), nodes, at_ms)
+        fault = random_fault(stream, stream.pick(kinds.split()), nodes, at_ms)
         return (msgspec.structs.replace(fault, duration_ms=stream.pick(lasting_ms)),)
 
     return FaultSeries(1, 2 * every_ms, episode)

@@ -32,12 +32,12 @@ mutant = partial(
     per_second=100,
 )
 
-_admits, _write = PrimaryBackupCore.admits, ViewState.write
+_admits, _write = PrimaryBackupCore.admits_message, ViewState.write_hard_state
 
 
 def acknowledge_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, message: Any) -> bool:
     """Acknowledge entries from the primary of an older epoch, without storing them."""
-    if self.view_state.fences(message.term) and isinstance(message, Append):
+    if self.view_state.is_from_older_epoch(message.term) and isinstance(message, Append):
         self.disk.send(sender, AppendReply(message.term, message.previous_index + len(message.entries)))
         return False
     return _admits(self, now_ns, sender, message)
@@ -45,7 +45,7 @@ def acknowledge_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId,
 
 def confirm_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, message: Any) -> bool:
     """Confirm the heartbeat rounds of the primary of an older epoch."""
-    if self.view_state.fences(message.term) and isinstance(message, Heartbeat):
+    if self.view_state.is_from_older_epoch(message.term) and isinstance(message, Heartbeat):
         if message.round:
             self.disk.send(sender, HeartbeatReply(message.term, message.round, 0))
         return False
@@ -54,7 +54,9 @@ def confirm_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, mes
 
 def match_of_majority(self: PrimaryBackupCore) -> int:
     """Commit at the median match index instead of the minimum."""
-    matches = sorted([self.own_match(), *(peer.match for peer in self.joining.required)], reverse=True)
+    matches = sorted(
+        [self.own_match(), *(peer.match for peer in self.joining.required_backups)], reverse=True
+    )
     return matches[len(matches) // 2]
 
 
@@ -130,7 +132,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-acks-old-epochs",
         wrong="a backup acknowledges entries from a deposed primary",
         rule="a replica rejects lower ballots (Vertical Paxos, 2009)",
-        replacements=((PrimaryBackupCore, "admits", acknowledge_old_epochs),),
+        replacements=((PrimaryBackupCore, "admits_message", acknowledge_old_epochs),),
         plan=late_view_changes,
         nodes=5,
         per_second=200,
@@ -139,7 +141,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-confirms-old-epochs",
         wrong="a backup confirms reads for a deposed primary",
         rule="a replica rejects lower ballots (Vertical Paxos, 2009)",
-        replacements=((PrimaryBackupCore, "admits", confirm_old_epochs),),
+        replacements=((PrimaryBackupCore, "admits_message", confirm_old_epochs),),
         plan=world(quick(options={"reads": "confirm"}), EXPULSIONS),
         duration_ms=5_000,
         per_second=150,
@@ -185,7 +187,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-view-not-persisted",
         wrong="a replica forgets the members of its view when it crashes",
         rule="a view is durable before any message is sent in it (Vertical Paxos, 2009)",
-        replacements=((ViewState, "write", write_first_nodes),),
+        replacements=((ViewState, "write_hard_state", write_first_nodes),),
         plan=crashes_before_rejoin,
         per_second=150,
     ),
@@ -218,7 +220,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-breaks-its-promise",
         wrong="a new primary commits while the old one still holds a read lease",
         rule="a backup waits out the lease that it granted (PacificA, 2008)",
-        replacements=((PrimaryBackupCore, "hold_until_ns", always(LONG_AGO_NS)),),
+        replacements=((PrimaryBackupCore, "commits_blocked_until_ns", always(LONG_AGO_NS)),),
         plan=plans.leases,
         duration_ms=5_000,
         per_second=150,
@@ -235,7 +237,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-joiner-not-counted",
         wrong="commits do not wait for a joining node that was declared caught up",
         rule="every promotable replica holds all committed entries (Vertical Paxos, 2009)",
-        replacements=((Joining, "counting", lambda joining: set(joining.view_state.view.nodes)),),
+        replacements=((Joining, "required_nodes", lambda joining: set(joining.view_state.view.nodes)),),
         plan=abandoned,
         duration_ms=5_000,
         per_second=200,
@@ -253,7 +255,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-loses-without-bound",
         wrong="an asynchronous primary accepts writes regardless of replication lag",
         rule="a failover loses no more writes than the configured limit",
-        replacements=((PrimaryBackupCore, "beyond_loss_bound", always("")),),
+        replacements=((PrimaryBackupCore, "loss_limit_reason", always("")),),
         plan=world(quick(), EXPULSIONS),
         trial="primary-backup-loss",
         duration_ms=5_000,
@@ -271,7 +273,11 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a backup commits entries without checking that its log matches",
         rule="an entry is committed only when all members hold it (Vertical Paxos, 2009)",
         replacements=(
-            (PrimaryBackupCore, "follow_limit", lambda core: min(core.reported_commit, core.log.last)),
+            (
+                PrimaryBackupCore,
+                "matched_commit_index",
+                lambda core: min(core.reported_commit, core.log.last),
+            ),
         ),
         plan=plans.lossy_false_suspicions,
     ),

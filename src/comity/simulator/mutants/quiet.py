@@ -21,13 +21,13 @@ mutant = partial(Mutant, unaudited=RaftCore, nodes=3, duration_ms=8_000, per_sec
 _end, _serves_at_once = Quiescence.end, RaftCore.can_read_under_lease
 
 
-def wake_leaders_alone(self: Quiescence, now_ns: int, leader_alive: bool = True) -> None:
+def wake_only_leader(self: Quiescence, now_ns: int, leader_alive: bool = True) -> None:
     """End quiescence on the leader only, never on a follower."""
     if self.elections.role is LEADER:
         _end(self, now_ns, leader_alive)
 
 
-def forget_the_round(self: Quiescence, now_ns: int, leader_alive: bool = True) -> None:
+def forget_leader_contact(self: Quiescence, now_ns: int, leader_alive: bool = True) -> None:
     """Make a follower forget its last leader contact when the leader's node becomes unreachable."""
     if self.quiesced and not leader_alive:
         self.elections.leader_contact_ns = LONG_AGO_NS
@@ -69,7 +69,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quiet-sleeps-on",
         wrong="a quiesced follower keeps waiting for a dead leader",
         rule="a node failure wakes the groups that the node led",
-        replacements=((Quiescence, "end", wake_leaders_alone),),
+        replacements=((Quiescence, "end", wake_only_leader),),
         plan=permanent_failure,
     ),
     mutant(
@@ -89,7 +89,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quiet-votes-early",
         wrong="a quiesced follower votes while the leader's lease may be valid",
         rule="a follower grants no vote for an election timeout after a heartbeat (Raft thesis 6.4.1)",
-        replacements=((Quiescence, "end", forget_the_round),),
+        replacements=((Quiescence, "end", forget_leader_contact),),
         plan=long_leases,
     ),
     mutant(

@@ -232,7 +232,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-tags-below-what-was-seen",
         wrong="a write reuses the highest tag instead of exceeding it",
         rule="a write's tag exceeds all tags it has seen (Lynch and Shvartsman 1997)",
-        replacements=((QuorumCore, "stamp_after", lambda core, pending, seen: core.stamps.next()),),
+        replacements=((QuorumCore, "stamp_after", lambda core, pending, seen: core.timestamps.next()),),
         plan=plans.lossy,
     ),
     mutant(

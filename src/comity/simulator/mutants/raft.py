@@ -62,7 +62,7 @@ def commit_without_match(self: RaftCore, index: int) -> None:
         self.commit_to(index)
 
 
-def everyone_else(self: Elections) -> list[NodeId]:
+def all_other_members(self: Elections) -> list[NodeId]:
     """Request votes from all members, including learners."""
     return sorted(self.configurations.everyone() - {self.node})
 
@@ -72,14 +72,14 @@ def any_quorum(self: Members, nodes: Collection[NodeId]) -> bool:
     return 2 * len(nodes) > len(self.voters)
 
 
-def agreed_by_any(self: Configurations, values: Mapping[NodeId, int]) -> int:
+def quorum_value_with_non_voters(self: Configurations, values: Mapping[NodeId, int]) -> int:
     """Compute the quorum index over all nodes, including non-voters."""
     return sorted(values.values(), reverse=True)[len(self.members.voters) // 2]
 
 
 split_leaders = world(Settings(), LEADERS_CUT_OFF)
 
-bounces = world(
+voter_and_leader_crashes = world(
     Settings(options={"pre_vote": False}),
     often("freeze-links", 700, 1000, 2000),
     often("crash-voters crash-leader", 200, 300, 700),
@@ -132,7 +132,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a node forgets its vote when it crashes",
         rule="a node votes once per term and persists the vote first (Raft paper 5.2, figure 2)",
         replacements=((Elections, "write_hard_state", write_no_vote),),
-        plan=bounces,
+        plan=voter_and_leader_crashes,
         nodes=3,
     ),
     Mutant(
@@ -193,9 +193,9 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="learners and departing nodes count towards quorums",
         rule="only voters in the configuration count (Raft thesis 4.2.1, 4.2.2)",
         replacements=(
-            (Elections, "other_voters", everyone_else),
+            (Elections, "other_voters", all_other_members),
             (Members, "quorum", any_quorum),
-            (Configurations, "quorum_value", agreed_by_any),
+            (Configurations, "quorum_value", quorum_value_with_non_voters),
         ),
         plan=removals_and_rejoins,
     ),

@@ -13,7 +13,7 @@ from comity.simulator.settings import Settings
 from comity.store import state_machine
 from comity.store.txn_table import PreparedTxn, TxnTable
 
-_end, _keep, _blocks, _encode = TxnTable.end, TxnTable.prepare, TxnTable.blocks, TxnTable.encode
+_end, _keep, _blocks, _encode = TxnTable.record_outcome, TxnTable.prepare, TxnTable.blocks, TxnTable.encode
 _decide = vars(CommitProtocol)["_decide"]
 
 
@@ -37,7 +37,7 @@ def end_and_forget(
     return vote
 
 
-def keep_no_reads(self: TxnTable, name: Name, vote: PreparedTxn) -> None:
+def prepare_without_read_locks(self: TxnTable, name: Name, vote: PreparedTxn) -> None:
     """Lock only the written keys."""
     vote.reads = []
     _keep(self, name, vote)
@@ -58,7 +58,7 @@ def encode_without_votes(self: TxnTable) -> bytes:
     return data
 
 
-def voted_by_most(self: CommitProtocol, name: Name, participant: int, *, yes: bool) -> None:
+def commit_without_last_vote(self: CommitProtocol, name: Name, participant: int, *, yes: bool) -> None:
     """Commit an abandoned transaction without waiting for its last vote."""
     affair = self.transactions.get(name)
     if affair is None or affair.committed is not None:
@@ -66,7 +66,7 @@ def voted_by_most(self: CommitProtocol, name: Name, participant: int, *, yes: bo
     affair.votes[participant] = yes
     if not yes:
         self._decide(name, affair, committed=False)
-    elif len(affair.votes) >= len(affair.participants) - (not affair.own):
+    elif len(affair.votes) >= len(affair.participants) - (not affair.started_here):
         self._decide(name, affair, committed=True)
 
 
@@ -103,19 +103,19 @@ MUTANTS: tuple[Mutant, ...] = (
         "done-twice",
         "a participant applies a repeated commit message twice",
         "a prepared transaction is applied once",
-        (TxnTable, "end", end_again),
+        (TxnTable, "record_outcome", end_again),
     ),
     _mutant(
         "outcome-forgotten",
         "a participant forgets an outcome too early and then reports an abort",
         "an outcome is kept until every participant knows it (Gray 1978)",
-        (TxnTable, "end", end_and_forget),
+        (TxnTable, "record_outcome", end_and_forget),
     ),
     _mutant(
         "reads-unlocked",
         "keys that a transaction has read can change before it is decided",
         "read locks are held until the outcome is known",
-        (TxnTable, "prepare", keep_no_reads),
+        (TxnTable, "prepare", prepare_without_read_locks),
     ),
     _mutant(
         "readers-do-not-wait",
@@ -133,7 +133,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "vote-missing",
         "recovery commits an abandoned transaction although one vote is missing",
         "a transaction commits only if every participant votes yes (Gray & Lamport 2006)",
-        (CommitProtocol, "on_vote", voted_by_most),
+        (CommitProtocol, "on_vote", commit_without_last_vote),
     ),
     _mutant(
         "late-vote",

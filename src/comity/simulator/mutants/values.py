@@ -22,34 +22,34 @@ from comity.store.values.tree import Path, Tree
 _start, _begin_value, _forget = Host.__init__, Rows.allocate_value_id, Rows.delete_value
 _begin_rows = Rows.__init__
 _changed, _tried = vars(TrackingTable)["_on_change"], vars(BlockedClients)["_on_reply"]
-_free: dict[int, list[int]] = {}
+_free_value_ids: dict[int, list[int]] = {}
 
 
 def init_without_free_ids(self: Rows, *arguments: Any) -> None:
     """Clear the free IDs left by an earlier object at the same address, possibly from another simulation."""
-    _free.pop(id(self), None)
+    _free_value_ids.pop(id(self), None)
     _begin_rows(self, *arguments)
 
 
 def forget_and_free_id(self: Rows, value: int) -> None:
     """Make the ID of a deleted value available for reuse."""
     _forget(self, value)
-    _free.setdefault(id(self), []).append(value)
+    _free_value_ids.setdefault(id(self), []).append(value)
 
 
 def reuse_value_id(self: Rows) -> int:
     """Give a new value the ID of a deleted one, if there is any."""
-    free = _free.get(id(self))
+    free = _free_value_ids.get(id(self))
     return free.pop() if free else _begin_value(self)
 
 
 def inserted_uncounted(self: Tree, path: Path, leaf: Node, at: int, size: int, value: Any) -> None:
     """Insert an element without updating the counts in the parent nodes."""
-    if self.valued:
+    if self.has_values:
         leaf.values.insert(at, value)
         size += len(value) if isinstance(value, bytes) else 8
     leaf.size += size
-    self.nodes.held += size
+    self.nodes.content_bytes += size
     self._split(path, leaf, at)
 
 
@@ -64,7 +64,7 @@ def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) ->
             context.now_ms = stamped
 
     _start(self, *arguments, **options)
-    for group in self.router.logs():
+    for group in self.router.log_replicas():
         machine = group.machine
         machine.read = partial(read, machine.read, vars(machine)["_context"])  # type: ignore[method-assign]
 
@@ -73,7 +73,7 @@ def ignore_disconnect(self: BlockedClients, connection: Any) -> None:
     """Keep a blocked client waiting after it has disconnected."""
 
 
-def tried_again(self: BlockedClients, waiter: Any, replies: list[bytes]) -> list[bytes] | None:
+def retry_indeterminate_pop(self: BlockedClients, waiter: Any, replies: list[bytes]) -> list[bytes] | None:
     """Treat a pop with an unknown outcome as a definite failure, so that it is retried."""
     unknown = replies[0].startswith(b"-INDETERMINATE")
     answer: list[bytes] | None = _tried(self, waiter, [NO_QUORUM] if unknown else replies)
@@ -82,11 +82,11 @@ def tried_again(self: BlockedClients, waiter: Any, replies: list[bytes]) -> list
 
 def invalidate_first_only(self: TrackingTable) -> None:
     """Invalidate only the first of the keys that a log entry changed."""
-    self.context.changes.done = self.context.changes.done[:1]
+    self.context.changes.changes_by_command = self.context.changes.changes_by_command[:1]
     _changed(self)
 
 
-def no_reads(self: ScriptExecutor, trial: Any, group: Any) -> list[Any]:
+def empty_read_set(self: ScriptExecutor, trial: Any, group: Any) -> list[Any]:
     """Report an empty read set, so that a script's writes ignore concurrent changes."""
     return []
 
@@ -118,7 +118,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="pop-again",
         wrong="a pop with an unknown outcome is retried after a change of leader",
         rule="every popped element is delivered to a client",
-        replacements=((BlockedClients, "_on_reply", tried_again),),
+        replacements=((BlockedClients, "_on_reply", retry_indeterminate_pop),),
         plan=one_way_partitions,
         duration_ms=15_000,
         nodes=3,
@@ -136,7 +136,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="message-twice",
         wrong="a Pub/Sub message in a duplicated frame is delivered twice",
         rule="messages are delivered once, in publication order",
-        replacements=((PubSub, "_is_new", always(True)),),
+        replacements=((PubSub, "_accept_publication", always(True)),),
         plan=world(bad_links(), BRIEF_PARTITIONS),
         nodes=3,
     ),
@@ -144,7 +144,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="script-over-changed-reads",
         wrong="a script's writes are applied although the keys it read have changed",
         rule="scripts run atomically",
-        replacements=((ScriptExecutor, "_read_set", no_reads),),
+        replacements=((ScriptExecutor, "_read_set", empty_read_set),),
         nodes=3,
         per_second=200,
     ),
@@ -166,7 +166,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="size-drifts",
         wrong="adding an element to a large collection does not update its size",
         rule="a collection's size equals its number of elements",
-        replacements=((Tree, "_inserted", inserted_uncounted),),
+        replacements=((Tree, "_finish_insert", inserted_uncounted),),
         plan=world(quick()),  # No faults: values must grow beyond one row, which takes many writes.
         nodes=3,
         per_second=800,

@@ -28,11 +28,13 @@ def start_with_newest(self: Host, *arguments: Any, **options: Any) -> None:
     self.context.format = self.config.formats.newest
 
 
-def finalized_by_most(self: ClusterVersion, catalogue: Catalogue) -> Catalogue:
+def finalize_by_majority(self: ClusterVersion, catalogue: Catalogue) -> Catalogue:
     """Activate a format as soon as a majority supports it."""
     members = self.metadata.members.everyone()
-    reading = sum(self.peers.read.get(node, UNANNOUNCED).include(self.newest) for node in members)
-    return with_format(catalogue, self.newest) if 2 * reading > len(members) else catalogue
+    reading = sum(
+        self.peers.formats_by_node.get(node, UNANNOUNCED).include(self.newest_format) for node in members
+    )
+    return with_format(catalogue, self.newest_format) if 2 * reading > len(members) else catalogue
 
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -48,7 +50,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="new-format-by-majority",
         wrong="a new cluster format version is activated once a majority supports it",
         rule="every member must be able to read what the others write",
-        replacements=((ClusterVersion, "finalized", finalized_by_most),),
+        replacements=((ClusterVersion, "finalized_catalogue", finalize_by_majority),),
         plan=rolling,
         nodes=3,
     ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from comity.checkers import History, Recorder
-from comity.checkers.models import LEVELS
+from comity.checkers.models import MODELS_BY_READ_LEVEL
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node import Host
 from comity.node.groups.log.replica import LogReplica
@@ -27,15 +27,15 @@ class Cluster(Environment):
             self.network.add(process)
         self.recorder = Recorder()
         """The history of the linearizable clients."""
-        self.transactions = Recorder()
+        self.transaction_recorder = Recorder()
         """The history of list-append transactions across keyspaces."""
-        self.levels = {(level, ""): Recorder() for level in LEVELS}
+        self.recorders_by_level = {(level, ""): Recorder() for level in MODELS_BY_READ_LEVEL}
         """Histories by (level, keyspace), with "" for the default keyspace. No order is guaranteed across
         keyspaces.
         """
-        self.totals: dict[str, list[int]] = {}
+        self.increment_counts: dict[str, list[int]] = {}
         """Counter key -> [acknowledged INCRs, INCRs with an unknown outcome]."""
-        self.elements = CollectionChecker()
+        self.collection_checker = CollectionChecker()
         self._next_process = 0
 
     def leader(self) -> Process | None:
@@ -76,8 +76,10 @@ class Cluster(Environment):
         hosts = [process.host for process in self.processes.values() if process.host is not None]
         if not hosts:
             return True
-        newest = max(hosts, key=lambda host: host.control.catalogue.version)
-        groups = [group for group in newest.control.catalogue.keyspaces.values() if group.keyspace == NAME]
+        newest = max(hosts, key=lambda host: host.metadata_group.catalogue.version)
+        groups = [
+            group for group in newest.metadata_group.catalogue.keyspaces.values() if group.keyspace == NAME
+        ]
         return all(self._survives_in(newest, group, number, lost) for group in groups)
 
     def _survives_in(self, newest: Host, found: GroupSpec, number: int, lost: set[int]) -> bool:
@@ -89,7 +91,7 @@ class Cluster(Environment):
         if isinstance(protocol, Protocol) and protocol.views:
             # The controller may drop suspected replicas from the view at any time. So one replica must be
             # reachable, and the controller must consider it alive.
-            controllers = [host.keyspaces.controller for host in hosts if host.control.is_leader]
+            controllers = [host.reconciler.controller for host in hosts if host.metadata_group.is_leader]
             known = [node for node in left if all(controller.is_alive(node) for controller in controllers)]
             return any(self._is_reachable(node) for node in known)
         return 2 * len(left) > len(found.view.nodes)
@@ -110,7 +112,7 @@ class Cluster(Environment):
 
     # -- clients
 
-    def new_process(self) -> int:
+    def new_history_process(self) -> int:
         """Allocate a new process ID in the sense of a Jepsen history, where a process has one operation at a
         time.
 
@@ -121,9 +123,9 @@ class Cluster(Environment):
 
     def send_bytes(self, process: Process, generation: int, connection: int, data: bytes) -> None:
         """Deliver bytes from a client to its node after a fixed delay, which preserves their order."""
-        self.world.after(CLIENT_DELAY_NS, self._arrive, process, generation, connection, data)
+        self.world.after(CLIENT_DELAY_NS, self._deliver_client_bytes, process, generation, connection, data)
 
-    def _arrive(self, process: Process, generation: int, connection: int, data: bytes) -> None:
+    def _deliver_client_bytes(self, process: Process, generation: int, connection: int, data: bytes) -> None:
         if process.host is not None:
             process.deliver(generation, process.host.client_input.on_data, connection, data)
 
@@ -133,7 +135,7 @@ class Cluster(Environment):
         # After resharding any two keys may be in different groups, so each key gets its own history.
         if self.reshapes:
             name, colon = key, "it may be in a shard of its own"
-        return self.levels.setdefault((level, name if colon else ""), Recorder())
+        return self.recorders_by_level.setdefault((level, name if colon else ""), Recorder())
 
     @property
     def reshapes(self) -> bool:

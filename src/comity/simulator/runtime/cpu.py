@@ -31,7 +31,7 @@ class Processor:
         """Charge for the turn that just ended, and mark the CPU busy for that long."""
         count = 0
         for number, served in directory.replicas.items():
-            done = served.machine.applied if served.has_log else served.commands
+            done = served.machine.applied if served.has_log else served.submitted_commands
             count += max(0, done - self._charged_by_group.get(number, 0)) * (2 if served.is_leader else 1)
             self._charged_by_group[number] = done
         cost_ns = round((TURN_NS + min(count, MAX_CHARGED_COMMANDS) * COMMAND_NS) / self.speed)

@@ -20,13 +20,13 @@ class Disk:
 
     def __init__(self, stream: SeededRng) -> None:
         self.files: dict[str, bytearray] = {}
-        self.pending: WalWrite | None = None
+        self.pending_write: WalWrite | None = None
         self.full = False
         self.reserve_bytes = RESERVE_BYTES
         """Space left in the reserve (ballast) file, which writes can still use when the disk is full."""
-        self.slow = 1
+        self.slowdown_factor = 1
         self.damaged: set[str] = set()
-        self.written = 0
+        self.last_durable_sequence = 0
         """Sequence number of the last durable write."""
         self._durable_bytes: dict[str, int] = {}
         self._unsynced_removals: list[tuple[str, bytearray]] = []
@@ -41,15 +41,15 @@ class Disk:
 
     def begin(self, write: WalWrite) -> None:
         """Start a write. Only one may be in progress."""
-        assert self.pending is None, "a journal write was issued while another was outstanding"
-        self.pending = write
+        assert self.pending_write is None, "a journal write was issued while another was outstanding"
+        self.pending_write = write
 
     def complete(self) -> WalWrite:
         """Make the write in progress durable, and return it."""
-        write = self.pending
+        write = self.pending_write
         assert write is not None
-        self.pending = None
-        self.written = write.sequence
+        self.pending_write = None
+        self.last_durable_sequence = write.sequence
         self._append(write.segment, write.data)
         self._durable_bytes[write.segment] = len(self.files[write.segment])
         if write.creates:
@@ -64,8 +64,8 @@ class Disk:
     def crash(self, misdirect: bool = False, torn: bool = True) -> str:
         """Apply a crash to the unsynced write and deletions, and return a label for the write's fate."""
         self._undo_unsynced_removals()
-        write = self.pending
-        self.pending = None
+        write = self.pending_write
+        self.pending_write = None
         if write is None:
             return "idle"
         if misdirect and self._misdirect(write.data):
@@ -127,9 +127,9 @@ class Disk:
 
     def wipe(self) -> None:
         """Erase the disk."""
-        self.written = 0
+        self.last_durable_sequence = 0
         self.files.clear()
-        self.pending = None
+        self.pending_write = None
         self.damaged.clear()
         self._durable_bytes.clear()
         self._unsynced_removals.clear()

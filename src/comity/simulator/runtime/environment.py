@@ -43,7 +43,7 @@ class ClientEndpoint(Interface):
         """Handle the node closing the connection or crashing."""
 
 
-NODE_ENTRIES = 4
+COLLECTION_ENTRIES_PER_RECORD = 4
 """Entries per storage record of a collection. Small, so that a few elements already span several records."""
 
 
@@ -58,22 +58,24 @@ class Environment(ABC):
         if self.trial.source:
             self.protocols = {self.trial.replication: read(self.trial.source).protocol, **self.protocols}
         remembered = case.settings.remembered or ReplicatedLimits().clients
-        self.limits = StoreLimits(replicated=ReplicatedLimits(clients=remembered, node_entries=NODE_ENTRIES))
+        self.limits = StoreLimits(
+            replicated=ReplicatedLimits(clients=remembered, node_entries=COLLECTION_ENTRIES_PER_RECORD)
+        )
         self.members = tuple(
             Member(node, f"node{node}:1", f"node{node}:2") for node in range(1, case.nodes + 1)
         )
         """The initial cluster membership."""
-        self.honest = [member.node for member in self.members if member.node not in case.liars]
+        self.honest_nodes = [member.node for member in self.members if member.node not in case.liars]
         """The non-Byzantine nodes, the only ones that ordinary clients connect to."""
         self.world = EventLoop()
         self.oracle = Oracle()
         self.backend_link = BackendLink(self.world, case.seed)
         """The link to the simulated external backend, for keyspaces stored there."""
         self.network = Network(self.world, case.settings, case.seed)
-        self.network.sample = _check_round_trip
+        self.network.check_sampled_frame = _check_round_trip
         self.events: list[tuple[int, int, str]] = []
         """(time_ns, node, description) of lifecycle events and faults, for diagrams and reports."""
-        self.boots = 0
+        self.boot_count = 0
         self.healed = False
         """Whether the fault phase is over."""
         self.suspected: dict[int, int] = {}
@@ -95,18 +97,18 @@ class Environment(ABC):
     def may_lose(self, number: int) -> bool:
         """Return True if node `number` can fail permanently within the keyspace's fault tolerance."""
 
-    def event(self, node: int, what: str) -> None:
+    def record_event(self, node: int, what: str) -> None:
         """Record an event on `node` at the current time."""
         self.events.append((self.world.now_ns, node, what))
 
-    def note(self, event: str, **fields: object) -> None:
+    def on_log_event(self, event: str, **fields: object) -> None:
         """Handle a node's log event: keep the reason if it reports a failed migration, and ignore
         all others.
         """
         if event in ("move begins anew", "move given up"):
             self.migration_failure = str(fields["reason"])
 
-    def watch(self, node: int, group: Replica) -> None:
+    def watch_replica(self, node: int, group: Replica) -> None:
         """Attach the safety oracle and the `watchers`, where they apply, to a replica that `node` has just
         started.
         """
@@ -121,7 +123,7 @@ class Environment(ABC):
 
     def inject_suspicions(self, host: Host) -> None:
         """Patch a node's controller so that it considers the nodes in `suspected` dead."""
-        controller = host.keyspaces.controller
+        controller = host.reconciler.controller
         alive = controller.is_alive
         controller.is_alive = lambda node: node not in self.suspected and alive(node)  # type: ignore[method-assign]
 
@@ -144,7 +146,7 @@ class Environment(ABC):
         """Close a connection from the node's side. The client notices after any replies in flight."""
         client = self._connections.pop(connection, None)
         if client is not None:
-            self.world.after(2 * CLIENT_DELAY_NS, _lost, client, connection)
+            self.world.after(2 * CLIENT_DELAY_NS, _notify_disconnected, client, connection)
 
     def forget_connection(self, connection: int) -> None:
         """Drop a connection that its client has closed."""
@@ -158,7 +160,7 @@ class Environment(ABC):
                 self.close_connection(connection)
 
 
-def _lost(client: ClientEndpoint, connection: int) -> None:
+def _notify_disconnected(client: ClientEndpoint, connection: int) -> None:
     if client.connection == connection:
         client.disconnected()
 

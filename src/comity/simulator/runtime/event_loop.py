@@ -8,7 +8,7 @@ from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import Any
 
-HASH_BYTES = 16 << 10
+TRACE_BUFFER_BYTES = 16 << 10
 _EVENT = struct.Struct("<QQ")
 
 
@@ -19,11 +19,11 @@ class EventLoop:
     hash covers each event's time and sequence number, and the data that handlers add with `trace`.
     """
 
-    __slots__ = ("_hash", "_queue", "_sequence", "_unhashed", "events", "now_ns")
+    __slots__ = ("_hash", "_queue", "_sequence", "_unhashed", "event_count", "now_ns")
 
     def __init__(self) -> None:
         self.now_ns = 0
-        self.events = 0
+        self.event_count = 0
         self._queue: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = 0
         self._hash = blake2b(digest_size=16)
@@ -47,9 +47,9 @@ class EventLoop:
         pack = _EVENT.pack
         while queue and queue[0][0] <= time_ns:
             self.now_ns, sequence, action, arguments = pop(queue)
-            self.events += 1
+            self.event_count += 1
             trace += pack(self.now_ns, sequence)
-            if len(trace) > HASH_BYTES:
+            if len(trace) > TRACE_BUFFER_BYTES:
                 self._hash.update(trace)
                 trace.clear()
             action(*arguments)

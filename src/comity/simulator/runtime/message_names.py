@@ -45,8 +45,8 @@ def status_of(core: Any) -> Mapping[str, Any]:
     if type(core) is not PaxosCore:
         return dict(core.status())
     pace = core.common.rtt
-    known, status = pace.known, core.status()
-    pace.known = known
+    known, status = pace.cached_estimate, core.status()
+    pace.cached_estimate = known
     return status
 
 

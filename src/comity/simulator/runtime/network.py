@@ -49,10 +49,10 @@ class Machine(Protocol):
     def link_lost(self, generation: int, peer: int, refused: bool) -> None:
         """Handle the loss of the outgoing connection to `peer`."""
 
-    def introduced(self, generation: int, peer: int, incarnation: int, directory: str = "") -> None:
+    def on_handshake(self, generation: int, peer: int, incarnation: int, directory: str = "") -> None:
         """Handle the handshake of an incoming connection from `peer`."""
 
-    def objection(self, peer: int, incarnation: int, directory: str) -> str:
+    def handshake_rejection(self, peer: int, incarnation: int, directory: str) -> str:
         """Return why the node rejects a connection from `peer` with that data directory, or "" to
         accept it.
         """
@@ -70,7 +70,7 @@ class Link:
         "generation",
         "last_arrival_ns",
         "latency_ns",
-        "slow",
+        "slowdown_factor",
         "source",
         "stream",
         "target",
@@ -90,7 +90,7 @@ class Link:
         """Whether a connection attempt is scheduled."""
         self.cuts = 0
         """The number of active faults that cut this link."""
-        self.slow = 1
+        self.slowdown_factor = 1
         self.generation = 0
         self.last_arrival_ns = 0
 
@@ -110,11 +110,11 @@ class Network:
         self.reorder = settings.reorder
         self.processes: dict[int, Machine] = {}
         self.links: dict[tuple[int, int], Link] = {}
-        self.sent = 0
-        self.lost = 0
-        self.repeated = 0
+        self.sent_frames = 0
+        self.lost_frames = 0
+        self.duplicated_frames = 0
         self.on_frame: Callable[[int, int, int, int, Sequence[Envelope]], None] | None = None
-        self.sample: Callable[[list[Envelope]], None] | None = None
+        self.check_sampled_frame: Callable[[list[Envelope]], None] | None = None
         self.timing: Timing | None = None
         self._seed = seed
         self._jitter_ns = settings.jitter_us * MICROSECOND_NS
@@ -154,25 +154,25 @@ class Network:
     def send(self, source: int, target: int, envelopes: list[Envelope]) -> None:
         """Send a frame, which may be dropped, delayed, reordered or duplicated."""
         link = self.links.get((source, target))
-        self.sent += 1
+        self.sent_frames += 1
         if link is None or not link.up:
-            self.lost += 1
+            self.lost_frames += 1
             return
         stream, timing = link.stream, self.timing
-        scripted = timing.find("delay", source, target, envelopes) if timing and not link.cuts else None
+        scripted = timing.find_delay("delay", source, target, envelopes) if timing and not link.cuts else None
         if link.cuts or (self.loss and stream.unit() < self.loss) or (scripted and scripted.kind == "loss"):
-            self.lost += 1
+            self.lost_frames += 1
             if timing and not link.cuts:
                 timing.record("loss", source, target, 0)
             if self.on_frame is not None:
                 self.on_frame(source, target, self.world.now_ns, LOST, envelopes)
             return
-        if self.sample is not None and self.sent & 63 == 0:
-            self.sample(envelopes)
+        if self.check_sampled_frame is not None and self.sent_frames & 63 == 0:
+            self.check_sampled_frame(envelopes)
         self._deliver(link, envelopes, scripted, "delay")
-        scripted = timing.find("duplicate", source, target, envelopes) if timing else None
+        scripted = timing.find_delay("duplicate", source, target, envelopes) if timing else None
         if scripted or (self.duplicate and stream.unit() < self.duplicate):
-            self.repeated += 1
+            self.duplicated_frames += 1
             self._deliver(link, envelopes, scripted, "duplicate")
 
     def _deliver(
@@ -183,7 +183,7 @@ class Network:
             delay = self._min_latency_ns(link)
         else:
             delay = link.latency_ns + int(-math.log(1.0 - stream.unit()) * self._jitter_ns)
-        arrival = world.now_ns + delay * link.slow
+        arrival = world.now_ns + delay * link.slowdown_factor
         overtaken = self.reorder and stream.unit() < self.reorder
         if overtaken:
             arrival += stream.below(REORDER_NS)
@@ -268,7 +268,7 @@ class Network:
             source.link_lost(source.generation, link.target, True)
             self._redial(link, REDIAL_NS)
         elif source.directory and (
-            reason := target.objection(link.source, source.generation, source.directory)
+            reason := target.handshake_rejection(link.source, source.generation, source.directory)
         ):
             source.link_refused(link.target, reason)
             self._redial(link, REDIAL_NS)
@@ -276,7 +276,7 @@ class Network:
             link.up = True
             link.dialled = False
             source.link_made(source.generation, link.target)
-            target.introduced(target.generation, link.source, source.generation, source.directory)
+            target.on_handshake(target.generation, link.source, source.generation, source.directory)
 
     # -- faults
 
@@ -330,4 +330,4 @@ class Network:
         self.loss = self.duplicate = self.reorder = 0.0
         for link in self.links.values():
             link.cuts = 0
-            link.slow = 1
+            link.slowdown_factor = 1

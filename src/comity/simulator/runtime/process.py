@@ -16,7 +16,7 @@ from comity.node.runtime.turn import Envelope, Job, Turn
 from comity.placement import UNLABELLED, Machine
 from comity.protocols.byzantine.charter import write_charters
 from comity.replica import InvariantBroken, SeededRng
-from comity.simulator.byzantine.charters import charter_of, faulty_node_for, secret_of
+from comity.simulator.byzantine.charters import charter_of, faulty_node_for, signing_key_of
 from comity.simulator.byzantine.faulty_node import FaultyNode
 from comity.simulator.errors import ViolationFound
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, check_readable
@@ -41,7 +41,7 @@ because leases break at the extremes.
 NEVER_NS = 1 << 62
 WALL_START_MS = 1_700_000_000_000
 
-SMALL_BOUNDS: dict[str, int] = {
+SMALL_NODE_LIMITS: dict[str, int] = {
     "batches_in_flight": 2,
     "batch_ahead_commands": 1,
     "apply_later_bytes": 200,
@@ -101,7 +101,7 @@ class Process:
         self.joining = False
         self.byzantine_only = False
         """Whether the node hit a fatal error and restarted to serve only its Byzantine keyspace."""
-        self.liar: FaultyNode | None = None
+        self.faulty_node: FaultyNode | None = None
         self._events_while_paused: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self._turn_due = False
         self._wake_ns = -1
@@ -129,14 +129,14 @@ class Process:
         self.generation += 1
         damaged = set(self.disk.damaged)
         try:
-            journal = WriteAheadLog.recover(self.disk.segments(), self.disk.written)
+            journal = WriteAheadLog.recover(self.disk.segments(), self.disk.last_durable_sequence)
         except CorruptLog as error:
             if error.name not in damaged and not damaged:
                 raise ViolationFound(
                     "corruption", f"recovery rejected an intact log: {error}", self.number
                 ) from error
             self.permanently_failed = True
-            self.environment.event(self.number, "refused")
+            self.environment.record_event(self.number, "refused")
             return
         if damaged:
             raise ViolationFound(
@@ -148,9 +148,9 @@ class Process:
             self.disk.truncate(name, valid)
             if not valid:
                 del self.disk.files[name]
-        self._build(journal)
+        self._start_host(journal)
 
-    def _build(self, journal: WriteAheadLog) -> None:
+    def _start_host(self, journal: WriteAheadLog) -> None:
         case = self.case
         own = case.settings.options if not self.environment.trial.prefix else {}
         options = {**SMALL_OPTIONS, **own, "lease_reads": case.settings.lease}
@@ -164,23 +164,23 @@ class Process:
             keyspaces=tuple(
                 KeyspaceConfig(name=name, replication=first, options=options) for name in keyspaces
             ),
-            bounds=msgspec.convert({**SMALL_BOUNDS, **case.settings.bounds}, NodeLimits),
+            bounds=msgspec.convert({**SMALL_NODE_LIMITS, **case.settings.bounds}, NodeLimits),
             directory=self.directory,
             checks_clock=case.checks_clocks,
             formats=self.formats,
             machine=self._machine,
             charters=(write_charters([charter_of(case)]),) if self.environment.trial.chartered else (),
-            signing_key=secret_of(self.number),
+            signing_key=signing_key_of(self.number),
             charters_only=self.byzantine_only,
         )
         check_readable(self.engine, self.formats, self.number)
         environment = self.environment
         environment.formats[self.number] = self.formats
-        environment.boots += 1
+        environment.boot_count += 1
         processor = self.processor
         hooks = DriverHooks(
             cpu_time_ns=lambda: 0 if processor is None else processor.spent_ns,
-            on_replica_created=partial(environment.watch, self.number),
+            on_replica_created=partial(environment.watch_replica, self.number),
         )
         host = self.host = Host(
             config,
@@ -188,21 +188,21 @@ class Process:
             self.engine,
             environment.protocols,
             case.seed,
-            environment.note,
+            environment.on_log_event,
             environment.limits,
             hooks,
         )
         environment.inject_suspicions(host)
         if self.number in case.liars:
-            self.liar = faulty_node_for(case, host, control=not environment.trial.prefix)
+            self.faulty_node = faulty_node_for(case, host, control=not environment.trial.prefix)
         self.listening = True
         self.paused = False
         self._wake_ns = -1
         for group in host.router.replicas.values():
-            environment.watch(self.number, group)
+            environment.watch_replica(self.number, group)
         self._update_clock()
         host.start()
-        self.environment.event(self.number, "boot")
+        self.environment.record_event(self.number, "boot")
         self._schedule_turn()
 
     def crash(self, why: str = "crash") -> None:
@@ -225,21 +225,21 @@ class Process:
         self.disk.crash(misdirect, settings.torn)
         self.engine = self.engine.crashed()
         self.engine.full = self.disk.full
-        self.environment.event(self.number, why)
+        self.environment.record_event(self.number, why)
         self.environment.process_died(self.number)
 
     def pause(self) -> None:
         """Freeze the process with its connections open, as SIGSTOP does."""
         if self.host is not None:
             self.paused = True
-            self.environment.event(self.number, "pause")
+            self.environment.record_event(self.number, "pause")
 
     def resume(self) -> None:
         """Unfreeze the process, and deliver the events that arrived while it was paused."""
         if not self.paused:
             return
         self.paused = False
-        self.environment.event(self.number, "resume")
+        self.environment.record_event(self.number, "resume")
         backlog, self._events_while_paused = self._events_while_paused, []
         for action, arguments in backlog:
             action(*arguments)
@@ -253,7 +253,7 @@ class Process:
             self._update_clock()
             self.host.stop()
             self.restart_when_stopped = True
-            self.environment.event(self.number, "stop")
+            self.environment.record_event(self.number, "stop")
             self._schedule_turn()
 
     def install(self, formats: Formats) -> None:
@@ -307,27 +307,27 @@ class Process:
     def frame_arrived(self, generation: int, source: int, envelopes: Sequence[Envelope]) -> None:
         if self.host is not None:
             self.world.trace(envelopes[0][2])
-            self.deliver(generation, self.host.peer_input.frame, source, envelopes)
+            self.deliver(generation, self.host.peer_input.on_frame, source, envelopes)
 
     def link_made(self, generation: int, peer: int) -> None:
         if self.host is not None:
             self.deliver(generation, self.host.peers.link_up, peer, self.environment.formats[peer])
 
-    def introduced(self, generation: int, peer: int, incarnation: int, directory: str = "") -> None:
+    def on_handshake(self, generation: int, peer: int, incarnation: int, directory: str = "") -> None:
         hello = (peer, f"node{peer}:1", incarnation, directory, self.environment.formats[peer])
         if self.host is not None:
             if not self.paused:
                 self.volume.on_handshake(peer, self.disk)
             self.deliver(generation, self.host.peers.on_handshake, *hello)
 
-    def objection(self, peer: int, incarnation: int, directory: str) -> str:
+    def handshake_rejection(self, peer: int, incarnation: int, directory: str) -> str:
         return (
             self.host.peers.directory_rejection(peer, incarnation, directory) if self.host is not None else ""
         )
 
     def link_refused(self, peer: int, reason: str) -> None:
         if self.host is not None:
-            self.deliver(self.generation, self.host.peers.refused, peer, reason)
+            self.deliver(self.generation, self.host.peers.on_handshake_rejected, peer, reason)
 
     def link_lost(self, generation: int, peer: int, refused: bool) -> None:
         if self.host is not None:
@@ -358,13 +358,13 @@ class Process:
                 self.host.check()
         except (InvariantBroken, AssertionError) as error:
             raise ViolationFound("invariant", str(error), self.number) from error
-        if self.host.fatal is not None and self.host.chartered and not self.byzantine_only:
+        if self.host.fatal is not None and self.host.byzantine_replicas and not self.byzantine_only:
             self.byzantine_only = True
             self.crash("retreat")
             self.world.after(50 * MILLISECOND_NS, self.boot)
             return
-        if self.liar is not None and (self.host.chartered or not self.environment.healed):
-            self.liar.tamper(turn)
+        if self.faulty_node is not None and (self.host.byzantine_replicas or not self.environment.healed):
+            self.faulty_node.tamper(turn)
         if self.host.fatal is not None:
             raise ViolationFound(
                 "invariant", f"the node stopped with a fatal error: {self.host.fatal}", self.number
@@ -520,7 +520,7 @@ class Process:
             self.deliver(self.generation, self.host.disk.on_space_low, NO_SPACE)
         self.world.trace(write.data)
         self.disk.begin(write)
-        delay = self._duration_ns("sync", self.case.settings.fsync_us, self.disk.slow)
+        delay = self._duration_ns("sync", self.case.settings.fsync_us, self.disk.slowdown_factor)
         self.world.after(delay, self._on_write_finished, self.generation)
 
     def _retry_write(self, generation: int, write: WalWrite) -> None:
@@ -535,7 +535,7 @@ class Process:
         self.deliver(generation, self.host.on_wal_written, write.sequence)
 
     def _begin_job(self, job: Job) -> None:
-        delay = self._duration_ns("job", self.case.settings.job_us, self.disk.slow)
+        delay = self._duration_ns("job", self.case.settings.job_us, self.disk.slowdown_factor)
         late = self.stream.chance(self.case.settings.job_late)
         if not late:
             job.run()

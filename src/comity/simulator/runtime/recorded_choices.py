@@ -15,7 +15,7 @@ from comity.simulator.runtime.message_names import decode_messages, names_of
 from comity.simulator.settings import Case, Delay, DelayKind
 
 MILLISECOND_NS = 1_000_000
-EARLY_NS = 20 * MILLISECOND_NS
+EARLY_START_TOLERANCE_NS = 20 * MILLISECOND_NS
 """A recorded delay also covers actions that start up to this much earlier, as they do once shrinking has
 removed preceding delays.
 """
@@ -41,9 +41,9 @@ class Timing:
         self.world, self.codecs, self.recording = world, codecs, recording
         self.steady = case.settings.steady
         self.began_ns = world.now_ns
-        self.recorded: list[Delay] = []
+        self.recorded_delays: list[Delay] = []
         """The delays that reproduce this run's timing in a case with `Settings.steady`."""
-        self.matched: dict[Delay, list[str]] = {}
+        self.matched_delays: dict[Delay, list[str]] = {}
         """The case's delays that took effect, each with the names of the messages affected. Kept only if
         `recording`.
         """
@@ -62,7 +62,9 @@ class Timing:
         """Return the virtual time at which `delay` ends."""
         return self.began_ns + round(delay.until_ms * MILLISECOND_NS)
 
-    def find(self, kind: DelayKind, node: int, peer: int, envelopes: Sequence[Envelope] = ()) -> Delay | None:
+    def find_delay(
+        self, kind: DelayKind, node: int, peer: int, envelopes: Sequence[Envelope] = ()
+    ) -> Delay | None:
         """Return the case's `Delay` that applies to an action that starts now, if any.
 
         If several apply, simultaneous actions get successive ones.
@@ -89,7 +91,7 @@ class Timing:
         delay = found[min(count, len(found) - 1)]
         self.match_counts[_name(delay)] += 1
         if self.recording:
-            self.matched.setdefault(delay, []).extend(names)
+            self.matched_delays.setdefault(delay, []).extend(names)
         return delay
 
     def duration_ns(self, kind: DelayKind, node: int, peer: int, least_ns: int, drawn_ns: int) -> int:
@@ -98,7 +100,7 @@ class Timing:
         It lasts until the end of the `Delay` that applies. Without one it takes the random `drawn_ns`, or
         `least_ns` if random timing is off.
         """
-        now_ns, delay = self.world.now_ns, self.find(kind, node, peer)
+        now_ns, delay = self.world.now_ns, self.find_delay(kind, node, peer)
         takes_ns = least_ns if self.steady else drawn_ns
         if delay is not None and self.until_ns(delay) > now_ns:
             takes_ns = self.until_ns(delay) - now_ns
@@ -117,8 +119,11 @@ class Timing:
         elif kind == "duplicate":
             from_ns, to_ns = self._last_recorded_span["delay", node, peer]
         elif to_ns != now_ns:
-            from_ns, to_ns = self._last_recorded_span[line] = max(to_ns + 1, now_ns - EARLY_NS), now_ns
-        self.recorded.append(
+            from_ns, to_ns = self._last_recorded_span[line] = (
+                max(to_ns + 1, now_ns - EARLY_START_TOLERANCE_NS),
+                now_ns,
+            )
+        self.recorded_delays.append(
             Delay(
                 kind=kind,
                 node=node,

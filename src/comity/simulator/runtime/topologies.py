@@ -26,7 +26,7 @@ SOURCE = (
 
 REGIONS = ("dallas", "washington", "frankfurt", "london", "sydney", "tokyo", "sao-paulo")
 
-PUBLISHED_MS = (
+PUBLISHED_ROUND_TRIPS_MS = (
     (0, 32, 123, 112, 183, 143, 143),
     (31, 0, 86, 76, 214, 139, 128),
     (123, 86, 0, 13, 251, 239, 200),
@@ -91,7 +91,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True):
     def round_trip_us(self, source: int, target: int) -> int:
         return self.one_way_us(source, target) + self.one_way_us(target, source)
 
-    def to_majority_us(self, node: int) -> int:
+    def majority_round_trip_us(self, node: int) -> int:
         """Return the round-trip time from `node` to its nearest majority, counting itself."""
         others = sorted(
             self.round_trip_us(node, other) for other in range(1, len(self.nodes) + 1) if other != node
@@ -99,7 +99,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True):
         needed = len(self.nodes) // 2
         return others[needed - 1] if needed else 0
 
-    def longest_us(self) -> int:
+    def longest_round_trip_us(self) -> int:
         """Return the longest round-trip time between any two nodes."""
         numbers = range(1, len(self.nodes) + 1)
         return max((self.round_trip_us(a, b) for a in numbers for b in numbers if a != b), default=0)
@@ -137,7 +137,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True):
 def _published_topology(name: str, nodes: Sequence[str]) -> Topology:
     between: dict[str, dict[str, int]] = {here: {} for here in nodes}
     for here, there in permutations(between, 2):
-        published = PUBLISHED_MS[REGIONS.index(here)][REGIONS.index(there)]
+        published = PUBLISHED_ROUND_TRIPS_MS[REGIONS.index(here)][REGIONS.index(there)]
         between[here][there] = published * MICROSECONDS_PER_MS // 2
     return Topology(
         name=name,
@@ -227,7 +227,7 @@ def _microseconds(milliseconds: float, name: str) -> int:
     return max(1, round(milliseconds * MICROSECONDS_PER_MS))
 
 
-def named(name: str) -> Topology:
+def topology_named(name: str) -> Topology:
     """Return the built-in topology called `name`. Raises `TopologyError`."""
     found = TOPOLOGIES.get(name)
     if found is None:

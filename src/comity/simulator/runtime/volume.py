@@ -26,15 +26,20 @@ class Volume:
     def on_handshake(self, peer: int, disk: Disk) -> None:
         """Note which WAL write will store the peer's directory ID, skipping one that may be in progress."""
         if self.unmounted is None:
-            self._recording_write_by_peer.setdefault(peer, disk.written + 2)
+            self._recording_write_by_peer.setdefault(peer, disk.last_durable_sequence + 2)
 
     def has_recorded(self, peer: int, disk: Disk) -> bool:
         """Return True if a correct node would have a durable record of the peer's directory by now."""
-        return peer in self._recording_write_by_peer and disk.written >= self._recording_write_by_peer[peer]
+        return (
+            peer in self._recording_write_by_peer
+            and disk.last_durable_sequence >= self._recording_write_by_peer[peer]
+        )
 
     def on_crash(self, disk: Disk) -> None:
         """Forget the peers whose directory ID may not have reached the disk before the crash."""
         if self.unmounted is None:
             self._recording_write_by_peer = {
-                peer: at for peer, at in self._recording_write_by_peer.items() if disk.written >= at
+                peer: at
+                for peer, at in self._recording_write_by_peer.items()
+                if disk.last_durable_sequence >= at
             }

@@ -66,13 +66,13 @@ def with_recorded_timing(ran: Simulation) -> Case:
     operations = [
         replace(operation, at_ms=(time_ns - timing.began_ns) / 1e6, node=0 if plan.doubts else node)
         for plan in case.clients
-        for operation, time_ns, node in ran.clients[plan.number].begun
+        for operation, time_ns, node in ran.clients[plan.number].started_operations
     ]
     return replace(
         case,
         settings=replace(case.settings, steady=True),
         operations=tuple(sorted(operations, key=lambda operation: operation.at_ms)),
-        delays=tuple(timing.matched if timing.steady else timing.recorded),
+        delays=tuple(timing.matched_delays if timing.steady else timing.recorded_delays),
     )
 
 

@@ -64,9 +64,9 @@ def shrink(
         work.reduce()
     except _BudgetExhausted:
         complete = False
-    for small in reversed(work.kept):
+    for small in reversed(work.failing_cases):
         result = first if small is case else run(small, None)
-        if result.violation is not None and result.violation.kind == work.kind:
+        if result.violation is not None and result.violation.kind == work.violation_kind:
             return Shrunk(
                 case=small,
                 violation=result.violation,
@@ -91,8 +91,8 @@ class _Shrinker:
     ) -> None:
         assert result.violation is not None
         self.case = case
-        self.kind = result.violation.kind
-        self.kept = [case]
+        self.violation_kind = result.violation.kind
+        self.failing_cases = [case]
         """Each successive smallest case. Most were run without recovery, so a full run may fail
         differently.
         """
@@ -146,9 +146,9 @@ class _Shrinker:
         result = self._run(
             candidate, _skip_recovery if reductions.fails_before_recovery(self.case, self.result) else None
         )
-        if result.violation is not None and result.violation.kind == self.kind:
+        if result.violation is not None and result.violation.kind == self.violation_kind:
             self.case, self.result = candidate, result
-            self.kept.append(candidate)
+            self.failing_cases.append(candidate)
         if self._progress is not None:
             self._progress(self.runs, self.case)
         return self.case is candidate
@@ -183,7 +183,7 @@ class _Shrinker:
 
         Otherwise undo them all.
         """
-        before = self.case, self.result, list(self.kept)
+        before = self.case, self.result, list(self.failing_cases)
         faults, operations, _ = _size(self.case)
         if faults <= 2 or max(faults, operations) > reductions.MAX_INDIVIDUAL_ITEMS:
             return False
@@ -193,14 +193,14 @@ class _Shrinker:
                 self._apply(reductions.without_one_fault_or_delay, reductions.merged_delays)
                 if _size(self.case)[0] < faults:
                     return True
-        self.case, self.result, self.kept = before
+        self.case, self.result, self.failing_cases = before
         return False
 
     def _narrow_delays(self) -> None:
         if 0 < len(self.case.delays) <= reductions.MAX_INDIVIDUAL_ITEMS and (
             timing := self._run_recording().cluster.network.timing
         ):
-            for delay, names in timing.matched.items():
+            for delay, names in timing.matched_delays.items():
                 if not delay.message:
                     any(map(self._attempt, reductions.narrowed_to_message(self.case, delay, names)))
             self._minimise_list("delays")

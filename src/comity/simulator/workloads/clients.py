@@ -29,7 +29,7 @@ INDETERMINATE = "INDETERMINATE"
 ONCE_ATTEMPTS = 12
 
 
-def encode(*words: str | int) -> bytes:
+def encode_command(*words: str | int) -> bytes:
     """Encode a command as a RESP array."""
     parts = [str(word).encode() for word in words]
     return b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%b\r\n" % (len(part), part) for part in parts)
@@ -43,21 +43,21 @@ class Request:
         "context",
         "data",
         "expected_replies",
+        "history_process",
         "operation",
-        "process",
         "replies",
-        "session",
+        "weak_history_process",
     )
 
     def __init__(self, operation: Operation, process: int, commands: list[bytes]) -> None:
         self.operation = operation
-        self.process = process
+        self.history_process = process
         self.data = b"".join(commands)
         self.expected_replies = len(commands)
         self.replies: list[Any] = []
         self.attempt = 1
         self.context: Any = None
-        self.session = -1
+        self.weak_history_process = -1
         """The process ID under which the request is recorded in a weaker consistency level's
         history, or -1.
         """
@@ -72,24 +72,24 @@ class SimulatedClient(RespConnection):
         self.recorder: Recorder = cluster.recorder
         self.plan = plan
         self.stream = SeededRng(cluster.case.seed, f"client {plan.number}")
-        self.waiting: deque[Operation] = deque()
-        self.sent: deque[Request] = deque()
+        self.queued_operations: deque[Operation] = deque()
+        self.in_flight: deque[Request] = deque()
         self.retries: dict[int, Request] = {}
         """Requests to be resent, by the `id` of their queued operation."""
-        self.attempts = 0
-        self.once = OnceNumbering(cluster, plan.number)
-        self.session: dict[str, int] = {}
-        self.numbers: dict[str, int] = {}
+        self.connect_attempts = 0
+        self.once_numbering = OnceNumbering(cluster, plan.number)
+        self.session_counter_values: dict[str, int] = {}
+        self.last_counter_values: dict[str, int] = {}
         """The last value seen of each counter, in any of this client's sessions."""
         self.outcomes: dict[str, int] = {}
-        self.last: Any = None
+        self.last_reply: Any = None
         """The most recent reply."""
         self.history_process = -1
         """This client's process ID in its consistency level's history. Each session gets a new one."""
         self.token = ""
         """The session token to present to the next node, or "" to start a new session."""
         self.switching_node = False
-        self.begun: list[tuple[Operation, int, int]] = []
+        self.started_operations: list[tuple[Operation, int, int]] = []
         """(operation, start time, node) of every operation started."""
 
     # -- connection
@@ -98,28 +98,28 @@ class SimulatedClient(RespConnection):
         """Connect to the current node. If it is down or Byzantine, try the next one after a delay."""
         if not self.node_is_listening or self.node in self.cluster.case.liars:
             self._next_node()
-            self.world.after(RECONNECT_NS, self._reconnect, self.attempts)
+            self.world.after(RECONNECT_NS, self._reconnect, self.connect_attempts)
             return
         self.open(f"client{self.plan.number}")
         hello = []
         if self.plan.protocol == 3:
-            hello.append(encode("HELLO", 3))
+            hello.append(encode_command("HELLO", 3))
         if self.plan.level != "linearizable":
-            hello.append(encode("COMITY.CONSISTENCY", self.plan.level))
+            hello.append(encode_command("COMITY.CONSISTENCY", self.plan.level))
         if self.token:
-            hello.append(encode("COMITY.SESSION", self.token))
+            hello.append(encode_command("COMITY.SESSION", self.token))
         if hello:
             request = Request(Operation(at_ms=0, client=0, kind="hello", key=""), -1, hello)
             self.send(request)
         if not self.token:
-            self.session.clear()
-            self.history_process = self.cluster.new_process()
+            self.session_counter_values.clear()
+            self.history_process = self.cluster.new_history_process()
         self.token = ""
         self._send_queued()
 
     def _reconnect(self, attempts: int) -> None:
-        if attempts == self.attempts and not self.connection:
-            self.attempts += 1
+        if attempts == self.connect_attempts and not self.connection:
+            self.connect_attempts += 1
             self.connect()
 
     def _next_node(self) -> None:
@@ -134,20 +134,22 @@ class SimulatedClient(RespConnection):
         """
         self.connection = 0
         self.switching_node = False
-        self.attempts += 1
-        requests, self.sent = list(self.sent), deque()
+        self.connect_attempts += 1
+        requests, self.in_flight = list(self.in_flight), deque()
         self._next_node()
         again: list[Request] = []
         for request in requests:
-            if request.process >= 0:
+            if request.history_process >= 0:
                 if self._can_retry(request):
                     again.append(request)
                 else:
-                    self.end(request, "info")
+                    self.finish_request(request, "info")
         for request in reversed(again):
-            self.waiting.appendleft(request.operation)
+            self.queued_operations.appendleft(request.operation)
             self.retries[id(request.operation)] = request
-        self.world.after(RECONNECT_NS + self.stream.below(RECONNECT_NS), self._reconnect, self.attempts)
+        self.world.after(
+            RECONNECT_NS + self.stream.below(RECONNECT_NS), self._reconnect, self.connect_attempts
+        )
 
     def _can_retry(self, request: Request) -> bool:
         return request.operation.kind == "once" and request.attempt < ONCE_ATTEMPTS
@@ -159,73 +161,79 @@ class SimulatedClient(RespConnection):
         to it.
         """
         elsewhere = operation.node != self.node or not self.connection
-        if operation.node in self.cluster.processes and elsewhere and not self.sent:
+        if operation.node in self.cluster.processes and elsewhere and not self.in_flight:
             self.close()
             self.node = operation.node
             self.connect()
-        self.waiting.append(operation)
+        self.queued_operations.append(operation)
         self._send_queued()
 
     def _send_queued(self) -> None:
-        while self.waiting and self.connection and not self.switching_node:
-            operation = self.waiting[0]
-            if self.sent and not operation.pipelined:
+        while self.queued_operations and self.connection and not self.switching_node:
+            operation = self.queued_operations[0]
+            if self.in_flight and not operation.pipelined:
                 return
-            if self.sent and any(request.expected_replies > 1 for request in self.sent):
+            if self.in_flight and any(request.expected_replies > 1 for request in self.in_flight):
                 return
-            self.waiting.popleft()
+            self.queued_operations.popleft()
             again = self.retries.pop(id(operation), None)
             if again is not None:
                 again.attempt += 1
                 again.replies.clear()
                 self.send(again)
             else:
-                self.begun.append((operation, self.world.now_ns, self.node))
+                self.started_operations.append((operation, self.world.now_ns, self.node))
                 self._start(operation)
 
     def _start(self, operation: Operation) -> None:
         kind, key, value = operation.kind, operation.key, operation.value
         recorder = self.recorder
-        process = self.cluster.new_process()
+        process = self.cluster.new_history_process()
         weak = self.plan.level != "linearizable"
-        if kind in PLAIN and not weak:
-            command, *rest = PLAIN[kind]
+        if kind in PLAIN_COMMANDS and not weak:
+            command, *rest = PLAIN_COMMANDS[kind]
             arguments = [value if word == VALUE else word for word in rest]
             f = REPLY_UNCHECKED_KINDS.get(kind, command)
             recorder.invoke(process, f, key, arguments or None, time_ns=self.world.now_ns)
-            self.send(Request(operation, process, [encode(command, key, *arguments)]))
+            self.send(Request(operation, process, [encode_command(command, key, *arguments)]))
         elif kind == "create":
             settings = self.cluster.case.settings
-            words = self.cluster.trial.create(NAME, settings.options, settings.replicas)
-            self.send(Request(operation, process, [encode(*words)]))
+            words = self.cluster.trial.create_command(NAME, settings.options, settings.replicas)
+            self.send(Request(operation, process, [encode_command(*words)]))
         elif kind == "once" and not weak:
-            name, sequence, key = self.once.next(key)
+            name, sequence, key = self.once_numbering.next(key)
             recorder.invoke(process, "INCR", key, None, time_ns=self.world.now_ns)
-            self.send(Request(operation, process, [encode("CLIENT", "ONCE", name, sequence, "INCR", key)]))
+            self.send(
+                Request(operation, process, [encode_command("CLIENT", "ONCE", name, sequence, "INCR", key)])
+            )
         elif kind == "behind" and not weak:
             recorder.invoke(process, "GET", key, None, time_ns=self.world.now_ns)
-            write = encode("SET", f"before{self.plan.number}", value)
-            self.send(Request(operation, process, [write, encode("GET", key)]))
+            write = encode_command("SET", f"before{self.plan.number}", value)
+            self.send(Request(operation, process, [write, encode_command("GET", key)]))
         elif kind == "cas" and not weak:
             recorder.invoke(process, "GET", key, None, time_ns=self.world.now_ns)
-            self.send(Request(operation, process, [encode("WATCH", key), encode("GET", key)]))
-        elif kind == "elements" or (kind in collections.NAMES and not weak):
-            commands, known = self.cluster.elements.commands(operation, self.stream)
-            request = Request(operation, process, [encode(*words) for words in commands])
+            self.send(Request(operation, process, [encode_command("WATCH", key), encode_command("GET", key)]))
+        elif kind == "elements" or (kind in collections.KIND_NAMES and not weak):
+            commands, known = self.cluster.collection_checker.commands(operation, self.stream)
+            request = Request(operation, process, [encode_command(*words) for words in commands])
             request.context = known
             self.send(request)
-        elif kind in transactions.NAMES and not weak:
+        elif kind in transactions.KIND_NAMES and not weak:
             if kind == "lists":
                 steps = transactions.steps_of(value)
-                self.cluster.transactions.invoke(process, "txn", None, steps, time_ns=self.world.now_ns)
+                self.cluster.transaction_recorder.invoke(
+                    process, "txn", None, steps, time_ns=self.world.now_ns
+                )
             asked = transactions.commands(kind, value)
-            self.send(Request(operation, process, [encode(*words) for words in asked]))
+            self.send(Request(operation, process, [encode_command(*words) for words in asked]))
         elif kind in ("put", "look"):
             self.send(self._weak_request(operation, process))
         else:
             # These kinds are not recorded in a history. Kinds that need linearizability become a GET on a
             # weaker connection.
-            self.send(Request(operation, process, [encode(*UNRECORDED_COMMANDS.get(kind, _get)(operation))]))
+            self.send(
+                Request(operation, process, [encode_command(*UNRECORDED_COMMANDS.get(kind, _get)(operation))])
+            )
 
     def _weak_request(self, operation: Operation, process: int) -> Request:
         """Build a GET or SET, and record its invocation in the history of this client's consistency level.
@@ -234,15 +242,17 @@ class SimulatedClient(RespConnection):
         """
         key, value = operation.key, operation.value
         writes = operation.kind == "put"
-        request = Request(operation, process, [encode("SET", key, value) if writes else encode("GET", key)])
-        if not any(other.session >= 0 for other in self.sent):
-            request.session = self.history_process
+        request = Request(
+            operation, process, [encode_command("SET", key, value) if writes else encode_command("GET", key)]
+        )
+        if not any(other.weak_history_process >= 0 for other in self.in_flight):
+            request.weak_history_process = self.history_process
             f, argument = ("write", value) if writes else ("read", None)
             recorder = self.cluster.recorder_for(self.plan.level, key)
             recorder.invoke(self.history_process, f, key, argument, time_ns=self.world.now_ns)
         elif writes:
             # An unrecorded write would look like a value out of thin air, so send a read instead.
-            request.data = encode("GET", key)
+            request.data = encode_command("GET", key)
         return request
 
     def _record_weak_outcome(self, request: Request, outcome: str) -> None:
@@ -251,22 +261,24 @@ class SimulatedClient(RespConnection):
         if outcome == "ok":
             writes = request.operation.kind == "put"
             recorder.ok(
-                request.session, request.operation.value if writes else request.replies[-1], time_ns=now
+                request.weak_history_process,
+                request.operation.value if writes else request.replies[-1],
+                time_ns=now,
             )
         elif outcome == "fail":
-            recorder.fail(request.session, time_ns=now)
+            recorder.fail(request.weak_history_process, time_ns=now)
         else:
-            recorder.info(request.session, time_ns=now)
-            self.history_process = self.cluster.new_process()
+            recorder.info(request.weak_history_process, time_ns=now)
+            self.history_process = self.cluster.new_history_process()
 
     def send(self, request: Request) -> None:
         """Send a request, and disconnect if it times out."""
-        self.sent.append(request)
+        self.in_flight.append(request)
         self.write(request.data)
         self.world.after(TIMEOUT_NS, self._timed_out, self.connection, request)
 
     def _timed_out(self, connection: int, request: Request) -> None:
-        if connection == self.connection and request in self.sent:
+        if connection == self.connection and request in self.in_flight:
             self.close()
 
     # -- replies
@@ -276,17 +288,17 @@ class SimulatedClient(RespConnection):
         if connection != self.connection:
             return
         for reply in self.parse_replies(data):
-            if not self.sent:
+            if not self.in_flight:
                 raise ViolationFound(
                     "order", f"client {self.plan.number} received a reply without a request: {reply!r}"
                 )
-            self.last = reply
-            request = self.sent[0]
+            self.last_reply = reply
+            request = self.in_flight[0]
             request.replies.append(reply)
             if len(request.replies) == request.expected_replies:
-                self.sent.popleft()
+                self.in_flight.popleft()
                 self._on_complete(request)
-        if self.plan.moves and not self.switching_node and not self.sent and self.connection:
+        if self.plan.moves and not self.switching_node and not self.in_flight and self.connection:
             self._maybe_switch_node()
         self._send_queued()
 
@@ -295,7 +307,7 @@ class SimulatedClient(RespConnection):
         if self.stream.chance(self.plan.moves):
             self.switching_node = True
             asked = Operation(at_ms=0, client=0, kind="token", key="")
-            self.send(Request(asked, -1, [encode("COMITY.SESSION")]))
+            self.send(Request(asked, -1, [encode_command("COMITY.SESSION")]))
 
     def _switch_node(self, request: Request) -> None:
         """Reconnect to a random node with the session token that `request` returned."""
@@ -308,7 +320,7 @@ class SimulatedClient(RespConnection):
             self.close()
 
     def _on_complete(self, request: Request) -> None:
-        if request.process < 0:
+        if request.history_process < 0:
             if request.operation.kind == "token":
                 self._switch_node(request)
             return
@@ -317,25 +329,25 @@ class SimulatedClient(RespConnection):
             if request.operation.kind == "cas":
                 self.continue_cas(request)
             else:
-                self.end(request, "ok")
+                self.finish_request(request, "ok")
             return
         if any(error.startswith(INDETERMINATE) for error in errors):
             if self._can_retry(request):
-                self.waiting.appendleft(request.operation)
+                self.queued_operations.appendleft(request.operation)
                 self.retries[id(request.operation)] = request
                 return
-            self.end(request, "info")
+            self.finish_request(request, "info")
             return
         if request.operation.kind == "once" and request.attempt > 1:
             # An earlier attempt may have taken effect, so this rejection is not a definite failure.
             if self._can_retry(request):
-                self.waiting.append(request.operation)
+                self.queued_operations.append(request.operation)
                 self.retries[id(request.operation)] = request
                 return
-            self.end(request, "info")
+            self.finish_request(request, "info")
         else:
-            self.end(request, "fail")
-        if not self.sent:
+            self.finish_request(request, "fail")
+        if not self.in_flight:
             self.close()
 
     def _errors(self, request: Request) -> list[str]:
@@ -353,7 +365,7 @@ class SimulatedClient(RespConnection):
         if request.operation.kind in REPLY_UNCHECKED_KINDS and self.cluster.trial.source:
             # DEL is not a blind write, so an external protocol may reject it. The key must then be unchanged.
             unexpected = [error for error in unexpected if not error.startswith("ERR")]
-        if request.operation.kind in collections.NAMES and all(
+        if request.operation.kind in collections.KIND_NAMES and all(
             error.endswith(HARMLESS_ERROR_SUFFIXES) for error in unexpected
         ):
             return errors and [error for error in errors if error not in unexpected]
@@ -370,70 +382,78 @@ class SimulatedClient(RespConnection):
         now = self.world.now_ns
         if request.expected_replies == 2:
             found = request.replies[1]
-            self.recorder.ok(request.process, found, time_ns=now)
-            process = self.cluster.new_process()
+            self.recorder.ok(request.history_process, found, time_ns=now)
+            process = self.cluster.new_history_process()
             self.recorder.invoke(process, "cas", operation.key, [found, operation.value], time_ns=now)
             second = Request(
                 operation,
                 process,
-                [encode("MULTI"), encode("SET", operation.key, operation.value), encode("EXEC")],
+                [
+                    encode_command("MULTI"),
+                    encode_command("SET", operation.key, operation.value),
+                    encode_command("EXEC"),
+                ],
             )
             second.context = found
             self.send(second)
             return
         if request.replies[2] is None:
             self._count("fail")
-            self.recorder.fail(request.process, time_ns=now)
+            self.recorder.fail(request.history_process, time_ns=now)
         else:
             self._count("ok")
-            self.recorder.ok(request.process, [request.context, operation.value], time_ns=now)
+            self.recorder.ok(request.history_process, [request.context, operation.value], time_ns=now)
 
     def _count(self, outcome: str) -> None:
         self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
 
-    def end(self, request: Request, outcome: str) -> None:
+    def finish_request(self, request: Request, outcome: str) -> None:
         """Complete a request with the outcome "ok", "fail" or "info" (indeterminate).
 
         Record it in the history that covers it or, if there is none, check its reply.
         """
         self._count(outcome)
         operation = request.operation
-        if request.session >= 0:
+        if request.weak_history_process >= 0:
             self._record_weak_outcome(request, outcome)
             return
-        if operation.kind in transactions.NAMES and self.plan.level == "linearizable":
+        if operation.kind in transactions.KIND_NAMES and self.plan.level == "linearizable":
             self._record_transaction_outcome(request, outcome)
             return
         recorded = operation.kind in RECORDED_KINDS and self.plan.level == "linearizable"
         now = self.world.now_ns
         if operation.kind in ("count", "tally") and outcome != "fail":
-            self.cluster.totals.setdefault(operation.key, [0, 0])[outcome != "ok"] += 1
+            self.cluster.increment_counts.setdefault(operation.key, [0, 0])[outcome != "ok"] += 1
         if recorded:
             if outcome == "ok":
-                self.recorder.ok(request.process, request.replies[-1], time_ns=now)
+                self.recorder.ok(request.history_process, request.replies[-1], time_ns=now)
             elif outcome == "fail":
-                self.recorder.fail(request.process, time_ns=now)
+                self.recorder.fail(request.history_process, time_ns=now)
             else:
-                self.recorder.info(request.process, time_ns=now)
-        elif outcome != "fail" and operation.kind in collections.NAMES:
+                self.recorder.info(request.history_process, time_ns=now)
+        elif outcome != "fail" and operation.kind in collections.KIND_NAMES:
             reply = request.replies[-1] if outcome == "ok" else None
-            self.cluster.elements.check_reply(operation, request.context, reply, known=outcome == "ok")
+            self.cluster.collection_checker.check_reply(
+                operation, request.context, reply, known=outcome == "ok"
+            )
         elif outcome == "ok":
             self._check_reply(operation, request.replies[-1])
 
     def _record_transaction_outcome(self, request: Request, outcome: str) -> None:
-        operation, recorder, now = request.operation, self.cluster.transactions, self.world.now_ns
+        operation, recorder, now = request.operation, self.cluster.transaction_recorder, self.world.now_ns
         if operation.kind != "lists":
             if outcome == "ok":
                 transactions.check_reply(operation.kind, request.replies[-1])
         elif outcome == "ok":
             recorder.ok(
-                request.process, transactions.steps_of(operation.value, request.replies[-1]), time_ns=now
+                request.history_process,
+                transactions.steps_of(operation.value, request.replies[-1]),
+                time_ns=now,
             )
         elif outcome == "fail":
-            recorder.fail(request.process, time_ns=now)
+            recorder.fail(request.history_process, time_ns=now)
         else:
-            recorder.info(request.process, time_ns=now)
+            recorder.info(request.history_process, time_ns=now)
 
     def _check_reply(self, operation: Operation, reply: Any) -> None:
         """Check the replies that no history covers: MSET atomicity, and counters that never decrease in a
@@ -446,17 +466,17 @@ class SimulatedClient(RespConnection):
                 )
         elif operation.kind in ("count", "see"):
             number = int(reply or 0)
-            before = self.session.get(operation.key, 0)
+            before = self.session_counter_values.get(operation.key, 0)
             if number < before or (operation.kind == "count" and number == before):
                 raise ViolationFound(
                     "session", f"client {self.plan.number} saw {operation.key} at {before}, then at {number}"
                 )
-            self.session[operation.key] = self.numbers[operation.key] = number
+            self.session_counter_values[operation.key] = self.last_counter_values[operation.key] = number
 
 
 VALUE = "$"
 """Placeholder for the operation's value in the command templates below."""
-PLAIN = {
+PLAIN_COMMANDS = {
     "set": ("SET", VALUE),
     "get": ("GET",),
     "incr": ("INCR",),
@@ -471,7 +491,7 @@ REPLY_UNCHECKED_KINDS = {"delete": "delete"}
 """Kinds of which only the effect is checked, not the reply, because two concurrent deletes may both return 1.
 Each maps to its name in the history.
 """
-RECORDED_KINDS = frozenset({*PLAIN, "once", "cas", "behind"})
+RECORDED_KINDS = frozenset({*PLAIN_COMMANDS, "once", "cas", "behind"})
 """The operation kinds that are recorded in the linearizability history."""
 
 

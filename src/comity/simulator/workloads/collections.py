@@ -59,7 +59,7 @@ redis.call('SET', KEYS[1], found)
 return found
 """
 
-SIZES = {
+SIZE_CHECK_COMMANDS = {
     "hash": ("HLEN", "HKEYS"),
     "list": ("LLEN", "LRANGE 0 -1"),
     "set": ("SCARD", "SMEMBERS"),
@@ -69,11 +69,18 @@ SIZES = {
 """For each type, the commands that return its size and its elements."""
 
 QUEUE_KINDS = (("pushed", 8), ("popped", 12))
-KINDS = (("elements", 40), ("sized", 12), ("brief", 12), ("lasting", 16), *QUEUE_KINDS, ("scripted", 12))
+WEIGHTED_KINDS = (
+    ("elements", 40),
+    ("sized", 12),
+    ("brief", 12),
+    ("lasting", 16),
+    *QUEUE_KINDS,
+    ("scripted", 12),
+)
 """Weighted operation kinds: a random command, a size check, writing a field with a short TTL, reading such a
 field, a queue push, a blocking pop, and a script that increments a counter.
 """
-NAMES = frozenset(kind for kind, _ in KINDS)
+KIND_NAMES = frozenset(kind for kind, _ in WEIGHTED_KINDS)
 
 
 def key_of(stream: SeededRng, kind: str) -> str:
@@ -118,7 +125,7 @@ class CollectionChecker:
         """Return an operation's commands, and the context to pass to `check_reply`."""
         kind, key, value = operation.kind, operation.key, operation.value
         if kind == "sized":
-            commands = [_with_key(command, key) for command in SIZES[type_of(key)]]
+            commands = [_with_key(command, key) for command in SIZE_CHECK_COMMANDS[type_of(key)]]
             return [("MULTI",), *commands, ("EXEC",)], None
         if kind == "brief":
             expires = ("HPEXPIRE", key, operation.amount, "FIELDS", 1, value)

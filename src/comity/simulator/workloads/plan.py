@@ -55,7 +55,13 @@ def operations_of(
         client = stream.pick(clients)
         at_ms = number * duration_ms // total + stream.below(20)
         kind, key = _choose_kind_and_key(stream, client, groups, trial)
-        if kind == "get" and trial.log and client.number % 4 != 3 and ":" not in key and number % 2:
+        if (
+            kind == "get"
+            and trial.runs_full_workload
+            and client.number % 4 != 3
+            and ":" not in key
+            and number % 2
+        ):
             kind = "behind"  # The same read, pipelined behind a write.
         operations.append(
             Operation(
@@ -74,7 +80,7 @@ def operations_of(
 
 def _value(stream: SeededRng, kind: str, key: str, number: int, trial: Trial) -> str:
     """Return an operation's payload: a unique value, or the text of a transaction or collection command."""
-    if kind in transactions.NAMES:
+    if kind in transactions.KIND_NAMES:
         return transactions.random_transaction(stream, kind, number)
     return (
         collections.random_command(stream, key)
@@ -87,14 +93,14 @@ def _padding(number: int, trial: Trial) -> str:
     """Return padding that makes some leaderless writes exceed the node's byte limits, to exercise
     backpressure.
     """
-    return "." * LONG_VALUE_BYTES if not trial.log and number % LONG_VALUE_EVERY == 0 else ""
+    return "." * LONG_VALUE_BYTES if not trial.runs_full_workload and number % LONG_VALUE_EVERY == 0 else ""
 
 
 def _choose_kind_and_key(stream: SeededRng, client: Client, groups: int, trial: Trial) -> tuple[str, str]:
-    if not trial.log:
+    if not trial.runs_full_workload:
         return _choose_register_kind_and_key(stream, client, trial)
     if trial.transactions and client.level == "linearizable" and stream.chance(0.8):
-        return _weighted(stream, transactions.KINDS), ""
+        return _weighted(stream, transactions.WEIGHTED_KINDS), ""
     prefix = f"group{stream.below(groups)}:" if groups > 1 and stream.chance(0.3) else ""
     if prefix == "group0:":
         prefix = ""
@@ -106,7 +112,7 @@ def _choose_kind_and_key(stream: SeededRng, client: Client, groups: int, trial: 
             return ("put" if stream.chance(0.4) else "look"), f"{prefix}{client.level}{stream.below(3)}"
         return ("count" if stream.chance(0.4) else "see"), f"{prefix}own{client.number}"
     if client.number % 4 == 2 and stream.chance(0.3):
-        kind = _weighted(stream, collections.KINDS)
+        kind = _weighted(stream, collections.WEIGHTED_KINDS)
         return kind, prefix + collections.key_of(stream, kind)
     draw = stream.below(100)
     if client.number % 4 == 3:

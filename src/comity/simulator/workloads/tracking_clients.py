@@ -13,14 +13,14 @@ from comity.node.groups.local import LogReplicaBase
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.process import Process
-from comity.simulator.workloads.clients import encode
+from comity.simulator.workloads.clients import encode_command
 from comity.simulator.workloads.connection import RespConnection
 
 MILLISECOND_NS = 1_000_000
 TICK_NS = 40 * MILLISECOND_NS
 TIMEOUT_TICKS = 160
 CHANNEL = "news"
-KEYS = 4
+CACHED_KEY_COUNT = 4
 """Number of keys cached. Other clients write them constantly."""
 
 
@@ -31,11 +31,11 @@ class TrackingClient(RespConnection):
         super().__init__(cluster, node)
         self.cache: dict[str, Any] = {}
         """Key -> the value read, until it is invalidated."""
-        self.expected: deque[str] = deque()
+        self.expected_replies: deque[str] = deque()
         """For each outstanding reply, the key being read, or "" for another command."""
         self.last_sequence: dict[str, int] = {}
         """The last sequence number received from each publishing connection."""
-        self.published = 0
+        self.published_count = 0
         self._ticks_waiting = 0
         cluster.world.after(TICK_NS, self._tick)
 
@@ -46,11 +46,11 @@ class TrackingClient(RespConnection):
         self.last_sequence.clear()
         self._send("HELLO", 3)
         self._send("CLIENT", "TRACKING", "ON")
-        self.write(encode("SUBSCRIBE", CHANNEL))
+        self.write(encode_command("SUBSCRIBE", CHANNEL))
 
     def _send(self, *words: str | int, key: str = "") -> None:
-        self.expected.append(key)
-        self.write(encode(*words))
+        self.expected_replies.append(key)
+        self.write(encode_command(*words))
 
     def _tick(self) -> None:
         """Reconnect or time out if needed. If no reply is outstanding, start a BLPOP that will be abandoned,
@@ -62,14 +62,14 @@ class TrackingClient(RespConnection):
         if not self.connection:
             self._connect()
             return
-        self._ticks_waiting = self._ticks_waiting + 1 if self.expected else 0
+        self._ticks_waiting = self._ticks_waiting + 1 if self.expected_replies else 0
         if self._ticks_waiting > TIMEOUT_TICKS:
             self.close()
-        elif not self.expected:
+        elif not self.expected_replies:
             self._abandon_blocking_pop()
-            self.published += 1
-            self._send("PUBLISH", CHANNEL, f"{self.connection} {self.published}")
-            key = f"{self.cluster.trial.prefix}register{self.published % KEYS}"
+            self.published_count += 1
+            self._send("PUBLISH", CHANNEL, f"{self.connection} {self.published_count}")
+            key = f"{self.cluster.trial.prefix}register{self.published_count % CACHED_KEY_COUNT}"
             if key not in self.cache:
                 self._send("GET", key, key=key)
 
@@ -80,7 +80,7 @@ class TrackingClient(RespConnection):
             return
         visitor = self.cluster.new_connection(self)
         process.deliver(self.generation, process.host.client_input.on_connect, visitor, f"visitor{self.node}")
-        self.cluster.send_bytes(process, self.generation, visitor, encode("BLPOP", "nothing", 0))
+        self.cluster.send_bytes(process, self.generation, visitor, encode_command("BLPOP", "nothing", 0))
         self.cluster.world.after(TICK_NS // 2, self._disconnect_visitor, process, self.generation, visitor)
 
     def _disconnect_visitor(self, process: Process, generation: int, visitor: int) -> None:
@@ -92,7 +92,7 @@ class TrackingClient(RespConnection):
         """Clear the cache, because invalidations stop with the connection."""
         self.connection = self._ticks_waiting = 0
         self.cache.clear()
-        self.expected.clear()
+        self.expected_replies.clear()
 
     def received(self, connection: int, data: bytes) -> None:
         """Handle push messages, and cache the replies to reads."""
@@ -102,10 +102,10 @@ class TrackingClient(RespConnection):
             if isinstance(reply, hiredis.PushNotification):
                 self._on_push(list(reply))
             # SUBSCRIBE failed, because the cluster format does not support Pub/Sub yet.
-            elif not self.expected:
+            elif not self.expected_replies:
                 self.close()
                 return
-            elif (key := self.expected.popleft()) and not isinstance(reply, Exception):
+            elif (key := self.expected_replies.popleft()) and not isinstance(reply, Exception):
                 self.cache[key] = reply
 
     def _on_push(self, message: list[Any]) -> None:

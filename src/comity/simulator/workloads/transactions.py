@@ -16,11 +16,11 @@ from comity.simulator.sim_profiles import NAME
 
 LIST_KEYS = tuple(f"{prefix}grown{number}" for prefix in ("", f"{NAME}:") for number in range(3))
 ACCOUNTS = tuple(f"{prefix}account{number}" for prefix in ("", f"{NAME}:") for number in range(3))
-KINDS = (("lists", 60), ("transfer", 15), ("script", 10), ("sum", 15))
+WEIGHTED_KINDS = (("lists", 60), ("transfer", 15), ("script", 10), ("sum", 15))
 """Weighted transaction kinds: list appends and reads, a transfer by MULTI/EXEC, a transfer by script, and a
 read of all balances.
 """
-NAMES = frozenset(kind for kind, _ in KINDS)
+KIND_NAMES = frozenset(kind for kind, _ in WEIGHTED_KINDS)
 
 TRANSFER_SCRIPT = """
 redis.call('DECRBY', KEYS[1], ARGV[1])

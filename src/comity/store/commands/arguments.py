@@ -9,7 +9,7 @@ INTEGER_MAX = (1 << 63) - 1
 
 NOT_AN_INTEGER = b"ERR value is not an integer or out of range"
 NOT_A_FLOAT = b"ERR value is not a valid float"
-SYNTAX = b"ERR syntax error"
+SYNTAX_ERROR_TEXT = b"ERR syntax error"
 NO_SUCH_KEY = b"ERR no such key"
 WRONG_DATABASE = b"ERR DB index is out of range"
 
@@ -29,7 +29,7 @@ def integer(text: bytes) -> int:
     raise CommandError(NOT_AN_INTEGER)
 
 
-def positive(text: bytes, error_text: bytes, minimum: int = 0) -> int:
+def integer_at_least(text: bytes, error_text: bytes, minimum: int = 0) -> int:
     """Parse an integer that is at least `minimum`, or raise `CommandError` with the text `error_text`."""
     try:
         number = integer(text)
@@ -42,7 +42,7 @@ def positive(text: bytes, error_text: bytes, minimum: int = 0) -> int:
 
 def syntax_error() -> CommandError:
     """Return the error for invalid options."""
-    return CommandError(SYNTAX)
+    return CommandError(SYNTAX_ERROR_TEXT)
 
 
 def expiry_error(name: bytes) -> CommandError:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK
-from comity.store.command import ONE_KEY, READ, command
+from comity.store.command import ONE_KEY, READ_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
@@ -12,8 +12,8 @@ from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.reading import decode_value
 from comity.store.rdb.writing import encode_value
 from comity.store.replies import bulk
-from comity.store.types.elements import check_count, decimal, member_key
-from comity.store.types.sorted_sets.order import contents
+from comity.store.types.elements import check_count, member_key, parse_double
+from comity.store.types.sorted_sets.order import tree_contents
 from comity.store.types.streams import dumping
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, STREAM, Value, new_value
@@ -47,7 +47,7 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
     return bulk(data + crc64(data).to_bytes(8, "little"))
 
 
-def _value(ctx: CommandContext, kind: str, found: list[bytes]) -> bytes | Value:
+def _build_value(ctx: CommandContext, kind: str, found: list[bytes]) -> bytes | Value:
     if kind == "string":
         return found[0]
     ctx.charge_visits(check_count(len(found)))
@@ -62,8 +62,8 @@ def _value(ctx: CommandContext, kind: str, found: list[bytes]) -> bytes | Value:
     if kind == "hash":
         fields = sorted(zip(map(member_key, names), found[1::2], strict=True))
         return new_value(HASH, ctx.rows).fill(([place for place, _ in fields], [held for _, held in fields]))
-    scores = [decimal(text, BAD_FORMAT) for text in found[1::2]]
-    return new_value(SORTED_SET, ctx.rows).fill(*contents(list(zip(names, scores, strict=True))))
+    scores = [parse_double(text, BAD_FORMAT) for text in found[1::2]]
+    return new_value(SORTED_SET, ctx.rows).fill(*tree_contents(list(zip(names, scores, strict=True))))
 
 
 def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -101,7 +101,7 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
         value = (
             dumping.decode_stream(ctx, found)
             if found[0] in dumping.STREAM_RDB_TYPES
-            else _value(ctx, *decode_value(found))
+            else _build_value(ctx, *decode_value(found))
         )
     except FormatError:
         raise CommandError(BAD_FORMAT) from None
@@ -113,7 +113,7 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "DUMP key", 2, "readonly elements", dump, "generic", "2.6.0",
-        "Return a value serialized in Redis's format", key=ONE_KEY, access=READ,
+        "Return a value serialized in Redis's format", key=ONE_KEY, access=READ_ACCESS,
         complexity="O(N) in the size of the value", tips="nondeterministic_output",
     ),
     command(

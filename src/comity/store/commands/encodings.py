@@ -26,7 +26,7 @@ LIMITS = {
 MAX_LIMIT = 1 << 17
 """The upper bound on these settings, which limits the elements scanned to name an encoding."""
 
-IGNORED = {
+IGNORED_SETTINGS = {
     b"active-expire-effort": b"1",
     b"activerehashing": b"yes",
     b"busy-reply-threshold": b"5000",
@@ -46,7 +46,7 @@ IGNORED = {
 """Redis settings that are accepted for compatibility and have no effect."""
 
 MAX_EMBSTR_BYTES = 44
-LIST_BYTES = {-1: 4096, -2: 8192, -3: 16384, -4: 32768, -5: 65536}
+LISTPACK_BYTES_BY_SETTING = {-1: 4096, -2: 8192, -3: 16384, -4: 32768, -5: 65536}
 
 
 def _is_integer(text: bytes) -> bool:
@@ -89,7 +89,7 @@ def _list_encoding(value: Value) -> bytes:
     tree, limit = value.trees[0], max(-5, LIMITS[b"list-max-listpack-size"]) or 1
     if limit > 0:
         return b"listpack" if len(tree) <= limit else b"quicklist"
-    room = LIST_BYTES.get(limit, LIST_BYTES[-2])
+    room = LISTPACK_BYTES_BY_SETTING.get(limit, LISTPACK_BYTES_BY_SETTING[-2])
     for _, values in tree.spans():
         room -= sum([len(each) + 2 for each in values])
         if room < 0:
@@ -97,7 +97,7 @@ def _list_encoding(value: Value) -> bytes:
     return b"listpack"
 
 
-def _set(value: Value) -> bytes:
+def _set_encoding(value: Value) -> bytes:
     tree = value.trees[0]
     if len(tree) <= LIMITS[b"set-max-intset-entries"] and all(
         _is_integer(key[HASH_BYTES:]) for key in tree.span_keys()
@@ -110,4 +110,9 @@ def _sorted_set_encoding(value: Value) -> bytes:
     return b"listpack" if _fits_listpack(value, b"zset") else b"skiplist"
 
 
-_ENCODINGS = {HASH: _hash_encoding, LIST: _list_encoding, SET: _set, SORTED_SET: _sorted_set_encoding}
+_ENCODINGS = {
+    HASH: _hash_encoding,
+    LIST: _list_encoding,
+    SET: _set_encoding,
+    SORTED_SET: _sorted_set_encoding,
+}

@@ -22,7 +22,7 @@ def evict(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
         if ctx.version(key)[0] == integer(version)
     ]
     gone = sum([ctx.delete(key) for key in chosen])
-    ctx.evicted += gone
+    ctx.evicted_key_count += gone
     return number(gone)
 
 

@@ -19,7 +19,7 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
 from comity.store.values.node import Node
-from comity.store.values.rows import LAST_ROW, Packed, Rows, packed
+from comity.store.values.rows import LAST_ROW, Packed, Rows, pack_node
 from comity.store.values.tree import MAX_LEAF_BYTES
 from comity.store.values.value import Value
 from comity.store.write_back_cache import weight_of
@@ -92,15 +92,15 @@ def _excerpt(value: Value, expires_ms: int, wanted: Collection[int], room: int) 
     """Return the roots, end nodes and `wanted` nodes of a collection's B-trees, with their approximate size
     in bytes. The excerpt is incomplete if that size exceeds `room`.
     """
-    roots = [packed(tree.root) for tree in value.trees]
+    roots = [pack_node(tree.root) for tree in value.trees]
     excerpt = Excerpt(
-        value.kind.number, value.metadata, expires_ms, value.counted, value.rows.last, roots, {}
+        value.kind.number, value.metadata, expires_ms, value.charged_weight, value.rows.last_row, roots, {}
     )
     weight = len(value)
     for tree in value.trees:
         for row, node in _rows_below(value.rows.rows, tree.root, wanted, left=True, right=True):
-            excerpt.rows[row] = packed(node)
-            weight = min(weight + node.weight, value.counted)
+            excerpt.rows[row] = pack_node(node)
+            weight = min(weight + node.weight, value.charged_weight)
             if weight > room:
                 return excerpt, weight
     return excerpt, weight

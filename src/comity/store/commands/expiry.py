@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.formats.resp import integer as number
-from comity.store.command import LARGE_VALUE, ONE_KEY, READ, UPDATE, command
+from comity.store.command import ONE_KEY, READ_ACCESS, SLOW_ON_LARGE_VALUE, UPDATE_ACCESS, command
 from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, expiry_error, integer
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
@@ -15,7 +15,7 @@ NO_EXPIRY = b":-1\r\n"
 _OPTIONS = frozenset({b"NX", b"XX", b"GT", b"LT"})
 
 
-def _options(args: list[bytes]) -> set[bytes]:
+def _parse_conditions(args: list[bytes]) -> set[bytes]:
     chosen = set()
     for text in args[3:]:
         option = text.upper()
@@ -30,7 +30,7 @@ def _options(args: list[bytes]) -> set[bytes]:
 
 
 def _expire(ctx: CommandContext, args: list[bytes], base_ms: int, unit_ms: int) -> bytes:
-    options = _options(args) if len(args) > 3 else None
+    options = _parse_conditions(args) if len(args) > 3 else None
     time = integer(args[2]) * unit_ms
     if not INTEGER_MIN <= time <= INTEGER_MAX - base_ms:
         raise expiry_error(args[0])
@@ -118,43 +118,45 @@ def persist(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "EXPIRE key seconds [NX|XX|GT|LT]", -3, "write fast removes", expire, "generic", "1.0.0",
-        "Set a key's time to live, in seconds", key=ONE_KEY, access=UPDATE, slow_on=LARGE_VALUE,
+        "Set a key's time to live, in seconds", key=ONE_KEY, access=UPDATE_ACCESS,
+        slow_on=SLOW_ON_LARGE_VALUE,
     ),
     command(
         "PEXPIRE key milliseconds [NX|XX|GT|LT]", -3, "write fast removes", pexpire, "generic", "2.6.0",
-        "Set a key's time to live, in milliseconds", key=ONE_KEY, access=UPDATE, slow_on=LARGE_VALUE,
+        "Set a key's time to live, in milliseconds", key=ONE_KEY, access=UPDATE_ACCESS,
+        slow_on=SLOW_ON_LARGE_VALUE,
     ),
     command(
         "EXPIREAT key unix-time-seconds [NX|XX|GT|LT]", -3, "write fast removes", expireat, "generic",
-        "1.2.0", "Set a key's expiration time, in Unix seconds", key=ONE_KEY, access=UPDATE,
-        slow_on=LARGE_VALUE,
+        "1.2.0", "Set a key's expiration time, in Unix seconds", key=ONE_KEY, access=UPDATE_ACCESS,
+        slow_on=SLOW_ON_LARGE_VALUE,
     ),
     command(
         "PEXPIREAT key unix-time-milliseconds [NX|XX|GT|LT]", -3, "write fast removes", pexpireat,
-        "generic", "2.6.0", "Set a key's expiration time, in Unix milliseconds", key=ONE_KEY, access=UPDATE,
-        slow_on=LARGE_VALUE,
+        "generic", "2.6.0", "Set a key's expiration time, in Unix milliseconds", key=ONE_KEY,
+        access=UPDATE_ACCESS, slow_on=SLOW_ON_LARGE_VALUE,
     ),
     command(
         "TTL key", 2, "readonly fast timed", ttl, "generic", "1.0.0",
         "Return a key's time to live in seconds; -1 if it has none, -2 if the key does not exist",
-        key=ONE_KEY, access=READ, tips="nondeterministic_output",
+        key=ONE_KEY, access=READ_ACCESS, tips="nondeterministic_output",
     ),
     command(
         "PTTL key", 2, "readonly fast timed", pttl, "generic", "2.6.0",
         "Return a key's time to live in milliseconds; -1 if it has none, -2 if the key does not exist",
-        key=ONE_KEY, access=READ, tips="nondeterministic_output",
+        key=ONE_KEY, access=READ_ACCESS, tips="nondeterministic_output",
     ),
     command(
         "EXPIRETIME key", 2, "readonly fast", expiretime, "generic", "7.0.0",
-        "Return a key's expiration time, in Unix seconds", key=ONE_KEY, access=READ,
+        "Return a key's expiration time, in Unix seconds", key=ONE_KEY, access=READ_ACCESS,
     ),
     command(
         "PEXPIRETIME key", 2, "readonly fast", pexpiretime, "generic", "7.0.0",
-        "Return a key's expiration time, in Unix milliseconds", key=ONE_KEY, access=READ,
+        "Return a key's expiration time, in Unix milliseconds", key=ONE_KEY, access=READ_ACCESS,
     ),
     command(
         "PERSIST key", 2, "write fast", persist, "generic", "2.2.0",
-        "Remove a key's expiration time", key=ONE_KEY, access=UPDATE, slow_on=LARGE_VALUE,
+        "Remove a key's expiration time", key=ONE_KEY, access=UPDATE_ACCESS, slow_on=SLOW_ON_LARGE_VALUE,
     ),
 )
 # fmt: on

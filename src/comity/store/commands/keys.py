@@ -11,15 +11,15 @@ from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
 from comity.store.command import (
     ALL_KEYS,
-    ALL_SUCCEED,
-    BY_KEY,
-    EACH_SHARD,
-    LARGE_VALUE,
-    MANY_KEYS,
+    ALL_SHARDS_TIP,
+    ALL_SUCCEEDED_TIP,
+    DELETE_ACCESS,
+    METADATA_ACCESS,
+    MULTI_SHARD_TIP,
     ONE_KEY,
-    PEEK,
-    REMOVE,
-    SUM,
+    SLOW_ON_LARGE_VALUE,
+    SLOW_ON_MANY_KEYS,
+    SUM_REPLIES_TIP,
     TWO_KEYS,
     command,
 )
@@ -107,8 +107,8 @@ def copy(ctx: CommandContext, args: list[bytes]) -> bytes:
         ctx.charge_bytes(len(data))
         ctx.put(target, data, cell[2])
         return ONE
-    ctx.charge_visits(data.elements)
-    ctx.charge_bytes(data.measure() + ENTRY_BYTES * data.elements)
+    ctx.charge_visits(data.element_count)
+    ctx.charge_bytes(data.exact_content_bytes() + ENTRY_BYTES * data.element_count)
     ctx.put(target, data.duplicate(), cell[2])
     return ONE
 
@@ -116,7 +116,7 @@ def copy(ctx: CommandContext, args: list[bytes]) -> bytes:
 def randomkey(ctx: CommandContext, args: list[bytes]) -> bytes:
     """RANDOMKEY: return the first key at or after a random position in hash order."""
     for start in (ctx.random_word(), 0):
-        for place, _ in ctx.live(start):
+        for place, _ in ctx.walk_unexpired(start):
             return bulk(place[HASH_BYTES:])
     return ctx.null
 
@@ -124,13 +124,13 @@ def randomkey(ctx: CommandContext, args: list[bytes]) -> bytes:
 def keys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """KEYS: list all keys that match a pattern."""
     ctx.charge_local_visits(ctx.keys)
-    found: Iterator[bytes] = (place[HASH_BYTES:] for place, _ in ctx.live())
+    found: Iterator[bytes] = (place[HASH_BYTES:] for place, _ in ctx.walk_unexpired())
     if args[1] != b"*":
         found = filter(matcher(args[1]), found)
-    return array(bulks(found, ctx.limits.answer_bytes))
+    return array(encode_keys_within_limit(found, ctx.limits.answer_bytes))
 
 
-def bulks(keys: Iterable[bytes], room: int) -> list[bytes]:
+def encode_keys_within_limit(keys: Iterable[bytes], room: int) -> list[bytes]:
     """Encode keys as bulk strings. Raise `CommandError` if they exceed `room` bytes."""
     left = room
     encoded = []
@@ -225,52 +225,53 @@ def flushall(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "DEL key...", -2, "write removes per_key", delete, "generic", "1.0.0",
-        "Delete keys", key=ALL_KEYS, access=REMOVE,
-        complexity="O(N) in the number of keys", tips=f"{BY_KEY} {SUM}",
+        "Delete keys", key=ALL_KEYS, access=DELETE_ACCESS,
+        complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}",
     ),
     command(
         "UNLINK key...", -2, "write fast removes per_key", delete, "generic", "4.0.0",
-        "Delete keys; the same as DEL", key=ALL_KEYS, access=REMOVE,
-        complexity="O(N) in the number of keys", tips=f"{BY_KEY} {SUM}",
+        "Delete keys; the same as DEL", key=ALL_KEYS, access=DELETE_ACCESS,
+        complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}",
     ),
     command(
         "EXISTS key...", -2, "readonly fast per_key", exists, "generic", "1.0.0",
-        "Count the keys that exist", key=ALL_KEYS, access=PEEK,
-        complexity="O(N) in the number of keys", tips=f"{BY_KEY} {SUM}",
+        "Count the keys that exist", key=ALL_KEYS, access=METADATA_ACCESS,
+        complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}",
     ),
     command(
         "TYPE key", 2, "readonly fast", type_, "generic", "1.0.0",
-        "Return the type of a value", key=ONE_KEY, access=PEEK,
+        "Return the type of a value", key=ONE_KEY, access=METADATA_ACCESS,
     ),
     command(
         "TOUCH key...", -2, "readonly fast per_key", exists, "generic", "3.2.1",
         "Count the keys that exist",
-        key=ALL_KEYS, access=PEEK, complexity="O(N) in the number of keys", tips=f"{BY_KEY} {SUM}",
+        key=ALL_KEYS, access=METADATA_ACCESS, complexity="O(N) in the number of keys",
+        tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}",
     ),
     command(
         "RENAME key newkey", 3, "write", rename, "generic", "1.0.0",
         "Rename a key, overwriting the destination", key=TWO_KEYS,
-        access=("RW access delete", "OW update"), slow_on=LARGE_VALUE,
+        access=("RW access delete", "OW update"), slow_on=SLOW_ON_LARGE_VALUE,
     ),
     command(
         "RENAMENX key newkey", 3, "write fast", renamenx, "generic", "1.0.0",
         "Rename a key if the destination does not exist", key=TWO_KEYS,
-        access=("RW access delete", "OW insert"), slow_on=LARGE_VALUE,
+        access=("RW access delete", "OW insert"), slow_on=SLOW_ON_LARGE_VALUE,
     ),
     command(
         "COPY source destination [DB destination-db] [REPLACE]", -3, "write denyoom", copy,
         "generic", "6.2.0", "Copy a value to another key", key=TWO_KEYS,
         access=("RO access", "OW update"), complexity="O(N) in the length of the value",
-        slow_on=LARGE_VALUE,
+        slow_on=SLOW_ON_LARGE_VALUE,
     ),
     command(
         "RANDOMKEY", 1, "readonly", randomkey, "generic", "1.0.0", "Return a random key",
-        tips=f"{EACH_SHARD} nondeterministic_output",
+        tips=f"{ALL_SHARDS_TIP} nondeterministic_output",
     ),
     command(
         "KEYS pattern", 2, "readonly dangerous", keys, "generic", "1.0.0",
         "List all keys that match a pattern", complexity="O(N) in the number of all keys",
-        slow_on=MANY_KEYS, tips=f"{EACH_SHARD} nondeterministic_output_order",
+        slow_on=SLOW_ON_MANY_KEYS, tips=f"{ALL_SHARDS_TIP} nondeterministic_output_order",
     ),
     command(
         "SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]", -2, "readonly", scan, "generic",
@@ -279,16 +280,16 @@ COMMANDS = (
     ),
     command(
         "DBSIZE", 1, "readonly fast", dbsize, "server", "1.0.0", "Count all keys",
-        tips=f"{EACH_SHARD} {SUM}",
+        tips=f"{ALL_SHARDS_TIP} {SUM_REPLIES_TIP}",
     ),
     command(
         "FLUSHALL [ASYNC|SYNC]", -1, "write dangerous removes", flushall, "server", "1.0.0",
         "Delete all keys of the default keyspace; space is reclaimed in the background",
-        tips=f"{EACH_SHARD} {ALL_SUCCEED}",
+        tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}",
     ),
     command(
         "FLUSHDB [ASYNC|SYNC]", -1, "write dangerous removes", flushall, "server", "1.0.0",
-        "Same as FLUSHALL, because there is only one database", tips=f"{EACH_SHARD} {ALL_SUCCEED}",
+        "Same as FLUSHALL, because there is only one database", tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}",
     ),
 )
 # fmt: on

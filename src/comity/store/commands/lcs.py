@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import array, mapping
 from comity.formats.resp import integer as number
-from comity.store.command import READ, TWO_KEYS, command
+from comity.store.command import READ_ACCESS, TWO_KEYS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
@@ -20,7 +20,7 @@ Match = tuple[int, int, int]
 """(last index in the first string, last index in the second, length)."""
 
 
-def _lengths(left: bytes, right: bytes) -> list[list[int]]:
+def _lcs_length_table(left: bytes, right: bytes) -> list[list[int]]:
     """Return the table of LCS lengths for every pair of prefixes."""
     rows = [[0] * (len(right) + 1)]
     for byte in left:
@@ -32,7 +32,7 @@ def _lengths(left: bytes, right: bytes) -> list[list[int]]:
     return rows
 
 
-def _matches(left: bytes, right: bytes, rows: list[list[int]]) -> list[Match]:
+def _matching_runs(left: bytes, right: bytes, rows: list[list[int]]) -> list[Match]:
     """Backtrack through the table and return the matching runs, last first."""
     at, other = len(left), len(right)
     found: list[Match] = []
@@ -76,10 +76,10 @@ def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
     if pairs > MAX_PAIRS:
         raise CommandError(b"ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
     ctx.charge_visits(pairs // PAIRS_PER_VISIT)
-    rows = _lengths(left, right)
+    rows = _lcs_length_table(left, right)
     if wants_length:
         return number(rows[-1][-1])
-    matches = _matches(left, right, rows)
+    matches = _matching_runs(left, right, rows)
     if not wants_places:
         return bulk(b"".join(left[end - size + 1 : end + 1] for end, _, size in reversed(matches)))
     shown = []
@@ -101,7 +101,7 @@ COMMANDS = (
         "7.0.0",
         "Find the longest common subsequence of two strings",
         key=TWO_KEYS,
-        access=(*READ, *READ),
+        access=(*READ_ACCESS, *READ_ACCESS),
         complexity="O(N*M), N and M the lengths",
         slow_on="both strings are long",
     ),

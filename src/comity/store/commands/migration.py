@@ -69,7 +69,7 @@ def copy_commands(key: bytes, cell: Cell | None) -> list[list[bytes]]:
     if data.__class__ is bytes:
         return [[b"SET", key, data, b"PXAT", b"%d" % expires_ms] if expires_ms else [b"SET", key, data]]
     expires = b"%d" % expires_ms
-    return [[IMPORT_PART, key, expires, _encode(part)] for part in parts(data)]
+    return [[IMPORT_PART, key, expires, _encode(part)] for part in split_into_parts(data)]
 
 
 def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
@@ -107,7 +107,7 @@ def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
     return [*commands, [b"PEXPIREAT", key, args[2]]] if args[2] != b"0" else commands
 
 
-def parts(value: Value) -> Iterator[Part]:
+def split_into_parts(value: Value) -> Iterator[Part]:
     """Split a collection into parts of about `PART_BYTES`."""
     part = Part(value.kind.number, value.metadata, True, [])
     size = 0
@@ -137,7 +137,7 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
         return OK
     value = new_value(kind, ctx.rows) if part.first else ctx.for_update(args[1], kind)
     if any(number >= len(value.trees) for number, _, _ in part.trees):
-        value.complete()
+        value.add_optional_trees()
     for number, keys, values in part.trees:
         tree = value.trees[number]
         if not len(tree):
@@ -151,7 +151,7 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
     if kind is not HASH:  # `CommandContext.save` maintains the metadata of a hash.
         value.metadata = part.facts
     if part.first:
-        value.size, value.counted = value.weigh(), value.weight
+        value.size, value.charged_weight = value.recompute_sizes(), value.weight
         ctx.put(args[1], value, expires_ms)
     ctx.save(args[1], value)
     return OK

@@ -6,13 +6,13 @@ from __future__ import annotations
 
 from comity.formats.resp import OK
 from comity.store.command import (
-    ALL_SUCCEED,
-    CHANGE,
-    EACH_SHARD,
-    MANY_KEYS,
+    ALL_SHARDS_TIP,
+    ALL_SUCCEEDED_TIP,
+    METADATA_ACCESS,
     ONE_KEY,
-    PEEK,
-    READ,
+    READ_ACCESS,
+    READ_UPDATE_ACCESS,
+    SLOW_ON_MANY_KEYS,
     command,
     node_only,
     subcommand,
@@ -265,7 +265,7 @@ COMMANDS = (
     command(
         "PING [message]", -1, "connection fast in_script in_multi in_subscribe no_acl_lease",
         ping, "connection", "1.0.0",
-        "Return PONG, or the message", tips=f"{EACH_SHARD} {ALL_SUCCEED}",
+        "Return PONG, or the message", tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}",
     ),
     command(
         "ECHO message", 2, "connection loading stale fast in_script in_multi no_acl_lease",
@@ -375,32 +375,32 @@ COMMANDS = (
     ),
     command(
         "EVAL script numkeys [key...] [arg...]", -3, _SCRIPT_FLAGS, node_only, "scripting", "2.6.0",
-        "Run a Lua script", numkeys_at=2, access=CHANGE, complexity="depends on the script",
+        "Run a Lua script", numkeys_at=2, access=READ_UPDATE_ACCESS, complexity="depends on the script",
     ),
     command(
         "EVALSHA sha1 numkeys [key...] [arg...]", -3, _SCRIPT_FLAGS, node_only, "scripting", "2.6.0",
-        "Run a cached script by its SHA-1 digest", numkeys_at=2, access=CHANGE,
+        "Run a cached script by its SHA-1 digest", numkeys_at=2, access=READ_UPDATE_ACCESS,
         complexity="depends on the script",
     ),
     command(
         "EVAL_RO script numkeys [key...] [arg...]", -3, _READ_ONLY_SCRIPT_FLAGS, node_only, "scripting",
         "7.0.0",
-        "Run a read-only Lua script", numkeys_at=2, access=READ, complexity="depends on the script",
+        "Run a read-only Lua script", numkeys_at=2, access=READ_ACCESS, complexity="depends on the script",
     ),
     command(
         "EVALSHA_RO sha1 numkeys [key...] [arg...]", -3, _READ_ONLY_SCRIPT_FLAGS, node_only, "scripting",
         "7.0.0",
-        "Run a cached read-only script by its SHA-1 digest", numkeys_at=2, access=READ,
+        "Run a cached read-only script by its SHA-1 digest", numkeys_at=2, access=READ_ACCESS,
         complexity="depends on the script",
     ),
     command(
         "FCALL function numkeys [key...] [arg...]", -3, _SCRIPT_FLAGS, node_only, "scripting", "7.0.0",
-        "Call a function", numkeys_at=2, access=CHANGE, complexity="depends on the function",
+        "Call a function", numkeys_at=2, access=READ_UPDATE_ACCESS, complexity="depends on the function",
     ),
     command(
         "FCALL_RO function numkeys [key...] [arg...]", -3, _READ_ONLY_SCRIPT_FLAGS, node_only, "scripting",
         "7.0.0",
-        "Call a read-only function", numkeys_at=2, access=READ, complexity="depends on the function",
+        "Call a read-only function", numkeys_at=2, access=READ_ACCESS, complexity="depends on the function",
     ),
     command(
         "SCRIPT", -2, "connection", node_only, "scripting", "2.6.0", "Manage the script cache",
@@ -459,7 +459,7 @@ COMMANDS = (
         "INFO [section]...", -1, f"connection {_ALWAYS_AVAILABLE_FLAGS} dangerous in_multi", node_only,
         "server",
         "1.0.0", "Return information and statistics about this node",
-        tips=f"{_NONDETERMINISTIC_TIP} {EACH_SHARD} response_policy:special",
+        tips=f"{_NONDETERMINISTIC_TIP} {ALL_SHARDS_TIP} response_policy:special",
     ),
     command(
         "COMITY.CONSISTENCY [linearizable|sequential|causal|session|eventual|default]", -1,
@@ -478,7 +478,7 @@ COMMANDS = (
     command(
         "COMITY.SIBLINGS key", 2, f"{_CONNECTION_FLAGS} fast", node_only, "comity", "7.0.0",
         "Return the concurrent values of a key that this replica knows",
-        key=ONE_KEY, access=PEEK,
+        key=ONE_KEY, access=METADATA_ACCESS,
     ),
     command(
         "COMITY.SESSION [token]", -1, f"{_CONNECTION_FLAGS} fast", node_only, "comity", "7.0.0",
@@ -492,7 +492,7 @@ COMMANDS = (
     command(
         "COMITY.DIGEST [keyspace]", -1, f"{_CONNECTION_FLAGS} dangerous", node_only, "comity", "7.0.0",
         "Return the applied index and a digest of all data of this replica",
-        complexity="O(N) in the size of all data", slow_on=MANY_KEYS,
+        complexity="O(N) in the size of all data", slow_on=SLOW_ON_MANY_KEYS,
     ),
     command(
         "COMITY.STATUS [TEXT|JSON]", -1, f"{_CONNECTION_FLAGS} dangerous", node_only, "comity", "7.0.0",

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from comity.formats.resp import array, simple
 from comity.formats.resp import integer as number
-from comity.store.command import PEEK, READ, command
-from comity.store.commands.arguments import arity_error, positive, syntax_error
+from comity.store.command import METADATA_ACCESS, READ_ACCESS, command
+from comity.store.commands.arguments import arity_error, integer_at_least, syntax_error
 from comity.store.commands.encodings import encoding_of
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
@@ -46,14 +46,14 @@ def memory(ctx: CommandContext, args: list[bytes]) -> bytes:
     if len(args) not in (3, 5) or (len(args) == 5 and args[3].upper() != b"SAMPLES"):
         raise syntax_error()
     if len(args) == 5:
-        positive(args[4], b"ERR syntax error")
+        integer_at_least(args[4], b"ERR syntax error")
     cell = ctx.cell(args[2])
     if cell is None:
         return ctx.null
     value = cell[0]
     if value.__class__ is bytes:
         return number(weight_of(args[2], value))
-    value.weigh()  # The cached weight depends on when this replica loaded the value.
+    value.recompute_sizes()  # The cached weight depends on when this replica loaded the value.
     return number(weight_of(args[2], b"") + value.weight)
 
 
@@ -61,12 +61,12 @@ def memory(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "OBJECT subcommand key", -2, "readonly elements", object_, "generic", "2.2.3",
-        "Inspect a value, such as the encoding that Redis would use", key=(2, 2, 1), access=READ,
+        "Inspect a value, such as the encoding that Redis would use", key=(2, 2, 1), access=READ_ACCESS,
         tips="nondeterministic_output",
     ),
     command(
         "MEMORY subcommand key [SAMPLES count]", -2, "readonly elements", memory, "generic", "4.0.0",
-        "Estimate the memory usage of a key", key=(2, 2, 1), access=PEEK,
+        "Estimate the memory usage of a key", key=(2, 2, 1), access=METADATA_ACCESS,
     ),
 )
 # fmt: on

@@ -15,7 +15,7 @@ from comity.store.client_sessions import ANSWER_DROPPED
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.receipts import ANY_SCOPE, SEQUENCE_REUSED, Receipt
-from comity.store.replies import translated
+from comity.store.replies import translate_nulls
 
 
 class OncePart(msgspec.Struct, frozen=True, array_like=True):
@@ -47,7 +47,7 @@ def earlier_replies(ctx: CommandContext, name: bytes, encoded_part: bytes) -> li
     part, receipts = _decode_part(encoded_part), ctx.clients.receipts(name)
     matching = [receipt for receipt in receipts or () if receipt.digest == part.digest]
     if not matching:
-        if receipts is not None and receipts.own:
+        if receipts is not None and receipts.own_receipts:
             raise CommandError(SEQUENCE_REUSED)
         kept = ctx.clients.find_request(name, 1, ANY_SCOPE, part.digest, ctx.now_ms)
         if kept is None:
@@ -56,9 +56,9 @@ def earlier_replies(ctx: CommandContext, name: bytes, encoded_part: bytes) -> li
         replies = _decode_replies(kept[1] or b"")
         if len(replies) != len(part.places):
             raise CommandError(ANSWER_DROPPED)
-        return [_in_protocol(ctx, reply, kept[0]) for reply in replies]
+        return [_translate_reply(ctx, reply, kept[0]) for reply in replies]
     known = {
-        place: _in_protocol(ctx, reply, receipt.protocol)
+        place: _translate_reply(ctx, reply, receipt.protocol)
         for receipt in matching
         if receipt.reply is not None
         for place, reply in _decode_replies_by_position(receipt.reply).items()
@@ -81,5 +81,5 @@ def record_replies(
     ctx.clients.record(name, Receipt(sequence, ANY_SCOPE, part.digest, protocol, _encode(placed)), ctx.now_ms)
 
 
-def _in_protocol(ctx: CommandContext, reply: bytes, protocol: int) -> bytes:
-    return reply if protocol == ctx.protocol else translated(reply, ctx.protocol)
+def _translate_reply(ctx: CommandContext, reply: bytes, protocol: int) -> bytes:
+    return reply if protocol == ctx.protocol else translate_nulls(reply, ctx.protocol)

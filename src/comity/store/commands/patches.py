@@ -28,7 +28,9 @@ PATCH = b"COMITY.PATCH"
 LARGE_BYTES = 32 << 10
 """Collections up to this size are always sent whole."""
 
-WRONG_BASE = b"TRYAGAIN the value changed while the command was running: nothing was done; try again"
+PATCH_MISMATCH_ERROR = (
+    b"TRYAGAIN the value changed while the command was running: nothing was done; try again"
+)
 
 
 class Patch(msgspec.Struct, array_like=True):
@@ -53,14 +55,14 @@ def is_large(data: Any) -> TypeGuard[Value]:
     """Return whether a key's value is a collection so large that it should be sent in pieces rather than
     whole.
     """
-    return data.__class__ is Value and data.rows.number != 0 and data.weight > LARGE_BYTES
+    return data.__class__ is Value and data.rows.collection_id != 0 and data.weight > LARGE_BYTES
 
 
-def _size(edit: Edit) -> int:
+def _edit_bytes(edit: Edit) -> int:
     return ENTRY_BYTES + len(edit.key) + (len(edit.value) if edit.value.__class__ is bytes else 0)
 
 
-def _growth(edit: Edit) -> int:
+def _length_change(edit: Edit) -> int:
     """Return by how much an edit changes the length of a list."""
     return -int(edit.value) if edit.action is Action.CUT else int(edit.action is Action.INSERT)
 
@@ -79,28 +81,28 @@ class PatchSender:
 
     def __init__(self, value: Value, *, copied: bool) -> None:
         """Start recording edits. `copied` says whether the receiver already has the whole value."""
-        self.number = value.rows.number
-        self.complete = copied
+        self.collection_id = value.rows.collection_id
+        self.all_elements_sent = copied
         """Whether every element is already at the receiver or in a patch returned by `commands`."""
         self._is_first_patch = not copied
-        self._length = len(value.trees[0]) if copied else 0
-        self._tree, self._next_key = 0, b""
+        self._remote_length = len(value.trees[0]) if copied else 0
+        self._next_tree_index, self._next_key = 0, b""
         self._journals = value.rows.rows.journals
-        self._journal = self._journals[self.number] = Journal(value.elements, self._length)
+        self._journal = self._journals[self.collection_id] = Journal(value.element_count, self._remote_length)
 
-    def follows(self, data: Any) -> bool:
+    def is_tracking(self, data: Any) -> bool:
         """Return whether `data` is the collection being tracked, and all its edits were recorded."""
         return (
             data.__class__ is Value
-            and data.rows.number == self.number
-            and self._journals.get(self.number) is self._journal
+            and data.rows.collection_id == self.collection_id
+            and self._journals.get(self.collection_id) is self._journal
             and not self._journal.overflowed
         )
 
     def close(self) -> None:
         """Stop recording edits."""
-        if self._journals.get(self.number) is self._journal:
-            del self._journals[self.number]
+        if self._journals.get(self.collection_id) is self._journal:
+            del self._journals[self.collection_id]
 
     def commands(self, key: bytes, value: Value, expires_ms: int) -> list[list[bytes]]:
         """Return COMITY.PATCH commands with all edits since the last call and, while the initial copy is
@@ -108,57 +110,59 @@ class PatchSender:
         """
         journal = self._journal
         edits = [*journal.edits, *self._changed_keys(value)]
-        if not self.complete:
+        if not self.all_elements_sent:
             # The chunk grows with the edits, so that the copy overtakes a writer that appends.
-            edits += self._chunk(value, journal.count)
+            edits += self._next_chunk(value, journal.edit_count)
         if value.kind is not LIST:
             edits.sort(key=lambda edit: edit.action)  # Removals go last: an empty value would be deleted.
-        journal.reset(value.elements)
+        journal.reset(value.element_count)
         commands = []
         for batch in _batches(edits):
-            patch = Patch(value.kind.number, value.metadata, self._is_first_patch, self._length, batch)
+            patch = Patch(value.kind.number, value.metadata, self._is_first_patch, self._remote_length, batch)
             commands.append([PATCH, key, b"%d" % expires_ms, _encode(patch)])
             self._is_first_patch = False
-            self._length += sum(map(_growth, batch))
+            self._remote_length += sum(map(_length_change, batch))
         return commands
 
     def _changed_keys(self, value: Value) -> Iterator[Edit]:
-        changed = self._journal.keys
+        changed = self._journal.changed_keys
         if value.kind is HASH:  # Tree 1 has the expiry times by field, and tree 2 is an index of it.
             changed = {(0, key): None for number, key in changed if number < 2}
         for number, key in changed:
             tree = value.trees[number]
             if key in tree:
-                yield _put_edit(value, number, key, tree.get(key) if tree.valued else None)
+                yield _put_edit(value, number, key, tree.get(key) if tree.has_values else None)
             else:
                 yield Edit(Action.REMOVE, number, key, 0, None)
 
-    def _chunk(self, value: Value, extra: int) -> list[Edit]:
+    def _next_chunk(self, value: Value, extra: int) -> list[Edit]:
         """Return the next unsent elements: `extra` of them, and about `PART_BYTES` more."""
         chunk: list[Edit] = []
         size = 0
-        for edit in self._unsent(value):
+        for edit in self._unsent_elements(value):
             if size >= PART_BYTES:
-                self._tree, self._next_key = edit.tree, edit.key
+                self._next_tree_index, self._next_key = edit.tree, edit.key
                 break
             chunk.append(edit)
             if len(chunk) > extra:
-                size += _size(edit)
+                size += _edit_bytes(edit)
         else:
-            self.complete = True
+            self.all_elements_sent = True
         self._journal.copied_elements += len(chunk)
         return chunk
 
-    def _unsent(self, value: Value) -> Iterator[Edit]:
+    def _unsent_elements(self, value: Value) -> Iterator[Edit]:
         if value.kind is LIST:
             start = self._journal.copied_elements
             elements = (element for _, values in value.trees[0].spans(start) for element in values)
             for position, element in enumerate(elements, start):
                 yield Edit(Action.INSERT, 0, b"", position, element)
             return
-        for number in range(self._tree, 1 if value.kind is HASH else len(value.trees)):
+        for number in range(self._next_tree_index, 1 if value.kind is HASH else len(value.trees)):
             tree = value.trees[number]
-            for keys, values in tree.spans(tree.rank(self._next_key) if number == self._tree else 0):
+            for keys, values in tree.spans(
+                tree.rank(self._next_key) if number == self._next_tree_index else 0
+            ):
                 for key, element in zip_longest(keys, values):
                     yield _put_edit(value, number, key, element)
 
@@ -170,7 +174,7 @@ def _batches(edits: list[Edit]) -> Iterator[list[Edit]]:
         if size >= PART_BYTES:
             yield edits[start:at]
             start, size = at, 0
-        size += _size(edit)
+        size += _edit_bytes(edit)
     yield edits[start:]
 
 
@@ -190,7 +194,7 @@ def _is_valid(patch: Patch) -> bool:
         span = int(edit.value if cuts else edit.action is Action.REPLACE)
         if not 0 <= edit.number <= edit.number + span <= length:
             return False
-        length += _growth(edit)
+        length += _length_change(edit)
     return True
 
 
@@ -214,7 +218,7 @@ def _edit_keys(value: Value, edits: list[Edit]) -> None:
             set_deadline(value, key, expires_ms)
 
 
-def _has_base(ctx: CommandContext, key: bytes, patch: Patch) -> bool:
+def _patch_applies(ctx: CommandContext, key: bytes, patch: Patch) -> bool:
     """Return whether the key holds a value that the patch can apply to: one of the same type and, for a list,
     the expected length. The key may have expired, or missed a patch.
     """
@@ -241,8 +245,8 @@ def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
         return OK
     if patch.first:
         ctx.delete(key)
-    elif not _has_base(ctx, key, patch):
-        raise CommandError(WRONG_BASE)
+    elif not _patch_applies(ctx, key, patch):
+        raise CommandError(PATCH_MISMATCH_ERROR)
     value = ctx.for_update(key, kind)
     if kind is LIST:
         _edit_list(value.trees[0], patch.edits)

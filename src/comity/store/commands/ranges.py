@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from comity.formats.resp import array
-from comity.store.command import ONE_KEY, PEEK, RANGED, command
-from comity.store.commands.arguments import positive, syntax_error
+from comity.store.command import METADATA_ACCESS, ONE_KEY, RANGE_SCAN_TIP, command
+from comity.store.commands.arguments import integer_at_least, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
@@ -20,7 +20,7 @@ MAX_REPLY_BYTES = 1 << 20
 """A reply ends once its keys reach this many bytes."""
 
 INVALID_LIMIT = b"ERR LIMIT must be a number above 0"
-NO_ORDER = (
+NOT_RANGE_PARTITIONED_ERROR = (
     b"ERR the keys of '%b' are in no order yet: KEYSPACE ALTER %b PARTITION range puts them in their own, "
     b"and KEYSPACE INFO %b says how far that is"
 )
@@ -42,7 +42,7 @@ def range_options(args: Sequence[bytes]) -> RangeOptions:
             backwards = True
         elif word == b"LIMIT" and at + 1 < len(args):
             at += 1
-            limit = positive(args[at], INVALID_LIMIT, 1)
+            limit = integer_at_least(args[at], INVALID_LIMIT, 1)
         else:
             raise syntax_error()
         at += 1
@@ -60,14 +60,14 @@ def range_(ctx: CommandContext, args: list[bytes]) -> bytes:
     The cursor is a position between keys, so concurrent writes cause no key to be skipped or repeated.
     """
     limit, backwards = range_options(args)
-    if ctx.order is None:
+    if ctx.ordered_index is None:
         name, colon, _ = args[1].partition(b":")
         name = name if colon else b"default"
-        raise CommandError(NO_ORDER % (name, name, name))
+        raise CommandError(NOT_RANGE_PARTITIONED_ERROR % (name, name, name))
     ctx.charge_visits(0)
     found: list[bytes] = []
     following, last, left, scanned = ctx.null, b"", MAX_REPLY_BYTES, 0
-    for key, expires_ms in ctx.order.between(args[1], args[2], backwards):
+    for key, expires_ms in ctx.ordered_index.between(args[1], args[2], backwards):
         if len(found) >= limit or scanned >= MAX_SCANNED or left <= 0:
             following = bulk(cursor_after(last, backwards))
             break
@@ -76,7 +76,7 @@ def range_(ctx: CommandContext, args: list[bytes]) -> bytes:
         if not 0 < expires_ms <= ctx.now_ms:
             found.append(bulk(key))
             left -= len(key)
-    ctx.visited += scanned
+    ctx.scanned_count += scanned
     return array([following, array(found)])
 
 
@@ -85,8 +85,8 @@ COMMANDS = (
     command(
         "COMITY.RANGE key until [LIMIT count] [REV]", -3, "readonly noscript shards", range_, "comity",
         "7.0.0", "List a range of keys in byte order, with a cursor for the next call",
-        key=ONE_KEY, access=PEEK, complexity="O(log(N)+M), N keys in the keyspace and M scanned",
-        tips=RANGED,
+        key=ONE_KEY, access=METADATA_ACCESS, complexity="O(log(N)+M), N keys in the keyspace and M scanned",
+        tips=RANGE_SCAN_TIP,
     ),
 )
 # fmt: on

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from comity.formats.resp import integer as number
-from comity.store.command import ONE_KEY, READ, command
+from comity.store.command import ONE_KEY, READ_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import WRONG_TYPE, CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
-from comity.store.types.elements import array_reply, check_bytes, check_count, decimal, member_key
-from comity.store.values.field_ttl import visible
+from comity.store.types.elements import array_reply, check_bytes, check_count, member_key, parse_double
+from comity.store.values.field_ttl import unexpired_fields
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, Value, new_value
 
@@ -21,11 +21,11 @@ class _Options:
     """The parsed options of SORT."""
 
     def __init__(self, args: list[bytes], stores: bool) -> None:
-        self.by = b"#"
-        self.shown: list[bytes] = []
+        self.by_pattern = b"#"
+        self.get_patterns: list[bytes] = []
         self.start, self.count = 0, -1
         self.reverse = self.alphabetic = False
-        self.target: bytes | None = None
+        self.store_key: bytes | None = None
         args = args[::-1]  # noqa: FURB187 - the arguments stay as they are
         while args:
             name = args.pop().upper()
@@ -36,11 +36,11 @@ class _Options:
             elif name == b"LIMIT" and len(args) > 1:
                 self.start, self.count = integer(args.pop()), integer(args.pop())
             elif name == b"STORE" and args and stores:
-                self.target = args.pop()
+                self.store_key = args.pop()
             elif name == b"BY" and args:
-                self.by = args.pop()
+                self.by_pattern = args.pop()
             elif name == b"GET" and args:
-                self.shown.append(args.pop())
+                self.get_patterns.append(args.pop())
             else:
                 raise syntax_error()
 
@@ -76,20 +76,22 @@ def _resolve_pattern(ctx: CommandContext, pattern: bytes, element: bytes) -> byt
         return None
     if field:
         is_hash = cell[0].__class__ is Value and cell[0].kind is HASH
-        found: bytes | None = visible(cell[0], ctx.now_ms).get(member_key(field)) if is_hash else None
+        found: bytes | None = (
+            unexpired_fields(cell[0], ctx.now_ms).get(member_key(field)) if is_hash else None
+        )
         return found
     return cell[0] if cell[0].__class__ is bytes else None
 
 
 def _sorted(ctx: CommandContext, options: _Options, found: list[bytes]) -> list[bytes]:
-    weights = [_resolve_pattern(ctx, options.by, element) for element in found]
+    weights = [_resolve_pattern(ctx, options.by_pattern, element) for element in found]
     if options.alphabetic:
         order = [
             (weight is not None, weight or b"", element)
             for weight, element in zip(weights, found, strict=True)
         ]
         return [element for _, _, element in sorted(order, reverse=options.reverse)]
-    numbers = [0.0 if weight is None else decimal(weight, NOT_A_NUMBER) for weight in weights]
+    numbers = [0.0 if weight is None else parse_double(weight, NOT_A_NUMBER) for weight in weights]
     return [element for _, element in sorted(zip(numbers, found, strict=True), reverse=options.reverse)]
 
 
@@ -97,7 +99,7 @@ def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SORT and SORT_RO: sort a list, a set or a sorted set."""
     options = _Options(args[2:], stores=args[0].upper() == b"SORT")
     found, ordered, ranked = _elements(ctx, args[1])
-    if options.by == b"#" or b"*" in options.by:
+    if options.by_pattern == b"#" or b"*" in options.by_pattern:
         found = _sorted(ctx, options, found)
     elif not ordered:
         found = sorted(found)
@@ -105,17 +107,19 @@ def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
         found.reverse()
     start = max(0, options.start)
     found = found[start : start + options.count] if options.count >= 0 else found[start:]
-    ctx.charge_visits(check_count(len(found) * max(1, len(options.shown))))
+    ctx.charge_visits(check_count(len(found) * max(1, len(options.get_patterns))))
     shown = [
-        _resolve_pattern(ctx, pattern, element) for element in found for pattern in options.shown or (b"#",)
+        _resolve_pattern(ctx, pattern, element)
+        for element in found
+        for pattern in options.get_patterns or (b"#",)
     ]
     size = sum([len(each or b"") for each in shown])
     ctx.charge_bytes(size + ENTRY_BYTES * len(shown))
-    if options.target is None:
+    if options.store_key is None:
         return array_reply(ctx, len(shown), (ctx.null if each is None else bulk(each) for each in shown))
-    ctx.delete(options.target)
+    ctx.delete(options.store_key)
     if shown:
-        ctx.put(options.target, new_value(LIST, ctx.rows).fill(([], [each or b"" for each in shown])))
+        ctx.put(options.store_key, new_value(LIST, ctx.rows).fill(([], [each or b"" for each in shown])))
     return number(len(shown))
 
 
@@ -124,12 +128,12 @@ _SYNTAX = "key [BY by-pattern] [LIMIT offset count] [{GET get-pattern}...] [ASC|
 COMMANDS = (
     command(
         f"SORT {_SYNTAX} [STORE stored]", -2, "write denyoom movablekeys stores elements", sort, "generic",
-        "1.0.0", "Sort a list, a set or a sorted set", key=ONE_KEY, access=(*READ, "OW update"),
+        "1.0.0", "Sort a list, a set or a sorted set", key=ONE_KEY, access=(*READ_ACCESS, "OW update"),
         complexity="O(N log N) in the elements",
     ),
     command(
         f"SORT_RO {_SYNTAX}", -2, "readonly elements", sort, "generic", "7.0.0", "Read-only variant of SORT",
-        key=ONE_KEY, access=READ, complexity="O(N log N) in the elements",
+        key=ONE_KEY, access=READ_ACCESS, complexity="O(N log N) in the elements",
     ),
 )
 # fmt: on

@@ -13,12 +13,12 @@ import msgspec
 
 from comity.formats.resp import OK, array, bulk
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.store.command import ALL_KEYS, PEEK, command, node_only
+from comity.store.command import ALL_KEYS, METADATA_ACCESS, command, node_only
 from comity.store.commands.arguments import INTEGER_MAX, arity_error, integer
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.receipts import Receipt, digest_of, scope_of
-from comity.store.replies import translated
+from comity.store.replies import translate_nulls
 
 MALFORMED = b"ERR malformed transaction"
 
@@ -86,12 +86,12 @@ def client(ctx: CommandContext, args: list[bytes]) -> bytes:
     if kept is not None:
         protocol, answer = kept
         assert answer is not None
-        return answer if protocol == ctx.protocol else translated(answer, ctx.protocol)
+        return answer if protocol == ctx.protocol else translate_nulls(answer, ctx.protocol)
     # The reply becomes replicated state, so every replica builds it, even without a waiting client.
     left, ctx.reply_budget = ctx.reply_budget, ctx.limits.made_per_entry - ctx.generated_bytes
-    ctx.once = True
+    ctx.inside_client_once = True
     answer = ctx.execute(ctx, once)
-    ctx.reply_budget, ctx.once = left, False
+    ctx.reply_budget, ctx.inside_client_once = left, False
     ctx.generated_bytes += len(answer)
     if answer.startswith(b"-TRYAGAIN "):
         return answer  # Nothing was executed, so a retry must not count as a duplicate.
@@ -132,7 +132,7 @@ COMMANDS = (
     command(
         "WATCH key...", -2, _TRANSACTION, watch, "transactions", "2.2.0",
         "Abort the next transaction if one of these keys changes first", key=ALL_KEYS,
-        access=PEEK, complexity="O(N) in the number of keys",
+        access=METADATA_ACCESS, complexity="O(N) in the number of keys",
     ),
     command(
         "UNWATCH", 1, f"{_TRANSACTION} in_multi", unwatch, "transactions", "2.2.0",

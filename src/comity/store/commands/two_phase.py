@@ -16,7 +16,7 @@ from comity.store.commands.migration import MOVED
 from comity.store.commands.once_parts import earlier_replies, record_replies
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.replies import translated
+from comity.store.replies import translate_nulls
 from comity.store.scripts.effects import Read, execute_as_of
 from comity.store.txn_table import PreparedTxn, TxnId
 
@@ -78,7 +78,7 @@ def decode_prepare(args: list[bytes]) -> tuple[TxnId, list[int], list[list[bytes
     return name, participants, [each for each in commands if isinstance(each, list) and each]
 
 
-def encode_ask(name: TxnId, participants: Sequence[int]) -> list[bytes]:
+def encode_vote_query(name: TxnId, participants: Sequence[int]) -> list[bytes]:
     """Return the COMITY.ASK command, which queries a participant's vote."""
     return [b"COMITY.ASK", _encode((name, participants))]
 
@@ -172,14 +172,14 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
             no_vote = LOCKED
             txns.blocked_coordinators.add(name[0])
     if no_vote:
-        txns.end(name, False, participants, ctx.now_ms)
+        txns.record_outcome(name, False, participants, ctx.now_ms)
         return no_vote
     reads, writes, effects = sorted(reads), sorted(tried.writes), tried.effects
     if once:
         effects = [*effects, [KEEP, once[0], b"%d" % ctx.protocol, _encode(tried.replies), *once[1:]]]
     txns.prepare(name, PreparedTxn(participants, reads, writes, effects, ctx.now_ms, ctx.index))
     if ctx.changes.enabled:
-        ctx.changes.locked += writes
+        ctx.changes.locked_keys += writes
     return bulk(_encode(tried.replies))
 
 
@@ -198,7 +198,7 @@ def _stored_replies(ctx: CommandContext, once: list[bytes]) -> bytes:
         return b""
     protocol, answers = kept[0], _decode_replies(kept[1])
     if protocol != ctx.protocol:
-        answers = [translated(answer, ctx.protocol) for answer in answers]
+        answers = [translate_nulls(answer, ctx.protocol) for answer in answers]
     return bulk(_encode(answers))
 
 
@@ -223,7 +223,7 @@ def query_vote(ctx: CommandContext, args: list[bytes]) -> bytes:
         return COMMITTED if outcome.committed else REFUSED
     if ctx.txns.rejects(name):
         return FORGOTTEN  # It may have committed, so a late query must not get an abort.
-    ctx.txns.end(name, False, participants, ctx.now_ms)
+    ctx.txns.record_outcome(name, False, participants, ctx.now_ms)
     return REFUSED
 
 
@@ -231,7 +231,7 @@ def decide(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.DECIDE name committed floor: apply or discard the prepared writes, and release the locks."""
     name, participants = _decode_txn_and_participants(args)
     committed, floor = args[2] == b"1", integer(args[3])
-    vote = ctx.txns.end(name, committed, participants, ctx.now_ms)
+    vote = ctx.txns.record_outcome(name, committed, participants, ctx.now_ms)
     if vote is not None and committed:
         execute_as_of(ctx, vote.effects, vote.tried_ms)
     if floor:

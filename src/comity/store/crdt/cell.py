@@ -97,12 +97,12 @@ def decode(state: bytes | None) -> dict[int, Entry]:
     if state is None:
         return {}
     try:
-        return checked(_decoder.decode(state))
+        return validate_entries(_decoder.decode(state))
     except (msgspec.DecodeError, RecursionError) as error:
         raise ValueError(f"not a lattice value: {error}") from None
 
 
-def checked(found: list[Entry]) -> dict[int, Entry]:
+def validate_entries(found: list[Entry]) -> dict[int, Entry]:
     """Return entries by node ID. Raise `ValueError` if one violates the position or timestamp invariants."""
     entries = {entry.node: entry for entry in found}
     for entry in entries.values():
@@ -111,15 +111,15 @@ def checked(found: list[Entry]) -> dict[int, Entry]:
             raise ValueError(f"not a lattice value: node {entry.node} from {floor} to {last}")
         register, deadline = entry.register, entry.deadline
         if register is not None:
-            _check_part(floor, last, register)
+            _check_position_and_stamp(floor, last, register)
         if deadline is not None:
-            _check_part(floor, last, deadline)
+            _check_position_and_stamp(floor, last, deadline)
         if entry.counted and not floor < entry.counted <= last:
             raise ValueError(f"not a lattice value: counted at {entry.counted}")
     return entries
 
 
-def _check_part(floor: int, last: int, part: Register | Deadline) -> None:
+def _check_position_and_stamp(floor: int, last: int, part: Register | Deadline) -> None:
     if not (floor < part.position <= last and 0 <= part.stamp <= STAMP_LIMIT):
         raise ValueError(f"not a lattice value: position {part.position}, stamp {part.stamp}")
 
@@ -191,7 +191,7 @@ def join(left: Entries, right: Entries) -> dict[int, Entry]:
     return joined
 
 
-def winner(entries: Entries) -> Register | None:
+def winning_register(entries: Entries) -> Register | None:
     """Return the SET that wins under last-writer-wins: the unremoved one with the highest (timestamp, node
     ID), or None.
     """
@@ -227,7 +227,7 @@ def newest_stamp(entries: Entries) -> int:
 def content(entries: Entries) -> bytes | None:
     """Return the string value of a state, ignoring expiry, or None if the key does not exist."""
     counts = [entry.total - entry.floor_total for entry in entries.values() if entry.counted]
-    register = winner(entries)
+    register = winning_register(entries)
     if not counts:
         return None if register is None else register.value
     if register is None:

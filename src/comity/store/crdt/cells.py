@@ -26,7 +26,7 @@ from comity.store.values.rows import Rows, ValueRows
 from comity.store.values.tree import Tree
 from comity.store.values.value import HASH, KINDS, SET, SORTED_SET, Kind, Value
 
-KEY = b""
+OWN_CELL_NAME = b""
 """The name under which a key's CRDT map holds the key's own string or counter and its expiry time."""
 
 Cells = Mapping[bytes, Entries]
@@ -40,13 +40,13 @@ instead.
 """
 
 _MAP_HEADERS = {0xDE: 3, 0xDF: 5}
-_ENCODED_KEY = _encode(KEY)
+_ENCODED_KEY = _encode(OWN_CELL_NAME)
 
 _NO_ROWS = Rows(MemoryEngine(), b"", 0)
 _NO_ROWS.set_inline_limit(0)
 
 
-def name_of(kind: Kind, element: bytes) -> bytes:
+def element_cell_name(kind: Kind, element: bytes) -> bytes:
     """Return the name under which a key's CRDT map holds a collection element: its type number, then the
     element.
     """
@@ -55,8 +55,8 @@ def name_of(kind: Kind, element: bytes) -> bytes:
 
 def encode(cells: Cells) -> bytes:
     """Encode a state canonically, so that equal states have equal bytes."""
-    if len(cells) == 1 and KEY in cells:
-        return cell.encode(cells[KEY])
+    if len(cells) == 1 and OWN_CELL_NAME in cells:
+        return cell.encode(cells[OWN_CELL_NAME])
     return _encode({name: [cells[name][node] for node in sorted(cells[name])] for name in sorted(cells)})
 
 
@@ -64,12 +64,12 @@ def decode(state: bytes | None) -> Cells:
     """Decode a state, which is empty for None. Raise `ValueError` if it is malformed."""
     if state is None or state[:1] == b"" or state[0] not in _MSGPACK_MAP_MARKERS:
         entries = cell.decode(state)
-        return {KEY: entries} if entries else {}
+        return {OWN_CELL_NAME: entries} if entries else {}
     try:
         found = _decode(state)
     except (msgspec.DecodeError, RecursionError) as error:
         raise ValueError(f"not a lattice value: {error}") from None
-    return {name: _checked(name, entries) for name, entries in found.items()}
+    return {name: _validate_cell(name, entries) for name, entries in found.items()}
 
 
 def has_own_cell(state: bytes) -> bool:
@@ -81,7 +81,7 @@ def has_own_cell(state: bytes) -> bool:
     return state.startswith(_ENCODED_KEY, _MAP_HEADERS.get(state[0], 1))
 
 
-def _checked(name: bytes, entries: list[Entry]) -> Entries:
+def _validate_cell(name: bytes, entries: list[Entry]) -> Entries:
     kind = name[0] if name else HASH.number
     if kind not in (HASH.number, SET.number, SORTED_SET.number):
         raise ValueError(f"not a lattice value: elements of type {kind}")
@@ -92,7 +92,7 @@ def _checked(name: bytes, entries: list[Entry]) -> Entries:
             score = entry.register.value
             if len(score) != SCORE_BYTES or score_of(score) != score_of(score):
                 raise ValueError("not a lattice value: a score that is no number")
-    return cell.checked(entries)
+    return cell.validate_entries(entries)
 
 
 def join(left: Cells, right: Cells) -> Cells:
@@ -139,12 +139,12 @@ def elements(cells: Cells, kind: Kind) -> Iterator[tuple[bytes, bytes]]:
 
 def visible(cells: Cells, now_ms: int) -> tuple[Any, int] | None:
     """Return (string or `Value`, expiry time) as clients see it at `now_ms`, or None for no key."""
-    own = cells.get(KEY, {})
+    own = cells.get(OWN_CELL_NAME, {})
     data: Any = cell.content(own)
     expires_ms = cell.expiry_ms(own)
     if 0 < expires_ms <= now_ms:
         return None
-    if data is None and len(cells) > (KEY in cells):
+    if data is None and len(cells) > (OWN_CELL_NAME in cells):
         kind = kind_of(cells)
         data = None if kind is None else value_of(kind, dict(elements(cells, kind)))
     return None if data is None else (data, expires_ms)

@@ -27,32 +27,32 @@ class Changes:
     element) gets a `Change` on first access.
     """
 
-    __slots__ = ("_change_by_cell", "_write", "cells", "now_ms")
+    __slots__ = ("_change_by_cell", "_write_context", "cells", "now_ms")
 
     def __init__(self, cells: Cells, node: int, counter: int, stamp: int, now_ms: int) -> None:
         self.cells = cells
         """The key's CRDT state before any of these writes."""
         self.now_ms = now_ms
-        self._write = (node, counter, stamp, now_ms)
+        self._write_context = (node, counter, stamp, now_ms)
         self._change_by_cell: dict[bytes, Change] = {}
 
-    def of(self, name: bytes) -> Change:
+    def change_for(self, name: bytes) -> Change:
         """Return the pending change to one part of the key (its own value, or the element `name`), creating
         it if needed.
         """
         change = self._change_by_cell.get(name)
         if change is None:
-            change = self._change_by_cell[name] = Change(self.cells.get(name, {}), *self._write)
+            change = self._change_by_cell[name] = Change(self.cells.get(name, {}), *self._write_context)
         return change
 
-    def now(self) -> Cells:
+    def current_cells(self) -> Cells:
         """Return the key's CRDT state with the pending writes applied."""
         return {**self.cells, **{name: change.entries for name, change in self._change_by_cell.items()}}
 
     def remove(self) -> None:
         """Remove all observed writes to the key and to each of its elements."""
         for name in (*self.cells, *self._change_by_cell):
-            self.of(name).remove()
+            self.change_for(name).remove()
 
     def delta(self) -> Cells:
         """Return the changed entries as a delta that any replica can join."""
@@ -68,10 +68,10 @@ class Change:
     clock skew.
     """
 
-    __slots__ = ("before", "counter", "entries", "node", "now_ms", "stamp")
+    __slots__ = ("counter", "entries", "node", "now_ms", "original_entries", "stamp")
 
     def __init__(self, entries: Entries, node: int, counter: int, stamp: int, now_ms: int) -> None:
-        self.before = entries
+        self.original_entries = entries
         self.entries = dict(entries)
         self.node = node
         self.counter = counter
@@ -80,7 +80,7 @@ class Change:
 
     def delta(self) -> dict[int, Entry]:
         """Return the changed entries as a delta that any replica can join."""
-        before = self.before
+        before = self.original_entries
         return {
             node: entry
             for node, entry in self.entries.items()
@@ -114,7 +114,7 @@ class Change:
         if self.stamp == STAMP_LIMIT and (seen := visible(self.entries, self.now_ms)) is not None:
             self.overwrite(seen[0], expires_ms)  # No stamp can beat the maximum, but an overwrite removes it.
             return
-        own = self._own()
+        own = self._own_entry()
         position = 2 * self.counter
         self.entries[self.node] = Entry(
             self.node,
@@ -132,7 +132,7 @@ class Change:
         fresh = visible(self.entries, self.now_ms) is None
         if fresh:
             self.remove()  # Remove the expired data on the other replicas too.
-        own = self._own()
+        own = self._own_entry()
         total = own.total + amount
         if not INTEGER_MIN <= total <= INTEGER_MAX:
             raise CommandError(OVERFLOW)
@@ -153,7 +153,7 @@ class Change:
         own = self.entries.get(self.node)
         return own.total if own is not None and own.floor < own.last else 0
 
-    def _own(self) -> Entry:
+    def _own_entry(self) -> Entry:
         """Return this node's entry, or a new one with a sum of 0 if the old one has no live data."""
         before = 2 * self.counter - 1
         own = self.entries.get(self.node)

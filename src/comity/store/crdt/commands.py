@@ -14,9 +14,9 @@ from comity.store.command_table import INTERNAL, TABLE, arity_fits, unknown_comm
 from comity.store.commands.migration import EXPORT_KEY
 from comity.store.context import WRONG_TYPE, CommandContext, check_length
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
-from comity.store.crdt.cells import KEY, elements, name_of, value_of, visible
+from comity.store.crdt.cells import OWN_CELL_NAME, element_cell_name, elements, value_of, visible
 from comity.store.crdt.changes import Change, Changes
-from comity.store.crdt.elements import ADDS, REMOVES
+from comity.store.crdt.elements import ADD_HANDLERS, REMOVE_HANDLERS
 from comity.store.errors import CommandError
 from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR
 from comity.store.layout import Cell
@@ -27,8 +27,8 @@ from comity.store.values.value import Kind, Value
 Write = Callable[[Change, bytes | None, bytes, int], None]
 """Applies a handler's `put` to a CRDT, given (change, old string, new string, new expiry time)."""
 
-_ONE_KEY = b"ERR a gossip keyspace executes multi-key commands one key at a time"
-_NO_WRITE = b"ERR '%b' is not a read"
+_SECOND_KEY_ERROR = b"ERR a gossip keyspace executes multi-key commands one key at a time"
+_NOT_A_READ_ERROR = b"ERR '%b' is not a read"
 
 
 def _overwrite(change: Change, before: bytes | None, data: bytes, expires_ms: int) -> None:
@@ -44,7 +44,7 @@ def _expire(change: Change, before: bytes | None, data: bytes, expires_ms: int) 
     change.expire(expires_ms)
 
 
-def _count(change: Change, before: bytes | None, data: bytes, expires_ms: int) -> None:
+def _increment(change: Change, before: bytes | None, data: bytes, expires_ms: int) -> None:
     """Concurrent increments add up. A SET or DEL cancels only the increments that it has seen."""
     change.increment(int(data) - int(before or b"0"))
 
@@ -54,7 +54,7 @@ _WRITES: dict[bytes, Write] = {
         (b"SET", b"GETSET", b"MSET", b"SETEX", b"PSETEX", b"GETDEL", b"DEL", b"UNLINK"), _overwrite
     ),
     **dict.fromkeys((b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT", b"PERSIST", b"GETEX"), _expire),
-    **dict.fromkeys((b"INCR", b"DECR", b"INCRBY", b"DECRBY"), _count),
+    **dict.fromkeys((b"INCR", b"DECR", b"INCRBY", b"DECRBY"), _increment),
 }
 """The CRDT operation behind each supported string or generic write. `merge_rule` publishes their
 docstrings.
@@ -70,7 +70,7 @@ _POP_REASON = "two replicas could pop the same element"
 _MULTI_KEY_READ_REASON = "it needs a consistent snapshot of several keys"
 _FIELD_EXPIRY_REASON = "only whole keys can expire"
 
-_REMOVES = frozenset({*REMOVES, b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE", b"ZREMRANGEBYLEX"})
+_REMOVES = frozenset({*REMOVE_HANDLERS, b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE", b"ZREMRANGEBYLEX"})
 """Commands that remove elements. A range is evaluated against this replica's state."""
 
 _UNSUPPORTED_GROUPS = {
@@ -145,7 +145,7 @@ CONDITIONS_REFUSED = b"ERR SET with NX or XX is not supported in a gossip keyspa
 def rejection(name: bytes) -> str | None:
     """Return why a gossip keyspace rejects a command and what to use instead, or None if it is supported."""
     name = name.upper()
-    if name in _WRITES or name in ADDS or name in _REMOVES or name == EXPORT_KEY:
+    if name in _WRITES or name in ADD_HANDLERS or name in _REMOVES or name == EXPORT_KEY:
         return None
     entry = TABLE.get(name)
     found = _UNSUPPORTED_COMMANDS.get(name)
@@ -162,7 +162,11 @@ def rejection(name: bytes) -> str | None:
 
 def merge_rule(name: bytes) -> str:
     """Return the reference text on how a write command merges in a gossip keyspace, or why it is rejected."""
-    write = _WRITES.get(name) or ADDS.get(name) or (REMOVES[b"ZREM"] if name in _REMOVES else None)
+    write = (
+        _WRITES.get(name)
+        or ADD_HANDLERS.get(name)
+        or (REMOVE_HANDLERS[b"ZREM"] if name in _REMOVES else None)
+    )
     if write is not None:
         return " ".join((write.__doc__ or "").split())
     return f"Not supported: {(rejection(name) or '').partition(': ')[2]}."
@@ -189,7 +193,7 @@ class CrdtContext:
         self.changes = changes
         self.state_bytes = held_bytes
         """The approximate size of the key's encoded state."""
-        self.own = changes.of(KEY)
+        self.key_change = changes.change_for(OWN_CELL_NAME)
         self.protocol = protocol
         self.now_ms = changes.now_ms
         self.limits = LIMITS
@@ -216,15 +220,15 @@ class CrdtContext:
         if not arity_fits(entry, len(args)):
             return wrong_arity(entry)
         if "write" in entry.flags and not self._writable:
-            return replies.error(_NO_WRITE % name)
+            return replies.error(_NOT_A_READ_ERROR % name)
         if name == b"SET" and _has_condition(args):
             return replies.error(CONDITIONS_REFUSED)
         self._command_name = name
-        write = ADDS.get(name) or REMOVES.get(name)
+        write = ADD_HANDLERS.get(name) or REMOVE_HANDLERS.get(name)
         try:
             if write is None:
                 return entry.apply(cast(CommandContext, self), args)
-            if name in ADDS:
+            if name in ADD_HANDLERS:
                 self.state_bytes += sum([len(each) + ENTRY_BYTES for each in args])
                 if self.state_bytes > MAX_LATTICE_BYTES:
                     return TOO_LARGE_FOR_LATTICES
@@ -257,7 +261,7 @@ class CrdtContext:
         """Return a 64-bit pseudo-random number determined by the time and the key."""
         self._random_counter += 1
         return xxh3_64_intdigest(
-            b"%d %d %b" % (self.own.stamp, self._random_counter, self._key or b""), self.now_ms
+            b"%d %d %b" % (self.key_change.stamp, self._random_counter, self._key or b""), self.now_ms
         )
 
     def cell(self, key: bytes) -> Cell | None:
@@ -267,9 +271,9 @@ class CrdtContext:
         if self._key is None:
             self._key = key
         elif key != self._key:
-            raise CommandError(_ONE_KEY)
+            raise CommandError(_SECOND_KEY_ERROR)
         if self._cached_visible_value is None:
-            self._cached_visible_value = (visible(self.changes.now(), self.now_ms),)
+            self._cached_visible_value = (visible(self.changes.current_cells(), self.now_ms),)
         seen = self._cached_visible_value[0]
         return None if seen is None else (seen[0], 0, seen[1])
 
@@ -307,9 +311,9 @@ class CrdtContext:
         if not kept:
             self.changes.remove()
             return
-        for element, _ in [*elements(self.changes.now(), value.kind)]:
+        for element, _ in [*elements(self.changes.current_cells(), value.kind)]:
             if element not in kept:
-                self.changes.of(name_of(value.kind, element)).remove()
+                self.changes.change_for(element_cell_name(value.kind, element)).remove()
 
     def put(self, key: bytes, data: Any, expires_ms: int = 0) -> None:
         """Translate a handler's write into the current command's CRDT operation: overwrite, expire or
@@ -317,7 +321,7 @@ class CrdtContext:
         """
         write = _WRITES[self._command_name]
         self._key = self._key or key
-        before = self.get(key) if write is _count or key != self._key else None
+        before = self.get(key) if write is _increment or key != self._key else None
         if 0 < expires_ms <= self.now_ms:
             self.changes.remove()
             return
@@ -325,7 +329,7 @@ class CrdtContext:
             self.changes.remove()
         if expires_ms:
             self.made_deadline = True
-        write(self.own, before, data, expires_ms)
+        write(self.key_change, before, data, expires_ms)
 
     def delete(self, key: bytes) -> bool:
         """Remove all observed writes, and return True if the key existed."""

@@ -12,13 +12,13 @@ from comity.formats.resp import integer as number
 from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, arity_error, integer
 from comity.store.context import WRONG_TYPE
 from comity.store.crdt.cell import content, expiry_ms
-from comity.store.crdt.cells import KEY, kind_of, name_of
+from comity.store.crdt.cells import OWN_CELL_NAME, element_cell_name, kind_of
 from comity.store.crdt.changes import Changes
 from comity.store.errors import CommandError
-from comity.store.types.elements import decimal
-from comity.store.types.geo import as_scores
-from comity.store.types.sorted_sets.changes import options_of
-from comity.store.types.sorted_sets.order import sortable
+from comity.store.types.elements import parse_double
+from comity.store.types.geo import as_zadd_arguments
+from comity.store.types.sorted_sets.changes import parse_zadd_options
+from comity.store.types.sorted_sets.order import sortable_score
 from comity.store.types.strings import OVERFLOW
 from comity.store.values.value import HASH, SET, SORTED_SET, Kind
 
@@ -32,16 +32,16 @@ CONDITIONS_REFUSED = (
 
 def _prepare_write(changes: Changes, kind: Kind) -> None:
     """Raise WRONGTYPE if the key holds another type. If it has expired, remove its data on all replicas."""
-    own = changes.of(KEY).entries
+    own = changes.change_for(OWN_CELL_NAME).entries
     if 0 < expiry_ms(own) <= changes.now_ms:
         changes.remove()
-    elif content(own) is not None or kind_of(changes.now()) not in (None, kind):
+    elif content(own) is not None or kind_of(changes.current_cells()) not in (None, kind):
         raise CommandError(WRONG_TYPE)
 
 
 def _put(changes: Changes, kind: Kind, element: bytes, data: bytes = b"") -> bytes | None:
     """Write an element and return its previous value, or None."""
-    change = changes.of(name_of(kind, element))
+    change = changes.change_for(element_cell_name(kind, element))
     before = content(change.entries)
     change.overwrite(data, 0)
     return before
@@ -67,7 +67,7 @@ def hincrby(changes: Changes, args: list[bytes]) -> bytes:
     """Each field is a counter: concurrent increments add up."""
     amount = integer(args[3])
     _prepare_write(changes, HASH)
-    change = changes.of(name_of(HASH, args[2]))
+    change = changes.change_for(element_cell_name(HASH, args[2]))
     try:
         total = integer(content(change.entries) or b"0") + amount
     except CommandError:
@@ -80,10 +80,10 @@ def hincrby(changes: Changes, args: list[bytes]) -> bytes:
 
 def zadd(changes: Changes, args: list[bytes]) -> bytes:
     """Each score is a last-writer-wins register, ordered by timestamp and then node ID."""
-    options, pairs = options_of(args)
+    options, pairs = parse_zadd_options(args)
     if options - {b"CH"}:
         raise CommandError(CONDITIONS_REFUSED)
-    scores = [sortable(decimal(text)) for text in pairs[::2]]
+    scores = [sortable_score(parse_double(text)) for text in pairs[::2]]
     _prepare_write(changes, SORTED_SET)
     before = [
         (_put(changes, SORTED_SET, member, score), score)
@@ -94,27 +94,31 @@ def zadd(changes: Changes, args: list[bytes]) -> bytes:
 
 def geoadd(changes: Changes, args: list[bytes]) -> bytes:
     """Coordinates are stored as scores, and merge as for ZADD."""
-    return zadd(changes, as_scores(args))
+    return zadd(changes, as_zadd_arguments(args))
 
 
-def _remover(kind: Kind) -> Add:
+def _make_remove_handler(kind: Kind) -> Add:
     def take(changes: Changes, args: list[bytes]) -> bytes:
         """Removes the elements that this replica has seen. A concurrent add wins."""
         _prepare_write(changes, kind)
-        found = [changes.of(name_of(kind, element)) for element in dict.fromkeys(args[2:])]
+        found = [changes.change_for(element_cell_name(kind, element)) for element in dict.fromkeys(args[2:])]
         gone = [change for change in found if content(change.entries) is not None]
         for change in gone:
             change.remove()
-        if gone and kind_of(changes.now()) is None:
+        if gone and kind_of(changes.current_cells()) is None:
             changes.remove()
         return number(len(gone))
 
     return take
 
 
-REMOVES = {b"SREM": _remover(SET), b"HDEL": _remover(HASH), b"ZREM": _remover(SORTED_SET)}
+REMOVE_HANDLERS = {
+    b"SREM": _make_remove_handler(SET),
+    b"HDEL": _make_remove_handler(HASH),
+    b"ZREM": _make_remove_handler(SORTED_SET),
+}
 
-ADDS: dict[bytes, Add] = {
+ADD_HANDLERS: dict[bytes, Add] = {
     b"SADD": sadd,
     b"HSET": hset,
     b"HMSET": hset,

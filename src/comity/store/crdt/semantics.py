@@ -68,7 +68,7 @@ class CrdtSemantics:
             reply = self._run(changes, payload, len(state or b""), writable=True)
         elif isinstance(payload, Marker):
             # The least entry of this node: joining it changes no value, and it is collected like a removal.
-            return self._encode({cells.KEY: {node: cell.Entry(node, 0, 0, 0, 0)}}), OK
+            return self._encode({cells.OWN_CELL_NAME: {node: cell.Entry(node, 0, 0, 0, 0)}}), OK
         else:
             reply = OK
             if state is not None and 0 < self.deadline(state) <= payload.before_ms:
@@ -95,16 +95,16 @@ class CrdtSemantics:
         found = self._cache.get(state)
         if found is None:
             found = cells.decode(state)
-            self._remember(state, found)
+            self._cache_state(state, found)
         return found
 
     def _encode(self, found: cells.Cells) -> bytes:
         """Encode and cache a state, which must not be modified afterwards."""
         state = cells.encode(found)
-        self._remember(state, found)
+        self._cache_state(state, found)
         return state
 
-    def _remember(self, state: bytes, found: cells.Cells) -> None:
+    def _cache_state(self, state: bytes, found: cells.Cells) -> None:
         if len(state) <= MAX_CACHED_STATE_BYTES:
             if len(self._cache) >= MAX_CACHED_STATES:
                 self._cache.clear()
@@ -143,7 +143,7 @@ class CrdtSemantics:
         """Return the key's expiry time, or 0 for never."""
         if not cells.has_own_cell(state):
             return 0
-        entries = self._decode(state).get(cells.KEY, {})
+        entries = self._decode(state).get(cells.OWN_CELL_NAME, {})
         for entry in entries.values():
             if entry.deadline is not None:
                 return cell.expiry_ms(entries)
@@ -152,7 +152,7 @@ class CrdtSemantics:
     def type_name(self, state: bytes) -> bytes:
         """Return the key's type as TYPE reports it, ignoring expiry, or empty bytes if there is no key."""
         found = self._decode(state)
-        if cell.content(found.get(cells.KEY, {})) is not None:
+        if cell.content(found.get(cells.OWN_CELL_NAME, {})) is not None:
             return b"string"
         kind = cells.kind_of(found)
         return b"" if kind is None else kind.name

@@ -32,7 +32,7 @@ from rocksdict import (
     WriteOptions,
 )
 
-from comity.store.errors import REPLACE, EngineError
+from comity.store.errors import REBUILD_ADVICE, EngineError
 
 BLOCK_CACHE_BYTES = 128 << 20
 MEMORY_TABLE_FLUSH_BYTES = 64 << 20
@@ -50,10 +50,10 @@ SLICE_BYTES = 256 << 10
 millisecond.
 """
 
-PAUSE_SECONDS = 0.00005
+SLICE_PAUSE_SECONDS = 0.00005
 """The pause between slices. `sleep(0)` would retake the GIL before another thread woke up."""
 
-LARGE_BYTES = 1 << 20
+FLUSH_AT_ONCE_SLICE_BYTES = 1 << 20
 """A write with a slice this large is flushed at once, because keeping a replay copy would double
 its memory.
 """
@@ -69,7 +69,7 @@ TABLES_PER_DISK = 128
 """A disk's size divided by this is its SST file size. A compaction frees its inputs only when it ends, so a
 small disk needs small files.
 """
-BASE_LEVEL_TABLES, STEP_TABLES, HEADROOM_TABLES = 4, 8, 16
+BASE_LEVEL_TABLES, TABLES_PER_COMPACTION, HEADROOM_TABLES = 4, 8, 16
 """As multiples of the SST file size: the size of the first sorted level, the input of one compaction, and the
 free space that is kept for compactions.
 """
@@ -81,8 +81,8 @@ THREADS_NICE = 10
 """The nice value of RocksDB's background threads: about a tenth of the CPU share of others, plus
 idle time.
 """
-OPENING_SECONDS = 0.1
-OPENING_ATTEMPTS = 30
+REOPEN_RETRY_SECONDS = 0.1
+REOPEN_ATTEMPTS = 30
 
 Puts = Sequence[tuple[bytes, bytes | None]]
 Ranges = Sequence[tuple[bytes, bytes]]
@@ -210,30 +210,30 @@ class RocksEngine:
         remaining = iter(puts)
         piece: Puts = ()
         while clear or (piece := list(islice(remaining, SLICE_PUTS))):
-            size = _add(batches, clear, piece)
-            if size < LARGE_BYTES:
+            size = _append_write_batches(batches, clear, piece)
+            if size < FLUSH_AT_ONCE_SLICE_BYTES:
                 packed.append(_pack((clear, piece)))
             written += size
             largest = max(largest, size)
             clear = ()
-            time.sleep(PAUSE_SECONDS)
+            time.sleep(SLICE_PAUSE_SECONDS)
         batches.reverse()
         while batches:  # Pop each batch, to free its memory once it is in the memtable.
             self._write(batches.pop())
-            time.sleep(PAUSE_SECONDS)
+            time.sleep(SLICE_PAUSE_SECONDS)
         self._written_bytes += written
-        if largest < LARGE_BYTES:
+        if largest < FLUSH_AT_ONCE_SLICE_BYTES:
             self._unsynced_writes += packed
-        if largest >= LARGE_BYTES or self._written_bytes >= self._flush_bytes:
+        if largest >= FLUSH_AT_ONCE_SLICE_BYTES or self._written_bytes >= self._flush_bytes:
             self.sync()
             self._wait_for_compaction()
 
     def _write(self, batch: WriteBatch) -> None:
-        database = self._writable()
+        database = self._writable_database()
         try:
             database.write(batch, self._write_options)
         except Exception as error:
-            raise self._stop(error) from error
+            raise self._enter_read_only(error) from error
 
     def _wait_for_compaction(self) -> None:
         database = self._open_database()
@@ -246,14 +246,14 @@ class RocksEngine:
                 return
             time.sleep(COMPACTION_POLL_SECONDS)
 
-    def _writable(self) -> Rdict:
+    def _writable_database(self) -> Rdict:
         if self._read_only:
             raise EngineError(
                 "the database no longer accepts writes", self.path, "check the disk and restart the node"
             )
         return self._open_database()
 
-    def _stop(self, error: Exception) -> EngineError:
+    def _enter_read_only(self, error: Exception) -> EngineError:
         """Stop accepting writes after `error`, and return the `EngineError` to raise.
 
         Background work is cancelled: a retried flush could persist half of a write.
@@ -272,21 +272,21 @@ class RocksEngine:
         except OSError as error:
             raise _engine_error(error, self.path) from error
         self._close_database()
-        for attempt in range(OPENING_ATTEMPTS):
+        for attempt in range(REOPEN_ATTEMPTS):
             try:
                 self._database = self._open()
                 break
             except EngineError as error:
                 # The free space was taken meanwhile. Retry here, because reads fail until the database is
                 # open.
-                if attempt == OPENING_ATTEMPTS - 1:
+                if attempt == REOPEN_ATTEMPTS - 1:
                     error.damage = True
                     raise
-                time.sleep(OPENING_SECONDS)
+                time.sleep(REOPEN_RETRY_SECONDS)
         self._read_only = False
         for data in self._unsynced_writes:
             batches: list[WriteBatch] = []
-            _add(batches, *_unpack(data))
+            _append_write_batches(batches, *_unpack(data))
             for batch in batches:
                 self._write(batch)
 
@@ -326,11 +326,11 @@ class RocksEngine:
 
     def sync(self) -> None:
         """Flush the memory table to a file and wait for the disk."""
-        database = self._writable()
+        database = self._writable_database()
         try:
             database.flush(wait=True)
         except Exception as error:
-            raise self._stop(error) from error
+            raise self._enter_read_only(error) from error
         self._written_bytes = 0
         self._unsynced_writes = []
 
@@ -341,7 +341,7 @@ class RocksEngine:
     def _background_errors(self) -> int:
         return self._open_database().property_int_value("rocksdb.background-errors") or 0
 
-    def _tables(self, start: bytes, end: bytes) -> list[tuple[bytes, int]]:
+    def _overlapping_sst_files(self, start: bytes, end: bytes) -> list[tuple[bytes, int]]:
         """Return the first key and the size of each SST file that overlaps the range."""
         files = [] if self._database is None else self._database.live_files()
         spans = [(file["start_key"] or b"", file["end_key"] or b"", file["size"]) for file in files]
@@ -349,7 +349,7 @@ class RocksEngine:
 
     def table_bytes(self, start: bytes, end: bytes) -> int:
         """Return the size of the SST files that may hold keys in the range [start, end)."""
-        return sum(size for _, size in self._tables(start, end))
+        return sum(size for _, size in self._overlapping_sst_files(start, end))
 
     def headroom_bytes(self) -> int:
         """Return the free space needed to flush the memtable, reopen the database and run a compaction."""
@@ -364,15 +364,15 @@ class RocksEngine:
         RocksDB flushes the memory table first, so this must not run during a write.
         """
         stop, total = end, 0
-        for first, size in self._tables(start, end):
-            if first > start and total >= STEP_TABLES * self._table_bytes:
+        for first, size in self._overlapping_sst_files(start, end):
+            if first > start and total >= TABLES_PER_COMPACTION * self._table_bytes:
                 stop = first
                 break
             total += size
         errors = self._background_errors()
-        self._writable().compact_range(start, stop)
+        self._writable_database().compact_range(start, stop)
         if self._background_errors() > errors:  # rocksdict does not return the status of a compaction.
-            raise self._stop(OSError("RocksDB could not compact its tables; see its LOG file"))
+            raise self._enter_read_only(OSError("RocksDB could not compact its tables; see its LOG file"))
         return stop
 
     def checkpoint(self, path: str) -> None:
@@ -398,7 +398,7 @@ class RocksEngine:
             database.close()
 
 
-def _add(batches: list[WriteBatch], clear: Ranges, puts: Puts) -> int:
+def _append_write_batches(batches: list[WriteBatch], clear: Ranges, puts: Puts) -> int:
     """Append write batches for one slice, splitting it if it is large, and return its size in bytes."""
     batch = WriteBatch(raw_mode=True)
     for start, end in clear:
@@ -449,7 +449,7 @@ def _options(block_cache_bytes: int, open_tables: int, table_bytes: int) -> Opti
     options.set_compression_type(DBCompressionType.lz4())
     options.set_target_file_size_base(table_bytes)
     options.set_max_bytes_for_level_base(BASE_LEVEL_TABLES * table_bytes)
-    options.set_max_compaction_bytes(STEP_TABLES * table_bytes)
+    options.set_max_compaction_bytes(TABLES_PER_COMPACTION * table_bytes)
     options.set_level_compaction_dynamic_level_bytes(True)
     # A stalled write would hold the GIL, so disable stalls; `_wait_for_compaction` throttles instead.
     options.set_level_zero_slowdown_writes_trigger(1 << 20)
@@ -496,7 +496,7 @@ def _engine_error(error: Exception, path: str) -> EngineError:
         return EngineError(
             f"the database is damaged or was not created by comity ({text})",
             path,
-            REPLACE,
+            REBUILD_ADVICE,
             damage=True,
         )
     if any(phrase in text for phrase in ("No space left", "quota exceeded")):

@@ -44,76 +44,76 @@ class _Skipper(Reader):
 
     def skip(self, size: int) -> None:
         """Skip `size` bytes."""
-        self.at += size
-        if self.at > len(self.data):
+        self.offset += size
+        if self.offset > len(self.data):
             raise FormatError("the file is truncated")
 
-    def number(self) -> int:
+    def read_number(self) -> int:
         """Read a length-encoded integer."""
         return self.length()[0]
 
-    def text(self, times: int = 1) -> None:
+    def skip_strings(self, times: int = 1) -> None:
         """Skip `times` strings."""
         for _ in range(times):
             size, special = self.length()
             if special and size == 3:
-                size = self.number()
-                self.number()
+                size = self.read_number()
+                self.read_number()
             elif special:
                 size = 1 << size
             self.skip(size)
 
     def skip_text_sorted_set(self) -> None:
         """Skip a sorted set whose scores are stored as text."""
-        for _ in range(self.number()):
-            self.text()
+        for _ in range(self.read_number()):
+            self.skip_strings()
             size = self.take(1)[0]
             self.skip(size if size < 253 else 0)
 
     def skip_sorted_set(self) -> None:
         """Skip a sorted set whose scores are stored as 8-byte doubles."""
-        for _ in range(self.number()):
-            self.text()
+        for _ in range(self.read_number()):
+            self.skip_strings()
             self.skip(8)
 
-    def nodes(self) -> None:
+    def skip_quicklist(self) -> None:
         """Skip the nodes of a quicklist, each with its container type."""
-        for _ in range(self.number()):
-            self.number()
-            self.text()
+        for _ in range(self.read_number()):
+            self.read_number()
+            self.skip_strings()
 
-    def stream(self, newer: int) -> None:
+    def skip_stream(self, newer: int) -> None:
         """Skip a stream of revision `newer`: its entries, metadata, groups, pending entries and consumers."""
-        self.text(2 * self.number())
+        self.skip_strings(2 * self.read_number())
         for _ in range(8 if newer else 3):
-            self.number()
-        for _ in range(self.number()):
-            self.text()
+            self.read_number()
+        for _ in range(self.read_number()):
+            self.skip_strings()
             for _ in range(3 if newer else 2):
-                self.number()
-            for _ in range(self.number()):
+                self.read_number()
+            for _ in range(self.read_number()):
                 self.skip(24)
-                self.number()
-            for _ in range(self.number()):
-                self.text()
+                self.read_number()
+            for _ in range(self.read_number()):
+                self.skip_strings()
                 self.skip(16 if newer > 1 else 8)
-                self.skip(16 * self.number())
+                self.skip(16 * self.read_number())
 
-    def module(self) -> None:
+    def skip_module_data(self) -> None:
         """Skip the data of a Redis module."""
-        self.number()
-        while kind := self.number():
+        self.read_number()
+        while kind := self.read_number():
             if kind in (3, 4):
                 self.skip(4 if kind == 3 else 8)
             elif kind == 5:
-                self.text()
+                self.skip_strings()
             else:
-                self.number()
+                self.read_number()
 
-    def value(self, form: int) -> None:
+    def skip_value(self, form: int) -> None:
         """Skip a value of RDB type `form`."""
         if form in STREAMS:
-            self.stream(STREAMS[form])
+            self.skip_stream(STREAMS[form])
         elif form in _SKIPPER_BY_RDB_TYPE:
             _SKIPPER_BY_RDB_TYPE[form](self)
         else:
@@ -121,16 +121,16 @@ class _Skipper(Reader):
 
 
 _SKIPPER_BY_RDB_TYPE: dict[int, Callable[[_Skipper], None]] = {
-    0: _Skipper.text,
-    1: lambda reader: reader.text(reader.number()),
-    2: lambda reader: reader.text(reader.number()),
+    0: _Skipper.skip_strings,
+    1: lambda reader: reader.skip_strings(reader.read_number()),
+    2: lambda reader: reader.skip_strings(reader.read_number()),
     3: _Skipper.skip_text_sorted_set,
-    4: lambda reader: reader.text(2 * reader.number()),
+    4: lambda reader: reader.skip_strings(2 * reader.read_number()),
     5: _Skipper.skip_sorted_set,
-    MODULE: _Skipper.module,
-    **dict.fromkeys((10, 11, 12, 13, 16, 17, 20), _Skipper.text),
-    14: lambda reader: reader.text(reader.number()),
-    18: _Skipper.nodes,
+    MODULE: _Skipper.skip_module_data,
+    **dict.fromkeys((10, 11, 12, 13, 16, 17, 20), _Skipper.skip_strings),
+    14: lambda reader: reader.skip_strings(reader.read_number()),
+    18: _Skipper.skip_quicklist,
 }
 
 
@@ -139,31 +139,31 @@ def entries(data: bytes) -> Iterator[Entry]:
     if not MAGIC.fullmatch(data[:HEAD_BYTES]):
         raise FormatError("not an RDB file")
     reader = _Skipper(data)
-    reader.at = HEAD_BYTES
+    reader.offset = HEAD_BYTES
     database = expires_ms = 0
     while (kind := reader.take(1)[0]) != END:
         if kind == DATABASE:
-            database = reader.number()
+            database = reader.read_number()
         elif kind == SECONDS:
             expires_ms = 1000 * int.from_bytes(reader.take(4), "little")
         elif kind == MILLISECONDS:
             expires_ms = int.from_bytes(reader.take(8), "little")
         elif kind == AUX:
-            reader.text(2)
+            reader.skip_strings(2)
         elif kind in (SIZES, SLOTS):
             for _ in range(2 if kind == SIZES else 3):
-                reader.number()
+                reader.read_number()
         elif kind == FREQ:
             reader.skip(1)
         elif kind == IDLE:
-            reader.number()
+            reader.read_number()
         elif kind == MODULE_AUX:
-            reader.module()
+            reader.skip_module_data()
         elif kind == FUNCTIONS:
-            yield Entry(database, b"", reader.string(), 0, reader.at, is_library=True)
+            yield Entry(database, b"", reader.string(), 0, reader.offset, is_library=True)
         else:
-            key, start = reader.string(), reader.at
-            reader.value(kind)
-            dump = b"".join((bytes((kind,)), data[start : reader.at], VERSION, NO_CHECKSUM))
-            yield Entry(database, key, dump, expires_ms, reader.at)
+            key, start = reader.string(), reader.offset
+            reader.skip_value(kind)
+            dump = b"".join((bytes((kind,)), data[start : reader.offset], VERSION, NO_CHECKSUM))
+            yield Entry(database, key, dump, expires_ms, reader.offset)
             expires_ms = 0

@@ -56,16 +56,16 @@ def _string(data: bytes, at: int, size: int) -> bytes:
     return data[at : at + size]
 
 
-def packed(elements: list[int | bytes]) -> bytes:
+def encode_listpack(elements: list[int | bytes]) -> bytes:
     """Encode elements as a listpack."""
-    body = b"".join(map(_packed, elements))
+    body = b"".join(map(_encode_element, elements))
     head = (len(body) + 7).to_bytes(4, "little") + min(len(elements), 0xFFFF).to_bytes(2, "little")
     return b"%b%b%c" % (head, body, END)
 
 
-def _packed(element: int | bytes) -> bytes:
+def _encode_element(element: int | bytes) -> bytes:
     """Encode one listpack element followed by its back-length."""
-    data = _number(element) if isinstance(element, int) else _text(element)
+    data = _encode_integer(element) if isinstance(element, int) else _encode_string(element)
     size = len(data)
     first, *others = (size >> 7 * place & 127 for place in reversed(range(_backlen_size(size))))
     return data + bytes((first, *(part | 128 for part in others)))
@@ -76,7 +76,7 @@ def _backlen_size(size: int) -> int:
     return 1 + (size > 127) + (size >= 16383) + (size >= 2097151) + (size >= 268435455)
 
 
-def _number(number: int) -> bytes:
+def _encode_integer(number: int) -> bytes:
     if 0 <= number < 128:
         return bytes((number,))
     if -4096 <= number < 4096:
@@ -85,7 +85,7 @@ def _number(number: int) -> bytes:
     return bytes((WIDTHS[width],)) + number.to_bytes(width, "little", signed=True)
 
 
-def _text(data: bytes) -> bytes:
+def _encode_string(data: bytes) -> bytes:
     size = len(data)
     if size < 64:
         return bytes((0x80 | size,)) + data
@@ -123,7 +123,7 @@ def ziplist(data: bytes) -> list[bytes]:
     return found
 
 
-def integers(data: bytes) -> list[bytes]:
+def decode_intset(data: bytes) -> list[bytes]:
     """Decode the members of an intset as decimal strings."""
     width, count = int.from_bytes(data[:4], "little"), int.from_bytes(data[4:8], "little")
     if width not in (2, 4, 8) or len(data) != 8 + width * count:

@@ -7,7 +7,7 @@ from struct import Struct
 
 from comity.formats.errors import FormatError
 from comity.store.limits import MAX_STRING_BYTES
-from comity.store.rdb.listpack import integers, listpack, ziplist
+from comity.store.rdb.listpack import decode_intset, listpack, ziplist
 
 _double = Struct("<d")
 
@@ -21,14 +21,14 @@ class Reader:
 
     def __init__(self, data: bytes) -> None:
         self.data = data
-        self.at = 0
+        self.offset = 0
 
     def take(self, size: int) -> bytes:
         """Read the next `size` bytes."""
-        if self.at + size > len(self.data):
+        if self.offset + size > len(self.data):
             raise FormatError("the data is truncated")
-        found = self.data[self.at : self.at + size]
-        self.at += size
+        found = self.data[self.offset : self.offset + size]
+        self.offset += size
         return found
 
     def length(self) -> tuple[int, bool]:
@@ -136,7 +136,7 @@ DECODER_BY_RDB_TYPE: dict[int, tuple[str, Callable[[Reader], list[bytes]]]] = {
     4: ("hash", lambda reader: reader.strings(2)),
     5: ("zset", _read_sorted_set),
     10: ("list", lambda reader: ziplist(reader.string())),
-    11: ("set", lambda reader: integers(reader.string())),
+    11: ("set", lambda reader: decode_intset(reader.string())),
     12: ("zset", lambda reader: ziplist(reader.string())),
     13: ("hash", lambda reader: ziplist(reader.string())),
     14: ("list", _read_ziplist_quicklist),
@@ -156,6 +156,6 @@ def decode_value(data: bytes) -> Content:
         raise FormatError(f"unsupported RDB value type {form}")
     kind, elements = DECODER_BY_RDB_TYPE[form]
     found = elements(reader)
-    if reader.at != len(data) or not found or (kind in ("hash", "zset") and len(found) % 2):
+    if reader.offset != len(data) or not found or (kind in ("hash", "zset") and len(found) % 2):
         raise FormatError("the payload is not exactly one value")
     return kind, found

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from struct import Struct
 
-from comity.store.values.field_ttl import visible
+from comity.store.values.field_ttl import unexpired_fields
 from comity.store.values.value import HASH, LIST, SET, Value
 
 _double = Struct("<d").pack
@@ -30,7 +30,7 @@ def _strings(found: Iterable[bytes]) -> bytes:
     return b"".join(map(string, found))
 
 
-def _string_of(place: bytes, held: bytes) -> bytes:
+def _encode_field_and_value(place: bytes, held: bytes) -> bytes:
     return string(place[HASH_BYTES:]) + string(held)
 
 
@@ -45,8 +45,10 @@ def encode_value(data: bytes | Value, now_ms: int) -> bytes:
     if data.kind is SET:
         return b"\2" + size + _strings(key[HASH_BYTES:] for key in tree.span_keys())
     if data.kind is HASH:
-        fields = visible(data, now_ms)
-        shown = (_string_of(*pair) for span in fields.spans() for pair in zip(*span, strict=True))
+        fields = unexpired_fields(data, now_ms)
+        shown = (
+            _encode_field_and_value(*pair) for span in fields.spans() for pair in zip(*span, strict=True)
+        )
         return b"\4" + length(len(fields)) + b"".join(shown)
     pairs = ((key[HASH_BYTES:], value) for span in tree.spans() for key, value in zip(*span, strict=True))
     return b"\5" + size + b"".join(string(member) + _double(score) for member, score in pairs)

@@ -58,15 +58,15 @@ def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
 def execute_as_of(ctx: CommandContext, commands: Sequence[list[bytes]], tried_ms: int) -> None:
     """Execute commands as of the time of their speculative run, so that they give the same result."""
     # They were within the work limits when they ran, so the rest of this entry must not count against them.
-    made, visited, left, now_ms = ctx.generated_bytes, ctx.visited, ctx.reply_budget, ctx.now_ms
-    ctx.generated_bytes = ctx.visited = 0
+    made, visited, left, now_ms = ctx.generated_bytes, ctx.scanned_count, ctx.reply_budget, ctx.now_ms
+    ctx.generated_bytes = ctx.scanned_count = 0
     ctx.now_ms = tried_ms  # Keys that were unexpired in the speculative run must be unexpired here.
     for each in commands:
         ctx.reply_budget = 1
         ctx.execute(ctx, each)
-    ctx.generated_bytes, ctx.visited, ctx.reply_budget = (
+    ctx.generated_bytes, ctx.scanned_count, ctx.reply_budget = (
         max(made, ctx.generated_bytes),
-        max(visited, ctx.visited),
+        max(visited, ctx.scanned_count),
         left,
     )
     ctx.now_ms = now_ms

@@ -24,7 +24,7 @@ from comity.store.values.rows import LAST_ROW, ROW_BITS
 
 _decode = msgspec.msgpack.Decoder(list[Fetched]).decode
 
-ROUNDS_BEFORE_WHOLE = 8
+EXCERPTS_BEFORE_WHOLE_FETCH = 8
 """After this many excerpts of one value, the whole value is fetched if it is small enough."""
 MAX_EXCERPTS = 64
 """After this many excerpts of one value, all its rows are requested, which fails if it is too large."""
@@ -48,7 +48,7 @@ class FetchedKeys(CommandContext):
     has not been fetched, so that the command can be retried with it.
     """
 
-    __slots__ = ("excerpts", "missing", "partial", "versions")
+    __slots__ = ("excerpts", "missing_keys", "partial_rows", "versions")
 
     has_all_keys = False
 
@@ -61,8 +61,8 @@ class FetchedKeys(CommandContext):
         self.index = draw
         """Stands in for the log index, so that random choices differ between runs."""
         self.versions: dict[bytes, tuple[int, int]] = {}
-        self.missing: dict[bytes, None] = {}
-        self.rows = self.partial = PartialRows(_CACHE_BYTES)
+        self.missing_keys: dict[bytes, None] = {}
+        self.rows = self.partial_rows = PartialRows(_CACHE_BYTES)
         self.rows.set_inline_limit(limits.node_entries)
         self.excerpts: dict[bytes, _PartialValue] = {}
         """The keys with large collections of which only some B-tree nodes have been fetched."""
@@ -73,16 +73,16 @@ class FetchedKeys(CommandContext):
         """
         for key, fetched in zip(keys, _decode(answer), strict=True):
             self.versions[key] = (fetched.version, fetched.deleted)
-            self.missing.pop(key, None)
+            self.missing_keys.pop(key, None)
             earlier = self.excerpts.pop(key, None)
             if earlier is not None:
                 self.delete(key)
-                self.partial.drop_value(earlier.number)
+                self.partial_rows.drop_value(earlier.number)
             if fetched.excerpt is not None:
-                value = self.partial.add_excerpt(fetched.excerpt)
+                value = self.partial_rows.add_excerpt(fetched.excerpt)
                 rounds = 1 if earlier is None else earlier.rounds + 1
                 self.excerpts[key] = _PartialValue(
-                    value.rows.number, value.weight, rounds, [*fetched.excerpt.rows]
+                    value.rows.collection_id, value.weight, rounds, [*fetched.excerpt.rows]
                 )
                 self.put(key, value, fetched.excerpt.expires_ms)
             for args in fetched.commands:
@@ -93,8 +93,8 @@ class FetchedKeys(CommandContext):
         """Return the keys that were accessed but not fetched, or whose fetched excerpt lacked a needed B-tree
         node.
         """
-        numbers = {row >> ROW_BITS for row in self.partial.missing}
-        return [*self.missing, *(key for key, held in self.excerpts.items() if held.number in numbers)]
+        numbers = {row >> ROW_BITS for row in self.partial_rows.missing_rows}
+        return [*self.missing_keys, *(key for key, held in self.excerpts.items() if held.number in numbers)]
 
     def wanted_rows(self, key: bytes, max_bytes: int) -> list[int] | None:
         """Return the B-tree nodes (rows) to fetch of a key's collection, or None for all of them.
@@ -104,9 +104,11 @@ class FetchedKeys(CommandContext):
         held = self.excerpts.get(key)
         if held is None:
             return []
-        if held.rounds >= (ROUNDS_BEFORE_WHOLE if 2 * held.weight < max_bytes else MAX_EXCERPTS):
+        if held.rounds >= (EXCERPTS_BEFORE_WHOLE_FETCH if 2 * held.weight < max_bytes else MAX_EXCERPTS):
             return None
-        missing = sorted([row & LAST_ROW for row in self.partial.missing if row >> ROW_BITS == held.number])
+        missing = sorted(
+            [row & LAST_ROW for row in self.partial_rows.missing_rows if row >> ROW_BITS == held.number]
+        )
         return held.rows + missing
 
     def version(self, key: bytes) -> tuple[int, int]:
@@ -116,7 +118,7 @@ class FetchedKeys(CommandContext):
     def load(self, key: bytes) -> Cell:
         """Treat the key as absent, and record it as missing if it has not been fetched."""
         if key not in self.versions:
-            self.missing[key] = None
+            self.missing_keys[key] = None
         return ABSENT
 
     def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
@@ -128,7 +130,7 @@ Outcome = list[tuple[bytes, Read, list[list[bytes]]]]
 """For each key that was read: the key, its version, and the commands that give it its new content."""
 
 
-def run_on(
+def run_on_fetched_keys(
     found: FetchedKeys, do: Callable[[Overlay], bytes], protocol: int
 ) -> tuple[Overlay, bytes, Outcome]:
     """Run commands on the fetched keys. The result is valid only if `found` has no `keys_to_fetch`."""
@@ -138,7 +140,7 @@ def run_on(
     for key in found.excerpts:
         cell = found.cell(key)
         if cell is not None:
-            senders[key] = PatchSender(overlay.own(cell[0]), copied=True)
+            senders[key] = PatchSender(overlay.copy_on_write(cell[0]), copied=True)
     reply = do(overlay)
     outcome: Outcome = []
     if found.keys_to_fetch() or overlay.abort_reason:
@@ -149,7 +151,7 @@ def run_on(
             commands = []
         elif cell[0] is None or 0 < cell[2] <= overlay.now_ms:
             commands = copy_commands(key, None)
-        elif key in senders and senders[key].follows(cell[0]):
+        elif key in senders and senders[key].is_tracking(cell[0]):
             commands = senders[key].commands(key, cell[0], cell[2])
         else:
             commands = copy_commands(key, cell)

@@ -85,7 +85,7 @@ def decode_dump(data: bytes) -> list[bytes]:
     ):
         raise FormatError("DUMP payload version or checksum are wrong")
     reader, found = Reader(data[:-FOOTER_BYTES]), []
-    while reader.at < len(reader.data):
+    while reader.offset < len(reader.data):
         if reader.take(1)[0] != FUNCTION_OPCODE:
             raise FormatError("given type is not a function")
         found.append(reader.string())

@@ -103,7 +103,7 @@ class Program(NamedTuple):
     text: bytes
     is_function: bool = False
     flags: tuple[str, ...] = ()
-    declares: bool = False
+    declares_flags: bool = False
     """Whether it declares its flags, in which case they are checked before it starts."""
 
 
@@ -111,7 +111,7 @@ class LoadedLibrary(NamedTuple):
     """A loaded library: its functions, its Lua table of globals (`place`) and its approximate memory size."""
 
     functions: Any
-    place: Any
+    globals_table: Any
     size: int
 
 
@@ -156,9 +156,9 @@ class Lua:
         given = {
             b"bit": self._module(lua_libs.BIT),
             b"struct": self._module(lua_libs.STRUCT),
-            b"double": _guarded(lua_libs.double),
-            b"long": _guarded(lua_libs.long),
-            b"real": _guarded(lua_libs.real),
+            b"double": _guarded(lua_libs.pack_double),
+            b"long": _guarded(lua_libs.pack_int64),
+            b"real": _guarded(lua_libs.unpack_float),
             b"seed": self._seed(),
         }
         self._compile, self._run, self._library = runtime.execute(
@@ -173,7 +173,7 @@ class Lua:
         )
 
     @property
-    def memory(self) -> int:
+    def memory_bytes(self) -> int:
         """The bytes of memory that the Lua runtime uses."""
         return self._runtime.get_memory_used() or 0 if self._runtime is not None else 0
 
@@ -185,7 +185,7 @@ class Lua:
         functions = {name: _guarded(function) for name, function in held.items()}
         return self._runtime.table_from({**functions, b"names": self._runtime.table_from(list(held))})
 
-    def check(self, sha: bytes, text: bytes) -> None:
+    def ensure_compiled(self, sha: bytes, text: bytes) -> None:
         """Compile and cache a script unless it is cached already. Raise `ScriptError` if it is invalid."""
         if self._runtime is None:
             self._restart()
@@ -207,7 +207,7 @@ class Lua:
                 self._scripts = {sha: found}
                 self._compiled_bytes = len(text)
 
-    def retain(self, texts: Collection[bytes]) -> None:
+    def retain_libraries(self, texts: Collection[bytes]) -> None:
         """Unload all libraries except those with the given source texts."""
         self._libraries = {text: held for text, held in self._libraries.items() if text in texts}
 
@@ -247,13 +247,13 @@ class Lua:
             described[name.decode()] = Function(held[b"description"], flags)
         return described
 
-    def _prepared(self, program: Program) -> tuple[Any, Any]:
+    def _load_program(self, program: Program) -> tuple[Any, Any]:
         """Return the Lua function to call, and its table of globals if it belongs to a library."""
         if program.is_function:
             self.load(program.text, known=True)
             loaded = self._libraries[program.text]
-            return loaded.functions[program.name][b"callback"], loaded.place
-        self.check(program.name, program.text)
+            return loaded.functions[program.name][b"callback"], loaded.globals_table
+        self.ensure_compiled(program.name, program.text)
         return self._scripts[program.name], None
 
     def run(
@@ -271,7 +271,7 @@ class Lua:
         """
         self._call, self._set_protocol, self._protocol, self.aborted = call, set_protocol, 2, False
         try:
-            script, place = self._prepared(program)
+            script, place = self._load_program(program)
             if len(keys) + len(arguments) <= MAX_VARARGS:
                 ok, found = self._run(script, place, self.timeout_ms, len(keys), *keys, *arguments)
             else:
@@ -279,10 +279,10 @@ class Lua:
                 ok, found = self._run(script, place, self.timeout_ms, -1, table(keys), table(arguments))
             if ok:
                 self._reply_bytes_left = MAX_RESULT_BYTES
-                return self._encoded(found, protocol)
+                return self._encode_result(found, protocol)
             if found == b"not enough memory":
                 found = _OUT_OF_MEMORY[5:-2]
-            error = self._failed(found, program.name)
+            error = self._error_reply(found, program.name)
             self.aborted = error.startswith((_OUT_OF_MEMORY, _TOO_LONG))
             if error == _OUT_OF_MEMORY:
                 self._restart()
@@ -296,7 +296,7 @@ class Lua:
         finally:
             self._call = _reject_call
 
-    def _failed(self, found: Any, sha: bytes) -> bytes:
+    def _error_reply(self, found: Any, sha: bytes) -> bytes:
         """Return the error reply for a failed script, with the source line if known."""
         text: Any = found
         source: Any = None
@@ -387,7 +387,7 @@ class Lua:
 
     # -- replies
 
-    def _encoded(self, found: Any, protocol: int) -> bytes:
+    def _encode_result(self, found: Any, protocol: int) -> bytes:
         """Encode a script's return value as a RESP reply."""
         self._reply_bytes_left -= ELEMENT_OVERHEAD_BYTES + (len(found) if isinstance(found, bytes) else 0)
         if self._reply_bytes_left < 0:
@@ -401,12 +401,12 @@ class Lua:
         if found is True:
             return b"#t\r\n" if protocol == 3 and self._protocol == 3 else b":1\r\n"
         if isinstance(found, float):
-            return self._encoded(int(found) if math.isfinite(found) else INTEGER_MIN, protocol)
+            return self._encode_result(int(found) if math.isfinite(found) else INTEGER_MIN, protocol)
         if lua51.lua_type(found) != "table":
             return resp.null(protocol)
-        return self._encoded_table(found, protocol)
+        return self._encode_table_result(found, protocol)
 
-    def _encoded_table(self, found: Any, protocol: int) -> bytes:
+    def _encode_table_result(self, found: Any, protocol: int) -> bytes:
         if isinstance(text := found[b"err"], bytes):
             return replies.error(text.removeprefix(b"-"))
         if isinstance(text := found[b"ok"], bytes):
@@ -414,13 +414,13 @@ class Lua:
         if isinstance(number := found[b"double"], int | float):
             return resp.double(float(number), protocol)
         if (held := found[b"map"]) is not None and lua51.lua_type(held) == "table":
-            pairs = [[self._encoded(part, protocol) for part in pair] for pair in held.items()]
+            pairs = [[self._encode_result(part, protocol) for part in pair] for pair in held.items()]
             return resp.mapping([(key, value) for key, value in pairs], protocol)
         if (held := found[b"set"]) is not None and lua51.lua_type(held) == "table":
-            return resp.members([self._encoded(key, protocol) for key in held], protocol)
+            return resp.members([self._encode_result(key, protocol) for key in held], protocol)
         parts: list[bytes] = []
         while (value := found[len(parts) + 1]) is not None:
-            parts.append(self._encoded(value, protocol))
+            parts.append(self._encode_result(value, protocol))
         return resp.array(parts)
 
 

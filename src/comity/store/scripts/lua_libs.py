@@ -28,7 +28,7 @@ def _hexadecimal(number: Any, digits: Any = 8) -> bytes:
     return (text.upper() if digits < 0 else text)[8 - count :]
 
 
-def _folded(operation: Callable[[int, int], int]) -> Callable[..., int]:
+def _variadic_bit_operation(operation: Callable[[int, int], int]) -> Callable[..., int]:
     return lambda *numbers: _signed(reduce(operation, [int(number) % WORD for number in numbers]))
 
 
@@ -40,9 +40,9 @@ def _rotated(number: Any, places: Any) -> int:
 BIT: dict[bytes, Callable[..., Any]] = {
     b"tobit": lambda number: _signed(int(number)),
     b"bnot": lambda number: _signed(~int(number)),
-    b"band": _folded(int.__and__),
-    b"bor": _folded(int.__or__),
-    b"bxor": _folded(int.__xor__),
+    b"band": _variadic_bit_operation(int.__and__),
+    b"bor": _variadic_bit_operation(int.__or__),
+    b"bxor": _variadic_bit_operation(int.__xor__),
     b"lshift": lambda number, places: _signed(int(number) << int(places) % 32),
     b"rshift": lambda number, places: _signed(int(number) % WORD >> int(places) % 32),
     b"arshift": lambda number, places: _signed(int(number)) >> int(places) % 32,
@@ -53,7 +53,7 @@ BIT: dict[bytes, Callable[..., Any]] = {
 }
 
 
-def _parts(text: bytes) -> list[tuple[bytes, int | None, bool]]:
+def _parse_struct_format(text: bytes) -> list[tuple[bytes, int | None, bool]]:
     """Parse a struct format into (type code, size, is little-endian) items."""
     if len(text) > MAX_FORMAT_BYTES:
         raise ValueError("format string too long")
@@ -82,7 +82,7 @@ def _pack(text: bytes, *values: Any) -> bytes:
     made: list[bytes] = []
     given = iter(values)
     room = MAX_PACKED_BYTES
-    for what, size, little in _parts(text):
+    for what, size, little in _parse_struct_format(text):
         if what == b"x":
             made.append(b"\0")
         elif what in b"fd":
@@ -106,7 +106,7 @@ def _pack(text: bytes, *values: Any) -> bytes:
 def _unpack(text: bytes, data: bytes, start: Any = 1) -> tuple[Any, ...]:
     found: list[Any] = []
     at = int(start) - 1
-    for what, size, little in _parts(text):
+    for what, size, little in _parse_struct_format(text):
         width = {b"x": 1, b"f": 4, b"d": 8}.get(what) or _SIZES.get(what.lower(), 0)
         if what in b"iI" and size:
             width = size
@@ -128,23 +128,28 @@ def _unpack(text: bytes, data: bytes, start: Any = 1) -> tuple[Any, ...]:
 
 
 def _size(text: bytes) -> int:
-    return len(_pack(text, *[0 if what not in b"sc" else b"" for what, _, _ in _parts(text) if what != b"x"]))
+    return len(
+        _pack(
+            text,
+            *[0 if what not in b"sc" else b"" for what, _, _ in _parse_struct_format(text) if what != b"x"],
+        )
+    )
 
 
 STRUCT: dict[bytes, Callable[..., Any]] = {b"pack": _pack, b"unpack": _unpack, b"size": _size}
 
 
-def double(number: float) -> bytes:
+def pack_double(number: float) -> bytes:
     """Encode a float as 8 big-endian bytes."""
     return packing.pack(">d", number)
 
 
-def long(number: float) -> bytes:
+def pack_int64(number: float) -> bytes:
     """Encode a signed integer as 8 big-endian bytes."""
     return packing.pack(">q", int(number))
 
 
-def real(data: bytes) -> float:
+def unpack_float(data: bytes) -> float:
     """Decode a big-endian float of 4 or 8 bytes."""
     (found,) = packing.unpack(">f" if len(data) == 4 else ">d", data)
     return float(found)

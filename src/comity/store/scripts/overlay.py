@@ -19,7 +19,7 @@ from comity.store.command import Command
 from comity.store.command_table import INTERNAL, arity_fits, find, keys_of
 from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
-from comity.store.execution import execute_guarded, execute_within
+from comity.store.execution import execute_guarded, execute_nested
 from comity.store.layout import ABSENT, Cell
 from comity.store.scripts.effects import Read
 from comity.store.values.node import Node
@@ -49,21 +49,21 @@ _NOT_ALLOWED_IN_SCRIPT = b"-ERR This Redis command is not allowed from script\r\
 class _OverlayRows(Rows):
     """A copy-on-write layer over the B-tree nodes (rows) of the underlying state's collections."""
 
-    __slots__ = ("below",)
+    __slots__ = ("underlying",)
 
     def __init__(self, below: Rows) -> None:
         super().__init__(MemoryEngine(), b"", below.cache_bytes)
-        self.below = below
+        self.underlying = below
         self.set_inline_limit(below.max_inline_entries)
-        self.values, self.epoch = FIRST_OVERLAY_VALUE_ID, EPOCH
+        self.last_collection_id, self.epoch = FIRST_OVERLAY_VALUE_ID, EPOCH
 
     def load(self, number: int) -> Node:
-        return self.dirty.get(number) or self.below.load(number)
+        return self.dirty.get(number) or self.underlying.load(number)
 
     def load_for_update(self, number: int) -> Node:
         node = self.dirty.get(number)
         if node is None:
-            node = self.dirty[number] = self.below.load(number).copy(EPOCH)
+            node = self.dirty[number] = self.underlying.load(number).copy(EPOCH)
         return node
 
 
@@ -77,30 +77,30 @@ class Overlay(CommandContext):
 
     __slots__ = (
         "abort_reason",
-        "below",
+        "all_keys_deleted",
         "effects",
-        "emptied",
         "reads",
         "reply_bytes_left",
-        "touched",
-        "written",
+        "touched_keys",
+        "underlying",
+        "written_bytes",
     )
 
     def __init__(self, below: CommandContext) -> None:
         super().__init__(MemoryEngine(), b"", below.cache_bytes, below.clients)
-        self.below = below
+        self.underlying = below
         self.rows = _OverlayRows(below.rows)
         self.now_ms = below.now_ms
         self.index = below.index + 1
         self.format = below.format
         self.keys = below.keys
-        self.execute = execute_within
+        self.execute = execute_nested
         self.flush_all = self._flush_all
-        self.emptied = False
+        self.all_keys_deleted = False
         self.reads: dict[bytes, Read] = {}
         self.effects: list[list[bytes]] = []
-        self.touched: set[bytes] = set()
-        self.written = 0
+        self.touched_keys: set[bytes] = set()
+        self.written_bytes = 0
         """The total bytes of the write commands."""
         self.reply_bytes_left = self.limits.answer_bytes
         """The remaining byte budget for the replies of a transaction."""
@@ -108,20 +108,20 @@ class Overlay(CommandContext):
         """The reason why the overlay is unusable because it holds partial writes of an aborted script, or
         empty if it is usable.
         """
-        self.begin()
+        self.reset_work_counters()
 
     def _read_through(self, key: bytes) -> Cell:
-        below = self.below
+        below = self.underlying
         self.reads[key] = (key, *below.version(key))
         cell = below.dirty.get(key) or below.load(key)
-        if self.emptied or cell[0] is None:
+        if self.all_keys_deleted or cell[0] is None:
             return ABSENT
-        return cell if cell[0].__class__ is bytes else (self.own(cell[0]), cell[1], cell[2])
+        return cell if cell[0].__class__ is bytes else (self.copy_on_write(cell[0]), cell[1], cell[2])
 
-    def own(self, value: Value) -> Value:
+    def copy_on_write(self, value: Value) -> Value:
         """Return a copy-on-write view of a collection in the underlying state."""
-        rows = ValueRows(self.rows, value.rows.number, value.rows.last, value.rows.held)
-        trees = tuple([Tree(rows, tree.root, tree.valued, tree.number) for tree in value.trees])
+        rows = ValueRows(self.rows, value.rows.collection_id, value.rows.last_row, value.rows.content_bytes)
+        trees = tuple([Tree(rows, tree.root, tree.has_values, tree.number) for tree in value.trees])
         return Value(value.kind, rows, trees, value.metadata, SHARED_EPOCH)
 
     def store(self, key: bytes, cell: Cell) -> Cell:
@@ -143,14 +143,14 @@ class Overlay(CommandContext):
             [(xxh3_64_digest(key) + key, cell) for key, cell in changed.items() if cell[0] is not None]
         )
         above = [(place, cell) for place, cell in mine if place >= start]
-        if self.emptied:
+        if self.all_keys_deleted:
             return iter(above)
-        below = ((place, cell) for place, cell in self.below.walk(position) if place[8:] not in changed)
+        below = ((place, cell) for place, cell in self.underlying.walk(position) if place[8:] not in changed)
         return merge(above, below, key=lambda found: found[0])
 
     def _flush_all(self) -> None:
         self.restart(MemoryEngine())
-        self.emptied = True
+        self.all_keys_deleted = True
 
     def call(self, args: list[bytes], command: Command | None = None) -> bytes:
         """Execute a command for a script and return its reply.
@@ -164,28 +164,28 @@ class Overlay(CommandContext):
         return (
             _NOT_ALLOWED_IN_SCRIPT
             if not _FORBIDDEN_FLAGS.isdisjoint(command.flags)
-            else self._do(args, command)
+            else self._execute_and_record(args, command)
         )
 
-    def do(self, args: list[bytes]) -> bytes:
+    def execute_in_transaction(self, args: list[bytes]) -> bytes:
         """Execute a command of a transaction and return its reply."""
         command = INTERNAL.get(args[0]) or find(args[0])
         if command is None or not arity_fits(command, len(args)):
             return execute_guarded(self, args)
         if "connection" in command.flags:
-            return execute_within(self, args)  # This returns the error reply.
-        reply = self._do(args, command)
+            return execute_nested(self, args)  # This returns the error reply.
+        reply = self._execute_and_record(args, command)
         self.reply_bytes_left -= len(reply)
         return reply
 
-    def _do(self, args: list[bytes], command: Command) -> bytes:
-        if not (self.below.has_all_keys or command.first_key):
+    def _execute_and_record(self, args: list[bytes], command: Command) -> bytes:
+        if not (self.underlying.has_all_keys or command.first_key):
             return _CROSSSLOT_ERROR
         self.reply_budget = self.reply_bytes_left
         writes = "write" in command.flags
         reply = execute_guarded(self, args, command.apply if writes else None)
         keys = () if command.name in READS_UNDECLARED_KEYS else keys_of(command, args)
-        self.touched.update(keys or (*self.reads, *self.dirty))
+        self.touched_keys.update(keys or (*self.reads, *self.dirty))
         if writes and reply[:1] != b"-":
             if command.name in _NONDETERMINISTIC:
                 self.effects += _deterministic_form(command.name, args, reply)
@@ -220,9 +220,11 @@ def speculate(
     overlay = Overlay(below)
     overlay.set_protocol(below.protocol)
     overlay.now_ms, overlay.index = now_ms, index
-    overlay.generated_bytes, overlay.visited = below.generated_bytes, below.visited
-    replies = [given if isinstance(given, bytes) else overlay.do(given) for given in commands]
-    below.generated_bytes, below.visited = overlay.generated_bytes, overlay.visited
+    overlay.generated_bytes, overlay.scanned_count = below.generated_bytes, below.scanned_count
+    replies = [
+        given if isinstance(given, bytes) else overlay.execute_in_transaction(given) for given in commands
+    ]
+    below.generated_bytes, below.scanned_count = overlay.generated_bytes, overlay.scanned_count
     writes = set(overlay.dirty)
     return SpeculativeResult(replies, overlay.reads.keys() - writes, writes, overlay.effects)
 

@@ -6,7 +6,7 @@ from comity.store.commands.excerpts import Excerpt
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError
 from comity.store.values.node import Node
-from comity.store.values.rows import ROW_BITS, SHARED_EPOCH, Rows, ValueRows, unpacked
+from comity.store.values.rows import ROW_BITS, SHARED_EPOCH, Rows, ValueRows, unpack_node
 from comity.store.values.tree import Tree
 from comity.store.values.value import KINDS, Value
 
@@ -24,7 +24,7 @@ class _Placeholder(Node):
     __slots__ = ()
 
     @property
-    def entries(self) -> int:
+    def own_entry_count(self) -> int:
         raise CommandError(NOT_FETCHED)
 
     def copy(self, epoch: int) -> Node:
@@ -36,17 +36,17 @@ class PartialRows(Rows):
     recorded.
     """
 
-    __slots__ = ("missing",)
+    __slots__ = ("missing_rows",)
 
     def __init__(self, cache_bytes: int) -> None:
         super().__init__(MemoryEngine(), b"", cache_bytes)
-        self.missing: set[int] = set()
+        self.missing_rows: set[int] = set()
 
     def load(self, number: int) -> Node:
         """Return a B-tree node. If it was not fetched, record that and return a placeholder."""
         node = self.dirty.get(number)
         if node is None:
-            self.missing.add(number)
+            self.missing_rows.add(number)
             return _Placeholder([], [], None, SHARED_EPOCH)
         return node
 
@@ -55,7 +55,7 @@ class PartialRows(Rows):
         ones.
         """
         self.dirty = {row: node for row, node in self.dirty.items() if row >> ROW_BITS != number}
-        self.missing = {row for row in self.missing if row >> ROW_BITS != number}
+        self.missing_rows = {row for row in self.missing_rows if row >> ROW_BITS != number}
 
     def add_excerpt(self, excerpt: Excerpt) -> Value:
         """Store an excerpt's rows and return its collection. It gets a new ID, since two groups may use the
@@ -63,11 +63,11 @@ class PartialRows(Rows):
         """
         number, kind = self.allocate_value_id(), KINDS[excerpt.kind]
         for row, node in excerpt.rows.items():
-            self.add(number << ROW_BITS | row, unpacked(node, number))
+            self.add(number << ROW_BITS | row, unpack_node(node, number))
         rows = ValueRows(self, number, excerpt.last_row)
-        roots = [unpacked(root, number) for root in excerpt.roots]
+        roots = [unpack_node(root, number) for root in excerpt.roots]
         trees = tuple([Tree(rows, root, kind.valued[at], at) for at, root in enumerate(roots)])
         value = Value(kind, rows, trees, excerpt.facts, SHARED_EPOCH)
-        rows.held = excerpt.weight - value.weight
-        value.weight = value.counted = excerpt.weight
+        rows.content_bytes = excerpt.weight - value.weight
+        value.weight = value.charged_weight = excerpt.weight
         return value

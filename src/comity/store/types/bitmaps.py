@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.store.command import CHANGE, ONE_KEY, READ, command
+from comity.store.command import ONE_KEY, READ_ACCESS, READ_UPDATE_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import CommandContext, check_length
 from comity.store.errors import CommandError
@@ -21,7 +21,7 @@ BITCOUNT_CHUNK_BYTES = 64 << 10
 """BITCOUNT converts the string to integers in chunks of this size."""
 
 
-def _offset(text: bytes, width: int = 0) -> int:
+def _parse_bit_offset(text: bytes, width: int = 0) -> int:
     """Parse a bit offset. If `width` is given, `#N` means the offset of the Nth field of that width."""
     times = 1
     if width and text[:1] == b"#":
@@ -37,7 +37,7 @@ def _offset(text: bytes, width: int = 0) -> int:
 
 def setbit(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SETBIT: set or clear a bit."""
-    place = _offset(args[2])
+    place = _parse_bit_offset(args[2])
     if args[3] not in (b"0", b"1"):
         raise CommandError(NOT_A_BIT)
     cell = ctx.string(args[1])
@@ -55,12 +55,12 @@ def setbit(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def getbit(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GETBIT: return a bit."""
-    place = _offset(args[2])
+    place = _parse_bit_offset(args[2])
     data = ctx.get(args[1]) or b""
     return ONE if place >> 3 < len(data) and data[place >> 3] & 0x80 >> (place & 7) else ZERO
 
 
-def _span(args: list[bytes], at: int, size: int) -> tuple[int, int]:
+def _parse_bit_range(args: list[bytes], at: int, size: int) -> tuple[int, int]:
     """Parse a range in bytes or bits, and return it as bit offsets [start, stop) in a string of
     `size` bytes.
     """
@@ -92,10 +92,10 @@ def _masked(data: bytes, start: int, stop: int, fill: int) -> bytes:
 def bitcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BITCOUNT: count the bits that are set."""
     if len(args) > 2:
-        _span(args, 2, 0)  # Report argument errors before type errors.
+        _parse_bit_range(args, 2, 0)  # Report argument errors before type errors.
     data = ctx.get(args[1]) or b""
     if len(args) > 2:
-        span = _span(args, 2, len(data))
+        span = _parse_bit_range(args, 2, len(data))
         backwards = len(args) > 3 and 0 > integer(args[2]) > integer(args[3])
         data = b"" if backwards else _masked(data, *span, 0)
     found = 0
@@ -111,11 +111,11 @@ def bitpos(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR The bit argument must be 1 or 0.")
     wanted = args[2] == b"1"
     if len(args) > 3:
-        _span(args, 3, 0)
+        _parse_bit_range(args, 3, 0)
     data = ctx.get(args[1])
     if data is None:
         return NOT_FOUND if wanted else ZERO
-    start, stop = _span(args, 3, len(data)) if len(args) > 3 else (0, 8 * len(data))
+    start, stop = _parse_bit_range(args, 3, len(data)) if len(args) > 3 else (0, 8 * len(data))
     if start == stop:
         return NOT_FOUND
     fill = 0 if wanted else 0xFF
@@ -177,7 +177,7 @@ _INVALID_FIELD_TYPE = (
 )
 
 
-def _fields(args: list[bytes]) -> list[_Field]:
+def _parse_bitfield_operations(args: list[bytes]) -> list[_Field]:
     found = []
     overflow = b"WRAP"
     at = 0
@@ -196,14 +196,14 @@ def _fields(args: list[bytes]) -> list[_Field]:
         signed, width = sign == b"i", int(digits) if digits.isdigit() and len(digits) < 4 else 0
         if sign not in (b"i", b"u") or not 1 <= width <= 63 + signed:
             raise CommandError(_INVALID_FIELD_TYPE)
-        place = _offset(args[at + 2], width)
+        place = _parse_bit_offset(args[at + 2], width)
         amount = integer(args[at + 3]) if count == 4 else 0
         found.append(_Field(name, signed, width, place, amount, overflow))
         at += count
     return found
 
 
-def _fit(field: _Field, total: int) -> int | None:
+def _apply_overflow_policy(field: _Field, total: int) -> int | None:
     """Apply a field's overflow policy to `total`. Return None if it overflows under FAIL."""
     minimum = -(1 << field.width - 1) if field.signed else 0
     maximum = minimum + (1 << field.width) - 1
@@ -216,7 +216,7 @@ def _fit(field: _Field, total: int) -> int | None:
 
 def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BITFIELD: get, set and increment integer fields in a string."""
-    fields = _fields(args[2:])
+    fields = _parse_bitfield_operations(args[2:])
     cell = ctx.string(args[1])
     data = bytearray(cell[0] if cell else b"")
     writes = [field for field in fields if field.name != b"GET"]
@@ -239,7 +239,7 @@ def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
         amount = field.amount
         if field.name == b"SET" and not field.signed and amount < 0:
             amount += 1 << 64  # Convert to unsigned as C does.
-        new = _fit(field, old + amount if field.name == b"INCRBY" else amount)
+        new = _apply_overflow_policy(field, old + amount if field.name == b"INCRBY" else amount)
         if new is None:
             replies.append(ctx.null)
             continue
@@ -259,31 +259,31 @@ def bitfield_ro(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 # fmt: off
-_LONG = "the string is long"
+_SLOW_ON_LONG_STRING = "the string is long"
 COMMANDS = (
     command(
         "SETBIT key offset value", 4, "write denyoom", setbit, "bitmap", "2.2.0", "Set or clear a bit",
-        key=ONE_KEY, access=CHANGE, slow_on="the string is long, because it is copied",
+        key=ONE_KEY, access=READ_UPDATE_ACCESS, slow_on="the string is long, because it is copied",
     ),
     command(
         "GETBIT key offset", 3, "readonly fast", getbit, "bitmap", "2.2.0", "Return a bit", key=ONE_KEY,
-        access=READ,
+        access=READ_ACCESS,
     ),
     command(
         "BITCOUNT key [start [end [BYTE|BIT]]]", -2, "readonly", bitcount, "bitmap", "2.6.0",
-        "Count the bits that are set", key=ONE_KEY, access=READ, complexity="O(N) in the bytes",
-        slow_on=_LONG,
+        "Count the bits that are set", key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the bytes",
+        slow_on=_SLOW_ON_LONG_STRING,
     ),
     command(
         "BITPOS key bit [start [end [BYTE|BIT]]]", -3, "readonly", bitpos, "bitmap", "2.8.7",
-        "Find the first set or clear bit", key=ONE_KEY, access=READ,
-        complexity="O(N) in the bytes", slow_on=_LONG,
+        "Find the first set or clear bit", key=ONE_KEY, access=READ_ACCESS,
+        complexity="O(N) in the bytes", slow_on=_SLOW_ON_LONG_STRING,
     ),
     command(
         "BITOP {AND|OR|XOR|NOT} destination key...", -4, "write denyoom", bitop, "bitmap", "2.6.0",
         "Perform a bitwise operation on strings, and store the result", key=(2, -1, 1), access=("OW update",
         "RO access"),
-        complexity="O(N) in the bytes", slow_on=_LONG,
+        complexity="O(N) in the bytes", slow_on=_SLOW_ON_LONG_STRING,
     ),
     command(
         "BITFIELD key operation...", -2, "write denyoom", bitfield, "bitmap", "3.2.0",
@@ -293,7 +293,7 @@ COMMANDS = (
     ),
     command(
         "BITFIELD_RO key operation...", -2, "readonly fast", bitfield_ro, "bitmap", "6.0.0",
-        "Get integer fields in a string", key=ONE_KEY, access=READ,
+        "Get integer fields in a string", key=ONE_KEY, access=READ_ACCESS,
         complexity="O(N) in the operations",
     ),
 )

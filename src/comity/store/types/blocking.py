@@ -13,16 +13,16 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
 from comity.store.types import lists
-from comity.store.types.elements import decimal
+from comity.store.types.elements import parse_double
 from comity.store.types.sorted_sets import changes
 from comity.store.types.sorted_sets.order import score_reply, sorted_set
 
-NOT_A_TIME = b"ERR timeout is not a float or out of range"
+INVALID_TIMEOUT = b"ERR timeout is not a float or out of range"
 NEGATIVE_TIMEOUT = b"ERR timeout is negative"
 
 
-def _seconds(text: bytes) -> float:
-    seconds = decimal(text, NOT_A_TIME)
+def _parse_timeout_seconds(text: bytes) -> float:
+    seconds = parse_double(text, INVALID_TIMEOUT)
     if seconds < 0:
         raise CommandError(NEGATIVE_TIMEOUT)
     if seconds * 1000 > INTEGER_MAX:
@@ -30,7 +30,7 @@ def _seconds(text: bytes) -> float:
     return seconds
 
 
-def milliseconds(text: bytes) -> int:
+def parse_timeout_ms(text: bytes) -> int:
     """Parse the millisecond timeout of a BLOCK option."""
     try:
         found = integer(text)
@@ -47,17 +47,17 @@ def timeout_ms(entry: Command, args: list[bytes]) -> float | None:
     Raise `CommandError` for an invalid timeout.
     """
     if "streams" not in entry.flags:
-        return 1000 * _seconds(args[entry.timeout_at]) if entry.timeout_at else None
+        return 1000 * _parse_timeout_seconds(args[entry.timeout_at]) if entry.timeout_at else None
     for at, word in enumerate(args[1:-1], start=1):
         if word.upper() == b"STREAMS":
             return None
         if word.upper() == b"BLOCK" and not (at < 4 and args[1].upper() == b"GROUP"):
-            return milliseconds(args[at + 1])
+            return parse_timeout_ms(args[at + 1])
     return None
 
 
 def _pop(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
-    _seconds(args[-1])
+    _parse_timeout_seconds(args[-1])
     for key in args[1:-1]:
         if lists.list_tree(ctx, key) is not None:
             return array([bulk(key), bulk(lists.pop(ctx, key, 1, left)[0])])
@@ -76,24 +76,24 @@ def brpop(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def blmove(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BLMOVE: blocking variant of LMOVE."""
-    _seconds(args[5])
+    _parse_timeout_seconds(args[5])
     return lists.lmove(ctx, args[:5])
 
 
 def brpoplpush(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BRPOPLPUSH: blocking variant of RPOPLPUSH."""
-    _seconds(args[3])
+    _parse_timeout_seconds(args[3])
     return lists.rpoplpush(ctx, args[:3])
 
 
 def blmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BLMPOP: blocking variant of LMPOP."""
-    _seconds(args[1])
+    _parse_timeout_seconds(args[1])
     return lists.lmpop(ctx, [args[0], *args[2:]])
 
 
 def _pop_scored(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
-    _seconds(args[-1])
+    _parse_timeout_seconds(args[-1])
     for key in args[1:-1]:
         if sorted_set(ctx, key) is not None:
             ((member, score),) = changes.pop(ctx, key, 1, lowest)
@@ -113,58 +113,58 @@ def bzpopmax(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def bzmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BZMPOP: blocking variant of ZMPOP."""
-    _seconds(args[1])
+    _parse_timeout_seconds(args[1])
     return changes.zmpop(ctx, [args[0], *args[2:]])
 
 
 # fmt: off
-_POP = ("RW access delete",)
-_MOVE = ("RW access delete", "RW insert")
+_POP_ACCESS = ("RW access delete",)
+_MOVE_ACCESS = ("RW access delete", "RW insert")
 _KEYS_BEFORE_TIMEOUT = (1, -2, 1)
 COMMANDS = (
     command(
         "BLPOP key... timeout", -3, "write blocking removes", blpop, "list", "2.0.0",
-        "Blocking variant of LPOP", key=_KEYS_BEFORE_TIMEOUT, access=_POP,
+        "Blocking variant of LPOP", key=_KEYS_BEFORE_TIMEOUT, access=_POP_ACCESS,
         complexity="O(N) in the number of keys", timeout_at=-1,
     ),
     command(
         "BRPOP key... timeout", -3, "write blocking removes", brpop, "list", "2.0.0",
-        "Blocking variant of RPOP", key=_KEYS_BEFORE_TIMEOUT, access=_POP,
+        "Blocking variant of RPOP", key=_KEYS_BEFORE_TIMEOUT, access=_POP_ACCESS,
         complexity="O(N) in the number of keys", timeout_at=-1,
     ),
     command(
         "BLMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT} timeout", 6, "write denyoom blocking",
         blmove, "list", "6.2.0",
         "Blocking variant of LMOVE", key=(1, 2, 1),
-        access=_MOVE, timeout_at=-1,
+        access=_MOVE_ACCESS, timeout_at=-1,
     ),
     command(
         "BRPOPLPUSH source destination timeout", 4, "write denyoom blocking", brpoplpush,
         "list", "2.2.0",
         "Blocking variant of RPOPLPUSH", key=(1, 2, 1),
-        access=_MOVE, timeout_at=-1,
+        access=_MOVE_ACCESS, timeout_at=-1,
     ),
     command(
         "BLMPOP timeout numkeys key... {LEFT|RIGHT} [COUNT count]", -5, "write blocking movablekeys removes",
         blmpop,
         "list", "7.0.0", "Blocking variant of LMPOP", numkeys_at=2,
-        access=_POP, complexity="O(N+M), N keys and M elements", timeout_at=1,
+        access=_POP_ACCESS, complexity="O(N+M), N keys and M elements", timeout_at=1,
     ),
     command(
         "BZPOPMIN key... timeout", -3, "write fast blocking removes", bzpopmin, "sorted-set", "5.0.0",
-        "Blocking variant of ZPOPMIN", key=_KEYS_BEFORE_TIMEOUT, access=_POP,
+        "Blocking variant of ZPOPMIN", key=_KEYS_BEFORE_TIMEOUT, access=_POP_ACCESS,
         complexity="O(log N) in the size of the set", timeout_at=-1,
     ),
     command(
         "BZPOPMAX key... timeout", -3, "write fast blocking removes", bzpopmax, "sorted-set", "5.0.0",
-        "Blocking variant of ZPOPMAX", key=_KEYS_BEFORE_TIMEOUT, access=_POP,
+        "Blocking variant of ZPOPMAX", key=_KEYS_BEFORE_TIMEOUT, access=_POP_ACCESS,
         complexity="O(log N) in the size of the set", timeout_at=-1,
     ),
     command(
         "BZMPOP timeout numkeys key... {MIN|MAX} [COUNT count]", -5, "write blocking movablekeys removes",
         bzmpop,
         "sorted-set", "7.0.0", "Blocking variant of ZMPOP",
-        numkeys_at=2, access=_POP, complexity="O(K + M log N), K keys and M members", timeout_at=1,
+        numkeys_at=2, access=_POP_ACCESS, complexity="O(K + M log N), K keys and M members", timeout_at=1,
     ),
 )
 # fmt: on

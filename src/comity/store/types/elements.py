@@ -8,7 +8,7 @@ from itertools import islice
 
 from xxhash import xxh3_64_digest
 
-from comity.store.commands.arguments import integer, positive, syntax_error
+from comity.store.commands.arguments import integer, integer_at_least, syntax_error
 from comity.store.commands.keys import scan_cursor
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
@@ -33,7 +33,7 @@ MAX_ELEMENTS = 200_000
 
 MAX_ELEMENT_BYTES = 64 << 20
 
-TOO_MANY = b"ERR more than %d elements at once; ask for fewer at a time" % MAX_ELEMENTS
+TOO_MANY_ELEMENTS = b"ERR more than %d elements at once; ask for fewer at a time" % MAX_ELEMENTS
 TOO_LONG = b"ERR the answer would have more than %d bytes; ask for less at a time"
 
 
@@ -51,7 +51,7 @@ def member_key(member: bytes) -> bytes:
 def check_count(count: int) -> int:
     """Return `count`, or raise `CommandError` if it exceeds `MAX_ELEMENTS`."""
     if count > MAX_ELEMENTS:
-        raise CommandError(TOO_MANY)
+        raise CommandError(TOO_MANY_ELEMENTS)
     return count
 
 
@@ -99,7 +99,7 @@ def array_reply(ctx: CommandContext, count: int, pieces: Iterable[bytes], head: 
     return b"".join(encoded)
 
 
-def charge_removed(ctx: CommandContext, found: Sequence[bytes]) -> None:
+def charge_returned_elements(ctx: CommandContext, found: Sequence[bytes]) -> None:
     """Count elements that a command will return against the log entry's work limits, or raise `CommandError`.
     Call before changing any state.
     """
@@ -110,7 +110,7 @@ def charge_removed(ctx: CommandContext, found: Sequence[bytes]) -> None:
     ctx.charge_bytes(size)
 
 
-def batched(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+def as_single_chunk(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     """Yield `found` as a single chunk for `strings_reply`."""
     yield found
 
@@ -191,7 +191,7 @@ EXACT_DIGITS = 16
 """Digit strings shorter than this skip the regular expression and are exact as doubles."""
 
 
-def decimal(text: bytes, error_text: bytes = b"ERR value is not a valid float") -> float:
+def parse_double(text: bytes, error_text: bytes = b"ERR value is not a valid float") -> float:
     """Parse a double as C's strtod does, or raise `CommandError` with `error_text`. NaN is invalid."""
     if text.isdigit() and len(text) < EXACT_DIGITS:
         return float(text)
@@ -232,7 +232,7 @@ def format_double(number: float) -> bytes:
 
 def split_numkeys(args: list[bytes], at: int) -> tuple[list[bytes], list[bytes]]:
     """Return the keys that follow the numkeys argument at index `at`, and the arguments after them."""
-    number = positive(args[at], b"ERR numkeys should be greater than 0", minimum=1)
+    number = integer_at_least(args[at], b"ERR numkeys should be greater than 0", minimum=1)
     if number > len(args) - at - 1:
         raise CommandError(b"ERR Number of keys can't be greater than number of args")
     return args[at + 1 : at + 1 + number], args[at + 1 + number :]

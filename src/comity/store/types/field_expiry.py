@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.store.command import ONE_KEY, READ, UPDATE, Apply, Command, command
+from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, Apply, Command, command
 from comity.store.commands.arguments import INTEGER_MAX, expiry_error, integer
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
@@ -152,12 +152,12 @@ def hpexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
 def _expire_command(name: str, time: str, apply: Apply, summary: str) -> Command:
     usage = f"{name} key {time} [NX|XX|GT|LT] FIELDS numfields field..."
     return command(
-        usage, -6, "write fast removes", apply, "hash", "7.4.0", summary, key=ONE_KEY, access=UPDATE
+        usage, -6, "write fast removes", apply, "hash", "7.4.0", summary, key=ONE_KEY, access=UPDATE_ACCESS
     )
 
 
 def _fields_command(
-    name: str, apply: Apply, summary: str, flags: str = "readonly fast", access: tuple[str, ...] = READ
+    name: str, apply: Apply, summary: str, flags: str = "readonly fast", access: tuple[str, ...] = READ_ACCESS
 ) -> Command:
     usage = f"{name} key FIELDS numfields field..."
     return command(usage, -5, flags, apply, "hash", "7.4.0", summary, key=ONE_KEY, access=access)
@@ -175,7 +175,9 @@ COMMANDS = (
         hpexpireat,
         "Set the expiration time of fields, in Unix milliseconds",
     ),
-    _fields_command("HPERSIST", hpersist, "Remove the expiration time of fields", "write fast", UPDATE),
+    _fields_command(
+        "HPERSIST", hpersist, "Remove the expiration time of fields", "write fast", UPDATE_ACCESS
+    ),
     _fields_command("HTTL", httl, "Return the time to live of fields, in seconds", "readonly fast timed"),
     _fields_command(
         "HPTTL", hpttl, "Return the time to live of fields, in milliseconds", "readonly fast timed"

@@ -11,29 +11,29 @@ from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.store.command import ONE_KEY, READ, TWO_KEYS, command
+from comity.store.command import ONE_KEY, READ_ACCESS, TWO_KEYS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
-from comity.store.types.elements import decimal
 from comity.store.types.elements import member_key as member_place
+from comity.store.types.elements import parse_double
 from comity.store.types.sorted_sets.changes import zadd
-from comity.store.types.sorted_sets.order import SCORE_BYTES, score_of, sortable, sorted_set
+from comity.store.types.sorted_sets.order import SCORE_BYTES, score_of, sortable_score, sorted_set
 from comity.store.types.sorted_sets.reads import store
 from comity.store.values.tree import Tree
 
-STEPS = 26
+BITS_PER_COORDINATE = 26
 LONGITUDE = (-180.0, 180.0)
 LATITUDE = (-85.05112878, 85.05112878)
 """The latitude range of the Web Mercator projection."""
-EARTH_M = 6372797.560856
+EARTH_RADIUS_M = 6372797.560856
 """The Earth's radius in metres, as Redis defines it."""
 UNITS = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 ALPHABET = b"0123456789bcdefghjkmnpqrstuvwxyz"
 
 
-def _spread(number: int) -> int:
+def _spread_bits(number: int) -> int:
     """Spread the bits of a number to the even bit positions."""
     for shift, mask in (
         (16, 0x0000FFFF0000FFFF), (8, 0x00FF00FF00FF00FF), (4, 0x0F0F0F0F0F0F0F0F),
@@ -43,7 +43,7 @@ def _spread(number: int) -> int:
     return number
 
 
-def _compact(number: int) -> int:
+def _compact_bits(number: int) -> int:
     """Collect the even bits of a number, reversing `_spread`."""
     number &= 0x5555555555555555
     for shift, mask in (
@@ -54,24 +54,27 @@ def _compact(number: int) -> int:
     return number
 
 
-def _step(value: float, limits: tuple[float, float], steps: int) -> int:
+def _quantize(value: float, limits: tuple[float, float], steps: int) -> int:
     low, high = limits
     return int((value - low) / (high - low) * (1 << steps))
 
 
 def encode_position(longitude: float, latitude: float, limits: tuple[float, float] = LATITUDE) -> int:
     """Return the 52-bit geohash score of a position."""
-    return _spread(_step(latitude, limits, STEPS)) | _spread(_step(longitude, LONGITUDE, STEPS)) << 1
+    return (
+        _spread_bits(_quantize(latitude, limits, BITS_PER_COORDINATE))
+        | _spread_bits(_quantize(longitude, LONGITUDE, BITS_PER_COORDINATE)) << 1
+    )
 
 
 def decode_position(score: float) -> tuple[float, float]:
     """Return the (longitude, latitude) at the centre of a score's geohash cell."""
     bits = int(score)
     found = []
-    for part, (low, high) in ((_compact(bits >> 1), LONGITUDE), (_compact(bits), LATITUDE)):
+    for part, (low, high) in ((_compact_bits(bits >> 1), LONGITUDE), (_compact_bits(bits), LATITUDE)):
         size = high - low
-        lower = low + part / (1 << STEPS) * size
-        upper = low + (part + 1) / (1 << STEPS) * size
+        lower = low + part / (1 << BITS_PER_COORDINATE) * size
+        upper = low + (part + 1) / (1 << BITS_PER_COORDINATE) * size
         found.append(max(low, min(high, (lower + upper) / 2)))
     return found[0], found[1]
 
@@ -81,13 +84,13 @@ def distance(one: tuple[float, float], other: tuple[float, float]) -> float:
     (lon1, lat1), (lon2, lat2) = ((math.radians(lon), math.radians(lat)) for lon, lat in (one, other))
     v = math.sin((lon2 - lon1) / 2)
     if v == 0.0:
-        return EARTH_M * abs(lat2 - lat1)
+        return EARTH_RADIUS_M * abs(lat2 - lat1)
     u = math.sin((lat2 - lat1) / 2)
-    return 2 * EARTH_M * math.asin(math.sqrt(u * u + math.cos(lat1) * math.cos(lat2) * v * v))
+    return 2 * EARTH_RADIUS_M * math.asin(math.sqrt(u * u + math.cos(lat1) * math.cos(lat2) * v * v))
 
 
 def _parse_position(longitude: bytes, latitude: bytes) -> tuple[float, float]:
-    place = decimal(longitude), decimal(latitude)
+    place = parse_double(longitude), parse_double(latitude)
     if not (LONGITUDE[0] <= place[0] <= LONGITUDE[1] and LATITUDE[0] <= place[1] <= LATITUDE[1]):
         raise CommandError(b"ERR invalid longitude,latitude pair %.6f,%.6f" % place)
     return place
@@ -101,10 +104,10 @@ def _unit(word: bytes) -> float:
 
 def geoadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GEOADD: add or update members of a geospatial index."""
-    return zadd(ctx, as_scores(args))
+    return zadd(ctx, as_zadd_arguments(args))
 
 
-def as_scores(args: list[bytes]) -> list[bytes]:
+def as_zadd_arguments(args: list[bytes]) -> list[bytes]:
     """Rewrite the arguments of GEOADD as the equivalent ZADD."""
     at = 2
     while at < len(args) and args[at].upper() in (b"NX", b"XX", b"CH"):
@@ -129,13 +132,13 @@ def geopos(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GEOPOS: return the coordinates of members."""
     return array(
         [
-            ctx.null_array if score is None else _pair(ctx, decode_position(score))
+            ctx.null_array if score is None else _position_reply(ctx, decode_position(score))
             for score in _member_scores(ctx, args)
         ]
     )
 
 
-def _pair(ctx: CommandContext, place: tuple[float, float]) -> bytes:
+def _position_reply(ctx: CommandContext, place: tuple[float, float]) -> bytes:
     """Encode a position as a reply, with up to 17 decimals and no trailing zeros."""
     texts = [(b"%.17f" % part).rstrip(b"0").rstrip(b".") for part in place]
     return array([b",%b\r\n" % text if ctx.protocol == 3 else bulk(text) for text in texts])
@@ -151,7 +154,10 @@ def geohash(ctx: CommandContext, args: list[bytes]) -> bytes:
         bits = encode_position(
             *decode_position(score), limits=(-90.0, 90.0)
         )  # Standard geohashes span all latitudes.
-        text = bytes(ALPHABET[bits >> 2 * STEPS - 5 * (place + 1) & 31] for place in range(10)) + b"0"
+        text = (
+            bytes(ALPHABET[bits >> 2 * BITS_PER_COORDINATE - 5 * (place + 1) & 31] for place in range(10))
+            + b"0"
+        )
         replies.append(bulk(text))
     return array(replies)
 
@@ -194,32 +200,36 @@ class _Match(NamedTuple):
     score: float
 
 
-def _cells(area: _Area) -> list[tuple[int, int]]:
+def _covering_score_ranges(area: _Area) -> list[tuple[int, int]]:
     """Return the score ranges of the geohash cells that cover an area."""
-    north_south = math.degrees(area.radius / EARTH_M)
+    north_south = math.degrees(area.radius / EARTH_RADIUS_M)
     low = max(LATITUDE[0], area.middle[1] - north_south)
     high = min(LATITUDE[1], area.middle[1] + north_south)
     shrinks = math.cos(math.radians(max(abs(low), abs(high))))
     east_west = 180.0 if shrinks * 180 <= north_south else north_south / shrinks
-    steps = STEPS
+    steps = BITS_PER_COORDINATE
     size = 360.0 / (1 << steps), (LATITUDE[1] - LATITUDE[0]) / (1 << steps)
     while steps > 1 and (size[0] < 2 * east_west or size[1] < 2 * north_south):
         steps -= 1
         size = size[0] * 2, size[1] * 2
-    first = _step(low, LATITUDE, steps)
-    last = min(_step(high, LATITUDE, steps), (1 << steps) - 1)
+    first = _quantize(low, LATITUDE, steps)
+    last = min(_quantize(high, LATITUDE, steps), (1 << steps) - 1)
     west = math.floor((area.middle[0] - east_west + 180) / size[0])
     east = math.floor((area.middle[0] + east_west + 180) / size[0])
     columns = dict.fromkeys(column % (1 << steps) for column in range(west, east + 1))
-    shift = 2 * (STEPS - steps)
-    cells = [_spread(row) | _spread(column) << 1 for row in range(first, last + 1) for column in columns]
+    shift = 2 * (BITS_PER_COORDINATE - steps)
+    cells = [
+        _spread_bits(row) | _spread_bits(column) << 1 for row in range(first, last + 1) for column in columns
+    ]
     return sorted((cell << shift, cell + 1 << shift) for cell in cells)
 
 
 def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_Match]:
     """Return the members within an area, in score order, stopping after `limit` unless that is 0."""
     found: list[_Match] = []
-    cells = [tuple(order.rank(sortable(float(end))) for end in ends) for ends in _cells(area)]
+    cells = [
+        tuple(order.rank(sortable_score(float(end))) for end in ends) for ends in _covering_score_ranges(area)
+    ]
     ctx.charge_visits(sum(max(0, stop - start) for start, stop in cells))
     for start, stop in cells:
         for keys, _ in order.spans(start, stop) if start < stop else ():
@@ -238,11 +248,11 @@ class _Options:
 
     def __init__(self, order: Tree | None, members: Tree | None) -> None:
         self.order, self.members = order, members
-        self.middle: tuple[float, float] | None = None
+        self.center: tuple[float, float] | None = None
         self.radius = self.width = self.height = -1.0
         self.unit = 1.0
         self.count, self.any, self.sort = 0, False, 0
-        self.shown: dict[bytes, bool] = dict.fromkeys((b"WITHDIST", b"WITHHASH", b"WITHCOORD"), False)
+        self.reply_options: dict[bytes, bool] = dict.fromkeys((b"WITHDIST", b"WITHHASH", b"WITHCOORD"), False)
         self.target = b""
         self.stores_distance = False
 
@@ -253,17 +263,17 @@ class _Options:
             raise CommandError(b"ERR member %b does not exist" % name)
         if score is not None and not math.isfinite(score):
             raise CommandError(b"ERR could not decode requested zset member")
-        self.middle = (0.0, 0.0) if score is None else decode_position(score)
+        self.center = (0.0, 0.0) if score is None else decode_position(score)
 
-    def read(self, args: list[bytes], stores: bool, old: bool) -> None:
+    def parse_options(self, args: list[bytes], stores: bool, old: bool) -> None:
         """Parse the trailing options. `old` selects the syntax of GEORADIUS with STORE, and `stores` that of
         GEOSEARCHSTORE.
         """
         args = args[::-1]  # noqa: FURB187 - the arguments stay as they are
         while args:
             name = args.pop().upper()
-            if name in self.shown and not stores:
-                self.shown[name] = True
+            if name in self.reply_options and not stores:
+                self.reply_options[name] = True
             elif name in (b"ASC", b"DESC"):
                 self.sort = 1 if name == b"ASC" else -1
             elif name == b"COUNT" and args:
@@ -277,20 +287,20 @@ class _Options:
                 self.stores_distance = True
             elif name in (b"STORE", b"STOREDIST") and old and args:
                 self.target, self.stores_distance = args.pop(), name == b"STOREDIST"
-            elif name == b"FROMMEMBER" and args and not old and self.middle is None:
+            elif name == b"FROMMEMBER" and args and not old and self.center is None:
                 self.center_on(args.pop())
-            elif name == b"FROMLONLAT" and len(args) > 1 and not old and self.middle is None:
-                self.middle = _parse_position(args.pop(), args.pop())
+            elif name == b"FROMLONLAT" and len(args) > 1 and not old and self.center is None:
+                self.center = _parse_position(args.pop(), args.pop())
             elif name == b"BYRADIUS" and len(args) > 1 and not old and self.radius < 0 and self.width < 0:
                 self.radius = _length(
                     args.pop(), b"ERR need numeric radius", b"ERR radius cannot be negative"
                 )
                 self.unit = _unit(args.pop())
             elif name == b"BYBOX" and len(args) > 2 and not old and self.radius < 0 and self.width < 0:
-                self.width = decimal(args.pop(), b"ERR need numeric width")
-                self.height = _length(args.pop(), b"ERR need numeric height", _NEGATIVE)
+                self.width = parse_double(args.pop(), b"ERR need numeric width")
+                self.height = _length(args.pop(), b"ERR need numeric height", _NEGATIVE_SIZE_ERROR)
                 if self.width < 0:
-                    raise CommandError(_NEGATIVE)
+                    raise CommandError(_NEGATIVE_SIZE_ERROR)
                 self.unit = _unit(args.pop())
             elif name == b"ANY" and not self.count:
                 raise CommandError(b"ERR the ANY argument requires COUNT argument")
@@ -299,15 +309,15 @@ class _Options:
 
     def search(self, ctx: CommandContext) -> list[_Match]:
         """Run the search, and return the matches in the requested order and number."""
-        assert self.middle is not None
+        assert self.center is not None
         if self.order is None:
             return []
         unit = self.unit
         if self.width >= 0:
             width, height = max(self.width * unit, 1e-9), self.height * unit
-            area = _Area(self.middle, math.hypot(width, height) / 2, width, height)
+            area = _Area(self.center, math.hypot(width, height) / 2, width, height)
         else:
-            area = _Area(self.middle, self.radius * unit)
+            area = _Area(self.center, self.radius * unit)
         found = _search(ctx, self.order, area, self.count if self.any else 0)
         sort = self.sort or (1 if self.count and not self.any else 0)
         if sort:
@@ -315,29 +325,29 @@ class _Options:
         return found[: self.count] if self.count else found
 
 
-_ONE_OF = b"ERR exactly one of %b can be specified for %b"
-_NEGATIVE = b"ERR height or width cannot be negative"
+_EXACTLY_ONE_ERROR = b"ERR exactly one of %b can be specified for %b"
+_NEGATIVE_SIZE_ERROR = b"ERR height or width cannot be negative"
 
 
 def _length(text: bytes, wrong: bytes, negative: bytes) -> float:
-    length = decimal(text, wrong)
+    length = parse_double(text, wrong)
     if length < 0:
         raise CommandError(negative)
     return length
 
 
 def _reply(ctx: CommandContext, options: _Options, found: list[_Match]) -> bytes:
-    if not any(options.shown.values()):
+    if not any(options.reply_options.values()):
         return array([bulk(each.member) for each in found])
     replies = []
     for each in found:
         parts = [bulk(each.member)]
-        if options.shown[b"WITHDIST"]:
+        if options.reply_options[b"WITHDIST"]:
             parts.append(bulk(b"%.4f" % (each.distance / options.unit)))
-        if options.shown[b"WITHHASH"]:
+        if options.reply_options[b"WITHHASH"]:
             parts.append(number(int(each.score)))
-        if options.shown[b"WITHCOORD"]:
-            parts.append(_pair(ctx, decode_position(each.score)))
+        if options.reply_options[b"WITHCOORD"]:
+            parts.append(_position_reply(ctx, decode_position(each.score)))
         replies.append(array(parts))
     return array(replies)
 
@@ -354,11 +364,11 @@ def _store_results(ctx: CommandContext, options: _Options, target: bytes) -> byt
 def _search_options(ctx: CommandContext, args: list[bytes], key: int) -> _Options:
     trees = sorted_set(ctx, args[key])
     options = _Options(None, None) if trees is None else _Options(trees[1], trees[0])
-    options.read(args[key + 1 :], stores=key == 2, old=False)
-    if options.middle is None:
-        raise CommandError(_ONE_OF % (b"FROMMEMBER or FROMLONLAT", args[0].lower()))
+    options.parse_options(args[key + 1 :], stores=key == 2, old=False)
+    if options.center is None:
+        raise CommandError(_EXACTLY_ONE_ERROR % (b"FROMMEMBER or FROMLONLAT", args[0].lower()))
     if options.radius < 0 and options.width < 0:
-        raise CommandError(_ONE_OF % (b"BYRADIUS and BYBOX", args[0].lower()))
+        raise CommandError(_EXACTLY_ONE_ERROR % (b"BYRADIUS and BYBOX", args[0].lower()))
     return options
 
 
@@ -382,12 +392,12 @@ def _georadius(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes
     if by_member:
         options.center_on(args[2])
     else:
-        options.middle = _parse_position(args[2], args[3])
+        options.center = _parse_position(args[2], args[3])
     if trees is not None or not by_member:  # Redis does not parse the radius in the remaining case.
         options.radius = _length(args[at], b"ERR need numeric radius", b"ERR radius cannot be negative")
         options.unit = _unit(args[at + 1])
-    options.read(args[at + 2 :], stores=False, old=not args[0].upper().endswith(b"_RO"))
-    if options.target and any(options.shown.values()):
+    options.parse_options(args[at + 2 :], stores=False, old=not args[0].upper().endswith(b"_RO"))
+    if options.target and any(options.reply_options.values()):
         raise CommandError(
             b"ERR STORE option in GEORADIUS is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
         )
@@ -411,7 +421,10 @@ def georadiusbymember(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 _SEARCH_COMPLEXITY = "O(N + log M), N members around the area"
 _REPLY_OPTIONS_SYNTAX = "[WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC]"
-_AREA = "{FROMMEMBER member|FROMLONLAT longitude latitude} {BYRADIUS radius unit|BYBOX width height unit}"
+_AREA_SYNTAX = (
+    "{FROMMEMBER member|FROMLONLAT longitude latitude} "
+    "{BYRADIUS radius unit|BYBOX width height unit}"
+)
 COMMANDS = (
     command(
         "GEOADD key [NX|XX] [CH] {longitude latitude member}...", -5, "write denyoom", geoadd, "geo",
@@ -420,47 +433,48 @@ COMMANDS = (
     ),
     command(
         "GEOPOS key [member...]", -2, "readonly", geopos, "geo", "3.2.0", "Return the coordinates of members",
-        key=ONE_KEY, access=READ,
+        key=ONE_KEY, access=READ_ACCESS,
     ),
     command(
         "GEOHASH key [member...]", -2, "readonly", geohash, "geo", "3.2.0",
-        "Return the geohashes of members", key=ONE_KEY, access=READ,
+        "Return the geohashes of members", key=ONE_KEY, access=READ_ACCESS,
     ),
     command(
         "GEODIST key member1 member2 [unit]", -4, "readonly", geodist, "geo", "3.2.0",
-        "Return the distance between two members", key=ONE_KEY, access=READ,
+        "Return the distance between two members", key=ONE_KEY, access=READ_ACCESS,
     ),
     command(
-        f"GEOSEARCH key {_AREA} [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]", -7,
-        "readonly", geosearch, "geo", "6.2.0", "List the members within an area", key=ONE_KEY, access=READ,
-        complexity=_SEARCH_COMPLEXITY,
+        f"GEOSEARCH key {_AREA_SYNTAX} [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]", -7,
+        "readonly", geosearch, "geo", "6.2.0", "List the members within an area", key=ONE_KEY,
+        access=READ_ACCESS, complexity=_SEARCH_COMPLEXITY,
     ),
     command(
-        f"GEOSEARCHSTORE destination source {_AREA} [ASC|DESC] [COUNT count [ANY]] [STOREDIST]", -8,
+        f"GEOSEARCHSTORE destination source {_AREA_SYNTAX} [ASC|DESC] [COUNT count [ANY]] [STOREDIST]", -8,
         "write denyoom", geosearchstore, "geo", "6.2.0", "Store the members within an area", key=TWO_KEYS,
         access=("OW update", "RO access"), complexity=_SEARCH_COMPLEXITY,
     ),
     command(
         f"GEORADIUS key longitude latitude radius unit {_REPLY_OPTIONS_SYNTAX}", -6,
         "write denyoom movablekeys stores",
-        georadius, "geo", "3.2.0", "Deprecated form of GEOSEARCH", key=ONE_KEY, access=READ,
+        georadius, "geo", "3.2.0", "Deprecated form of GEOSEARCH", key=ONE_KEY, access=READ_ACCESS,
         complexity=_SEARCH_COMPLEXITY,
     ),
     command(
         f"GEORADIUSBYMEMBER key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5,
         "write denyoom movablekeys stores",
         georadiusbymember, "geo", "3.2.0", "Deprecated form of GEOSEARCH with FROMMEMBER", key=ONE_KEY,
-        access=READ, complexity=_SEARCH_COMPLEXITY,
+        access=READ_ACCESS, complexity=_SEARCH_COMPLEXITY,
     ),
     command(
         f"GEORADIUS_RO key longitude latitude radius unit {_REPLY_OPTIONS_SYNTAX}", -6, "readonly",
         georadius, "geo",
-        "3.2.10", "Read-only variant of GEORADIUS", key=ONE_KEY, access=READ, complexity=_SEARCH_COMPLEXITY,
+        "3.2.10", "Read-only variant of GEORADIUS", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_SEARCH_COMPLEXITY,
     ),
     command(
         f"GEORADIUSBYMEMBER_RO key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5, "readonly",
         georadiusbymember, "geo",
-        "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY, access=READ,
+        "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY, access=READ_ACCESS,
         complexity=_SEARCH_COMPLEXITY,
     ),
 )

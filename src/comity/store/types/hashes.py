@@ -6,7 +6,14 @@ from collections.abc import Iterator
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
-from comity.store.command import ADD, CHANGE, ONE_KEY, PEEK, READ, command
+from comity.store.command import (
+    INSERT_ACCESS,
+    METADATA_ACCESS,
+    ONE_KEY,
+    READ_ACCESS,
+    READ_UPDATE_ACCESS,
+    command,
+)
 from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, arity_error, integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
@@ -20,23 +27,23 @@ from comity.store.types.elements import (
     strings_reply,
 )
 from comity.store.types.strings import OVERFLOW, add_decimals, check_finite
-from comity.store.values.field_ttl import UnexpiredFields, set_deadline, visible
+from comity.store.values.field_ttl import UnexpiredFields, set_deadline, unexpired_fields
 from comity.store.values.tree import Tree
 from comity.store.values.value import HASH
 
-LARGE = "the hash is large"
+SLOW_ON_LARGE_HASH = "the hash is large"
 
 
-def _tree(ctx: CommandContext, key: bytes) -> Tree | UnexpiredFields | None:
+def _unexpired_field_tree(ctx: CommandContext, key: bytes) -> Tree | UnexpiredFields | None:
     value = ctx.value(key, HASH)
     if value is None or not 0 < (value.metadata or 0) <= ctx.now_ms:
         return None if value is None else value.trees[0]
-    seen = visible(value, ctx.now_ms)
+    seen = unexpired_fields(value, ctx.now_ms)
     return seen if len(seen) else None
 
 
-def _field(ctx: CommandContext, args: list[bytes]) -> bytes | None:
-    tree = _tree(ctx, args[1])
+def _field_value(ctx: CommandContext, args: list[bytes]) -> bytes | None:
+    tree = _unexpired_field_tree(ctx, args[1])
     found: bytes | None = None if tree is None else tree.get(member_key(args[2]))
     return found
 
@@ -65,7 +72,7 @@ def hmset(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hsetnx(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HSETNX: set a hash field if it does not exist."""
-    if _field(ctx, args) is not None:
+    if _field_value(ctx, args) is not None:
         return ZERO
     hset(ctx, args)
     return ONE
@@ -73,13 +80,13 @@ def hsetnx(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HGET: return the value of a field."""
-    found = _field(ctx, args)
+    found = _field_value(ctx, args)
     return ctx.null if found is None else bulk(found)
 
 
 def hmget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HMGET: return the values of several fields."""
-    tree = _tree(ctx, args[1])
+    tree = _unexpired_field_tree(ctx, args[1])
     found = (None if tree is None else tree.get(member_key(field)) for field in args[2:])
     return array_reply(ctx, len(args) - 2, (ctx.null if each is None else bulk(each) for each in found))
 
@@ -101,18 +108,18 @@ def hdel(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HLEN: count the fields of a hash."""
-    tree = _tree(ctx, args[1])
+    tree = _unexpired_field_tree(ctx, args[1])
     return ZERO if tree is None else number(len(tree))
 
 
 def hexists(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HEXISTS: check whether a hash field exists."""
-    return ZERO if _field(ctx, args) is None else ONE
+    return ZERO if _field_value(ctx, args) is None else ONE
 
 
 def hstrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HSTRLEN: return the length of the value of a field."""
-    return number(len(_field(ctx, args) or b""))
+    return number(len(_field_value(ctx, args) or b""))
 
 
 def _fields(tree: Tree | UnexpiredFields | None) -> Iterator[list[bytes]]:
@@ -127,13 +134,13 @@ def _pairs(tree: Tree | UnexpiredFields | None) -> Iterator[list[bytes]]:
 
 def hkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HKEYS: list the fields of a hash."""
-    tree = _tree(ctx, args[1])
+    tree = _unexpired_field_tree(ctx, args[1])
     return strings_reply(ctx, 0 if tree is None else len(tree), _fields(tree))
 
 
 def hvals(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HVALS: list the values of a hash."""
-    tree = _tree(ctx, args[1])
+    tree = _unexpired_field_tree(ctx, args[1])
     return (
         b"*0\r\n" if tree is None else strings_reply(ctx, len(tree), (values for _, values in tree.spans()))
     )
@@ -141,7 +148,7 @@ def hvals(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HGETALL: list the fields of a hash with their values."""
-    tree = _tree(ctx, args[1])
+    tree = _unexpired_field_tree(ctx, args[1])
     count = 0 if tree is None else len(tree)
     return (
         strings_reply(ctx, count, _pairs(tree), b"%")
@@ -154,7 +161,7 @@ def hincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HINCRBY: increment the integer in a hash field."""
     amount = integer(args[3])
     try:
-        total = integer(_field(ctx, args) or b"0") + amount
+        total = integer(_field_value(ctx, args) or b"0") + amount
     except CommandError as error:
         raise (
             error
@@ -170,7 +177,7 @@ def hincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
 def hincrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HINCRBYFLOAT: increment the floating-point number in a hash field."""
     check_finite(args[3])
-    text = add_decimals(_field(ctx, args) or b"0", args[3], b"ERR hash value is not a float")
+    text = add_decimals(_field_value(ctx, args) or b"0", args[3], b"ERR hash value is not a float")
     hset(ctx, [*args[:3], text], keep_ttl=True)
     return bulk(text)
 
@@ -181,7 +188,7 @@ def hrandfield(ctx: CommandContext, args: list[bytes]) -> bytes:
     if len(args) > 4 or (len(args) == 4 and not valued):
         raise syntax_error()
     count = integer(args[2]) if len(args) > 2 else -1
-    tree = _tree(ctx, args[1])
+    tree = _unexpired_field_tree(ctx, args[1])
     if tree is None or not count:
         return ctx.null if len(args) == 2 else b"*0\r\n"
     chosen = random_positions(ctx, tree, count)
@@ -198,7 +205,7 @@ def hrandfield(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HSCAN: iterate over the fields of a hash."""
-    following, found, valued = scan_elements(ctx, args, _tree(ctx, args[1]))
+    following, found, valued = scan_elements(ctx, args, _unexpired_field_tree(ctx, args[1]))
     encoded = [
         bulk(each) for pair in found for each in (pair if valued else pair[:1]) if isinstance(each, bytes)
     ]
@@ -218,15 +225,15 @@ COMMANDS = (
     ),
     command(
         "HSETNX key field value", 4, "write denyoom fast", hsetnx, "hash", "2.0.0",
-        "Set a hash field if it does not exist", key=ONE_KEY, access=ADD,
+        "Set a hash field if it does not exist", key=ONE_KEY, access=INSERT_ACCESS,
     ),
     command(
         "HGET key field", 3, "readonly fast", hget, "hash", "2.0.0", "Return the value of a field",
-        key=ONE_KEY, access=READ,
+        key=ONE_KEY, access=READ_ACCESS,
     ),
     command(
         "HMGET key field...", -3, "readonly fast", hmget, "hash", "2.0.0",
-        "Return the values of several fields", key=ONE_KEY, access=READ,
+        "Return the values of several fields", key=ONE_KEY, access=READ_ACCESS,
         complexity="O(N) in the number of fields given",
     ),
     command(
@@ -235,48 +242,48 @@ COMMANDS = (
     ),
     command(
         "HLEN key", 2, "readonly fast", hlen, "hash", "2.0.0", "Count the fields of a hash",
-        key=ONE_KEY, access=PEEK,
+        key=ONE_KEY, access=METADATA_ACCESS,
     ),
     command(
         "HEXISTS key field", 3, "readonly fast", hexists, "hash", "2.0.0",
         "Check whether a hash field exists",
-        key=ONE_KEY, access=PEEK,
+        key=ONE_KEY, access=METADATA_ACCESS,
     ),
     command(
         "HSTRLEN key field", 3, "readonly fast", hstrlen, "hash", "3.2.0",
-        "Return the length of the value of a field", key=ONE_KEY, access=PEEK,
+        "Return the length of the value of a field", key=ONE_KEY, access=METADATA_ACCESS,
     ),
     command(
         "HKEYS key", 2, "readonly", hkeys, "hash", "2.0.0", "List the fields of a hash", key=ONE_KEY,
-        access=READ, complexity="O(N) in the size of the hash", slow_on=LARGE,
+        access=READ_ACCESS, complexity="O(N) in the size of the hash", slow_on=SLOW_ON_LARGE_HASH,
         tips="nondeterministic_output_order",
     ),
     command(
         "HVALS key", 2, "readonly", hvals, "hash", "2.0.0", "List the values of a hash", key=ONE_KEY,
-        access=READ, complexity="O(N) in the size of the hash", slow_on=LARGE,
+        access=READ_ACCESS, complexity="O(N) in the size of the hash", slow_on=SLOW_ON_LARGE_HASH,
         tips="nondeterministic_output_order",
     ),
     command(
         "HGETALL key", 2, "readonly", hgetall, "hash", "2.0.0", "List the fields of a hash with their values",
-        key=ONE_KEY, access=READ, complexity="O(N) in the size of the hash", slow_on=LARGE,
-        tips="nondeterministic_output_order",
+        key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the size of the hash",
+        slow_on=SLOW_ON_LARGE_HASH, tips="nondeterministic_output_order",
     ),
     command(
         "HINCRBY key field increment", 4, "write denyoom fast", hincrby, "hash", "2.0.0",
-        "Increment the integer in a hash field", key=ONE_KEY, access=CHANGE,
+        "Increment the integer in a hash field", key=ONE_KEY, access=READ_UPDATE_ACCESS,
     ),
     command(
         "HINCRBYFLOAT key field increment", 4, "write denyoom fast", hincrbyfloat, "hash", "2.6.0",
-        "Increment the floating-point number in a hash field", key=ONE_KEY, access=CHANGE,
+        "Increment the floating-point number in a hash field", key=ONE_KEY, access=READ_UPDATE_ACCESS,
     ),
     command(
         "HRANDFIELD key [count [WITHVALUES]]", -2, "readonly", hrandfield, "hash", "6.2.0",
-        "Return random fields of a hash", key=ONE_KEY, access=READ, complexity="O(N) in the count",
+        "Return random fields of a hash", key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the count",
         tips="nondeterministic_output",
     ),
     command(
         "HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]", -3, "readonly", hscan, "hash", "2.8.0",
-        "Iterate over the fields of a hash", key=ONE_KEY, access=READ,
+        "Iterate over the fields of a hash", key=ONE_KEY, access=READ_ACCESS,
         complexity="O(N) in COUNT", tips="nondeterministic_output",
     ),
 )

@@ -12,7 +12,7 @@ from binascii import a2b_base64, b2a_base64
 
 from comity.formats.resp import OK
 from comity.formats.resp import integer as number
-from comity.store.command import ADD, ALL_KEYS, ONE_KEY, command
+from comity.store.command import ALL_KEYS, INSERT_ACCESS, ONE_KEY, command
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ONE, ZERO
@@ -26,7 +26,7 @@ REGISTERS_PER_VISIT = 32
 HEADER_BYTES = 16
 DENSE_BYTES = HEADER_BYTES + REGISTERS * 6 // 8
 DENSE, SPARSE = 0, 1
-UNKNOWN = b"\0" * 7 + b"\x80"
+STALE_CARDINALITY = b"\0" * 7 + b"\x80"
 """The header's cached cardinality, with the highest bit set to mark it as stale."""
 
 SEED = 0xADC83B19
@@ -86,12 +86,14 @@ _VALID_REGISTER_VALUES = bytes(range(MAX_RANK + 1))
 
 # Base64 also has six bits per symbol, so its fast codec unpacks the registers if the bytes are reversed.
 _ALPHABET = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
-_LETTER_OF = _ALPHABET.ljust(256, b"A")
-_VALUE_OF = bytes(max(0, _ALPHABET.find(letter)) for letter in range(256))
+_BASE64_BY_REGISTER_VALUE = _ALPHABET.ljust(256, b"A")
+_REGISTER_VALUE_BY_BASE64 = bytes(max(0, _ALPHABET.find(letter)) for letter in range(256))
 
 
 def _decode_dense(data: bytes) -> bytearray:
-    return bytearray(b2a_base64(data[: HEADER_BYTES - 1 : -1], newline=False)[::-1].translate(_VALUE_OF))
+    return bytearray(
+        b2a_base64(data[: HEADER_BYTES - 1 : -1], newline=False)[::-1].translate(_REGISTER_VALUE_BY_BASE64)
+    )
 
 
 def _decode_sparse(data: bytes) -> bytearray:
@@ -115,9 +117,9 @@ def _decode_sparse(data: bytes) -> bytearray:
     return found
 
 
-def _packed(registers: bytearray) -> bytes:
-    body = a2b_base64(registers.translate(_LETTER_OF)[::-1])[::-1]
-    return b"HYLL" + bytes((DENSE, 0, 0, 0)) + UNKNOWN + body
+def _encode_dense(registers: bytearray) -> bytes:
+    body = a2b_base64(registers.translate(_BASE64_BY_REGISTER_VALUE)[::-1])[::-1]
+    return b"HYLL" + bytes((DENSE, 0, 0, 0)) + STALE_CARDINALITY + body
 
 
 def estimate(registers: bytearray) -> int:
@@ -173,7 +175,7 @@ def pfadd(ctx: CommandContext, args: list[bytes]) -> bytes:
             registers[place] = rank
             changed = True
     if changed:
-        _save(ctx, args[1], _packed(registers))
+        _save(ctx, args[1], _encode_dense(registers))
     return ONE if changed else ZERO
 
 
@@ -191,7 +193,7 @@ def _add_to_dense(ctx: CommandContext, key: bytes, data: bytes, elements: list[b
             found[here] = word.to_bytes(len(found[here]), "little")
             changed = True
     if changed:
-        found[8:HEADER_BYTES] = UNKNOWN
+        found[8:HEADER_BYTES] = STALE_CARDINALITY
         _save(ctx, key, bytes(found))
     return ONE if changed else ZERO
 
@@ -202,7 +204,7 @@ def _save(ctx: CommandContext, key: bytes, data: bytes) -> None:
     ctx.put(key, data, cell[2] if cell else 0)
 
 
-def _merged(ctx: CommandContext, keys: list[bytes]) -> bytearray:
+def _merged_registers(ctx: CommandContext, keys: list[bytes]) -> bytearray:
     keys = list(dict.fromkeys(keys))
     ctx.charge_visits(check_count(len(keys) * REGISTERS // REGISTERS_PER_VISIT))
     found = [_registers(data) for key in keys if (data := _get_hll(ctx, key)) is not None]
@@ -211,12 +213,12 @@ def _merged(ctx: CommandContext, keys: list[bytes]) -> bytearray:
 
 def pfcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     """PFCOUNT: estimate the number of distinct elements."""
-    return number(estimate(_merged(ctx, args[1:])))
+    return number(estimate(_merged_registers(ctx, args[1:])))
 
 
 def pfmerge(ctx: CommandContext, args: list[bytes]) -> bytes:
     """PFMERGE: store the union of HyperLogLogs."""
-    _save(ctx, args[1], _packed(_merged(ctx, args[1:])))
+    _save(ctx, args[1], _encode_dense(_merged_registers(ctx, args[1:])))
     return OK
 
 
@@ -224,7 +226,7 @@ def pfmerge(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "PFADD key [element...]", -2, "write denyoom fast", pfadd, "hyperloglog", "2.8.9",
-        "Add elements to a HyperLogLog", key=ONE_KEY, access=ADD,
+        "Add elements to a HyperLogLog", key=ONE_KEY, access=INSERT_ACCESS,
         complexity="O(N) in the elements given",
     ),
     command(

@@ -8,15 +8,23 @@ from itertools import islice
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.store.command import ADD, ONE_KEY, PEEK, READ, TWO_KEYS, UPDATE, command
-from comity.store.commands.arguments import NO_SUCH_KEY, integer, positive, syntax_error
+from comity.store.command import (
+    INSERT_ACCESS,
+    METADATA_ACCESS,
+    ONE_KEY,
+    READ_ACCESS,
+    TWO_KEYS,
+    UPDATE_ACCESS,
+    command,
+)
+from comity.store.commands.arguments import NO_SUCH_KEY, integer, integer_at_least, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ZERO, bulk
 from comity.store.types.elements import (
     MAX_ELEMENTS,
-    batched,
-    charge_removed,
+    as_single_chunk,
+    charge_returned_elements,
     check_count,
     split_numkeys,
     strings_reply,
@@ -24,10 +32,10 @@ from comity.store.types.elements import (
 from comity.store.values.tree import Tree
 from comity.store.values.value import LIST
 
-LONG = "the element is far from both ends of a long list"
+SLOW_ON_LONG_LIST = "the element is far from both ends of a long list"
 SCAN_STEP = 128
 """A search reads this many elements at a time."""
-LEFT = (b"LEFT", b"RIGHT")
+SIDES = (b"LEFT", b"RIGHT")
 OUT_OF_RANGE = b"ERR index out of range"
 NOT_POSITIVE = b"ERR value is out of range, must be positive"
 
@@ -73,14 +81,14 @@ def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
     value = ctx.for_update(key, LIST)
     tree = value.trees[0]
     if count == 1:
-        found = [tree.pop(left, lambda element: charge_removed(ctx, [element]))]
+        found = [tree.pop(left, lambda element: charge_returned_elements(ctx, [element]))]
         ctx.save(key, value)
         return found
     size = len(tree)
     count = check_count(min(count, size))
     start, stop = (0, count) if left else (size - count, size)
     found = tree.span_values(start, stop)
-    charge_removed(ctx, found)
+    charge_returned_elements(ctx, found)
     tree.cut(start, stop)
     ctx.save(key, value)
     return found if left else found[::-1]
@@ -91,11 +99,11 @@ def _pop_command(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
         raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())
     count = 1
     if len(args) == 3:
-        count = positive(args[2], NOT_POSITIVE)
+        count = integer_at_least(args[2], NOT_POSITIVE)
     if list_tree(ctx, args[1]) is None:
         return ctx.null if len(args) == 2 else ctx.null_array
     found = pop(ctx, args[1], count, left) if count else []
-    return bulk(found[0]) if len(args) == 2 else strings_reply(ctx, len(found), batched(found))
+    return bulk(found[0]) if len(args) == 2 else strings_reply(ctx, len(found), as_single_chunk(found))
 
 
 def lpop(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -139,7 +147,7 @@ def lset(ctx: CommandContext, args: list[bytes]) -> bytes:
     return OK
 
 
-def window(size: int, start: int, end: int) -> tuple[int, int]:
+def clamp_index_range(size: int, start: int, end: int) -> tuple[int, int]:
     """Convert Redis's inclusive and possibly negative indexes to a range [start, stop) within `size`."""
     start = max(0, start + size if start < 0 else start)
     end = min(size - 1, end + size if end < 0 else end)
@@ -152,7 +160,7 @@ def lrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     tree = list_tree(ctx, args[1])
     if tree is None:
         return b"*0\r\n"
-    start, stop = window(len(tree), start, end)
+    start, stop = clamp_index_range(len(tree), start, end)
     return strings_reply(ctx, stop - start, (values for _, values in tree.spans(start, stop)) if stop else ())
 
 
@@ -163,7 +171,7 @@ def ltrim(ctx: CommandContext, args: list[bytes]) -> bytes:
         return OK
     value = ctx.for_update(args[1], LIST)
     tree = value.trees[0]
-    start, stop = window(len(tree), start, end)
+    start, stop = clamp_index_range(len(tree), start, end)
     if not stop:
         ctx.delete(args[1])
     elif stop - start < len(tree):
@@ -265,7 +273,7 @@ def lpos(ctx: CommandContext, args: list[bytes]) -> bytes:
         if name == b"RANK":
             given[name] = integer(args[at + 1])
         else:
-            given[name] = positive(args[at + 1], b"ERR %b can't be negative" % name)
+            given[name] = integer_at_least(args[at + 1], b"ERR %b can't be negative" % name)
         several |= name == b"COUNT"
         if name == b"RANK" and not given[name]:
             raise CommandError(
@@ -288,8 +296,8 @@ def lpos(ctx: CommandContext, args: list[bytes]) -> bytes:
     return number(found[0]) if found else ctx.null
 
 
-def _side(word: bytes) -> bool:
-    if word.upper() not in LEFT:
+def _parse_is_left(word: bytes) -> bool:
+    if word.upper() not in SIDES:
         raise syntax_error()
     return word.upper() == b"LEFT"
 
@@ -305,7 +313,7 @@ def _move(ctx: CommandContext, source: bytes, target: bytes, taken_left: bool, p
 
 def lmove(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LMOVE: pop an element from one list and push it to another."""
-    return _move(ctx, args[1], args[2], _side(args[3]), _side(args[4]))
+    return _move(ctx, args[1], args[2], _parse_is_left(args[3]), _parse_is_left(args[4]))
 
 
 def rpoplpush(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -313,13 +321,13 @@ def rpoplpush(ctx: CommandContext, args: list[bytes]) -> bytes:
     return _move(ctx, args[1], args[2], taken_left=False, put_left=True)
 
 
-def popped_count(options: list[bytes]) -> int:
+def parse_pop_count(options: list[bytes]) -> int:
     """Parse the optional trailing COUNT of LMPOP and ZMPOP."""
     if not options:
         return 1
     if len(options) != 2 or options[0].upper() != b"COUNT":
         raise syntax_error()
-    return positive(options[1], b"ERR count should be greater than 0", minimum=1)
+    return integer_at_least(options[1], b"ERR count should be greater than 0", minimum=1)
 
 
 def lmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -327,11 +335,11 @@ def lmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     keys, rest = split_numkeys(args, 1)
     if not rest:
         raise syntax_error()
-    left, count = _side(rest[0]), popped_count(rest[1:])
+    left, count = _parse_is_left(rest[0]), parse_pop_count(rest[1:])
     for key in keys:
         if list_tree(ctx, key) is not None:
             found = pop(ctx, key, count, left)
-            return array([bulk(key), strings_reply(ctx, len(found), batched(found))])
+            return array([bulk(key), strings_reply(ctx, len(found), as_single_chunk(found))])
     return ctx.null_array
 
 
@@ -339,22 +347,22 @@ def lmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "LPUSH key element...", -3, "write denyoom fast", lpush, "list", "1.0.0",
-        "Prepend elements to a list", key=ONE_KEY, access=ADD,
+        "Prepend elements to a list", key=ONE_KEY, access=INSERT_ACCESS,
         complexity="O(N) in the number of elements given",
     ),
     command(
         "RPUSH key element...", -3, "write denyoom fast", rpush, "list", "1.0.0",
-        "Append elements to a list", key=ONE_KEY, access=ADD,
+        "Append elements to a list", key=ONE_KEY, access=INSERT_ACCESS,
         complexity="O(N) in the number of elements given",
     ),
     command(
         "LPUSHX key element...", -3, "write denyoom fast", lpushx, "list", "2.2.0",
-        "Prepend elements to a list if it exists", key=ONE_KEY, access=ADD,
+        "Prepend elements to a list if it exists", key=ONE_KEY, access=INSERT_ACCESS,
         complexity="O(N) in the number of elements given",
     ),
     command(
         "RPUSHX key element...", -3, "write denyoom fast", rpushx, "list", "2.2.0",
-        "Append elements to a list if it exists", key=ONE_KEY, access=ADD,
+        "Append elements to a list if it exists", key=ONE_KEY, access=INSERT_ACCESS,
         complexity="O(N) in the number of elements given",
     ),
     command(
@@ -369,20 +377,20 @@ COMMANDS = (
     ),
     command(
         "LLEN key", 2, "readonly fast", llen, "list", "1.0.0", "Count the elements of a list", key=ONE_KEY,
-        access=PEEK,
+        access=METADATA_ACCESS,
     ),
     command(
         "LINDEX key index", 3, "readonly", lindex, "list", "1.0.0", "Return the element at a position",
-        key=ONE_KEY, access=READ, complexity="O(log N) in the length of the list",
+        key=ONE_KEY, access=READ_ACCESS, complexity="O(log N) in the length of the list",
     ),
     command(
         "LSET key index element", 4, "write denyoom", lset, "list", "1.0.0",
-        "Replace the element at a position", key=ONE_KEY, access=UPDATE,
+        "Replace the element at a position", key=ONE_KEY, access=UPDATE_ACCESS,
         complexity="O(log N) in the length of the list",
     ),
     command(
         "LRANGE key start end", 4, "readonly", lrange, "list", "1.0.0",
-        "List the elements between two positions", key=ONE_KEY, access=READ,
+        "List the elements between two positions", key=ONE_KEY, access=READ_ACCESS,
         complexity="O(log N + M), M the elements listed",
     ),
     command(
@@ -393,18 +401,18 @@ COMMANDS = (
     command(
         "LREM key count element", 4, "write removes", lrem, "list", "1.0.0",
         "Remove the elements that equal a value", key=ONE_KEY, access=("RW delete",),
-        complexity="O(N) in the length of the list", slow_on=LONG,
+        complexity="O(N) in the length of the list", slow_on=SLOW_ON_LONG_LIST,
     ),
     command(
         "LINSERT key {BEFORE|AFTER} pivot element", 5, "write denyoom", linsert, "list", "2.2.0",
-        "Insert an element before or after another", key=ONE_KEY, access=ADD,
-        complexity="O(N) in the length of the list", slow_on=LONG,
+        "Insert an element before or after another", key=ONE_KEY, access=INSERT_ACCESS,
+        complexity="O(N) in the length of the list", slow_on=SLOW_ON_LONG_LIST,
     ),
     command(
         "LPOS key element [RANK rank] [COUNT count] [MAXLEN len]", -3, "readonly", lpos, "list", "6.0.6",
-        "Return the index of matching elements", key=ONE_KEY, access=READ,
+        "Return the index of matching elements", key=ONE_KEY, access=READ_ACCESS,
         complexity="O(N) in the length of the list",
-        slow_on=LONG,
+        slow_on=SLOW_ON_LONG_LIST,
     ),
     command(
         "LMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT}", 5, "write denyoom", lmove, "list", "6.2.0",

@@ -17,21 +17,21 @@ Inputs = Sequence[Tree | None]
 """The member trees of the keys of a command, with None for a key that does not exist."""
 
 
-def charge_all(ctx: CommandContext, trees: Inputs) -> None:
+def charge_full_scan(ctx: CommandContext, trees: Inputs) -> None:
     """Count the work of reading every input in full. Raises `CommandError` if it exceeds a limit."""
     charge_combination([len(tree) for tree in trees if tree is not None], ctx)
 
 
-def _cost(members: int, inputs: int) -> int:
+def _lookup_cost(members: int, inputs: int) -> int:
     return check_count(members) + check_count(members * inputs // LOOKUPS_PER_VISIT)
 
 
-def _charge(ctx: CommandContext, trees: Inputs, members: int) -> None:
+def _charge_lookups(ctx: CommandContext, trees: Inputs, members: int) -> None:
     """Count the work of looking up `members` members in all inputs."""
     if ctx.format < WITH_ENTRY_FORMATS:
-        charge_all(ctx, trees)
+        charge_full_scan(ctx, trees)
     else:
-        ctx.charge_visits(_cost(members, sum([tree is not None for tree in trees])))
+        ctx.charge_visits(_lookup_cost(members, sum([tree is not None for tree in trees])))
 
 
 def _members(tree: Tree | None) -> Iterator[bytes]:
@@ -48,7 +48,7 @@ def _smallest_first(trees: Inputs) -> tuple[Tree | None, list[Tree]]:
 def intersection(ctx: CommandContext, trees: Inputs) -> list[bytes]:
     """Return the tree keys that are in all inputs, in tree order."""
     smallest, others = _smallest_first(trees)
-    _charge(ctx, trees, 0 if smallest is None else len(smallest))
+    _charge_lookups(ctx, trees, 0 if smallest is None else len(smallest))
     return [key for key in _members(smallest) if all(key in tree for tree in others)]
 
 
@@ -62,25 +62,25 @@ def intersection_size(ctx: CommandContext, trees: Inputs, limit: int) -> int:
     count = cost = 0
     try:
         for scanned, key in enumerate(_members(smallest), start=1):
-            cost = _cost(scanned, len(trees))
+            cost = _lookup_cost(scanned, len(trees))
             count += all(key in tree for tree in others)
             if count == limit:
                 break
     finally:
-        ctx.visited += cost  # A scan that ends at the limit on work has done that work too.
+        ctx.scanned_count += cost  # A scan that ends at the limit on work has done that work too.
     return count
 
 
 def difference(ctx: CommandContext, trees: Inputs) -> list[bytes]:
     """Return the tree keys of the first input that are in no other, in tree order."""
     first, others = trees[0], [tree for tree in trees[1:] if tree is not None]
-    _charge(ctx, trees, 0 if first is None else len(first))
+    _charge_lookups(ctx, trees, 0 if first is None else len(first))
     return [key for key in _members(first) if not any(key in tree for tree in others)]
 
 
 def union(ctx: CommandContext, trees: Inputs) -> list[bytes]:
     """Return the tree keys that are in any input, in tree order."""
-    charge_all(ctx, trees)
+    charge_full_scan(ctx, trees)
     found: set[bytes] = set()
     for tree in trees:
         found.update(() if tree is None else tree.span_keys())

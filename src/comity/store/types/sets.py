@@ -6,14 +6,22 @@ from collections.abc import Callable, Iterator, Sequence
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.store.command import ADD, ALL_KEYS, ONE_KEY, PEEK, READ, TWO_KEYS, command
-from comity.store.commands.arguments import integer, positive, syntax_error
+from comity.store.command import (
+    ALL_KEYS,
+    INSERT_ACCESS,
+    METADATA_ACCESS,
+    ONE_KEY,
+    READ_ACCESS,
+    TWO_KEYS,
+    command,
+)
+from comity.store.commands.arguments import integer, integer_at_least, syntax_error
 from comity.store.context import CommandContext
 from comity.store.replies import ONE, ZERO, bulk
 from comity.store.types.elements import (
     HASH_BYTES,
-    batched,
-    charge_removed,
+    as_single_chunk,
+    charge_returned_elements,
     check_count,
     member_key,
     random_positions,
@@ -26,7 +34,7 @@ from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.tree import Tree
 from comity.store.values.value import SET, new_value
 
-LARGE = "the set is large"
+SLOW_ON_LARGE_SET = "the set is large"
 REBUILD_THRESHOLD = 1000
 
 
@@ -119,7 +127,7 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise syntax_error()
     count = 1
     if len(args) == 3:
-        count = positive(args[2], b"ERR value is out of range, must be positive")
+        count = integer_at_least(args[2], b"ERR value is out of range, must be positive")
     tree = _tree(ctx, args[1])
     if tree is None or not count:
         return ctx.null if len(args) == 2 else strings_reply(ctx, 0, (), _set_reply_marker(ctx))
@@ -131,7 +139,7 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
     if len(places) > REBUILD_THRESHOLD:
         return _pop_by_rebuilding(ctx, args[1], tree, places)
     members = [tree.at(place)[0] for place in places]
-    charge_removed(ctx, members)
+    charge_returned_elements(ctx, members)
     found = [member[HASH_BYTES:] for member in members]
     value = ctx.for_update(args[1], SET)
     for place in reversed(places):
@@ -140,7 +148,7 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
     return (
         bulk(found[0])
         if len(args) == 2
-        else strings_reply(ctx, len(found), batched(found), _set_reply_marker(ctx))
+        else strings_reply(ctx, len(found), as_single_chunk(found), _set_reply_marker(ctx))
     )
 
 
@@ -148,7 +156,7 @@ def _pop_by_rebuilding(ctx: CommandContext, key: bytes, tree: Tree, places: Sequ
     """Pop many members by rebuilding the set from the rest, which is faster than removing each."""
     ctx.charge_visits(len(tree))
     members, gone = tree.span_keys(), set(places)
-    charge_removed(ctx, [members[place] for place in places])
+    charge_returned_elements(ctx, [members[place] for place in places])
     found = [members[place][HASH_BYTES:] for place in places]
     kept = [member for place, member in enumerate(members) if place not in gone]
     cell = ctx.cell(key)
@@ -156,7 +164,7 @@ def _pop_by_rebuilding(ctx: CommandContext, key: bytes, tree: Tree, places: Sequ
         ctx.put(key, new_value(SET, ctx.rows).fill((kept, [])), cell[2])
     else:
         ctx.delete(key)
-    return strings_reply(ctx, len(found), batched(found), _set_reply_marker(ctx))
+    return strings_reply(ctx, len(found), as_single_chunk(found), _set_reply_marker(ctx))
 
 
 def smove(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -235,17 +243,17 @@ def sdiffstore(ctx: CommandContext, args: list[bytes]) -> bytes:
 def sintercard(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SINTERCARD: count the members of the intersection of sets."""
     keys, options = split_numkeys(args, 1)
-    limit = limit_of(options)
+    limit = parse_limit_option(options)
     return number(intersection_size(ctx, _trees(ctx, keys), limit))
 
 
-def limit_of(options: list[bytes]) -> int:
+def parse_limit_option(options: list[bytes]) -> int:
     """Parse the LIMIT option of SINTERCARD or ZINTERCARD. 0 means no limit."""
     limit = 0
     for at in range(0, len(options), 2):
         if options[at].upper() != b"LIMIT" or at + 1 == len(options):
             raise syntax_error()
-        limit = positive(options[at + 1], b"ERR LIMIT can't be negative")
+        limit = integer_at_least(options[at + 1], b"ERR LIMIT can't be negative")
     return limit
 
 
@@ -259,7 +267,7 @@ def sscan(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "SADD key member...", -3, "write denyoom fast", sadd, "set", "1.0.0", "Add members to a set",
-        key=ONE_KEY, access=ADD, complexity="O(N) in the number of members given",
+        key=ONE_KEY, access=INSERT_ACCESS, complexity="O(N) in the number of members given",
     ),
     command(
         "SREM key member...", -3, "write fast removes", srem, "set", "1.0.0", "Remove members from a set",
@@ -267,25 +275,25 @@ COMMANDS = (
     ),
     command(
         "SCARD key", 2, "readonly fast", scard, "set", "1.0.0", "Count the members of a set",
-        key=ONE_KEY, access=PEEK,
+        key=ONE_KEY, access=METADATA_ACCESS,
     ),
     command(
         "SISMEMBER key member", 3, "readonly fast", sismember, "set", "1.0.0",
-        "Check whether a value is a member of a set", key=ONE_KEY, access=PEEK,
+        "Check whether a value is a member of a set", key=ONE_KEY, access=METADATA_ACCESS,
     ),
     command(
         "SMISMEMBER key member...", -3, "readonly fast", smismember, "set", "6.2.0",
-        "Check whether each value is a member of a set", key=ONE_KEY, access=READ,
+        "Check whether each value is a member of a set", key=ONE_KEY, access=READ_ACCESS,
         complexity="O(N) in the number of members given",
     ),
     command(
         "SMEMBERS key", 2, "readonly", smembers, "set", "1.0.0", "List all members of a set",
-        key=ONE_KEY, access=READ, complexity="O(N) in the size of the set", slow_on=LARGE,
+        key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the size of the set", slow_on=SLOW_ON_LARGE_SET,
         tips="nondeterministic_output_order",
     ),
     command(
         "SRANDMEMBER key [count]", -2, "readonly", srandmember, "set", "1.0.0",
-        "Return random members of a set", key=ONE_KEY, access=READ, complexity="O(N) in the count",
+        "Return random members of a set", key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the count",
         tips="nondeterministic_output",
     ),
     command(
@@ -299,44 +307,44 @@ COMMANDS = (
     ),
     command(
         "SUNION key...", -2, "readonly", sunion, "set", "1.0.0", "Return the union of sets",
-        key=ALL_KEYS, access=READ, complexity="O(N) in the members of all inputs", slow_on=LARGE,
-        tips="nondeterministic_output_order",
+        key=ALL_KEYS, access=READ_ACCESS, complexity="O(N) in the members of all inputs",
+        slow_on=SLOW_ON_LARGE_SET, tips="nondeterministic_output_order",
     ),
     command(
         "SINTER key...", -2, "readonly", sinter, "set", "1.0.0", "Return the intersection of sets",
-        key=ALL_KEYS, access=READ, complexity="O(N*M), N members of the smallest of M sets", slow_on=LARGE,
-        tips="nondeterministic_output_order",
+        key=ALL_KEYS, access=READ_ACCESS, complexity="O(N*M), N members of the smallest of M sets",
+        slow_on=SLOW_ON_LARGE_SET, tips="nondeterministic_output_order",
     ),
     command(
         "SDIFF key...", -2, "readonly", sdiff, "set", "1.0.0",
-        "Return the difference of sets", key=ALL_KEYS, access=READ,
-        complexity="O(N*M), N members of the first of M sets", slow_on=LARGE,
+        "Return the difference of sets", key=ALL_KEYS, access=READ_ACCESS,
+        complexity="O(N*M), N members of the first of M sets", slow_on=SLOW_ON_LARGE_SET,
         tips="nondeterministic_output_order",
     ),
     command(
         "SUNIONSTORE destination key...", -3, "write denyoom", sunionstore, "set", "1.0.0",
         "Store the union of sets", key=ALL_KEYS, access=("OW update", "RO access"),
-        complexity="O(N) in the members of all inputs", slow_on=LARGE,
+        complexity="O(N) in the members of all inputs", slow_on=SLOW_ON_LARGE_SET,
     ),
     command(
         "SINTERSTORE destination key...", -3, "write denyoom", sinterstore, "set", "1.0.0",
         "Store the intersection of sets", key=ALL_KEYS, access=("OW update", "RO access"),
-        complexity="O(N*M), N members of the smallest of M sets", slow_on=LARGE,
+        complexity="O(N*M), N members of the smallest of M sets", slow_on=SLOW_ON_LARGE_SET,
     ),
     command(
         "SDIFFSTORE destination key...", -3, "write denyoom", sdiffstore, "set", "1.0.0",
         "Store the difference of sets", key=ALL_KEYS,
         access=("OW update", "RO access"), complexity="O(N*M), N members of the first of M sets",
-        slow_on=LARGE,
+        slow_on=SLOW_ON_LARGE_SET,
     ),
     command(
         "SINTERCARD numkeys key... [LIMIT limit]", -3, "readonly movablekeys", sintercard, "set", "7.0.0",
-        "Count the members of the intersection of sets", numkeys_at=1, access=READ,
-        complexity="O(N*M), N members of the smallest of M sets", slow_on=LARGE,
+        "Count the members of the intersection of sets", numkeys_at=1, access=READ_ACCESS,
+        complexity="O(N*M), N members of the smallest of M sets", slow_on=SLOW_ON_LARGE_SET,
     ),
     command(
         "SSCAN key cursor [MATCH pattern] [COUNT count]", -3, "readonly", sscan, "set", "2.8.0",
-        "Iterate over the members of a set", key=ONE_KEY, access=READ,
+        "Iterate over the members of a set", key=ONE_KEY, access=READ_ACCESS,
         complexity="O(N) in COUNT", tips="nondeterministic_output",
     ),
 )

@@ -7,17 +7,17 @@ from comity.formats.resp import integer as number
 from comity.store import long_double
 from comity.store.command import (
     ALL_KEYS,
-    ALL_SUCCEED,
-    BY_KEY,
-    CHANGE,
-    INSERT,
-    LARGE_VALUE,
+    ALL_SUCCEEDED_TIP,
+    CREATE_ACCESS,
+    KEY_VALUE_PAIRS,
+    METADATA_ACCESS,
+    MULTI_SHARD_TIP,
     ONE_KEY,
-    OVERWRITE,
-    PAIRS,
-    PEEK,
-    READ,
-    UPDATE,
+    OVERWRITE_ACCESS,
+    READ_ACCESS,
+    READ_UPDATE_ACCESS,
+    SLOW_ON_LARGE_VALUE,
+    UPDATE_ACCESS,
     command,
 )
 from comity.store.commands.arguments import (
@@ -334,7 +334,7 @@ def add_decimals(number: bytes, amount: bytes, error_text: bytes) -> bytes:
     try:
         if left is None or right is None:
             raise long_double.Infinite
-        return long_double.text_of(long_double.add(left, right))
+        return long_double.format_long_double(long_double.add(left, right))
     except long_double.Infinite:
         raise CommandError(b"ERR increment would produce NaN or Infinity") from None
 
@@ -359,7 +359,7 @@ def _decimal(text: bytes) -> long_double.Value | None:
 COMMANDS = (
     command(
         "GET key", 2, "readonly fast basic", get, "string", "1.0.0", "Return the value of a key",
-        key=ONE_KEY, access=READ,
+        key=ONE_KEY, access=READ_ACCESS,
     ),
     command(
         "SET key value [NX|XX] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|"
@@ -370,19 +370,19 @@ COMMANDS = (
     ),
     command(
         "SETNX key value", 3, "write denyoom fast", setnx, "string", "1.0.0",
-        "Set a key to a value if the key does not exist", key=ONE_KEY, access=INSERT,
+        "Set a key to a value if the key does not exist", key=ONE_KEY, access=CREATE_ACCESS,
     ),
     command(
         "SETEX key seconds value", 4, "write denyoom", setex, "string", "2.0.0",
-        "Set a value and its time to live in seconds", key=ONE_KEY, access=OVERWRITE,
+        "Set a value and its time to live in seconds", key=ONE_KEY, access=OVERWRITE_ACCESS,
     ),
     command(
         "PSETEX key milliseconds value", 4, "write denyoom", psetex, "string", "2.6.0",
-        "Set a value and its time to live in milliseconds", key=ONE_KEY, access=OVERWRITE,
+        "Set a value and its time to live in milliseconds", key=ONE_KEY, access=OVERWRITE_ACCESS,
     ),
     command(
         "GETSET key value", 3, "write denyoom fast", getset, "string", "1.0.0",
-        "Set the value of a key and return the old value", key=ONE_KEY, access=CHANGE,
+        "Set the value of a key and return the old value", key=ONE_KEY, access=READ_UPDATE_ACCESS,
     ),
     command(
         "GETDEL key", 2, "write fast removes", getdel, "string", "6.2.0",
@@ -391,67 +391,67 @@ COMMANDS = (
     command(
         "GETEX key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]",
         -2, "write fast", getex, "string", "6.2.0",
-        "Return the value of a key and change its expiration time", key=ONE_KEY, access=CHANGE,
-        slow_on=LARGE_VALUE + ", when the time to live changes",
+        "Return the value of a key and change its expiration time", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        slow_on=SLOW_ON_LARGE_VALUE + ", when the time to live changes",
     ),
     command(
         "MGET key...", -2, "readonly fast per_key", mget, "string", "1.0.0",
-        "Return the values of several keys", key=ALL_KEYS, access=READ,
-        complexity="O(N) in the number of keys", tips=BY_KEY,
+        "Return the values of several keys", key=ALL_KEYS, access=READ_ACCESS,
+        complexity="O(N) in the number of keys", tips=MULTI_SHARD_TIP,
     ),
     command(
         "MSET {key value}...", -3, "write denyoom per_key", mset, "string", "1.0.1",
-        "Set several keys atomically", key=PAIRS, access=OVERWRITE,
-        complexity="O(N) in the number of keys", tips=f"{BY_KEY} {ALL_SUCCEED}",
+        "Set several keys atomically", key=KEY_VALUE_PAIRS, access=OVERWRITE_ACCESS,
+        complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} {ALL_SUCCEEDED_TIP}",
     ),
     command(
         "MSETNX {key value}...", -3, "write denyoom", msetnx, "string", "1.0.1",
-        "Set several keys atomically if none of them exists", key=PAIRS, access=INSERT,
-        complexity="O(N) in the number of keys", tips=f"{BY_KEY} response_policy:agg_min",
+        "Set several keys atomically if none of them exists", key=KEY_VALUE_PAIRS, access=CREATE_ACCESS,
+        complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} response_policy:agg_min",
     ),
     command(
         "APPEND key value", 3, "write denyoom fast", append, "string", "2.0.0",
         "Append to a string", key=ONE_KEY, access=("RW insert",),
-        complexity="O(N) in the length of the whole value", slow_on=LARGE_VALUE,
+        complexity="O(N) in the length of the whole value", slow_on=SLOW_ON_LARGE_VALUE,
     ),
     command(
         "STRLEN key", 2, "readonly fast", strlen, "string", "2.2.0",
-        "Return the length of a value in bytes", key=ONE_KEY, access=PEEK,
+        "Return the length of a value in bytes", key=ONE_KEY, access=METADATA_ACCESS,
     ),
     command(
         "GETRANGE key start end", 4, "readonly", getrange, "string", "2.4.0",
-        "Return a substring", key=ONE_KEY, access=READ,
+        "Return a substring", key=ONE_KEY, access=READ_ACCESS,
         complexity="O(N) in the length of the part",
     ),
     command(
         "SUBSTR key start end", 4, "readonly", getrange, "string", "1.0.0",
-        "Deprecated alias of GETRANGE", key=ONE_KEY, access=READ,
+        "Deprecated alias of GETRANGE", key=ONE_KEY, access=READ_ACCESS,
         complexity="O(N) in the length of the part",
     ),
     command(
         "SETRANGE key offset value", 4, "write denyoom", setrange, "string", "2.2.0",
-        "Overwrite part of a string", key=ONE_KEY, access=UPDATE,
-        complexity="O(N) in the length of the whole value", slow_on=LARGE_VALUE,
+        "Overwrite part of a string", key=ONE_KEY, access=UPDATE_ACCESS,
+        complexity="O(N) in the length of the whole value", slow_on=SLOW_ON_LARGE_VALUE,
     ),
     command(
         "INCR key", 2, "write denyoom fast", incr, "string", "1.0.0",
-        "Increment an integer by one", key=ONE_KEY, access=CHANGE,
+        "Increment an integer by one", key=ONE_KEY, access=READ_UPDATE_ACCESS,
     ),
     command(
         "DECR key", 2, "write denyoom fast", decr, "string", "1.0.0",
-        "Decrement an integer by one", key=ONE_KEY, access=CHANGE,
+        "Decrement an integer by one", key=ONE_KEY, access=READ_UPDATE_ACCESS,
     ),
     command(
         "INCRBY key increment", 3, "write denyoom fast", incrby, "string", "1.0.0",
-        "Increment an integer", key=ONE_KEY, access=CHANGE,
+        "Increment an integer", key=ONE_KEY, access=READ_UPDATE_ACCESS,
     ),
     command(
         "DECRBY key decrement", 3, "write denyoom fast", decrby, "string", "1.0.0",
-        "Decrement an integer", key=ONE_KEY, access=CHANGE,
+        "Decrement an integer", key=ONE_KEY, access=READ_UPDATE_ACCESS,
     ),
     command(
         "INCRBYFLOAT key increment", 3, "write denyoom fast", incrbyfloat, "string", "2.6.0",
-        "Increment a floating-point number", key=ONE_KEY, access=CHANGE,
+        "Increment a floating-point number", key=ONE_KEY, access=READ_UPDATE_ACCESS,
     ),
 )
 # fmt: on

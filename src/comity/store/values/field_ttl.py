@@ -16,7 +16,7 @@ TIME_BYTES = 8
 NONE: frozenset[bytes] = frozenset()
 
 
-def _order(at_ms: int) -> bytes:
+def _sortable_time(at_ms: int) -> bytes:
     return at_ms.to_bytes(TIME_BYTES, "big")
 
 
@@ -30,15 +30,15 @@ def set_deadline(value: Value, place: bytes, at_ms: int) -> None:
     if len(value.trees) == 1:
         if not at_ms:
             return
-        value.complete()
+        value.add_optional_trees()
     _, times, order = value.trees
     old = times.get(place)
     if old:
-        order.remove(_order(old) + place)
+        order.remove(_sortable_time(old) + place)
         times.remove(place)
     if at_ms:
         times.put(place, at_ms)
-        order.put(_order(at_ms) + place)
+        order.put(_sortable_time(at_ms) + place)
 
 
 def first_expiry_ms(value: Value) -> int:
@@ -60,7 +60,7 @@ def expired_fields(value: Value, now_ms: int, limit: int | None = None) -> list[
     if len(value.trees) == 1:
         return []
     order = value.trees[2]
-    stop = order.rank(_order(now_ms + 1))
+    stop = order.rank(_sortable_time(now_ms + 1))
     return (
         [key[TIME_BYTES:] for key in order.span_keys(0, stop if limit is None else min(stop, limit))]
         if stop
@@ -117,7 +117,7 @@ class UnexpiredFields:
             yield [keys[at] for at in kept], [values[at] for at in kept]
 
 
-def visible(value: Value, now_ms: int) -> Tree | UnexpiredFields:
+def unexpired_fields(value: Value, now_ms: int) -> Tree | UnexpiredFields:
     """Return the field tree of a hash, without the fields that have expired by `now_ms`."""
     hidden = expired_fields(value, now_ms)
     return UnexpiredFields(value.trees[0], hidden) if hidden else value.trees[0]

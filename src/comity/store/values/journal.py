@@ -40,7 +40,7 @@ class Edit(NamedTuple):
 class Journal:
     """The edits of one collection since they were last sent to its copy."""
 
-    __slots__ = ("copied_elements", "count", "edits", "keys", "limit")
+    __slots__ = ("changed_keys", "copied_elements", "edit_count", "edits", "max_edits")
 
     def __init__(self, elements: int, copied: int) -> None:
         self.copied_elements = copied
@@ -51,42 +51,42 @@ class Journal:
         """Forget the recorded edits. `elements` is the collection's current size, which sets the overflow
         limit.
         """
-        self.keys: dict[tuple[int, bytes], None] = {}
+        self.changed_keys: dict[tuple[int, bytes], None] = {}
         """The (tree, key) pairs that changed. Their current state is read when they are sent."""
         self.edits: list[Edit] = []
         """The edits, in order, to the part of a list that has already been copied."""
-        self.count = 0
+        self.edit_count = 0
         """The number of edits since the last reset, including those to elements that have not been copied
         yet.
         """
-        self.limit = elements + SPARE_EDITS
+        self.max_edits = elements + SPARE_EDITS
 
     @property
     def overflowed(self) -> bool:
         """Whether edits were dropped, so that the value must be copied again."""
-        return self.count > self.limit
+        return self.edit_count > self.max_edits
 
     def invalidate(self) -> None:
         """Drop all edits, and record no more until `reset`."""
-        self.count = self.limit + 1
-        self.keys, self.edits = {}, []
+        self.edit_count = self.max_edits + 1
+        self.changed_keys, self.edits = {}, []
 
-    def _admit(self, count: int) -> bool:
-        self.count += count
+    def _count_edits(self, count: int) -> bool:
+        self.edit_count += count
         if self.overflowed:
             self.invalidate()
         return not self.overflowed
 
     def keys_changed(self, tree: int, keys: list[bytes]) -> None:
         """Record that these keys were added, replaced or removed."""
-        if self._admit(len(keys)):
-            self.keys.update({(tree, key): None for key in keys})
+        if self._count_edits(len(keys)):
+            self.changed_keys.update({(tree, key): None for key in keys})
 
     def list_changed(self, action: Action, position: int, value: Any) -> None:
         """Record an edit of a list, unless it is beyond the part copied so far: later chunks will include
         those elements.
         """
-        if not self._admit(1):
+        if not self._count_edits(1):
             return
         if action is Action.INSERT:
             if position > self.copied_elements:

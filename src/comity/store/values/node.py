@@ -17,7 +17,7 @@ class Node:
     lower bounds, the first of which is empty. Lists have no keys, and the leaves of sets have no values.
     """
 
-    __slots__ = ("counts", "epoch", "keys", "size", "total", "values")
+    __slots__ = ("counts", "epoch", "keys", "size", "subtree_entry_count", "values")
 
     def __init__(
         self, keys: list[bytes], values: list[Any], counts: list[int] | None, epoch: int, size: int = -1
@@ -25,7 +25,7 @@ class Node:
         self.keys = keys
         self.values = values
         self.counts = counts
-        self.total = 0 if counts is None else sum(counts)
+        self.subtree_entry_count = 0 if counts is None else sum(counts)
         """The number of entries in the subtree of an inner node."""
         self.epoch = epoch
         """The number of flushes that had begun when the node was created or made writable. It may be modified
@@ -35,13 +35,13 @@ class Node:
 
     def __len__(self) -> int:
         """Return the number of entries in this subtree."""
-        return self.total if self.counts is not None else len(self.keys) or len(self.values)
+        return self.subtree_entry_count if self.counts is not None else len(self.keys) or len(self.values)
 
     def __bool__(self) -> bool:
         return True
 
     @property
-    def entries(self) -> int:
+    def own_entry_count(self) -> int:
         """The number of this node's own elements or children."""
         return len(self.keys) or len(self.values)
 
@@ -61,7 +61,7 @@ class Node:
         assert counts
         if position < counts[0]:
             return 0, position
-        before = self.total - counts[-1]
+        before = self.subtree_entry_count - counts[-1]
         if position >= before:
             return len(counts) - 1, position - before
         sums = list(accumulate(counts))
@@ -85,18 +85,18 @@ class Node:
         del self.values[at:]
         if counts is not None:
             del counts[at:]
-            self.total -= right.total
+            self.subtree_entry_count -= right.subtree_entry_count
         self.size -= right.size
         return right
 
-    def absorb(self, right: Node, separator: bytes) -> None:
+    def merge_right_sibling(self, right: Node, separator: bytes) -> None:
         """Append the entries of the right sibling, whose lower bound in the parent is `separator`."""
         self.keys += right.keys
         self.values += right.values
         self.size += right.size
         if self.counts is not None and right.counts is not None:
             self.counts += right.counts
-            self.total += right.total
+            self.subtree_entry_count += right.subtree_entry_count
             if self.keys:
                 self.keys[-len(right.keys)] = separator
                 self.size += len(separator)

@@ -13,7 +13,7 @@ from struct import Struct
 
 from comity.store.layout import Cell
 from comity.store.values.rows import Rows
-from comity.store.values.value import value_of
+from comity.store.values.value import decode_collection
 
 KIND_STRING = 0
 """The type of every value in format 1."""
@@ -48,9 +48,9 @@ def decode_cell(record: bytes, rows: Rows) -> Cell:
     if kind == STRING:
         return record[_SHORT_BYTES:], _unpack_short(record)[1], 0
     if KIND_STRING < kind < EXPIRES:
-        return value_of(kind, record[_SHORT_BYTES:], rows), _unpack_short(record)[1], 0
+        return decode_collection(kind, record[_SHORT_BYTES:], rows), _unpack_short(record)[1], 0
     _, version, expires_ms = _unpack_long(record)
     data = record[_LONG_BYTES:]
     if kind > STRING + EXPIRES:
-        return value_of(kind - EXPIRES, data, rows), version, expires_ms
+        return decode_collection(kind - EXPIRES, data, rows), version, expires_ms
     return data, version, expires_ms

@@ -41,7 +41,7 @@ class Rows:
     __slots__ = (
         "cache_bytes",
         "cold",
-        "deleted",
+        "deleted_collections",
         "dirty",
         "dirty_bytes",
         "engine",
@@ -49,23 +49,23 @@ class Rows:
         "family",
         "flushing",
         "flushing_bytes",
-        "flushing_deleted",
+        "flushing_deleted_collections",
         "format",
         "hot",
         "hot_bytes",
         "inner_entries",
         "journals",
+        "last_collection_id",
         "leaf_entries",
         "max_inline_entries",
         "misses",
-        "values",
     )
 
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int) -> None:
         self.engine = engine
         self.cache_bytes = cache_bytes
         self.family = layout.family_prefix(prefix, layout.FAMILY_ROWS)
-        self.values = 0
+        self.last_collection_id = 0
         """The last collection ID allocated. Each log entry allocates from its own range."""
         self.set_inline_limit(128)
         self.epoch = 0
@@ -77,9 +77,9 @@ class Rows:
         collection ID.
         """
         self.misses = 0
-        self.deleted: list[int] = []
+        self.deleted_collections: list[int] = []
         """The IDs of the collections deleted since the last flush began."""
-        self.flushing_deleted: list[int] = []
+        self.flushing_deleted_collections: list[int] = []
         """The IDs of the deleted collections that the current or last flush removes."""
         self._clear()
 
@@ -108,7 +108,7 @@ class Rows:
                 self.misses += 1
                 data = self.engine.get(layout.row_key(self.family, number))
                 assert data is not None, f"row {number} is missing"
-                node = unpacked(decode(data), number >> ROW_BITS, len(data))
+                node = unpack_node(decode(data), number >> ROW_BITS, len(data))
             if 2 * self.hot_bytes > self.cache_bytes:
                 self.rotate()
             self.hot[number] = node
@@ -141,12 +141,12 @@ class Rows:
 
     def allocate_value_id(self) -> int:
         """Allocate the ID of a collection that is getting its first row."""
-        self.values += 1
-        return self.values
+        self.last_collection_id += 1
+        return self.last_collection_id
 
     def delete_value(self, value: int) -> None:
         """Schedule the deletion of all rows of the collection with ID `value`."""
-        self.deleted.append(value)
+        self.deleted_collections.append(value)
 
     def rotate(self) -> None:
         """Make the hot cache the cold one and start an empty hot cache, evicting the nodes unused since the
@@ -163,7 +163,7 @@ class Rows:
         self.epoch += 1
         self.flushing, self.dirty = self.dirty, {}
         self.flushing_bytes, self.dirty_bytes = self.dirty_bytes, 0
-        self.flushing_deleted, self.deleted = self.deleted, []
+        self.flushing_deleted_collections, self.deleted_collections = self.deleted_collections, []
 
     def end_flush(self) -> None:
         """Move the nodes that a flush has written into the read cache. If they are too large for it, empty
@@ -181,17 +181,17 @@ class Rows:
         """Drop all cached and dirty rows, and continue on `engine`."""
         self.engine = engine
         self.epoch += 1
-        self.deleted = []
+        self.deleted_collections = []
         self._clear()
 
 
-def packed(node: Node) -> Packed:
+def pack_node(node: Node) -> Packed:
     """Return the stored form of a node, with child row numbers relative to the collection."""
     values = node.values if node.counts is None else [number & LAST_ROW for number in node.values]
     return node.keys, values, node.counts
 
 
-def unpacked(stored: Packed, value: int, size: int = -1) -> Node:
+def unpack_node(stored: Packed, value: int, size: int = -1) -> Node:
     """Build a node of the collection with ID `value` from its stored form.
 
     For a leaf, the encoded `size` serves as its approximate size. With -1, the size is computed.
@@ -202,7 +202,7 @@ def unpacked(stored: Packed, value: int, size: int = -1) -> Node:
     return Node(keys, [value << ROW_BITS | row for row in values], counts, SHARED_EPOCH)
 
 
-def puts(
+def engine_writes(
     family: bytes, rows: dict[int, Node | None], forgotten: list[int]
 ) -> Iterator[tuple[bytes, bytes | None]]:
     """Yield the engine writes for changed B-tree nodes, skipping the deleted collections in `forgotten`. Safe
@@ -211,7 +211,7 @@ def puts(
     gone = frozenset(forgotten)
     for number, node in rows.items():
         if number >> ROW_BITS not in gone:
-            data = None if node is None else encode(packed(node))
+            data = None if node is None else encode(pack_node(node))
             yield layout.row_key(family, number), data
 
 
@@ -222,19 +222,19 @@ class ValueRows:
     bytes of the collection's keys and values.
     """
 
-    __slots__ = ("held", "last", "number", "rows")
+    __slots__ = ("collection_id", "content_bytes", "last_row", "rows")
 
     def __init__(self, rows: Rows, number: int = 0, last: int = 0, held: int = 0) -> None:
         self.rows = rows
-        self.number = number
-        self.last = last
-        self.held = held
+        self.collection_id = number
+        self.last_row = last
+        self.content_bytes = held
 
     def add(self, node: Node) -> int:
         """Store `node` in a new row and return the row number."""
-        if not self.number:
-            self.number = self.rows.allocate_value_id()
-        self.last += 1
-        number = self.number << ROW_BITS | self.last
+        if not self.collection_id:
+            self.collection_id = self.rows.allocate_value_id()
+        self.last_row += 1
+        number = self.collection_id << ROW_BITS | self.last_row
         self.rows.add(number, node)
         return number

@@ -29,12 +29,12 @@ Path = list[tuple[Node, int]]
 class Tree:
     """One counted B-tree of a collection. `valued` is false for a set, whose keys have no values."""
 
-    __slots__ = ("nodes", "number", "root", "valued")
+    __slots__ = ("has_values", "nodes", "number", "root")
 
     def __init__(self, nodes: ValueRows, root: Node, valued: bool = True, number: int = 0) -> None:
         self.nodes = nodes
         self.root = root
-        self.valued = valued
+        self.has_values = valued
         self.number = number
         """The index of this tree in its value."""
 
@@ -75,9 +75,9 @@ class Tree:
         keys = leaf.keys
         at = bisect_left(keys, key)
         if at < len(keys) and keys[at] == key:
-            return self._replace(path, leaf, at, value) if self.valued else True
+            return self._replace(path, leaf, at, value) if self.has_values else True
         keys.insert(at, key)
-        self._inserted(path, leaf, at, len(key), value)
+        self._finish_insert(path, leaf, at, len(key), value)
         return None
 
     def remove(self, key: bytes) -> bool:
@@ -112,7 +112,7 @@ class Tree:
         """Insert a value into a sequence so that it ends up at `position`."""
         path, leaf, at = self._writable_leaf_at(max(0, position - 1))
         at += position > 0
-        self._inserted(path, leaf, at, 0, value)
+        self._finish_insert(path, leaf, at, 0, value)
 
     def pop(self, left: bool, check: Callable[[Any], None]) -> Any:
         """Remove and return the first or last value of a sequence. `check` sees it first, and may raise to
@@ -128,7 +128,7 @@ class Tree:
         """Remove the entries at positions [start, stop), one leaf at a time."""
         while start < stop:
             path, leaf, at = self._writable_leaf_at(start)
-            end = min(leaf.entries, at + stop - start)
+            end = min(leaf.own_entry_count, at + stop - start)
             stop -= end - at
             self._delete(path, leaf, at, end)
 
@@ -166,17 +166,17 @@ class Tree:
         by one.
         """
         rows = self.nodes.rows
-        if self.nodes.number in rows.journals:
-            rows.journals[self.nodes.number].invalidate()
+        if self.nodes.collection_id in rows.journals:
+            rows.journals[self.nodes.collection_id].invalidate()
         root = Node(keys, values, None, rows.epoch)
-        self.nodes.held += root.size
+        self.nodes.content_bytes += root.size
         if self._fits(root, rows.max_inline_entries):
             self.root = root
             return
         step = rows.leaf_entries - rows.leaf_entries // 4
         parts = [
             Node(keys[at : at + step], values[at : at + step], None, rows.epoch)
-            for at in range(0, root.entries, step)
+            for at in range(0, root.own_entry_count, step)
         ]
         level = [leaf for part in parts for leaf in _split_by_size(part)]
         separators = [
@@ -231,11 +231,11 @@ class Tree:
             node = rows.dirty.get(number) or rows.load_for_update(number)
         return path, node, position
 
-    def _record(self, action: Action, path: Path, leaf: Node, at: int, value: Any) -> None:
+    def _journal_edit(self, action: Action, path: Path, leaf: Node, at: int, value: Any) -> None:
         """Report an edit to the collection's journal, which exists while it is being copied to another group.
         For CUT, `value` is the number of entries removed.
         """
-        journal = self.nodes.rows.journals.get(self.nodes.number)
+        journal = self.nodes.rows.journals.get(self.nodes.collection_id)
         if journal is None:
             return
         if leaf.keys:
@@ -246,44 +246,44 @@ class Tree:
 
     def _replace(self, path: Path, leaf: Node, at: int, value: Any) -> Any:
         if self.nodes.rows.journals:
-            self._record(Action.REPLACE, path, leaf, at, value)
+            self._journal_edit(Action.REPLACE, path, leaf, at, value)
         before = leaf.values[at]
         leaf.values[at] = value
         if value.__class__ is bytes and len(value) != len(before):
             grown = len(value) - len(before)
             leaf.size += grown
-            self.nodes.held += grown
+            self.nodes.content_bytes += grown
             if path:
                 self.nodes.rows.dirty_bytes += grown
             self._split(path, leaf, at)
         return before
 
-    def _inserted(self, path: Path, leaf: Node, at: int, size: int, value: Any) -> None:
+    def _finish_insert(self, path: Path, leaf: Node, at: int, size: int, value: Any) -> None:
         """Finish an insertion: store its value, update the counts and split if needed. `size` is the key's
         length.
         """
-        if self.valued:
+        if self.has_values:
             leaf.values.insert(at, value)
             size += len(value) if value.__class__ is bytes else 8
         leaf.size += size
         nodes = self.nodes
-        nodes.held += size
+        nodes.content_bytes += size
         rows = nodes.rows
         if rows.journals:
-            self._record(Action.INSERT, path, leaf, at, value)
+            self._journal_edit(Action.INSERT, path, leaf, at, value)
         limit = rows.max_inline_entries
         if path:
             rows.dirty_bytes += ENTRY_BYTES + size
             limit = rows.leaf_entries
             for node, place in path:
                 node.counts[place] += 1  # type: ignore[index]
-                node.total += 1
+                node.subtree_entry_count += 1
         if leaf.size > MAX_LEAF_BYTES or (len(leaf.keys) or len(leaf.values)) > limit:
             self._split(path, leaf, at)
 
     def _fits(self, node: Node, limit: int) -> bool:
         """Return True if a node is within `limit` entries and the leaf size limit, or if `limit` is 0."""
-        count = node.entries
+        count = node.own_entry_count
         return not limit or (
             count <= limit and (node.size <= MAX_LEAF_BYTES or node.counts is not None or count < 2)
         )
@@ -303,7 +303,7 @@ class Tree:
                 path.append((self.root, 0))
             parent, place = path.pop()
             assert parent.counts is not None
-            for cut in reversed(split_points(node.entries, at, full)):
+            for cut in reversed(split_points(node.own_entry_count, at, full)):
                 right = node.split(cut)
                 separator = b""
                 if right.keys:
@@ -318,27 +318,27 @@ class Tree:
                 parent.size += len(separator) + 8
             node, at, limit = parent, place + 1, rows.inner_entries
 
-    def _count(self, path: Path, more: int) -> None:
+    def _adjust_counts(self, path: Path, more: int) -> None:
         """Add `more`, which may be negative, to the entry counts along a path."""
         for node, place in path:
             assert node.counts is not None
             node.counts[place] += more
-            node.total += more
+            node.subtree_entry_count += more
 
     def _delete(self, path: Path, leaf: Node, start: int, stop: int) -> None:
         if self.nodes.rows.journals:
-            self._record(Action.CUT, path, leaf, start, stop - start)
+            self._journal_edit(Action.CUT, path, leaf, start, stop - start)
         before = leaf.size
         leaf.cut(start, stop)
-        self.nodes.held += leaf.size - before
+        self.nodes.content_bytes += leaf.size - before
         if not path:
             return
-        self._count(path, start - stop)
+        self._adjust_counts(path, start - stop)
         rows = self.nodes.rows
         node, few = leaf, max(1, rows.leaf_entries // 4)
-        while path and node.entries < few:
+        while path and node.own_entry_count < few:
             node, place = path.pop()
-            if not self._shrink(node, place):
+            if not self._merge_or_remove_child(node, place):
                 return
             few = rows.inner_entries // 4
         root = self.root
@@ -350,7 +350,7 @@ class Tree:
             root = self.root = rows.load_for_update(number)
             rows.drop(number)
 
-    def _shrink(self, parent: Node, place: int) -> bool:
+    def _merge_or_remove_child(self, parent: Node, place: int) -> bool:
         """Remove an empty child, or merge a small one with a sibling. Return True if the parent may shrink
         too.
         """
@@ -362,9 +362,12 @@ class Tree:
             place = max(1, place)
             one, other = rows.load(values[place - 1]), rows.load(values[place])
             limit = rows.leaf_entries if one.counts is None else rows.inner_entries
-            if one.entries + other.entries > limit // 2 or one.size + other.size > MAX_LEAF_BYTES:
+            if (
+                one.own_entry_count + other.own_entry_count > limit // 2
+                or one.size + other.size > MAX_LEAF_BYTES
+            ):
                 return False
-            rows.load_for_update(values[place - 1]).absorb(other, keys[place] if keys else b"")
+            rows.load_for_update(values[place - 1]).merge_right_sibling(other, keys[place] if keys else b"")
             counts[place - 1] += counts[place]
         rows.drop(values.pop(place))
         del counts[place]
@@ -392,8 +395,8 @@ def split_points(count: int, at: int, full: int) -> Sequence[int]:
 
 def _split_by_size(leaf: Node) -> Iterator[Node]:
     """Yield a leaf, halved repeatedly until each part is within the size limit."""
-    if leaf.entries > 1 and leaf.size > MAX_LEAF_BYTES:
-        right = leaf.split(leaf.entries // 2)
+    if leaf.own_entry_count > 1 and leaf.size > MAX_LEAF_BYTES:
+        right = leaf.split(leaf.own_entry_count // 2)
         yield from _split_by_size(leaf)
         yield from _split_by_size(right)
     else:

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from comity.formats.versions import WITH_ELEMENTS
+from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.values.node import ENTRY_BYTES, Node, size_of
-from comity.store.values.rows import SHARED_EPOCH, Packed, Rows, ValueRows, encode, packed, unpacked
+from comity.store.values.rows import SHARED_EPOCH, Packed, Rows, ValueRows, encode, pack_node, unpack_node
 from comity.store.values.tree import Tree
 
 OVERHEAD_BYTES = 64
@@ -59,7 +59,7 @@ class Value:
     holds only the tree roots, and is never 0.
     """
 
-    __slots__ = ("counted", "epoch", "kind", "metadata", "rows", "size", "trees", "weight")
+    __slots__ = ("charged_weight", "epoch", "kind", "metadata", "rows", "size", "trees", "weight")
 
     def __init__(
         self, kind: Kind, rows: ValueRows, trees: tuple[Tree, ...], metadata: Any, epoch: int
@@ -73,15 +73,15 @@ class Value:
         """The flush epoch in which this object may be modified in place; see `Node.epoch`."""
         self.weight = 0
         """The approximate memory size of the whole collection, as last computed."""
-        self.size = self.weigh()
+        self.size = self.recompute_sizes()
         """The size of the record, as charged to the cache when the value was last saved."""
-        self.counted = self.weight
+        self.charged_weight = self.weight
         """The memory size that was added to the group's total when the collection was last saved."""
 
     def __len__(self) -> int:
         return self.size
 
-    def weigh(self) -> int:
+    def recompute_sizes(self) -> int:
         """Recompute the collection's approximate memory size, and return the approximate size of its key's
         record.
         """
@@ -90,7 +90,7 @@ class Value:
             root = tree.root
             size += root.size + ENTRY_BYTES * (len(root.keys) or len(root.values))
             weight += ENTRY_BYTES * len(root)
-        self.weight = weight + self.rows.held
+        self.weight = weight + self.rows.content_bytes
         return size
 
     def writable(self) -> Value:
@@ -100,11 +100,11 @@ class Value:
         rows = self.rows
         if self.epoch == rows.rows.epoch:
             return self
-        rows = ValueRows(rows.rows, rows.number, rows.last, rows.held)
-        trees = tuple([Tree(rows, tree.root, tree.valued, tree.number) for tree in self.trees])
+        rows = ValueRows(rows.rows, rows.collection_id, rows.last_row, rows.content_bytes)
+        trees = tuple([Tree(rows, tree.root, tree.has_values, tree.number) for tree in self.trees])
         return Value(self.kind, rows, trees, self.metadata, rows.rows.epoch)
 
-    def complete(self) -> None:
+    def add_optional_trees(self) -> None:
         """Create the optional trees of this type that do not exist yet."""
         more = [
             Tree(self.rows, Node([], [], None, self.rows.rows.epoch), self.kind.valued[at], at)
@@ -114,9 +114,12 @@ class Value:
 
     def duplicate(self) -> Value:
         """Return a deep copy that has its own rows."""
-        rows = ValueRows(self.rows.rows, held=self.rows.held)
+        rows = ValueRows(self.rows.rows, held=self.rows.content_bytes)
         trees = tuple(
-            [Tree(rows, _copied(tree, tree.root, rows), tree.valued, tree.number) for tree in self.trees]
+            [
+                Tree(rows, _deep_copy_node(tree, tree.root, rows), tree.has_values, tree.number)
+                for tree in self.trees
+            ]
         )
         return Value(self.kind, rows, trees, self.metadata, rows.rows.epoch)
 
@@ -124,16 +127,16 @@ class Value:
         """Bulk-load an empty value from one sorted (keys, values) pair per tree, and return it."""
         for tree, (keys, values) in zip(self.trees, contents, strict=False):
             tree.fill(keys, values)
-        self.size = self.weigh()
-        self.counted = self.weight
+        self.size = self.recompute_sizes()
+        self.charged_weight = self.weight
         return self
 
     @property
-    def elements(self) -> int:
+    def element_count(self) -> int:
         """The total number of entries in all of the value's trees."""
         return sum([len(tree) for tree in self.trees])
 
-    def measure(self) -> int:
+    def exact_content_bytes(self) -> int:
         """Return the exact bytes of all keys and values, independent of the row layout. This reads
         every row.
         """
@@ -141,8 +144,10 @@ class Value:
 
     def record(self) -> bytes:
         """Encode the value's part of its key's record. Safe to call on any thread."""
-        roots = [packed(tree.root) for tree in self.trees]
-        return encode((self.rows.number, self.rows.last, roots, self.metadata, self.rows.held))
+        roots = [pack_node(tree.root) for tree in self.trees]
+        return encode(
+            (self.rows.collection_id, self.rows.last_row, roots, self.metadata, self.rows.content_bytes)
+        )
 
     def content(self) -> Iterator[Any]:
         """Yield the logical content for a digest, independent of the row layout."""
@@ -153,16 +158,18 @@ class Value:
                 yield from values
 
 
-def _copied(tree: Tree, node: Node, rows: ValueRows) -> Node:
+def _deep_copy_node(tree: Tree, node: Node, rows: ValueRows) -> Node:
     copied = node.copy(rows.rows.epoch)
     if copied.counts is not None:
-        copied.values = [rows.add(_copied(tree, rows.rows.load(number), rows)) for number in node.values]
+        copied.values = [
+            rows.add(_deep_copy_node(tree, rows.rows.load(number), rows)) for number in node.values
+        ]
     return copied
 
 
 def new_value(kind: Kind, rows: Rows) -> Value:
     """Create an empty collection of the given kind."""
-    rows.format = WITH_ELEMENTS
+    rows.format = WITH_COLLECTIONS
     held, epoch = ValueRows(rows), rows.epoch
     trees = tuple(
         [
@@ -173,14 +180,16 @@ def new_value(kind: Kind, rows: Rows) -> Value:
     return Value(kind, held, trees, None, epoch)
 
 
-def value_of(number: int, record: bytes | memoryview, rows: Rows) -> Value:
+def decode_collection(number: int, record: bytes | memoryview, rows: Rows) -> Value:
     """Decode the output of `Value.record` for the kind with type number `number`."""
     kind = KINDS[number]
     found = _decode(record)
     value, held = found.number, ValueRows(rows, found.number, found.last, found.held)
     trees = tuple(
-        [Tree(held, unpacked(root, value), kind.valued[at], at) for at, root in enumerate(found.roots)]
+        [Tree(held, unpack_node(root, value), kind.valued[at], at) for at, root in enumerate(found.roots)]
     )
     if found.held < 0:
-        held.held = sum([tree.root.size if tree.root.counts is None else 64 * len(tree) for tree in trees])
+        held.content_bytes = sum(
+            [tree.root.size if tree.root.counts is None else 64 * len(tree) for tree in trees]
+        )
     return Value(kind, held, trees, found.facts, SHARED_EPOCH)

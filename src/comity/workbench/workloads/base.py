@@ -150,7 +150,7 @@ def succeeded(history: History, f: str) -> list[Operation]:
     return [each for each in history.operations if each.f == f and each.outcome is Outcome.OK]
 
 
-def finals(history: History, f: str) -> list[Operation]:
+def final_operations(history: History, f: str) -> list[Operation]:
     """Return the successful operations of request type `f` that were invoked in the final phase of
     the run.
     """

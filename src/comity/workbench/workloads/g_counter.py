@@ -14,7 +14,7 @@ from comity.workbench.workloads.base import (
     Script,
     Workload,
     field,
-    finals,
+    final_operations,
     node_of,
     succeeded,
 )
@@ -47,7 +47,7 @@ def _findings(history: History) -> Iterator[Finding]:
     sums = 1  # Subset sums: bit n is set if some subset of the indeterminate adds gives the total least + n.
     for delta in unknown:
         sums |= sums << abs(delta)
-    reads = finals(history, "read")
+    reads = final_operations(history, "read")
     for read in reads:
         if read.result < lowest or not sums >> (read.result - lowest) & 1:
             description = (

@@ -14,7 +14,7 @@ from comity.workbench.workloads.base import (
     Script,
     Workload,
     field,
-    finals,
+    final_operations,
     may_see,
     node_of,
     succeeded,
@@ -46,7 +46,7 @@ class GrowingSet(Workload):
         adds = {each.value: each for each in history.operations if each.f == self.add}
         acknowledged = {each.value: each for each in succeeded(history, self.add)}
         findings = self._findings(history, adds, acknowledged)
-        return self.found(history, findings, **_spread(acknowledged, succeeded(history, "read")))
+        return self.found(history, findings, **_convergence_figures(acknowledged, succeeded(history, "read")))
 
     def _findings(
         self, history: History, adds: dict[int, Operation], acknowledged: dict[int, Operation]
@@ -59,7 +59,7 @@ class GrowingSet(Workload):
                     description = f"{node_of(read)} returned {number}, which was rejected or never sent."
                     yield "made-up", description, (adds[number], read) if number in adds else (read,)
         owed = seen | acknowledged
-        for read in finals(history, "read"):
+        for read in final_operations(history, "read"):
             if lost := sorted(owed.keys() - set(read.result)):
                 proof = owed[lost[0]]
                 how = "returned" if proof.f == "read" else "acknowledged"
@@ -70,7 +70,7 @@ class GrowingSet(Workload):
                 yield "lost", description, (proof, read)
 
 
-def _spread(adds: dict[int, Operation], reads: list[Operation]) -> dict[str, float]:
+def _convergence_figures(adds: dict[int, Operation], reads: list[Operation]) -> dict[str, float]:
     """Return convergence statistics: the time from each add to the start of the last read that missed it."""
     took_ms = dict.fromkeys(adds, 0.0)
     everywhere = set(adds)

@@ -23,7 +23,7 @@ from comity.workbench.workloads.base import (
     Script,
     Workload,
     field,
-    finals,
+    final_operations,
     may_see,
     node_of,
     succeeded,
@@ -133,7 +133,7 @@ def _check_poll(poll: Operation, logs: dict[str, dict[int, tuple[int, Operation]
 
 
 def _check_sends(history: History) -> Iterator[Finding]:
-    polls = finals(history, "poll")
+    polls = final_operations(history, "poll")
     kept = {message for _, _, message, _ in _entries(polls)}
     last_polls = {node_of(poll): poll for poll in polls}
     ends = [poll for poll in last_polls.values() if not any(pairs for _, pairs in poll.result)]

@@ -34,14 +34,16 @@ class ListAppend(Workload):
     def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
             steps = [self._step(stream) for _ in range(stream.between(1, 4))]
-            yield Request({"type": "txn", "txn": steps}, value=steps, result=partial(self._completed, steps))
+            yield Request(
+                {"type": "txn", "txn": steps}, value=steps, result=partial(self._parse_reply_steps, steps)
+            )
 
     def _step(self, stream: SeededRng) -> Step:
         number = next(self.numbers)
         key = number // STEPS_PER_KEY + stream.below(ACTIVE_KEYS)
         return (self.write, key, number) if stream.chance(0.5) else ("r", key, None)
 
-    def _completed(self, requested: list[Step], body: Body) -> list[Step]:
+    def _parse_reply_steps(self, requested: list[Step], body: Body) -> list[Step]:
         steps: list[Step] = field("txn", list[Step])(body)
         if [(f, key, None if f == "r" else value) for f, key, value in steps] != requested:
             raise ValueError("txn must repeat the steps of the request, with only the reads filled in")

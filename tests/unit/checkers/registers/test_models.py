@@ -11,7 +11,7 @@ from tests.unit.checkers.registers.random_registers import random_history, read_
 from tests.unit.checkers.registers.real_time_brute_force import holds as holds_in_real_time
 
 from comity.checkers import Event, EventType, History, Limits, Semantics, Status, analyse, registers
-from comity.checkers.models import IMPLIES, ON_REQUEST, weaker_than
+from comity.checkers.models import IMPLIES, OPT_IN_MODELS, weaker_than
 
 SMALL = range(3_000)
 
@@ -23,7 +23,7 @@ def agree(seed: int) -> None:
 def agree_on(history: History, seed: int) -> None:
     verdicts = registers.check(history, registers.MODELS, Semantics(), Limits())
     truth = {model: holds(history, model) for model in MODELS}
-    truth |= {model: holds_in_real_time(history, model) for model in ON_REQUEST}
+    truth |= {model: holds_in_real_time(history, model) for model in OPT_IN_MODELS}
     for model in registers.MODELS:
         expected = Status.VALID if truth[model] else Status.VIOLATION
         assert verdicts[model].status is expected, (seed, model, verdicts[model].explanation)

@@ -14,7 +14,7 @@ from tests.unit.learn.course.mistakes import MISTAKES, solution
 
 from comity.cli.main import main
 from comity.learn.course import grading
-from comity.learn.course.exercises import SHEETS
+from comity.learn.course.exercises import EXERCISES
 from comity.learn.course.sandboxes import Sandboxes
 
 Grader = Callable[..., Any]
@@ -48,19 +48,19 @@ def soak_except(names: Any, *quick: str) -> list[Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sheet", SHEETS)
+@pytest.mark.parametrize("sheet", EXERCISES)
 def test_solution_passes_first_runs_of_every_documented_task(sheet: str) -> None:
-    page = (ROOT / f"docs/course/{list(SHEETS).index(sheet) + 1}-{sheet}.md").read_text()
+    page = (ROOT / f"docs/course/{list(EXERCISES).index(sheet) + 1}-{sheet}.md").read_text()
     with closing(Sandboxes(solution(sheet).encode(), 300)) as sandboxes:
-        for task in SHEETS[sheet]:
+        for task in EXERCISES[sheet]:
             assert f"| `{task.name}` |" in page
             assert grading.grade(task._replace(runs=1 + task.runs // 50), sandboxes).verdict == "passed"
 
 
-@pytest.mark.parametrize("sheet", soak_except(SHEETS, "clocks"))
+@pytest.mark.parametrize("sheet", soak_except(EXERCISES, "clocks"))
 def test_solution_gets_all_points(grade: Grader, sheet: str) -> None:
     report = grade(sheet, solution(sheet), "--seed", "1")
-    assert (report["verdict"], report["points"]) == ("passed", len(SHEETS[sheet]))
+    assert (report["verdict"], report["points"]) == ("passed", len(EXERCISES[sheet]))
 
 
 @pytest.mark.slow
@@ -92,7 +92,7 @@ def test_error_outside_class_is_attributed_to_loading_the_file(
     assert "run with --task restarts to see the steps" in output
 
 
-@pytest.mark.parametrize("sheet", soak_except(SHEETS, "abd"))
+@pytest.mark.parametrize("sheet", soak_except(EXERCISES, "abd"))
 def test_skeleton_that_does_nothing_gets_no_point(grade: Grader, sheet: str) -> None:
     assert comity("new", "exercise", sheet) == 0
     idle = Path(f"{sheet}.py").read_text().replace("raise NotImplementedError", "pass")
@@ -171,7 +171,7 @@ def test_nondeterministic_solution_fails() -> None:
         "n self.sums", "n [*self.sums, random.Random().random()]"
     )
     with closing(Sandboxes(noisy.encode(), 300)) as sandboxes:
-        assert grading.grade(SHEETS["crdts"][0]._replace(runs=1), sandboxes).rule == "determinism"
+        assert grading.grade(EXERCISES["crdts"][0]._replace(runs=1), sandboxes).rule == "determinism"
 
 
 @pytest.mark.parametrize("words", [("9",), ("abd", "/dev/zero"), ("abd", __file__, "--task", "none")])

@@ -42,7 +42,7 @@ class IgnoresProposals(Deterministic):
 
 
 class IgnoresAge(ChandraToueg):
-    def latest(self, estimates: list[Message]) -> Message:
+    def latest_estimate(self, estimates: list[Message]) -> Message:
         return estimates[0]
 
 
@@ -59,7 +59,7 @@ def test_crash_runs_catch_core_that_ignores_possibly_decided_value(core: type[Ro
 def test_every_step_is_bivalent_and_last_witnesses_replay(name: str, steps: int) -> None:
     adversary = Bivalent()
     run = Run(EXPERIMENTS[name], 1, adversary).play(steps)
-    assert (run.undecided, run.proved, run.overruled) == (steps, steps, 0)
+    assert (run.undecided_steps, run.bivalent_steps, run.overruled_choices) == (steps, steps, 0)
     assert run.longest_delay < 70
     assert {event.target for event in run.schedule[-30:]} == set(NODES)
     for bit in (0, 1):
@@ -73,7 +73,7 @@ def test_false_witness_is_not_counted_as_bivalent() -> None:
             return dict.fromkeys((0, 1), super().witnesses.get(0, []))
 
     run = Run(EXPERIMENTS["deterministic"], 0, Liar()).play(20)
-    assert (run.undecided, run.proved) == (20, 0)
+    assert (run.undecided_steps, run.bivalent_steps) == (20, 0)
 
 
 def test_withheld_message_is_measured_and_eventually_delivered() -> None:
@@ -81,9 +81,9 @@ def test_withheld_message_is_measured_and_eventually_delivered() -> None:
         return min(each for each in system.pending if each.message is None)
 
     run = Run(EXPERIMENTS["raft-unbounded"], 0, unfair)
-    assert (run.play(50).longest_delay, run.overruled) == (49, 0)
+    assert (run.play(50).longest_delay, run.overruled_choices) == (49, 0)
     assert any(each.message is not None for each in run.play(MAX_WAIT_STEPS + 2).schedule)
-    assert run.overruled == 1
+    assert run.overruled_choices == 1
 
 
 @pytest.mark.parametrize(("name", "seeds"), [("coins", 10), ("detector", 10), ("raft", 2)])
@@ -91,10 +91,10 @@ def test_flp_workaround_decides_only_once_its_assumption_holds(name: str, seeds:
     for seed in range(seeds):
         run = Run(EXPERIMENTS[name], seed, Bivalent()).play(1000)
         assert run.decided
-        assert run.undecided >= (run.calm or 0)
+        assert run.undecided_steps >= (run.stabilization_step or 0)
 
 
 def test_raft_needs_random_timeouts_to_decide_under_bounded_delays() -> None:
     fixed = EXPERIMENTS["raft-fixed"]
-    assert Run(fixed, 0, Bivalent()).play(100).undecided == 100
+    assert Run(fixed, 0, Bivalent()).play(100).undecided_steps == 100
     assert Run(replace(fixed, core=Raft), 0, Bivalent()).play(100).decided

@@ -10,7 +10,7 @@ from tests.support.memory_cluster import Cluster, encode
 
 from comity.node import Host, NodeLimits
 from comity.node.clients.manager import READ_BYTES_PER_TURN
-from comity.node.dispatch.client_input import QUEUE_BYTES
+from comity.node.dispatch.client_input import MAX_QUEUE_BYTES
 from comity.node.runtime.errors import OVERLOADED
 
 LARGE_NUMBER = b"9" * 5000
@@ -80,7 +80,7 @@ def test_reading_from_a_client_pauses_when_its_queue_is_full() -> None:
         if paused:
             break
     assert paused
-    assert host.clients.connections[connection].queue_bytes <= QUEUE_BYTES + 200_000
+    assert host.clients.connections[connection].queue_bytes <= MAX_QUEUE_BYTES + 200_000
 
 
 def test_completed_commands_do_not_count_as_waiting_bytes() -> None:

@@ -28,18 +28,18 @@ def test_client_subcommands_after_client_once_are_handled_locally() -> None:
 def test_client_cannot_send_the_internal_catalogue_command_through_client_once() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
-    command, version = ("CLIENT", "ONCE", "evil"), cluster.hosts[leader].control.version
+    command, version = ("CLIENT", "ONCE", "evil"), cluster.hosts[leader].metadata_group.version
     forged = [(*command, number + 2, "COMITY.CATALOGUE", number, "0") for number in range(6)]
     got = cluster.call(leader, (*command, 1, "SET", "a", 1), *forged)
     assert got.startswith(b"+OK\r\n-ERR unknown command 'COMITY.CATALOGUE'")
-    assert cluster.hosts[leader].control.version == version
+    assert cluster.hosts[leader].metadata_group.version == version
 
 
 def test_pipelined_keys_commands_do_not_starve_other_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(1)
     cluster.elect()
-    monkeypatch.setattr(state_machine, "VISITED_BYTES", 1 << 20)
-    monkeypatch.setattr(execution, "VISITED_BYTES", 1 << 20)
+    monkeypatch.setattr(state_machine, "REPLY_BYTES_PER_SCANNED_KEY", 1 << 20)
+    monkeypatch.setattr(execution, "REPLY_BYTES_PER_SCANNED_KEY", 1 << 20)
     assert cluster.call(1, ("MSET", *"a1b2c3d4e5")) == b"+OK\r\n"
     host, connection = cluster.hosts[1], cluster.connect(1)
     host.client_input.on_data(connection, encode(("KEYS", "x")) * 10)
@@ -56,8 +56,8 @@ def test_applying_entries_with_keys_commands_yields_between_entries(monkeypatch:
     cluster = Cluster(1)
     cluster.elect()
     assert cluster.call(1, ("SET", "a", 1)) == b"+OK\r\n"
-    monkeypatch.setattr(state_machine, "VISITED_BYTES", 1 << 20)
-    monkeypatch.setattr(execution, "VISITED_BYTES", 1 << 20)
+    monkeypatch.setattr(state_machine, "REPLY_BYTES_PER_SCANNED_KEY", 1 << 20)
+    monkeypatch.setattr(execution, "REPLY_BYTES_PER_SCANNED_KEY", 1 << 20)
     log, incarnation = cluster.hosts[1].default, cluster.hosts[1].incarnation
     first, done = log.machine.applied + 1, log.machine.last_sequence(1, incarnation)
     for number in range(3):
@@ -66,7 +66,7 @@ def test_applying_entries_with_keys_commands_yields_between_entries(monkeypatch:
         entry = Committed(first + number, 1, EntryKind.COMMAND, encode_proposal(cluster.wall_ms, [batch]))
         log.commit([entry])
     assert log.apply(cluster.now_ns, 64 << 10)
-    assert len(log.committed) == 2
+    assert len(log.committed_entries) == 2
 
 
 def test_client_once_rejects_keys_command() -> None:

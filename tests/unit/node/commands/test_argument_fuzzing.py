@@ -55,8 +55,8 @@ def test_random_arguments_never_crash_the_node(wrapper: tuple[str, ...]) -> None
         for count in range(7):
             args = [rng.choice(ARGUMENTS) for _ in range(count)]
             reply = cluster.call(1, (*wrapper, entry.name.decode(), *args))
-            waits = cluster.hosts[1].blocked.waiters
+            waits = cluster.hosts[1].blocked_clients.waiters
             assert reply or waits, (entry.name, args)
             for number in list(waits):
-                cluster.hosts[1].blocked.unblock(number, b"")
+                cluster.hosts[1].blocked_clients.unblock(number, b"")
     assert cluster.call(1, ("SET", "a", "1")) == b"+OK\r\n"

@@ -12,7 +12,7 @@ from tests.support.settled_cluster import settled_cluster
 
 from comity.keyspaces.catalogue import encode
 from comity.keyspaces.config_history import MAX_HISTORY_BYTES, MAX_REVISIONS
-from comity.node.runtime.dynamic_config import SETTINGS, Setting, anything
+from comity.node.runtime.dynamic_config import SETTINGS, Setting, accept_any
 
 OK = b"+OK\r\n"
 
@@ -96,9 +96,9 @@ def test_concurrent_changes_are_recorded_in_order(cluster: Cluster) -> None:
     ],
 )
 def test_invalid_config_command_changes_nothing(cluster: Cluster, args: str, reason: bytes) -> None:
-    before = cluster.hosts[1].control.catalogue
+    before = cluster.hosts[1].metadata_group.catalogue
     assert reason in config(cluster, args)
-    assert cluster.hosts[1].control.catalogue == before
+    assert cluster.hosts[1].metadata_group.catalogue == before
 
 
 def test_the_history_is_bounded_in_changes_and_in_bytes() -> None:
@@ -108,14 +108,14 @@ def test_the_history_is_bounded_in_changes_and_in_bytes() -> None:
     assert b"the history has changes 3 to 102" in config(cluster, "UNDO 2")
     for count in range(50):
         config(cluster, f"SET comity-audit-commands {count:0250}")
-    assert len(encode(cluster.hosts[1].control.catalogue.revisions)) <= MAX_HISTORY_BYTES
+    assert len(encode(cluster.hosts[1].metadata_group.catalogue.revisions)) <= MAX_HISTORY_BYTES
     assert config(cluster, "UNDO 152") == OK
 
 
 def test_unrecorded_setting_stays_out_of_the_history(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(SETTINGS, "kept", Setting("", anything, "", recorded=False))
+    monkeypatch.setitem(SETTINGS, "kept", Setting("", accept_any, "", recorded=False))
     for args in ("SET kept a", "SET kept b timeout 5", "UNDO 1"):
         assert config(cluster, args) == OK
     assert [each["after"] for each in history(cluster)] == [{"timeout": "5"}, {"timeout": None}]

@@ -8,7 +8,7 @@ import hiredis
 
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Case, Client
-from comity.simulator.workloads.clients import encode
+from comity.simulator.workloads.clients import encode_command
 
 SECOND_NS = 1_000_000_000
 
@@ -26,7 +26,7 @@ def _run_commands(*commands: tuple[str | int, ...]) -> list[Any]:
     assert process.host is not None
     process.deliver(process.generation, process.host.client_input.on_connect, 77, "test")
     for command in commands:
-        process.deliver(process.generation, process.host.client_input.on_data, 77, encode(*command))
+        process.deliver(process.generation, process.host.client_input.on_data, 77, encode_command(*command))
         for _ in range(100):
             cluster.world.run_until(cluster.world.now_ns + SECOND_NS // 10)
             reply = reader.gets()

@@ -78,4 +78,4 @@ def test_command_fails_if_the_freeze_outlasts_the_request_deadline(cluster: Clus
 
         cluster.run(100)
         assert cluster.received(NODE, connection).startswith(b"-TRYAGAIN")
-    assert "timeout" not in host.control.catalogue.settings
+    assert "timeout" not in host.metadata_group.catalogue.settings

@@ -70,10 +70,10 @@ def test_partly_executed_command_is_reported_as_indeterminate() -> None:
     host.client_input.on_data(
         connection, b"*5\r\n$4\r\nMSET\r\n$3\r\nk:a\r\n$1\r\n1\r\n$3\r\nk:b\r\n$1\r\n2\r\n"
     )
-    (run,) = group.runs.values()
+    (run,) = group.pending_requests.values()
     first, second = run.in_flight.values()
-    group._answer(first, NO_QUORUM)
-    group._answer(second, b"+OK\r\n")
+    group._record_reply(first, NO_QUORUM)
+    group._record_reply(second, b"+OK\r\n")
     group.core_callbacks.clear()
     assert b"".join(host.clients.connections[connection].output) == PARTLY_EXECUTED
 

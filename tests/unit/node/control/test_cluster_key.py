@@ -27,7 +27,9 @@ def test_key_survives_a_leader_change_and_a_restart() -> None:
     cluster.start(first)
     cluster.run(500)
     assert cluster.cluster_keys == {first: PROPOSALS[first]}
-    assert {host.control.catalogue.cluster_key for host in cluster.hosts.values()} == {PROPOSALS[first]}
+    assert {host.metadata_group.catalogue.cluster_key for host in cluster.hosts.values()} == {
+        PROPOSALS[first]
+    }
 
 
 def test_key_and_static_keyspaces_proposed_together_are_all_committed() -> None:
@@ -35,7 +37,7 @@ def test_key_and_static_keyspaces_proposed_together_are_all_committed() -> None:
     cluster = Cluster(3, proposals=PROPOSALS, wanted=dict.fromkeys(PROPOSALS, specs))
     leader = cluster.elect()
     cluster.run(3000)
-    catalogue = cluster.hosts[leader].control.catalogue
+    catalogue = cluster.hosts[leader].metadata_group.catalogue
     assert catalogue.cluster_key == PROPOSALS[leader]
     assert {keyspace.state for keyspace in catalogue.keyspaces.values()} == {"active"}
     assert set(catalogue.keyspaces) == {"a", "b"}

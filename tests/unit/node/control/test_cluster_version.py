@@ -5,9 +5,15 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import REQUIRES_FINALIZE, SUPPORTED, WITH_ELEMENTS, WITH_REVISIONS, Formats
+from comity.formats.versions import (
+    REQUIRES_FINALIZE,
+    SUPPORTED,
+    WITH_COLLECTIONS,
+    WITH_SETTINGS_HISTORY,
+    Formats,
+)
 from comity.node import NodeLimits
-from comity.node.runtime.dynamic_config import SETTINGS, Setting, anything
+from comity.node.runtime.dynamic_config import SETTINGS, Setting, accept_any
 from comity.node.storage.wal import WriteAheadLog
 from comity.store import layout
 from comity.store.errors import StateError
@@ -81,16 +87,16 @@ def test_finalize_fails_while_a_member_is_old_or_unreachable() -> None:
     assert b"node 3 is unreachable" in finalize(cluster, 1)
     cluster.hosts[1].peers.link_up(3, BEFORE)  # Node 3 was downgraded, and has not yet connected to node 1.
     assert b"node 3 reads formats 1 to 7" in finalize(cluster, 1)
-    assert cluster.hosts[1].control.catalogue.format == BEFORE.newest
+    assert cluster.hosts[1].metadata_group.catalogue.format == BEFORE.newest
 
 
 def test_new_config_features_require_finalize(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(SETTINGS, "new", Setting("", anything, "", since=WITH_REVISIONS))
-    cluster = Cluster(1, formats=Formats(SUPPORTED.oldest, WITH_REVISIONS - 1))
+    monkeypatch.setitem(SETTINGS, "new", Setting("", accept_any, "", since=WITH_SETTINGS_HISTORY))
+    cluster = Cluster(1, formats=Formats(SUPPORTED.oldest, WITH_SETTINGS_HISTORY - 1))
     cluster.elect()
     restart(cluster, 1, SUPPORTED)
     assert cluster.call(1, ("CONFIG", "SET", "timeout", 9)) == b"+OK\r\n"
-    assert not cluster.hosts[1].control.catalogue.revisions
+    assert not cluster.hosts[1].metadata_group.catalogue.revisions
     later = [("CONFIG", *args.split()) for args in ("SETON 1 timeout 1", "SET new 1", "HISTORY")]
     assert all(REQUIRES_FINALIZE.encode() in cluster.call(1, command) for command in later)
     finalize(cluster, 1)
@@ -106,7 +112,7 @@ def test_new_cluster_starts_in_a_format_that_its_version_supports() -> None:
 
 
 def test_new_commands_require_finalize() -> None:
-    cluster = Cluster(3, formats=Formats(SUPPORTED.oldest, WITH_ELEMENTS - 1))
+    cluster = Cluster(3, formats=Formats(SUPPORTED.oldest, WITH_COLLECTIONS - 1))
     cluster.elect()
     for node in (1, 2):
         restart(cluster, node, SUPPORTED)

@@ -33,7 +33,7 @@ def test_late_or_duplicate_report_does_not_replace_a_newer_one() -> None:
     leader = _cluster().leader()
     assert leader is not None
     assert leader.host is not None
-    controller = leader.host.keyspaces.controller
+    controller = leader.host.reconciler.controller
     newest = _report(9, 5, version=4)
     for report in (_report(9, 4), newest, _report(9, 4), _report(8, 99), newest):
         controller.record_report(2, report)
@@ -46,11 +46,11 @@ def test_joining_replica_is_caught_up_once_it_reports_no_apply_lag() -> None:
     leader = _cluster().leader()
     assert leader is not None
     assert leader.host is not None
-    controller, keyspace = leader.host.keyspaces.controller, cast("GroupSpec", SimpleNamespace(number=7))
+    controller, keyspace = leader.host.reconciler.controller, cast("GroupSpec", SimpleNamespace(number=7))
 
     def receive(node: int, report: NodeReport) -> list[int]:
         controller.record_report(node, report)
-        return list(controller._caught_up(keyspace, 2))
+        return list(controller._caught_up_nodes(keyspace, 2))
 
     assert receive(3, _report(9, 1)) == []
     leader.host.context.now_ns += 1
@@ -74,7 +74,7 @@ def test_reports_of_non_members_are_discarded() -> None:
     assert leader is not None
     host = leader.host
     assert host is not None
-    controller = host.keyspaces.controller
+    controller = host.reconciler.controller
     controller.record_report(99, _report(1, 1))
     assert 99 not in controller.reports
     controller.deadline_ns = host.context.now_ns
@@ -91,7 +91,7 @@ def test_view_does_not_shrink_to_a_replica_that_may_be_dead_too() -> None:
     args = ("KEYSPACE", "CREATE", "k", "REPLICATION", "chain", "REPLICAS", 2)
     assert cluster.call(leader, args, within_ms=3000) == b"+OK\r\n"
     assert cluster.call(leader, ("SET", "k:a", 1), within_ms=1000) == b"+OK\r\n"
-    first, second = cluster.hosts[leader].control.catalogue.keyspaces["k"].view.nodes
+    first, second = cluster.hosts[leader].metadata_group.catalogue.keyspaces["k"].view.nodes
     outsider = next(node for node in cluster.hosts if node not in (first, second))
     cluster.hosts[leader].administer("default", TransferLeadership(outsider), lambda outcome: None)
     cluster.turn(leader)

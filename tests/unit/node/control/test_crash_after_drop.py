@@ -19,7 +19,7 @@ def test_dropped_data_is_kept_until_the_new_catalogue_is_durable(kind: str) -> N
     for number in range(40):
         assert cluster.call(1, ("SET", f"k:{number}", "x" * 50_000), within_ms=1000) == b"+OK\r\n"
     cluster.run(200)
-    number = cluster.hosts[1].control.catalogue.groups_of("k")[0].number
+    number = cluster.hosts[1].metadata_group.catalogue.groups_of("k")[0].number
     bases = {node: host.router.replicas[number].core.log.base for node, host in cluster.hosts.items()}
     assert any(bases.values()), "nothing was compacted"
     assert cluster.call(1, ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=1000) == b"+OK\r\n"
@@ -34,5 +34,5 @@ def test_dropped_data_is_kept_until_the_new_catalogue_is_durable(kind: str) -> N
     cluster.elect()
     cluster.run(1000)
     for host in cluster.hosts.values():
-        assert not host.control.catalogue.has("k")
-        assert not host.factory.has_stored(number)
+        assert not host.metadata_group.catalogue.has_keyspace("k")
+        assert not host.factory.has_stored_data(number)

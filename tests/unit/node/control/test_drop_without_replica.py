@@ -32,7 +32,7 @@ def stored(cluster: Cluster, node: int, group: int) -> bool:
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_drop_finishes_while_the_only_replica_is_down_and_the_replica_erases_its_copy(mode: str) -> None:
     cluster, leader, replica = cluster_with_one_replica(mode)
-    group = cluster.hosts[leader].control.catalogue.keyspaces["d"].number
+    group = cluster.hosts[leader].metadata_group.catalogue.keyspaces["d"].number
     cluster.kill(replica)
     cluster.run(3100)
     assert cluster.call(leader, ("KEYSPACE", "DROP", "d", "DELETE"), within_ms=1000) == OK
@@ -51,12 +51,12 @@ def test_drop_finishes_while_clients_keep_reading_from_a_partitioned_replica() -
     cluster.cut = {pair for node in cluster.hosts for pair in ((node, replica), (replica, node))}
     cluster.send(leader, cluster.connect(leader), ("GET", "d:a"))
     assert cluster.call(leader, ("KEYSPACE", "DROP", "d", "DELETE"), within_ms=2500) == OK
-    assert cluster.hosts[leader].control.catalogue.has("d"), "a short outage is waited for"
+    assert cluster.hosts[leader].metadata_group.catalogue.has_keyspace("d"), "a short outage is waited for"
     for _ in range(16):
         cluster.send(leader, cluster.connect(leader), ("GET", "d:a"))
         cluster.run(500)
-    catalogue = cluster.hosts[leader].control.catalogue
-    assert not catalogue.has("d")
+    catalogue = cluster.hosts[leader].metadata_group.catalogue
+    assert not catalogue.has_keyspace("d")
     assert f"d: dropped without node {replica}" in catalogue.decisions[-1][1]
     cluster.cut = set()
     cluster.run(2000)

@@ -112,11 +112,11 @@ class Churn:
         cluster.cut.clear()
         self.repair()
         cluster.run(6000)
-        assert len({host.control.catalogue.version for host in cluster.hosts.values()}) == 1
-        catalogue = cluster.hosts[1].control.catalogue
+        assert len({host.metadata_group.catalogue.version for host in cluster.hosts.values()}) == 1
+        catalogue = cluster.hosts[1].metadata_group.catalogue
         assert not catalogue.migrations
         assert not catalogue.desired
-        if not catalogue.has("k"):
+        if not catalogue.has_keyspace("k"):
             return
         for found in catalogue.groups_of("k"):
             assert not found.altered

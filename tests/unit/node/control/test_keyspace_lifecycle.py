@@ -49,7 +49,7 @@ def test_dropped_keyspace_pins_no_wal_segment(kind: str) -> None:
     fill_wal(cluster)
     fill_wal(cluster)
     segments = cluster.hosts[1].wal._segments
-    assert all(FIRST_GROUP_ID not in segment.highest for segment in segments)
+    assert all(FIRST_GROUP_ID not in segment.highest_index_by_group for segment in segments)
 
 
 def test_unwritten_records_of_a_dropped_keyspace_pin_no_wal_segment() -> None:
@@ -59,7 +59,7 @@ def test_unwritten_records_of_a_dropped_keyspace_pin_no_wal_segment() -> None:
     journal.add(FIRST_GROUP_ID, [Record(7, b"late")])
     journal.forget(FIRST_GROUP_ID)
     cluster.turn(1)
-    assert all(FIRST_GROUP_ID not in segment.highest for segment in journal._segments)
+    assert all(FIRST_GROUP_ID not in segment.highest_index_by_group for segment in journal._segments)
 
 
 @pytest.mark.parametrize("kind", ["raft", "gossip"])
@@ -82,7 +82,7 @@ def test_a_crash_right_after_a_drop_leaves_nothing_behind(kind: str) -> None:
     fill_wal(cluster)
     fill_wal(cluster)
     journal = cluster.hosts[1].wal
-    assert all(FIRST_GROUP_ID not in segment.highest for segment in journal._segments)
+    assert all(FIRST_GROUP_ID not in segment.highest_index_by_group for segment in journal._segments)
 
 
 def test_keyspace_change_without_a_quorum_times_out_and_does_not_busy_loop() -> None:
@@ -97,7 +97,7 @@ def test_keyspace_change_without_a_quorum_times_out_and_does_not_busy_loop() -> 
     assert cluster.received(leader, connection).startswith(b"-")
     host = cluster.hosts[leader]
     assert host.default.oldest_ns() > cluster.now_ns
-    assert not host.default.writes.pending
+    assert not host.default.writes.inflight_batches
     turns = 0
     for _ in range(1000):
         cluster.run(1)
@@ -146,7 +146,7 @@ def test_former_replica_restarts_as_a_proxy_and_can_rejoin(kind: str) -> None:
     fill_wal(cluster)
     # The former replica's old records do not pin the WAL.
     compacted = host.router.replicas[FIRST_GROUP_ID].compaction_index()
-    pins = [s for s in host.wal._segments if s.highest.get(FIRST_GROUP_ID, 0) > compacted]
+    pins = [s for s in host.wal._segments if s.highest_index_by_group.get(FIRST_GROUP_ID, 0) > compacted]
     assert not pins or not host.router.replicas[FIRST_GROUP_ID].keyed
     assert keyspace_command(cluster, "ALTER", "k", "REPLICAS", 3) == OK
     cluster.run(6000)
@@ -172,7 +172,7 @@ def test_session_token_survives_the_removal_of_the_local_replica() -> None:
     assert isinstance(group, LogReplica)
     assert keyspace_command(cluster, "ALTER", "k", "REPLICAS", 2) == OK
     cluster.run(3000)
-    tokens = cluster.hosts[nodes[-1]].clients.connections[connection].tokens
+    tokens = cluster.hosts[nodes[-1]].clients.connections[connection].session_tokens
     assert int.from_bytes(tokens[group.number], "big") > 0
 
 

@@ -43,7 +43,7 @@ class NamedDisks(Cluster):
         host = self.hosts[source]
         hello = (source, "", host.incarnation, self.names[source], host.config.formats)
         if reason := self.hosts[target].peers.on_handshake(*hello):
-            host.peers.refused(target, reason)
+            host.peers.on_handshake_rejected(target, reason)
         else:
             self.cut.discard((source, target))
 
@@ -88,8 +88,8 @@ def test_empty_member_forms_no_quorum_after_full_restart_and_rejoins_with_its_di
 
 
 def test_catalogue_names_directories_only_from_format_8():
-    assert formed(formats=FORMAT_7).hosts[3].control.catalogue.directories == {}
-    assert formed().hosts[3].control.catalogue.directories == {1: "disk 1", 2: "disk 2", 3: "disk 3"}
+    assert formed(formats=FORMAT_7).hosts[3].metadata_group.catalogue.directories == {}
+    assert formed().hosts[3].metadata_group.catalogue.directories == {1: "disk 1", 2: "disk 2", 3: "disk 3"}
 
 
 def two_of_three():
@@ -139,7 +139,7 @@ def test_node_that_first_met_the_empty_directory_takes_the_name_in_the_catalogue
     assert late.on_handshake(2, "", 9, "empty", SUPPORTED) == ""
     cluster.run(2000)
     assert "comity rebuild" in late.rejected[2]
-    cluster.hosts[3].peer_input.frame(2, [])
+    cluster.hosts[3].peer_input.on_frame(2, [])
     assert 2 not in late.last_contact_ns
     cluster.start(2)
     assert (2, 3) not in cluster.cut
@@ -170,7 +170,7 @@ def test_node_that_is_not_a_member_may_change_its_directory():
 @pytest.mark.parametrize("unnumbered", [False, True])
 def test_recorded_directories_are_recovered_and_readable_as_plain_boot_records(unnumbered):
     journal, segments = WriteAheadLog(), {}
-    journal.begin()
+    journal.begin_incarnation()
     journal.change_format(FIRST, unnumbered)
     for node in (2, 3):
         journal.record_directories({node: f"disk {node}"})

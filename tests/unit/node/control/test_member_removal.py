@@ -8,7 +8,7 @@ from tests.support.memory_cluster import Cluster
 from comity.formats.versions import SUPPORTED
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node.runtime import messages
-from comity.node.runtime.errors import NO_MEMBER
+from comity.node.runtime.errors import NOT_A_MEMBER
 from comity.replica import Done, Operation, Outcome, Refused
 from comity.replica.members import AddMember, PromoteMember, RemoveMember, ReplaceMembers
 
@@ -32,7 +32,7 @@ def leader(cluster: Cluster) -> int:
 
 
 def keyspace(cluster: Cluster) -> GroupSpec:
-    return cluster.hosts[leader(cluster)].control.catalogue.keyspaces["k"]
+    return cluster.hosts[leader(cluster)].metadata_group.catalogue.keyspaces["k"]
 
 
 def remove(cluster: Cluster, node: int) -> None:
@@ -63,10 +63,10 @@ def test_replica_of_a_removed_member_is_replaced(kind: str, dead: bool) -> None:
         assert cluster.call(node, ("GET", "k:a"), within_ms=1000) == b"$1\r\n1\r\n"
         assert cluster.call(node, ("SET", f"k:{node}", 1), within_ms=1000) == OK
     if not dead:
-        assert cluster.call(gone, ("SET", "k:b", 1), within_ms=6000) == NO_MEMBER
+        assert cluster.call(gone, ("SET", "k:b", 1), within_ms=6000) == NOT_A_MEMBER
         # The removed node no longer receives catalogue updates.
         assert cluster.call(found.nodes[0], ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=3000) == OK
-        assert cluster.call(gone, ("GET", "k:a"), within_ms=6000) == NO_MEMBER
+        assert cluster.call(gone, ("GET", "k:a"), within_ms=6000) == NOT_A_MEMBER
 
 
 def administer(cluster: Cluster, operation: Operation) -> None:
@@ -175,7 +175,7 @@ def test_node_removed_while_down_learns_of_it_and_can_be_added_again() -> None:
         False,
         "this node is not a member of the cluster: it was removed, or is still being added",
     )
-    assert cluster.call(gone, ("GET", "a")) == NO_MEMBER
+    assert cluster.call(gone, ("GET", "a")) == NOT_A_MEMBER
     assert [
         node for node, event, _ in cluster.notes if event == "this node was removed from the cluster"
     ] == [gone]
@@ -208,11 +208,11 @@ def test_removal_notice_from_a_lagging_member_is_ignored() -> None:
     ahead = messages.encode(messages.NotAMember(host.default.machine.applied + 1))
     level = messages.encode(messages.NotAMember(host.default.machine.applied))
     for body in (level, ahead):  # A node in contact with a leader ignores the notice.
-        host.peer_input.frame(1, [(0, messages.KIND_NOT_A_MEMBER, body)])
+        host.peer_input.on_frame(1, [(0, messages.KIND_NOT_A_MEMBER, body)])
         assert host.health() == (True, "ready")
     for node in (1, 2):
         cluster.kill(node)
     cluster.run(3000)
-    host.peer_input.frame(4, [(0, messages.KIND_NOT_A_MEMBER, ahead)])
-    host.peer_input.frame(1, [(0, messages.KIND_NOT_A_MEMBER, level)])
+    host.peer_input.on_frame(4, [(0, messages.KIND_NOT_A_MEMBER, ahead)])
+    host.peer_input.on_frame(1, [(0, messages.KIND_NOT_A_MEMBER, level)])
     assert "no leader" in host.health()[1]

@@ -10,7 +10,7 @@ from tests.conformance.deployment import NAME, Deployment
 from tests.conformance.scenarios import Scenario, run
 from tests.conformance.tables import WORKS
 
-from comity.node.groups.memory_budget import EMPTY_BYTES, MemoryBudget
+from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
 from comity.ops.doctor import cluster as doctor
 from comity.ops.doctor.findings import WARNING
 
@@ -35,10 +35,10 @@ def keys_after_eviction(db, pattern="*"):
 
 def test_a_shard_is_limited_to_its_share_where_the_other_shards_are_unknown():
     shard, other = SimpleNamespace(weight=700), SimpleNamespace(weight=100)
-    budget = MemoryBudget(EMPTY_BYTES + 1000, "allkeys-lru", shards=2, local=[shard])
-    assert (budget.excess(shard), budget.is_full(shard)) == (200, True)
-    budget.local.append(other)
-    assert (budget.excess(shard), budget.is_full(shard)) == (-200, False)
+    budget = MemoryBudget(EMPTY_KEYSPACE_BYTES + 1000, "allkeys-lru", shard_count=2, local_shards=[shard])
+    assert (budget.excess_bytes(shard), budget.is_full(shard)) == (200, True)
+    budget.local_shards.append(other)
+    assert (budget.excess_bytes(shard), budget.is_full(shard)) == (-200, False)
 
 
 @pytest.mark.parametrize("mode", ["raft", "gossip"])
@@ -105,7 +105,7 @@ def test_an_ineffective_limit_is_reported_by_explain_doctor_and_an_alert(monkeyp
 
     client = SimpleNamespace(ping=lambda: None, execute_command=db)
     monkeypatch.setattr(doctor, "connect", lambda *_: nullcontext(client))
-    *_, finding = doctor.clocks_and_alerts([SimpleNamespace(node=1, status={}, redis="")])
+    *_, finding = doctor.check_clocks_and_alerts([SimpleNamespace(node=1, status={}, redis="")])
     assert WARNING in finding
     assert "maxmemory has no effect" in finding.text
 

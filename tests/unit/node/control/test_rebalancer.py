@@ -28,7 +28,7 @@ def run_load(cluster: Cluster, slow: int, milliseconds: int) -> None:
     """Write to all shards while node `slow` reports 90 % CPU utilization and the others 10 %."""
     for node, host in cluster.hosts.items():
         share = 90 if node == slow else 10
-        host.keyspaces.load_meter.cpu_time_ns = lambda share=share: cluster.now_ns * share // 100  # type: ignore[misc]
+        host.reconciler.load_meter.cpu_time_ns = lambda share=share: cluster.now_ns * share // 100  # type: ignore[misc]
     connection = cluster.connect(1)
     for number in range(milliseconds // 100):
         cluster.send(1, connection, *(("SET", f"k:{key}", number) for key in range(20)))
@@ -37,7 +37,7 @@ def run_load(cluster: Cluster, slow: int, milliseconds: int) -> None:
 
 
 def catalogue(cluster: Cluster) -> Catalogue:
-    return cluster.hosts[1].control.catalogue
+    return cluster.hosts[1].metadata_group.catalogue
 
 
 def replicas(cluster: Cluster) -> Counter[int]:
@@ -91,7 +91,7 @@ def test_cooldown_of_a_group_doubles_with_each_move() -> None:
     """A hot shard makes each node that receives it busy, so without backoff it would move forever."""
     cluster = Cluster(3)
     cluster.elect()
-    balancing = cluster.hosts[1].keyspaces.controller.rebalancer
+    balancing = cluster.hosts[1].reconciler.controller.rebalancer
     cooldowns = []
     for _ in range(4):
         balancing._start_cooldown("o:1")

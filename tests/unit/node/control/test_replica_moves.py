@@ -36,7 +36,7 @@ def metadata_leader(cluster: Cluster) -> int:
 
 
 def keyspace(cluster: Cluster) -> GroupSpec:
-    return cluster.hosts[metadata_leader(cluster)].control.catalogue.keyspaces["k"]
+    return cluster.hosts[metadata_leader(cluster)].metadata_group.catalogue.keyspaces["k"]
 
 
 def group(cluster: Cluster, node: int) -> GroupHandle:
@@ -72,9 +72,9 @@ def place_replicas(cluster: Cluster, nodes: tuple[int, ...]) -> None:
     """Place the keyspace on the given nodes, as KEYSPACE ALTER would."""
     host = cluster.hosts[metadata_leader(cluster)]
     found = keyspace(cluster)
-    after = catalogue.alter(host.control.catalogue, "k", found.level, nodes, len(nodes))
+    after = catalogue.alter(host.metadata_group.catalogue, "k", found.level, nodes, len(nodes))
     host.set_time(cluster.now_ns, cluster.wall_ms)
-    host.control.propose(after, lambda replies: None)
+    host.metadata_group.propose(after, lambda replies: None)
     cluster.turn(host.config.node)
 
 
@@ -287,8 +287,8 @@ def test_watch_is_proxied_in_any_letter_case(word: str) -> None:
 def test_nodes_without_replicas_send_heartbeats_so_no_replica_is_avoided() -> None:
     cluster = cluster_with(nodes=5, kind="chain")
     cluster.run(8000)
-    control = cluster.hosts[metadata_leader(cluster)].keyspaces.controller
-    assert control.avoided == ()
+    control = cluster.hosts[metadata_leader(cluster)].reconciler.controller
+    assert control.degraded_nodes == ()
     assert set(keyspace(cluster).view.nodes) == set(keyspace(cluster).nodes)
 
 

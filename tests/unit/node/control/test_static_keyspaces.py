@@ -62,7 +62,7 @@ def test_leader_creates_missing_keyspaces_as_keyspace_create_would() -> None:
         assert reply == b"+OK\r\n"
 
     def definitions(cluster: Cluster) -> list[tuple[object, ...]]:
-        keyspaces = cluster.hosts[1].control.catalogue.keyspaces.values()
+        keyspaces = cluster.hosts[1].metadata_group.catalogue.keyspaces.values()
         return [
             (each.name, each.number, each.replication, each.level, each.options, each.nodes, each.state)
             for each in keyspaces
@@ -88,13 +88,13 @@ def test_restarts_do_not_recreate_an_existing_keyspace() -> None:
     cluster.elect()
     run_until_active(cluster, "carts")
     cluster.call(1, ("SET", "carts:1", "x"), within_ms=500)
-    version = cluster.hosts[1].control.catalogue.version
+    version = cluster.hosts[1].metadata_group.catalogue.version
     for node in (1, 2, 3):
         cluster.kill(node)
         cluster.run(1500)
         cluster.start(node)
         cluster.run(3000)
-    assert cluster.hosts[1].control.catalogue.version == version
+    assert cluster.hosts[1].metadata_group.catalogue.version == version
     assert cluster.call(2, ("GET", "carts:1"), within_ms=500) == b"$1\r\nx\r\n"
     assert failures(cluster) == []
 
@@ -132,13 +132,13 @@ def test_mismatch_is_reported_on_every_node_and_changes_nothing(spec: KeyspaceSp
     cluster = Cluster(wanted=everywhere(CARTS))
     cluster.elect()
     run_until_active(cluster, "carts")
-    before = cluster.hosts[1].control.catalogue
+    before = cluster.hosts[1].metadata_group.catalogue
     cluster.wanted = everywhere(spec)
     for node in (1, 2, 3):
         cluster.kill(node)
         cluster.start(node)
         cluster.run(2000)
-    after = cluster.hosts[1].control.catalogue
+    after = cluster.hosts[1].metadata_group.catalogue
     assert (after.version, after.keyspaces["carts"]) == (before.version, before.keyspaces["carts"])
     for node in (1, 2, 3):
         assert static_status(cluster, node)["carts"]["error"].startswith(reason)
@@ -223,7 +223,7 @@ def test_new_leader_continues_the_creation() -> None:
     cluster.run(3000)
     cluster.start(leader)
     run_until_active(cluster, "carts", "chat", "stock")
-    assert list(cluster.hosts[2].control.catalogue.keyspaces) == ["carts", "chat", "stock"]
+    assert list(cluster.hosts[2].metadata_group.catalogue.keyspaces) == ["carts", "chat", "stock"]
 
 
 @pytest.mark.parametrize(
@@ -277,7 +277,7 @@ def test_each_keyspace_is_created_once_whenever_the_leader_crashes(after_ms: int
     cluster.start(1)
     run_until_active(cluster, "carts", "chat", "stock")
     cluster.run(1500)
-    found = [cluster.hosts[node].control.catalogue for node in (1, 2, 3)]
+    found = [cluster.hosts[node].metadata_group.catalogue for node in (1, 2, 3)]
     assert found[0] == found[1] == found[2]
     assert list(found[0].keyspaces) == ["carts", "chat", "stock"]
     assert found[0].numbers == 3

@@ -100,7 +100,7 @@ def test_nothing_is_popped_for_a_disconnected_client(cluster: Cluster) -> None:
     cluster.call(2, ("RPUSH", "l", "a"))
     cluster.run(20)
     assert cluster.call(2, ("LLEN", "l")) == b":1\r\n"
-    assert not cluster.hosts[1].blocked.waiters
+    assert not cluster.hosts[1].blocked_clients.waiters
 
 
 def test_blocking_times_out_and_the_pipeline_continues(cluster: Cluster) -> None:
@@ -247,7 +247,7 @@ def test_dropping_a_keyspace_with_a_blocked_client_leaves_no_waiter() -> None:
     assert cluster.call(1, ("KEYSPACE", "DROP", "q", "DELETE"), within_ms=3000) == b"+OK\r\n"
     cluster.run(500)
     cluster.hosts[1].client_input.on_disconnect(client)
-    assert not cluster.hosts[1].blocked.waiters
+    assert not cluster.hosts[1].blocked_clients.waiters
     assert cluster.call(1, ("SET", "k", "v")) == b"+OK\r\n"
 
 

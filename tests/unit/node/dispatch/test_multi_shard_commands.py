@@ -124,19 +124,19 @@ def test_large_shard_replies_are_spread_over_turns(level: str, monkeypatch: pyte
     cluster.elect()
     assert call(cluster, "KEYSPACE", "CREATE", "o", "SHARDS", 6) == b"OK"
     cluster.run(300)
-    catalogue = cluster.hosts[1].control.catalogue
+    catalogue = cluster.hosts[1].metadata_group.catalogue
     found = {catalogue.shards["o"].group_of(b"o:%d" % number): f"o:{number}" for number in range(200)}
     assert len(found) == 6
     for key in found.values():
         assert call(cluster, "SET", key, "x" * 9_000_000) == b"OK"
     read: list[int] = []
-    collect = ClientManager.collect
+    collect = ClientManager.collect_output
 
     def collected(clients: ClientManager, turn: Turn) -> None:
         read.append(clients.read_bytes)
         collect(clients, turn)
 
-    monkeypatch.setattr(ClientManager, "collect", collected)
+    monkeypatch.setattr(ClientManager, "collect_output", collected)
     values = call(cluster, "COMITY.AT", level, "MGET", *found.values())
     assert [len(each) for each in values] == [9_000_000] * 6
     assert sum(read) > 54_000_000

@@ -45,7 +45,7 @@ def migrate(cluster: Cluster, mode: str) -> None:
 @pytest.mark.parametrize("mode", MODES)
 def test_a_stored_long_key_is_usable_at_holders_and_proxies_but_cannot_be_created(mode: str) -> None:
     cluster = with_long_key(mode, replicas=2)
-    (proxy,) = [node for node, host in cluster.hosts.items() if host.router.remotes]
+    (proxy,) = [node for node, host in cluster.hosts.items() if host.router.proxies]
     for node in cluster.hosts:
         assert call(cluster, node, "GET", KEY) == b"v"
         assert call(cluster, node, "TTL", KEY) == -1

@@ -26,7 +26,7 @@ def record_turns(cluster: Cluster, node: int, seen: list[tuple[bool, bool, bool]
         before = host.default.machine.applied
         result = turn()
         effects = bool(result.frames or result.wal_write)
-        seen.append((effects, host.default.machine.applied > before, bool(host.default.committed)))
+        seen.append((effects, host.default.machine.applied > before, bool(host.default.committed_entries)))
         return result
 
     host.turn = recording_turn  # type: ignore[method-assign]
@@ -74,7 +74,7 @@ def test_groups_with_an_apply_backlog_share_the_budget_of_a_turn() -> None:
     applied = []
     for _ in range(3):
         before = sum(log.machine.applied for log in logs)
-        host.context.dirty.update(dict.fromkeys([log.key for log in logs]))
+        host.context.dirty_groups.update(dict.fromkeys([log.key for log in logs]))
         host.turn()
         applied.append(sum(log.machine.applied for log in logs) - before)
     assert applied[0] > 3 * applied[1] > 0
@@ -90,7 +90,7 @@ def test_second_batch_is_pipelined_only_when_it_is_large() -> None:
         connections = [cluster.connect(leader) for _ in range(3)]
         for connection in connections:
             cluster.send(leader, connection, ("SET", "key", connection))
-        assert len(host.default.writes.pending) == expected_batches
+        assert len(host.default.writes.inflight_batches) == expected_batches
         cluster.cut.clear()
         cluster.run(300)
         assert all(cluster.received(leader, connection) == b"+OK\r\n" for connection in connections)
@@ -105,7 +105,7 @@ def test_queued_command_is_sent_soon_after_the_batch_in_flight_completes() -> No
         cluster.send(node, first, ("SET", "key", 1))
         cluster.send(node, second, ("SET", "key", 2))
         writes = cluster.hosts[node].default.writes
-        assert (len(writes.pending), writes.waiting) == (1, 1)
+        assert (len(writes.inflight_batches), writes.waiting_commands) == (1, 1)
         cluster.cut.clear()
         for _ in range(1000):
             cluster.run(1)
@@ -128,7 +128,11 @@ def test_batch_that_overtook_a_rejected_batch_is_resent_after_it() -> None:
     cluster.send(leader, first, ("SET", "key", "x" * 1500))
     host.client_input.on_data(large, encode(("SET", "key", "x" * 2000)))
     cluster.send(leader, small, ("SET", "key", "x" * 100))
-    assert [pending.maybe_logged for pending in host.default.writes.pending.values()] == [True, False, True]
+    assert [pending.maybe_logged for pending in host.default.writes.inflight_batches.values()] == [
+        True,
+        False,
+        True,
+    ]
     last = core.log.last
     cluster.run(100)
     assert core.log.last == last, "the batch is not reappended ahead of the rejected one"
@@ -153,7 +157,7 @@ def test_forwarded_batches_are_resent_only_if_one_was_lost() -> None:
             cluster.cut.clear()
             cluster.cut |= {(leader, node)}
         cluster.send(node, second, ("APPEND", f"key{lost}", "b"))
-        assert len(host.default.writes.pending) == 2
+        assert len(host.default.writes.inflight_batches) == 2
         assert metrics.forwarded_batches - before == 2
         assert metrics.resent_batches == 0
         cluster.cut.clear()

@@ -9,8 +9,8 @@ from tests.support.byzantine_cluster import OPERATOR, ByzantineCluster, replicas
 
 from comity.protocols.byzantine.charter import CharterError, read_charters, write_charters
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, Request, Status
-from comity.protocols.byzantine.signatures import key_of, sign
-from comity.simulator.byzantine.charters import secret_of
+from comity.protocols.byzantine.signatures import public_key_of, sign
+from comity.simulator.byzantine.charters import signing_key_of
 from comity.store import layout
 from comity.store.batches import encode_batch, encode_proposal
 from comity.store.limits import ReplicatedLimits, StoreLimits
@@ -68,7 +68,7 @@ def test_command_larger_than_a_block_is_rejected_and_blocks_nothing() -> None:
 
 def test_request_of_an_unknown_or_removed_client_is_not_executed() -> None:
     cluster = ByzantineCluster()
-    assert cluster.order("SET vault:a 1", asking=cluster.session(b"s", secret_of("stranger"))) is None
+    assert cluster.order("SET vault:a 1", asking=cluster.session(b"s", signing_key_of("stranger"))) is None
     cluster.call(1, ("COMITY.CHARTER", "vault", cluster.amend(clients={})))
     assert cluster.order("SET vault:a 1") is None
     assert cluster.call(2, ("GET", "vault:a")) == b"$-1\r\n"
@@ -133,8 +133,8 @@ def test_duplicate_request_with_a_bad_signature_does_not_invalidate_a_proposal()
     cluster = ByzantineCluster()
     cluster.kill(4)
     for node in cluster.hosts:
-        request = Request(BARRIER, 4, key_of(secret_of(4)), b"%d" % node, b"")
-        for signature in (sign(secret_of(4), request.digest(bytes(32))), b"wrong"):
+        request = Request(BARRIER, 4, public_key_of(signing_key_of(4)), b"%d" % node, b"")
+        for signature in (sign(signing_key_of(4), request.digest(bytes(32))), b"wrong"):
             cluster.log(node).core.receive(0, 4, replace(request, signature=signature))
     assert cluster.order("SET vault:a 1") == b"+OK\r\n"
 
@@ -167,7 +167,7 @@ def test_invalid_or_wrongly_signed_charters_are_rejected() -> None:
     for wrong in (
         [replace(first, replicas=replicas(1, 2, 3, 9))],
         [replace(first, replicas=replicas(1, 2, 3)).signed(OPERATOR)],
-        [first, replace(second, operator=first.clients["app"]).signed(secret_of("client"))],
+        [first, replace(second, operator=first.clients["app"]).signed(signing_key_of("client"))],
         [second.signed(OPERATOR)],
         [],
     ):

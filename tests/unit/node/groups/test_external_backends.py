@@ -49,7 +49,7 @@ class BackendCluster(Cluster):
 
     @property
     def rows(self) -> dict[bytes, Row]:
-        return self.foreign.rows[self.hosts[1].control.catalogue.groups_of("far")[0].space]
+        return self.foreign.rows[self.hosts[1].metadata_group.catalogue.groups_of("far")[0].space]
 
 
 @pytest.fixture
@@ -115,7 +115,7 @@ def test_migration_to_and_from_every_mode_is_verified_and_drop_leaves_no_rows(
     assert cluster.ask("KEYSPACE DROP far DELETE") == OK
     cluster.run(1500)
     assert (cluster.foreign.rows, set(cluster.foreign.fences.values())) == ({}, {ERASED})
-    assert not cluster.hosts[1].control.catalogue.leftovers
+    assert not cluster.hosts[1].metadata_group.catalogue.leftovers
 
 
 def test_migration_aborts_if_the_backend_loses_a_key(
@@ -239,7 +239,7 @@ def test_expired_keys_are_deleted_from_the_backend_in_the_background(cluster: Ba
 
 def test_restore_adopts_external_data_only_when_replacing_the_old_cluster(cluster: BackendCluster) -> None:
     image, _ = salvage([cluster.hosts[1]], MemoryEngine())
-    assert (list(image.shard_maps), list(image.external)) == (["default"], ["far"])
+    assert (list(image.shard_maps), list(image.external_keyspaces)) == (["default"], ["far"])
     assert restored_catalogue(image, 1, 1000).groups_of("far")[0].space in cluster.foreign.rows
     image.adopt_external = False
     assert not restored_catalogue(image, 1, 1000).keyspaces

@@ -47,7 +47,7 @@ def test_membership_entry_with_invalid_utf8_does_not_crash_the_node() -> None:
     payload = encode_members(members).replace(b"name", b"\xff\xfe\xff\xfe")
     term = host.default.core.status()["term"]
     append = Append(term, 0, 0, 0, [Entry(term, int(EntryKind.MEMBERS), payload)])
-    host.peer_input.frame(leader, [(0, KIND_CORE, host.default.protocol.codec.encode(append))])
+    host.peer_input.on_frame(leader, [(0, KIND_CORE, host.default.protocol.codec.encode(append))])
     host.turn()
     host.check()
 
@@ -66,7 +66,7 @@ def test_snapshot_transfer_pauses_for_a_slow_disk_and_resumes() -> None:
         for number in range(first, first + count):
             cursor, next_cursor = b"%d" % number if number else b"", b"%d" % (number + 1)
             chunk = InstallSnapshot(term, 1000, term, b"", cursor, next_cursor, b"\x90" * 10)
-            host.peer_input.frame(leader, [(0, KIND_CORE, codec.encode(chunk))])
+            host.peer_input.on_frame(leader, [(0, KIND_CORE, codec.encode(chunk))])
             cursors += acknowledged_cursors(host.turn())
         return cursors
 
@@ -80,7 +80,7 @@ def test_snapshot_transfer_pauses_for_a_slow_disk_and_resumes() -> None:
     assert acknowledged_cursors(host.turn()) == [b"%d" % MAX_STAGING_CHUNKS]
     assert offer(MAX_STAGING_CHUNKS, 10) == []
     cursors_seen = []
-    while core.incoming.staging:
+    while core.incoming.chunks_being_staged:
         host.on_job_done(jobs[-1].number)
         cursors_seen += acknowledged_cursors(host.turn())
     following = MAX_STAGING_CHUNKS + 1
@@ -97,7 +97,7 @@ def test_unreadable_snapshot_is_rejected_and_the_node_keeps_serving() -> None:
     for next_cursor in (b"next", b""):
         term = core.elections.term
         chunk = InstallSnapshot(term, 1000, term, b"", b"", next_cursor, b"\x09 of the future")
-        host.peer_input.frame(leader, [(0, KIND_CORE, codec.encode(chunk))])
+        host.peer_input.on_frame(leader, [(0, KIND_CORE, codec.encode(chunk))])
         cluster.turn(late)
         (note,) = [fields for node, event, fields in cluster.notes if event == "snapshot refused"]
         cluster.notes.clear()
@@ -113,7 +113,7 @@ def test_forwarded_batch_with_a_forged_incarnation_does_not_block_its_origin() -
     leader = cluster.elect()
     faulty, other = (node for node in cluster.hosts if node != leader)
     forged = encode_batch(other, 1 << 62, 1, 0, 2, [[b"SET", b"k", b"lie"]])
-    cluster.hosts[leader].peer_input.frame(faulty, [(0, KIND_FORWARD, encode(Forward([forged])))])
+    cluster.hosts[leader].peer_input.on_frame(faulty, [(0, KIND_FORWARD, encode(Forward([forged])))])
     cluster.turn(leader)
     cluster.run(10)
     for node in (other, faulty):
@@ -130,7 +130,7 @@ def test_replica_that_is_asked_to_discard_committed_entries_stops_and_keeps_them
     term = host.default.core.status()["term"] + 1
     forged = Append(term, 1, term, 0, []) if previous_index else Append(term, 0, 0, 0, [Entry(term, 0, b"")])
     last = cast("RaftCore", host.default.core).log.last
-    host.peer_input.frame(faulty, [(0, KIND_CORE, host.default.protocol.codec.encode(forged))])
+    host.peer_input.on_frame(faulty, [(0, KIND_CORE, host.default.protocol.codec.encode(forged))])
     assert "committed" in host.peers.last_contradiction
     assert f"node {faulty} contradicts entries that this node has committed" in (host.fatal or "")
     cluster.turn(other)
@@ -163,7 +163,7 @@ def test_follower_that_falsely_acknowledged_entries_is_sent_them_again(kind: str
         "primary-backup": primary_backup.AppendReply(term, last),
     }[kind]
     body = group.protocol.codec.encode(claim)
-    cluster.hosts[leader].peer_input.frame(follower, [(group.number, KIND_CORE, body)])
+    cluster.hosts[leader].peer_input.on_frame(follower, [(group.number, KIND_CORE, body)])
     cluster.turn(leader)
     cluster.cut.clear()
     cluster.run(3000)
@@ -188,7 +188,7 @@ def test_migration_import_with_invalid_commands_is_rejected(kind: str, commands:
     host = cluster.hosts[1]
     before = host.context.metrics.peer_messages_refused
     relay = Relay(1 << 40, 1, 2, "eventual", b"", commands, importing=True)
-    host.peer_input.frame(2, [(number, KIND_RELAY, encode(relay))])
+    host.peer_input.on_frame(2, [(number, KIND_RELAY, encode(relay))])
     cluster.turn(1)
     assert host.context.metrics.peer_messages_refused == before + 1
     assert cluster.call(1, ("SET", "o:1", "b"), within_ms=500) == b"+OK\r\n"
@@ -197,10 +197,10 @@ def test_migration_import_with_invalid_commands_is_rejected(kind: str, commands:
 def test_dirty_keys_request_without_a_migration_starts_no_tracking() -> None:
     cluster, number = _with_keyspace("gossip")
     host = cluster.hosts[1]
-    host.peer_input.frame(2, [(number, KIND_DIRTY_KEYS_REQUEST, encode(DirtyKeysRequest(7, 1, 0)))])
+    host.peer_input.on_frame(2, [(number, KIND_DIRTY_KEYS_REQUEST, encode(DirtyKeysRequest(7, 1, 0)))])
     cluster.turn(1)
     assert cluster.call(1, ("SET", "o:1", "b"), within_ms=500) == b"+OK\r\n"
-    assert host.router.replicas[number].machine.written is None
+    assert host.router.replicas[number].machine.written_keys is None
 
 
 def _with_keyspace(kind: str) -> tuple[Cluster, int]:
@@ -210,4 +210,4 @@ def _with_keyspace(kind: str) -> tuple[Cluster, int]:
     args = ("KEYSPACE", "CREATE", "o", "REPLICATION", kind)
     assert cluster.call(1, args, within_ms=3000) == b"+OK\r\n"
     cluster.run(500)
-    return cluster, cluster.hosts[1].control.catalogue.keyspaces["o"].number
+    return cluster, cluster.hosts[1].metadata_group.catalogue.keyspaces["o"].number

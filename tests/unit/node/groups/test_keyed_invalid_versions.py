@@ -42,7 +42,7 @@ class CorruptingCluster(Cluster):
                 for corrupted in self.random.sample(versions, len(versions) // SAMPLE_ONE_IN + 1):
                     self.hosts[peer].set_time(self.now_ns, self.wall_ms)
                     envelope: Envelope = (number, kind, msgspec.msgpack.encode(corrupted))
-                    self.hosts[peer].peer_input.frame(3, [envelope])
+                    self.hosts[peer].peer_input.on_frame(3, [envelope])
 
 
 def corruptions(value: Any) -> Iterator[Any]:

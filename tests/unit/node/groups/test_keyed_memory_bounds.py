@@ -176,11 +176,11 @@ def test_throttled_command_that_times_out_is_a_definite_failure() -> None:
     cluster.send(1, second, ("SET", "k:b", "x" * VALUE))
     group = cluster.hosts[1].router.by_name[b"k"]
     assert isinstance(group, KeyedReplica)
-    assert len(group.held) == 1
+    assert len(group.waiting_for_capacity) == 1
     cluster.run(6000)
     assert cluster.received(1, second) == OVERLOADED
     assert cluster.received(1, first)
-    assert not group.held
+    assert not group.waiting_for_capacity
     assert cluster.hosts[1].context.keyed_output_bytes == 0
 
 

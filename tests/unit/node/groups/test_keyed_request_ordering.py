@@ -15,9 +15,13 @@ def test_key_is_not_imported_again_while_a_request_for_it_is_in_flight(
     execute, overlaps = KeyedReplica._execute, list[bool]()
 
     def recording_execute(group: KeyedReplica, part: KeyedSubRequest) -> None:
-        if part.owner.run.connection.importing and part.args[0] == b"SET":
+        if part.batch.client_request.connection.is_internal and part.args[0] == b"SET":
             overlaps.append(
-                any(part.key == each.key for run in group.runs.values() for each in run.in_flight.values())
+                any(
+                    part.key == each.key
+                    for run in group.pending_requests.values()
+                    for each in run.in_flight.values()
+                )
             )
         execute(group, part)
 

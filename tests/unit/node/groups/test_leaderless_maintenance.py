@@ -170,7 +170,9 @@ def test_reclaiming_in_quorum_does_not_bring_back_an_older_value(options):
 
 @pytest.mark.parametrize("mode", MODES)
 def test_one_clock_that_is_a_day_ahead_reclaims_nothing(mode, monkeypatch):
-    monkeypatch.setattr(clock, "majority_base", lambda own, *_: own.base_ms)  # The clock stays uncorrected.
+    monkeypatch.setattr(
+        clock, "majority_clock_offset", lambda own, *_: own.base_ms
+    )  # The clock stays uncorrected.
     nodes = Nodes(mode)
     fill(nodes, range(6), "EX", 3600)
     nodes.ahead_ms[3], nodes.kinds = DAY_MS, set()
@@ -194,7 +196,7 @@ def test_a_keyspace_without_ttls_has_no_timer_and_inspects_no_write(mode):
     nodes = Nodes(mode, count=1)
     fill(nodes, range(3))
     assert nodes.replica(1).reclaimer.deadline_ns > nodes.now_ns + DAY_MS * 1_000_000
-    assert not nodes.replica(1).reclaimer.watching
+    assert not nodes.replica(1).reclaimer.indexes_writes
 
 
 @pytest.mark.parametrize("mode", ["paxos", "quorum"])
@@ -227,7 +229,7 @@ def test_no_new_message_is_sent_before_the_upgrade_is_finalized():
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_node_that_was_down_lists_the_current_keys(mode, monkeypatch):
-    monkeypatch.setattr(key_walks, "PAGE_CELLS", 8)
+    monkeypatch.setattr(key_walks, "PAGE_RECORDS", 8)
     nodes = Nodes(mode)
     fill(nodes, range(100, 110))
     nodes.kill(3)

@@ -58,11 +58,11 @@ def test_reply_addressed_to_an_earlier_incarnation_is_ignored() -> None:
     request = next(iter(group.requests))
     host = cluster.hosts[node]
     late = Relayed(host.incarnation - 1, request, [b"$5\r\nwrong\r\n"], b"")
-    host.peer_input.frame(replica, [(group.number, KIND_RELAYED, messages.encode(late))])
+    host.peer_input.on_frame(replica, [(group.number, KIND_RELAYED, messages.encode(late))])
     cluster.turn(node)
     assert cluster.received(node, connection) == b""
     now = Relayed(host.incarnation, request, [b"$5\r\nright\r\n"], b"")
-    host.peer_input.frame(replica, [(group.number, KIND_RELAYED, messages.encode(now))])
+    host.peer_input.on_frame(replica, [(group.number, KIND_RELAYED, messages.encode(now))])
     cluster.turn(node)
     assert cluster.received(node, connection) == b"$5\r\nright\r\n"
 
@@ -73,11 +73,11 @@ def test_malformed_proxy_messages_do_not_crash_the_node() -> None:
     host = cluster.hosts[remote.replica_nodes[0]]
     body = messages.encode(Relay(1, 1, 2, "name", b"", [[b"GET", b"k:a"]]))
     rejected = host.metrics.peer_messages_refused
-    host.peer_input.frame(9, [(remote.number, KIND_RELAY, body.replace(b"name", b"\xff\xfe\xff\xfe"))])
+    host.peer_input.on_frame(9, [(remote.number, KIND_RELAY, body.replace(b"name", b"\xff\xfe\xff\xfe"))])
     assert host.metrics.peer_messages_refused == rejected + 1
     for args in ((), (1,), ("a", 1, 2, "", b"", [[b"GET"]]), (1, 1, 4, "", b"", [[b"GET"]])):
-        host.peer_input.frame(9, [(remote.number, KIND_RELAY, msgspec.msgpack.encode(args))])
-        host.peer_input.frame(9, [(remote.number, KIND_RELAYED, msgspec.msgpack.encode(args))])
+        host.peer_input.on_frame(9, [(remote.number, KIND_RELAY, msgspec.msgpack.encode(args))])
+        host.peer_input.on_frame(9, [(remote.number, KIND_RELAYED, msgspec.msgpack.encode(args))])
     host.turn()
     host.check()
 
@@ -87,7 +87,7 @@ def test_node_without_a_replica_answers_a_proxy_request_with_moved() -> None:
     node, remote = find_proxy(cluster)
     host = cluster.hosts[node]
     relay = messages.encode(Relay(1, 7, 2, "", b"", [[b"SET", b"k:a", b"1"], [b"GET", b"k:a"]]))
-    host.peer_input.frame(remote.replica_nodes[0], [(remote.number, KIND_RELAY, relay)] * 2)
+    host.peer_input.on_frame(remote.replica_nodes[0], [(remote.number, KIND_RELAY, relay)] * 2)
     assert proxy_replies(host.turn()) == [Relayed(1, 7, [MOVED, MOVED], b"")]
 
 
@@ -98,7 +98,7 @@ def test_proxied_write_updates_the_session_token() -> None:
     cluster.send(node, connection, ("COMITY.CONSISTENCY", "session"), ("SET", "k:a", 1))
     cluster.run(50)
     assert cluster.received(node, connection) == b"+OK\r\n" * 2
-    token = cluster.hosts[node].clients.connections[connection].tokens[remote.number]
+    token = cluster.hosts[node].clients.connections[connection].session_tokens[remote.number]
     applied = max(
         cluster.hosts[replica].router.replicas[remote.number].machine.applied
         for replica in remote.replica_nodes
@@ -110,7 +110,7 @@ def test_proxied_write_updates_the_session_token() -> None:
     given = cluster.received(node, connection).split(b"\r\n")[1]
     cluster.send(node, other, ("COMITY.SESSION", given))
     assert cluster.received(node, other) == b"+OK\r\n"
-    assert cluster.hosts[node].clients.connections[other].tokens[remote.number] == token
+    assert cluster.hosts[node].clients.connections[other].session_tokens[remote.number] == token
 
 
 def test_proxied_reply_over_the_frame_limit_becomes_an_error() -> None:

@@ -24,7 +24,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     cluster.kill(1)
     engine = cluster.engines[1] = RocksEngine(str(tmp_path))
     cluster.start(1)
-    cluster.hosts[1].reclaimer.attach(engine)
+    cluster.hosts[1].reclaimer.attach_tables(engine)
     cluster.elect()
     yield cluster
     engine.close()
@@ -81,7 +81,7 @@ def test_keys_that_are_deleted_right_after_a_restart_free_their_space(cluster: C
     fill(cluster, "k:")
     del cluster.hosts[1]
     cluster.start(1)
-    cluster.hosts[1].reclaimer.attach(cluster.engines[1])
+    cluster.hosts[1].reclaimer.attach_tables(cluster.engines[1])
     cluster.elect()
     for number in range(KEYS):
         assert cluster.call(1, ("DEL", f"k:{number}"), within_ms=500) == b":1\r\n"

@@ -112,10 +112,10 @@ def test_volatile_policy_evicts_nothing_under_the_limit_and_replies_oom_without_
         cluster.run(100)
     for node in (1, 2, 3):
         assert cluster.call(node, ("SET", "even more", 1)).startswith(b"-OOM"), "no key is evictable"
-    weights = {host.router.default.size() for host in cluster.hosts.values()}
+    weights = {host.router.default.size_bytes() for host in cluster.hosts.values()}
     assert len(weights) == 1
     assert cluster.call(1, ("FLUSHALL",)) == OK
-    assert {host.router.default.size() for host in cluster.hosts.values()} == {8 << 10}
+    assert {host.router.default.size_bytes() for host in cluster.hosts.values()} == {8 << 10}
 
 
 def test_rejected_libraries_use_no_memory_and_the_library_count_is_limited(cluster: Cluster) -> None:

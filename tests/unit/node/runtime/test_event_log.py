@@ -25,7 +25,7 @@ def send(sender: EventRecorder, receiver: EventRecorder) -> None:
     """Deliver one frame, with the event timestamp that is piggybacked on it."""
     frames: dict[int, list[Envelope]] = {receiver.node: [(0, 0, b"anything")]}
     if sender.unannounced:
-        sender.announce(frames, [receiver.node])
+        sender.announce_time(frames, [receiver.node])
     for _, kind, body in frames[receiver.node]:
         if kind == KIND_TIME:
             receiver.on_time(sender.node, 0, decode(EventTime, body))
@@ -56,18 +56,18 @@ def test_timestamp_far_in_the_future_is_reported_and_not_adopted() -> None:
     send(wrong, right)
     assert [event.name for event in right.recent] == [PEER_CLOCK_AHEAD]
     assert right.recent[0].fields == {"peer": 2, "ahead_s": 60}
-    assert right.newest // 1_000_000 <= 10_000
+    assert right.newest_time // 1_000_000 <= 10_000
 
 
 def test_timestamp_is_sent_once_to_each_peer() -> None:
     events, _ = node(1, 10_000)
     events.record("something")
     first: dict[int, list[Envelope]] = {2: [(0, 0, b"")]}
-    events.announce(first, [2, 3])
+    events.announce_time(first, [2, 3])
     assert [kind for _, kind, _ in first[2]] == [KIND_TIME, 0]
     assert events.unannounced
     second: dict[int, list[Envelope]] = {2: [(0, 0, b"")], 3: [(0, 0, b"")]}
-    events.announce(second, [2, 3])
+    events.announce_time(second, [2, 3])
     assert [len(envelopes) for envelopes in second.values()] == [1, 2]
     assert not events.unannounced
 
@@ -90,7 +90,7 @@ def test_event_count_and_field_size_are_bounded() -> None:
     assert len(str(events.recent[-1].fields["text"])) <= MAX_CHARACTERS + 3
     encode(events.recent[-1])
     json.dumps(events.recent[-1].fields, allow_nan=False)
-    assert events.since(events.recent[-3].at) == list(events.recent)[-2:]
+    assert events.events_since(events.recent[-3].at) == list(events.recent)[-2:]
 
 
 def test_flood_of_one_event_is_rate_limited_and_evicts_no_others() -> None:
@@ -107,6 +107,6 @@ def test_flood_of_one_event_is_rate_limited_and_evicts_no_others() -> None:
 def test_older_timestamp_is_ignored() -> None:
     events, _ = node(1, 10_000)
     events.record("something")
-    newest = events.newest
+    newest = events.newest_time
     events.on_time(2, 0, EventTime(newest - 1))
-    assert events.newest == newest
+    assert events.newest_time == newest

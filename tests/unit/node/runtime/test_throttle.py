@@ -30,7 +30,7 @@ def test_snapshot_reads_pause_between_chunks_unless_urgent_or_for_a_voter() -> N
             host.default.snapshot(request)
         host.jobs.tick()
         count = 0
-        while taken := host.jobs.take():
+        while taken := host.jobs.start_next_job():
             host.context.now_ns += took_ns
             host.on_job_done(taken[0].number)
             count += 1

@@ -153,7 +153,7 @@ def test_node_down_alert_is_sent_once_and_resolved_once(alerting: tuple[Cluster,
     assert (notifications[1]["alert"], notifications[1]["firing"]) == ("node-away", False)
     cluster.run(40_000)
     assert len(notifications) == 2
-    assert cluster.hosts[away].control.catalogue.alerts == {}
+    assert cluster.hosts[away].metadata_group.catalogue.alerts == {}
 
 
 def test_new_leader_does_not_resend_an_alert(alerting: tuple[Cluster, list[Any]]) -> None:

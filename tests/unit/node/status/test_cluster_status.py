@@ -98,6 +98,6 @@ def test_peer_status_with_other_histogram_buckets_is_rejected(cluster: Cluster) 
     for wrong in ({"sync": (1, 2)}, {"latency": {"get": ()}}):
         body = messages.encode(msgspec.structs.replace(status, **wrong))
         cluster.call(1, ("PING",))
-        host.peer_input.frame(2, [(0, messages.KIND_STATUS, body)])
+        host.peer_input.on_frame(2, [(0, messages.KIND_STATUS, body)])
         assert cluster.notes[-1][1] == "peer message refused"
     assert host.cluster_status.recent_statuses().keys() == {1}

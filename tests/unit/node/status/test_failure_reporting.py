@@ -28,5 +28,5 @@ def test_lost_leader_peer_and_quorum_are_logged_and_counted() -> None:
     assert (metrics.peers_lost, metrics.quorums_lost) == (2, 1)
     cluster.start(other)
     cluster.elect()
-    assert cluster.hosts[last].peers.quorum
+    assert cluster.hosts[last].peers.has_quorum
     assert cluster.notes[-1][1] != "quorum lost"

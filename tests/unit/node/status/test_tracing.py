@@ -45,7 +45,7 @@ def fetch_spans(cluster: Cluster, node: int, trace: str = TRACE) -> list[dict[st
 
 def requests(cluster: Cluster, node: int) -> list[str]:
     """Return the names of the requests that a node has traced, newest first."""
-    return [span.name for span in cluster.hosts[node].context.tracer.newest(100)]
+    return [span.name for span in cluster.hosts[node].context.tracer.latest_request_spans(100)]
 
 
 def path(steps: list[dict[str, Any]], step: dict[str, Any]) -> list[str]:
@@ -92,7 +92,7 @@ def test_every_replication_mode_is_traced_and_leaves_no_open_span(cluster: Clust
         assert ("WAL write" in names) == (command[0] in ("SET", "DEL"))
     cluster.run(500)
     for host in cluster.hosts.values():
-        assert not host.context.tracer.open
+        assert not host.context.tracer.open_spans
 
 
 def test_sampling_traces_one_request_in_n(cluster: Cluster) -> None:
@@ -107,7 +107,7 @@ def test_failed_and_slow_requests_are_traced_without_sampling(cluster: Cluster) 
     cluster.call(2, ("SET", "a", "1"))
     assert requests(cluster, 2) == []
     cluster.call(2, ("LPUSH", "a", "1"))
-    (failed,) = cluster.hosts[2].context.tracer.newest(1)
+    (failed,) = cluster.hosts[2].context.tracer.latest_request_spans(1)
     assert (failed.name, failed.failed) == ("LPUSH", "WRONGTYPE")
     leader = cluster.elect()
     cluster.cut = {(leader, peer) for peer in cluster.hosts} | {(peer, leader) for peer in cluster.hosts}
@@ -116,7 +116,7 @@ def test_failed_and_slow_requests_are_traced_without_sampling(cluster: Cluster) 
     cluster.run(200)
     cluster.cut = set()
     cluster.run(3000)
-    slow = next(span for span in cluster.hosts[leader].context.tracer.newest(1))
+    slow = next(span for span in cluster.hosts[leader].context.tracer.latest_request_spans(1))
     assert slow.name == "SET"
     assert slow.took_us > 100_000
 
@@ -158,7 +158,7 @@ def test_idle_client_with_a_pending_trace_does_not_cause_sampling_of_others(clus
     idle = cluster.connect(2)
     cluster.send(2, idle, ("COMITY.TRACE", PARENT))
     seen: list[object] = []
-    keys: Any = cluster.hosts[2].clients.sampler.keys
+    keys: Any = cluster.hosts[2].clients.sampler.hot_keys
     keys.sample = seen.append
     for _ in range(200):
         cluster.call(2, ("GET", "a"))
@@ -187,12 +187,12 @@ def test_disconnected_client_leaves_no_open_span(cluster: Cluster) -> None:
     cluster.run(300)
     cluster.cut = set()
     cluster.run(8000)
-    assert not cluster.hosts[leader].context.tracer.open
+    assert not cluster.hosts[leader].context.tracer.open_spans
 
 
 def test_script_error_does_not_leak_a_key_into_the_trace(cluster: Cluster) -> None:
     cluster.call(2, ("EVAL", "return {err=KEYS[1]}", 1, "patient:18"))
-    (failed,) = cluster.hosts[2].context.tracer.newest(1)
+    (failed,) = cluster.hosts[2].context.tracer.latest_request_spans(1)
     assert failed.failed == "ERR"
 
 
@@ -200,4 +200,4 @@ def test_pending_wal_spans_are_bounded_when_the_disk_hangs(cluster: Cluster) -> 
     spans = cluster.hosts[2].context.tracer
     for _ in range(3000):
         spans.trace_wal_write(spans.begin("x").context, "k")
-    assert len(spans.unwritten) == len(spans.open) == 1000
+    assert len(spans.awaiting_wal_write) == len(spans.open_spans) == 1000

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node.dispatch.removals import REMOVALS
+from comity.node.dispatch.removals import REMOVAL_COMMANDS
 from comity.store.command_table import TABLE
 
 OK = b"+OK\r\n"
@@ -78,6 +78,6 @@ def test_a_deletion_is_rejected_while_the_log_cannot_be_written() -> None:
 
 
 def test_each_listed_removal_is_a_write_that_maxmemory_also_allows() -> None:
-    for name in REMOVALS:
+    for name in REMOVAL_COMMANDS:
         assert "write" in TABLE[name].flags
         assert "denyoom" not in TABLE[name].flags

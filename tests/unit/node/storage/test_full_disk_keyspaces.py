@@ -48,4 +48,4 @@ def test_replica_with_a_full_disk_is_removed_from_the_view(kind: str) -> None:
             if node != victim:
                 host.disk.fsyncs_ns.extend([(host.context.now_ns, 1_000_000)] * 32)
     assert cluster.call(other, ("SET", "k:a", 1), within_ms=500) == OK
-    assert victim not in cluster.hosts[other].control.catalogue.keyspaces["k"].view.nodes
+    assert victim not in cluster.hosts[other].metadata_group.catalogue.keyspaces["k"].view.nodes

@@ -31,7 +31,7 @@ def write(journal: WriteAheadLog, segment_bytes: int = SEGMENT_BYTES, compacted:
 
 def started_wal() -> tuple[WriteAheadLog, Disk]:
     journal, disk = WriteAheadLog.recover([]), Disk()
-    journal.begin()
+    journal.begin_incarnation()
     first = write(journal)
     assert first is not None
     disk.carry_out(first)
@@ -101,7 +101,7 @@ def test_each_start_has_a_higher_incarnation() -> None:
     assert journal.incarnation == 1
     for expected in (2, 3):
         journal = WriteAheadLog.recover(disk.segments.items())
-        journal.begin()
+        journal.begin_incarnation()
         assert journal.incarnation == expected
         first = write(journal)
         assert first is not None

@@ -308,7 +308,7 @@ def test_transactions_continue_during_a_migration() -> None:
         cluster.run(20)
         total += sum(cluster.received(node, connection).count(b"*2\r\n") for node, connection in clients)
     assert total > 300
-    assert not cluster.hosts[1].control.catalogue.migrations
+    assert not cluster.hosts[1].metadata_group.catalogue.migrations
     cluster.run(500)
     assert call_each(cluster, ("GET", "a:x")) == call_each(cluster, ("GET", "b:x"))
 
@@ -466,12 +466,12 @@ def test_oversized_transaction_is_rejected_without_affecting_its_batch() -> None
 def test_vote_query_for_a_forgotten_outcome_does_not_report_an_abort() -> None:
     txn_table, name = TxnTable(), (1, 1, 7)
     group: Any = SimpleNamespace(txns=txn_table, now_ms=0)
-    txn_table.end(name, True, [1, 2], 0)
+    txn_table.record_outcome(name, True, [1, 2], 0)
     txn_table.outcomes[name] = TxnOutcome([1, 2], True, 0)
-    assert two_phase.query_vote(group, two_phase.encode_ask(name, [1, 2])) == two_phase.COMMITTED
+    assert two_phase.query_vote(group, two_phase.encode_vote_query(name, [1, 2])) == two_phase.COMMITTED
     txn_table.forget(name, exactly=True)
-    assert two_phase.query_vote(group, two_phase.encode_ask(name, [1, 2])) == two_phase.FORGOTTEN
-    assert two_phase.query_vote(group, two_phase.encode_ask((1, 1, 8), [1, 2])) == two_phase.REFUSED
+    assert two_phase.query_vote(group, two_phase.encode_vote_query(name, [1, 2])) == two_phase.FORGOTTEN
+    assert two_phase.query_vote(group, two_phase.encode_vote_query((1, 1, 8), [1, 2])) == two_phase.REFUSED
 
 
 def test_backoff_of_a_key_is_not_extended_by_other_keys() -> None:

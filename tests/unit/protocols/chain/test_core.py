@@ -314,7 +314,7 @@ def test_epoch_and_counted_joiners_survive_crash() -> None:
     cluster.nodes[3].view = View(0, ())
     cluster.restart(3)
     assert cluster[3].chain.view == View(1, (1, 2, 3), (4,))
-    assert (cluster[3].chain.counted, cluster[3].caught_up) == ((4,), (4,))
+    assert (cluster[3].chain.required_joiners, cluster[3].caught_up) == ((4,), (4,))
 
 
 # -- joining
@@ -423,7 +423,7 @@ def test_dirty_reads_of_one_turn_share_one_tail_query() -> None:
     cluster.run(10 * MS)
     assert outcomes == [ReadAt(3)] * 3
     assert asked == cluster.messages["ReadIndex"] == 1
-    assert (cluster[1].queries.dirty, cluster[1].queries.clean) == (3, 0)
+    assert (cluster[1].queries.dirty_read_count, cluster[1].queries.clean_read_count) == (3, 0)
     assert cluster[1].log.commit == 3, "the answer is a commit notice too"
 
 
@@ -447,7 +447,7 @@ def test_new_view_commits_only_after_lease_of_removed_node_expires() -> None:
         cluster.run(MS)
     fence_ns = cluster[2].leases.fence_ns
     assert cluster.clock(cluster.nodes[2]) >= fence_ns
-    assert fence_ns == cluster[2].leases.promised_ns[3] + ChainOptions().lease_wait_ns
+    assert fence_ns == cluster[2].leases.grants_given_ns[3] + ChainOptions().lease_wait_ns
 
 
 def test_removing_long_dead_node_needs_no_lease_wait() -> None:
@@ -572,7 +572,7 @@ def test_replica_recovers_from_checkpoint_and_log_suffix() -> None:
     cluster.crash(2)
     cluster.restart(2)
     assert cluster[2].chain.view.epoch == 1
-    assert cluster[2].chain.counted == (3,)
+    assert cluster[2].chain.required_joiners == (3,)
     assert (cluster[2].log.base, cluster[2].log.commit) == (1, 2)
     cluster.run(SECOND)
     cluster.propose(1, b"a=2")

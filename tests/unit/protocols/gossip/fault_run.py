@@ -347,7 +347,12 @@ class FaultRun:
             raise Violation(f"digests differ: {digests}")
         for number in members:
             core = self.cluster[number]
-            if not core.membership.ready or core.states.tombstones or core.buffer.count or core.waiting:
+            if (
+                not core.membership.ready
+                or core.states.tombstones
+                or core.buffer.count
+                or core.waiting_for_session
+            ):
                 raise Violation(f"node {number} is not done: {dict(core.status())}")
             if core.settled != self.cluster.latest.epoch:
                 raise Violation(f"node {number} has not settled")

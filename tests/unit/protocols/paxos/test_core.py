@@ -529,7 +529,7 @@ def test_key_migration_is_limited_by_move_window() -> None:
     def settled() -> bool:
         nonlocal peak
         for number in cluster.up():
-            move = cluster[number].reconfigurer.move
+            move = cluster[number].reconfigurer.migration
             peak = max(peak, len(move.inflight) if move is not None else 0)
         return cluster.has_settled()
 

@@ -142,22 +142,22 @@ def test_empty_voter_set_has_no_majority() -> None:
 def test_counter_starts_above_everything_that_may_have_been_used() -> None:
     counter = Counter(0, 16)
     assert counter.bound_to_write() == 16
-    counter.written(1)
-    assert counter.draw() == 1
-    safe_before_sync = counter.safe
+    counter.on_reservation_written(1)
+    assert counter.allocate() == 1
+    safe_before_sync = counter.is_durably_reserved
     counter.persisted(1)
-    assert (safe_before_sync, counter.safe) == (False, True)
+    assert (safe_before_sync, counter.is_durably_reserved) == (False, True)
     after_crash = Counter(counter.durable, 16)
-    assert after_crash.draw() == 17
+    assert after_crash.allocate() == 17
 
 
 def test_counter_reserves_next_block_before_current_one_runs_out() -> None:
     counter = Counter(0, 16)
     counter.bound_to_write()
     assert counter.bound_to_write() == 0
-    counter.jump(9)
+    counter.advance_past(9)
     assert counter.bound_to_write() == 25
-    counter.jump(1_000)
+    counter.advance_past(1_000)
     assert counter.bound_to_write() == 1_016
 
 

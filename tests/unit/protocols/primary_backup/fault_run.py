@@ -186,7 +186,8 @@ class FaultRun:
             # The loss bound covers one failure at a time, so wait until it holds in the current view.
             first = cluster.primary()
             if not first or (
-                len(candidates) > 1 and cluster[first].losses.exceeds_limit(cluster[first].losses.secured)
+                len(candidates) > 1
+                and cluster[first].loss_tracker.exceeds_limit(cluster[first].loss_tracker.replicated_index)
             ):
                 return
         if best:

@@ -29,7 +29,7 @@ from comity.protocols.primary_backup.records import (
     replaced_record,
     replacing_record,
 )
-from comity.protocols.primary_backup.terms import MAX_EPOCH, epoch_of, make_term, start_of
+from comity.protocols.primary_backup.terms import MAX_EPOCH, epoch_of, make_term, start_count_of
 from comity.protocols.primary_backup.view_state import BACKUP, JOINING, OUTSIDE, PRIMARY
 from comity.replica import (
     NEVER,
@@ -112,7 +112,7 @@ def test_primary_restarted_in_same_epoch_starts_new_term() -> None:
     group = idle_group()
     group.crash(1)
     group.restart(1)
-    assert (epoch_of(group[1].view_state.term), start_of(group[1].view_state.term)) == (1, 2)
+    assert (epoch_of(group[1].view_state.term), start_count_of(group[1].view_state.term)) == (1, 2)
     assert write_commits(group, 1)
     early = Append(ONE, 1, ONE, 0, [Entry(ONE, 0, b"a=9")])
     group.receive(2, 1, early)

@@ -93,7 +93,7 @@ def test_joint_view_gives_key_two_preference_lists() -> None:
     placement = Placement(View(2, (3, 4, 5), outgoing=(1, 2, 3)), 2, 0, 0)
     for number in range(50):
         key = b"%d" % number
-        (new, quorums), (old, _) = placement.lists(key)
+        (new, quorums), (old, _) = placement.preference_lists(key)
         assert set(new) <= {3, 4, 5}
         assert set(old) <= {1, 2, 3}
         assert quorums == Quorums(2, 2, 2)

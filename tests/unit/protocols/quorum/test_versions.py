@@ -8,7 +8,7 @@ from tests.unit.protocols.quorum.cluster import MS, Cluster
 
 from comity.protocols.quorum.merkle import Forest, MerkleTree
 from comity.protocols.quorum.versions import (
-    NOTHING,
+    EMPTY_COPY,
     Copy,
     LastWriterWins,
     Resolver,
@@ -22,7 +22,7 @@ from comity.replica import SeededRng
 def some_copies(resolver: Resolver, seed: int, count: int) -> list[Copy]:
     """Return the versions that three replicas hold over a random sequence of writes and merges."""
     random = SeededRng(seed, "copies")
-    held = dict.fromkeys((1, 2, 3), NOTHING)
+    held = dict.fromkeys((1, 2, 3), EMPTY_COPY)
     copies = []
     for stamp in range(1, count):
         node = random.pick((1, 2, 3))
@@ -54,7 +54,7 @@ def test_trimmed_siblings_converge_in_any_merge_order() -> None:
     for seed in range(20):
         siblings = Siblings(2)
         copies = some_copies(siblings, seed, 14)
-        replicas = [NOTHING] * 3
+        replicas = [EMPTY_COPY] * 3
         for _ in range(3):
             for copy in random.shuffled(copies):
                 place = random.below(3)
@@ -69,8 +69,8 @@ def test_trimmed_siblings_converge_in_any_merge_order() -> None:
 
 def test_write_supersedes_only_versions_it_has_seen() -> None:
     siblings = Siblings(16)
-    first = siblings.write(NOTHING, 1, 10, b"a")
-    second = siblings.write(NOTHING, 2, 20, b"b")
+    first = siblings.write(EMPTY_COPY, 1, 10, b"a")
+    second = siblings.write(EMPTY_COPY, 2, 20, b"b")
     both = siblings.merge(first, second)
     assert both.values == (b"b", b"a")
     assert both.value == b"b"
@@ -82,18 +82,18 @@ def test_write_supersedes_only_versions_it_has_seen() -> None:
 
 def test_oldest_siblings_are_trimmed_and_do_not_return() -> None:
     siblings = Siblings(2)
-    copy = NOTHING
-    written = [siblings.write(NOTHING, node, node * 10, b"%d" % node) for node in (1, 2, 3)]
+    copy = EMPTY_COPY
+    written = [siblings.write(EMPTY_COPY, node, node * 10, b"%d" % node) for node in (1, 2, 3)]
     for one in written:
         copy = siblings.merge(copy, one)
     assert copy.values == (b"3", b"2")
     assert siblings.merge(copy, written[0]).values == (b"3", b"2")
-    assert siblings.trimmed == 1
+    assert siblings.dropped_sibling_count == 1
 
 
 def test_tombstone_hides_older_values() -> None:
     lww = LastWriterWins()
-    value, removal = lww.write(NOTHING, 1, 5, b"a"), lww.write(NOTHING, 1, 6, None)
+    value, removal = lww.write(EMPTY_COPY, 1, 5, b"a"), lww.write(EMPTY_COPY, 1, 6, None)
     assert lww.merge(value, removal).value is None
     assert removal.removed
     assert not value.removed
@@ -117,15 +117,15 @@ def test_invalid_copies_fail_to_decode(entries: tuple[tuple[int, int, tuple[byte
 def test_timestamps_increase_across_restarts_and_clock_jumps() -> None:
     cluster = Cluster(1)
     node = cluster.nodes[1]
-    ceiling = node.core.stamps.ceiling
-    given = [node.core.stamps.next() for _ in range(3)]
+    ceiling = node.core.timestamps.ceiling
+    given = [node.core.timestamps.next() for _ in range(3)]
     node.clock_ms -= 500_000
-    given += [node.core.stamps.next(), node.core.stamps.next(after=given[-1] + 77)]
-    assert node.core.stamps.ceiling == ceiling, "one ceiling covers a second of timestamps"
+    given += [node.core.timestamps.next(), node.core.timestamps.next(after=given[-1] + 77)]
+    assert node.core.timestamps.ceiling == ceiling, "one ceiling covers a second of timestamps"
     cluster.run(10 * MS)
     cluster.crash(1)
     cluster.restart(1)
-    given += [node.core.stamps.next() for _ in range(3)]
+    given += [node.core.timestamps.next() for _ in range(3)]
     assert given == sorted(set(given))
 
 
@@ -153,6 +153,6 @@ def test_merkle_descent_finds_differing_leaf() -> None:
     assert forest.hashes(3, [1]) == [2]
     leaves = [leaf for top in forest.descendants(1, 4) for leaf in forest.descendants(top, 4)]
     assert [leaf for leaf in leaves if forest.hashes(2, [leaf])[0]] == [256 + 5]
-    assert forest.bounds(256 + 5) == (5 << 56, (6 << 56) - 1)
+    assert forest.hash_range_of(256 + 5) == (5 << 56, (6 << 56) - 1)
     assert forest.is_leaf(256)
     assert not forest.is_leaf(255)

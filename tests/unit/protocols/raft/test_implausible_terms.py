@@ -28,7 +28,7 @@ from comity.protocols.raft.messages import (
     VoteReply,
 )
 from comity.replica import AddMember, Member, Members
-from comity.replica.term_bound import EARLIEST_MS
+from comity.replica.term_bound import MIN_PLAUSIBLE_WALL_MS
 
 MAX_INT = (1 << 63) - 1
 """The largest integer that a message can hold."""
@@ -75,7 +75,7 @@ def forgeries(message: Any) -> list[Any]:
     variants = [
         msgspec.structs.replace(message, **{name: number})
         for name in numbers
-        for number in (EARLIEST_MS, 1 << 62, MAX_INT)
+        for number in (MIN_PLAUSIBLE_WALL_MS, 1 << 62, MAX_INT)
     ]
     return [*variants, msgspec.structs.replace(message, **dict.fromkeys(numbers, MAX_INT))]
 

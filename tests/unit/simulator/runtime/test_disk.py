@@ -36,7 +36,7 @@ def test_crash_during_write_covers_all_outcomes_and_keeps_durable_data() -> None
         assert len(rest) <= len(DATA)
         assert all(got in (0, wrote) for got, wrote in zip(rest, DATA, strict=False))
         assert {"lost": rest == b"", "complete": rest == DATA}.get(what, True)
-        assert disk.pending is None
+        assert disk.pending_write is None
         assert not disk.damaged
     assert seen == {"lost", "complete", "torn", "holes"}
 
@@ -71,7 +71,7 @@ def test_cut_removes_durable_bytes() -> None:
         assert disk.cut()
         assert b"durable".startswith(bytes(disk.files["a"]))
         assert len(disk.files["a"]) < len(b"durable")
-        assert (disk.damaged, disk.written) == ({"a"}, 1)
+        assert (disk.damaged, disk.last_durable_sequence) == ({"a"}, 1)
     assert not Disk(SeededRng(1, "disk")).cut()
 
 

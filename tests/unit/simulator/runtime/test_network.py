@@ -68,9 +68,9 @@ def test_loss_duplication_and_reordering_follow_configured_rates() -> None:
     loop, network, _, two = pair(loss=0.2, duplicate=0.2, reorder=0.2)
     send(loop, network, 1_000)
     bodies = [body for _, body in two.frames]
-    assert 150 < network.lost < 250
-    assert 120 < network.repeated < 220
-    assert len(bodies) == 1_000 - network.lost + network.repeated
+    assert 150 < network.lost_frames < 250
+    assert 120 < network.duplicated_frames < 220
+    assert len(bodies) == 1_000 - network.lost_frames + network.duplicated_frames
     assert bodies != sorted(bodies, key=int)
 
 

@@ -7,13 +7,13 @@ from comity.measure.keyspaces import missed_versions
 from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.runtime.network import Network
 from comity.simulator.runtime.topologies import (
-    PUBLISHED_MS,
+    PUBLISHED_ROUND_TRIPS_MS,
     REGIONS,
     TOPOLOGIES,
     Topology,
     TopologyError,
-    named,
     parse,
+    topology_named,
     uniform,
 )
 from comity.simulator.settings import Settings
@@ -34,21 +34,21 @@ def test_built_in_topologies_have_a_source_and_a_minority(topology: Topology) ->
 
 
 def test_one_way_delay_is_half_of_what_is_published_for_its_direction() -> None:
-    three = named("three-regions")
+    three = topology_named("three-regions")
     washington, dallas = REGIONS.index("washington"), REGIONS.index("dallas")
     assert three.nodes[:2] == ("washington", "dallas")
-    assert three.one_way_us(1, 2) == PUBLISHED_MS[washington][dallas] * 500
-    assert three.one_way_us(2, 1) == PUBLISHED_MS[dallas][washington] * 500
+    assert three.one_way_us(1, 2) == PUBLISHED_ROUND_TRIPS_MS[washington][dallas] * 500
+    assert three.one_way_us(2, 1) == PUBLISHED_ROUND_TRIPS_MS[dallas][washington] * 500
     assert three.round_trip_us(1, 2) == 31_500
-    assert three.to_majority_us(3) == 86_000
-    assert three.longest_us() == 123_000
+    assert three.majority_round_trip_us(3) == 86_000
+    assert three.longest_round_trip_us() == 123_000
 
 
 def test_nodes_are_assigned_round_robin_and_smallest_region_is_minority() -> None:
-    five = named("three-regions").with_nodes(5)
+    five = topology_named("three-regions").with_nodes(5)
     assert five.nodes == ("washington", "washington", "dallas", "dallas", "frankfurt")
     assert five.minorities()[0] == (5,)
-    assert named("lan").with_nodes(5).minorities()[:2] == [(1, 2), (2, 3)]
+    assert topology_named("lan").with_nodes(5).minorities()[:2] == [(1, 2), (2, 3)]
 
 
 def test_delay_in_file_applies_to_both_directions() -> None:
@@ -80,7 +80,7 @@ def test_invalid_topology_file_is_rejected_with_reason(data: bytes, message: str
 
 def test_two_nodes_have_no_minority_that_can_be_cut_off() -> None:
     with pytest.raises(TopologyError, match="too few to partition a minority"):
-        named("lan").with_nodes(2).minorities()
+        topology_named("lan").with_nodes(2).minorities()
 
 
 class _Machine:
@@ -89,7 +89,7 @@ class _Machine:
 
 
 def test_link_latency_follows_topology() -> None:
-    topology = named("five-regions")
+    topology = topology_named("five-regions")
     network = Network(EventLoop(), Settings(latencies_us=topology.latencies_us()), 7)
     for number in range(1, 6):
         network.add(_Machine(number))  # type: ignore[arg-type]

@@ -11,7 +11,7 @@ from comity.checkers import Recorder
 from comity.checkers.history import Outcome
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Client, Operation
-from comity.simulator.workloads.clients import PLAIN, SimulatedClient
+from comity.simulator.workloads.clients import PLAIN_COMMANDS, SimulatedClient
 
 
 def answered(kind: str, *answers: bytes) -> list[Outcome]:
@@ -45,13 +45,13 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
     return [operation.outcome for operation in recorder.history().operations]
 
 
-@pytest.mark.parametrize("kind", sorted(PLAIN))
+@pytest.mark.parametrize("kind", sorted(PLAIN_COMMANDS))
 @pytest.mark.parametrize("rejection", [b"-CLUSTERDOWN no quorum\r\n", b"-MISCONF the disk is full\r\n"])
 def test_rejected_command_is_recorded_as_failed(kind: str, rejection: bytes) -> None:
     assert answered(kind, rejection) == [Outcome.FAIL]
 
 
-@pytest.mark.parametrize("kind", sorted(PLAIN))
+@pytest.mark.parametrize("kind", sorted(PLAIN_COMMANDS))
 def test_unexpected_error_reply_is_a_violation(kind: str) -> None:
     with pytest.raises(ViolationFound, match=f"reply: client 1, {kind} t:r1: ERR that cannot be"):
         answered(kind, b"-ERR that cannot be\r\n")

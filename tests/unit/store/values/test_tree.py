@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from comity.store.engines.memory import MemoryEngine
 from comity.store.values import tree as trees
 from comity.store.values.node import Node, size_of
-from comity.store.values.rows import ROW_BITS, Rows, ValueRows, puts
+from comity.store.values.rows import ROW_BITS, Rows, ValueRows, engine_writes
 from comity.store.values.tree import Tree, separator_key
 
 keys = st.binary(min_size=1, max_size=3)
@@ -33,7 +33,7 @@ class Trees(RuleBasedStateMachine):
         self.engine = MemoryEngine()
         self.rows = Rows(self.engine, b"", 4000)
         self.rows.set_inline_limit(8)
-        self.rows.values = 1 << 60  # Use large IDs, as late in a long log.
+        self.rows.last_collection_id = 1 << 60  # Use large IDs, as late in a long log.
         held = ValueRows(self.rows)
         self.map = Tree(held, Node([], [], None, 0))
         self.set = Tree(held, Node([], [], None, 0), valued=False)
@@ -87,17 +87,17 @@ class Trees(RuleBasedStateMachine):
         """Alternately begin and complete a flush, so that other rules run while one is pending."""
         if self.flushing:
             self.flushing_rows_are_unchanged()
-            self.engine.write(puts(self.rows.family, self.rows.flushing, []))
+            self.engine.write(engine_writes(self.rows.family, self.rows.flushing, []))
             self.rows.end_flush()
         else:
             self.rows.begin_flush()
-            self.written = dict(puts(self.rows.family, self.rows.flushing, []))
+            self.written = dict(engine_writes(self.rows.family, self.rows.flushing, []))
         self.flushing = not self.flushing
 
     @rule()
     def flushing_rows_are_unchanged(self) -> None:
         if self.flushing:
-            assert dict(puts(self.rows.family, self.rows.flushing, [])) == self.written
+            assert dict(engine_writes(self.rows.family, self.rows.flushing, [])) == self.written
 
     @invariant()
     def matches_model(self) -> None:
@@ -122,14 +122,14 @@ class Trees(RuleBasedStateMachine):
         above = {**self.rows.flushing, **self.rows.dirty}
         below = {int.from_bytes(key[-12:], "big") for key, _ in self.engine.scan(b"", b"\xff" * 20)}
         assert {number for number in below | above.keys() if above.get(number, True)} == found
-        assert all(number >> ROW_BITS == self.map.nodes.number for number in found)
+        assert all(number >> ROW_BITS == self.map.nodes.collection_id for number in found)
 
 
 def reached(tree: Tree, node: Node) -> list[int]:
     """Return the IDs of the rows below `node`, checking its sizes and counts."""
     assert node.size >= size_of(node.keys) + size_of(node.values)
     if node.counts is None:
-        assert node is tree.root or node.entries
+        assert node is tree.root or node.own_entry_count
         return []
     assert not node.keys or node.keys[0] == b""
     children = [tree.nodes.rows.load(number) for number in node.values]

@@ -10,21 +10,21 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-CHIP_HEIGHT = 18.0
-CHIP_CHARACTER_WIDTH = 7.0
-SAMPLES = 24
+ARROW_LABEL_HEIGHT = 18.0
+ARROW_LABEL_CHARACTER_WIDTH = 7.0
+SAMPLES_PER_CURVE = 24
 ANCHOR_POSITIONS = (0.5, 0.28, 0.72, 0.12, 0.88)
 """Candidate end points of an arrow, as fractions of a box's width."""
 LABEL_POSITIONS = (0.5, 0.4, 0.6, 0.3, 0.7, 0.22, 0.78)
 """Candidate label positions, as fractions of the way along an arrow."""
 SAME_ROW_BEND = 40.0
 """Control-point offset, in pixels, of an arrow between two boxes in the same row."""
-HEAD = 10.0
+ARROWHEAD_LENGTH = 10.0
 
 
-def chip_width(label: str) -> float:
+def arrow_label_width(label: str) -> float:
     """Return the width of an arrow's label in pixels."""
-    return CHIP_CHARACTER_WIDTH * len(label) + 12
+    return ARROW_LABEL_CHARACTER_WIDTH * len(label) + 12
 
 
 class Box(NamedTuple):
@@ -63,7 +63,7 @@ class RoutedArrow(NamedTuple):
     arrow: Arrow
     path: str
     head: str
-    chip: Box
+    label_box: Box
 
 
 class _Curve(NamedTuple):
@@ -91,8 +91,8 @@ def route(arrows: Sequence[Arrow], boxes: Mapping[int, Box]) -> list[RoutedArrow
             for rank, along in enumerate(LABEL_POSITIONS):
                 if base >= min_cost:
                     break
-                chip = _chip(curve, along, arrow.label)
-                cost = base + 0.5 * rank + _chip_cost(chip, boxes, drawn, chips)
+                chip = _label_box(curve, along, arrow.label)
+                cost = base + 0.5 * rank + _label_cost(chip, boxes, drawn, chips)
                 if cost < min_cost:
                     best, min_cost = (curve, chip), cost
         assert best is not None
@@ -132,7 +132,11 @@ def _curves(arrow: Arrow, boxes: Mapping[int, Box]) -> list[_Curve]:
 def _curve(
     corners: tuple[tuple[float, float], ...], sides: tuple[tuple[int, bool, float], tuple[int, bool, float]]
 ) -> _Curve:
-    return _Curve(corners, [_point_at(corners, step / SAMPLES) for step in range(SAMPLES + 1)], sides)
+    return _Curve(
+        corners,
+        [_point_at(corners, step / SAMPLES_PER_CURVE) for step in range(SAMPLES_PER_CURVE + 1)],
+        sides,
+    )
 
 
 def _point_at(corners: tuple[tuple[float, float], ...], t: float) -> tuple[float, float]:
@@ -169,13 +173,13 @@ def _cost(
     return cost
 
 
-def _chip(curve: _Curve, along: float, label: str) -> Box:
+def _label_box(curve: _Curve, along: float, label: str) -> Box:
     x, y = _point_at(curve.control_points, along)
-    half = chip_width(label) / 2
-    return Box(x - half, y - CHIP_HEIGHT / 2, x + half, y + CHIP_HEIGHT / 2)
+    half = arrow_label_width(label) / 2
+    return Box(x - half, y - ARROW_LABEL_HEIGHT / 2, x + half, y + ARROW_LABEL_HEIGHT / 2)
 
 
-def _chip_cost(chip: Box, boxes: Mapping[int, Box], drawn: Sequence[_Curve], chips: Sequence[Box]) -> float:
+def _label_cost(chip: Box, boxes: Mapping[int, Box], drawn: Sequence[_Curve], chips: Sequence[Box]) -> float:
     cost = 60.0 * sum(chip.overlaps(box, 2) for box in boxes.values())
     cost += 90.0 * sum(chip.overlaps(other, 3) for other in chips)
     cost += 8.0 * sum(chip.contains(x, y, 2) for other in drawn for x, y in other.points)
@@ -186,14 +190,14 @@ def _path(curve: _Curve) -> str:
     """Return the SVG path of the line, shortened to end at the arrowhead."""
     (x1, y1), (a, b), (c, d), (x2, y2) = curve.control_points
     ux, uy = _direction(curve)
-    x, y = x2 - ux * (HEAD - 2), y2 - uy * (HEAD - 2)
+    x, y = x2 - ux * (ARROWHEAD_LENGTH - 2), y2 - uy * (ARROWHEAD_LENGTH - 2)
     return f"M{x1:.1f} {y1:.1f}C{a:.1f} {b:.1f} {c:.1f} {d:.1f} {x:.1f} {y:.1f}"
 
 
 def _head(curve: _Curve) -> str:
     x, y = curve.points[-1]
     ux, uy = _direction(curve)
-    bx, by = x - HEAD * ux, y - HEAD * uy
+    bx, by = x - ARROWHEAD_LENGTH * ux, y - ARROWHEAD_LENGTH * uy
     return f"M{x:.1f} {y:.1f}L{bx - 5 * uy:.1f} {by + 5 * ux:.1f}L{bx + 5 * uy:.1f} {by - 5 * ux:.1f}z"
 
 

@@ -7,24 +7,30 @@ import json
 from collections.abc import Iterator
 
 from comity.checkers.history import Operation, Outcome, thaw
-from comity.checkers.report.picture.arrows import CHIP_HEIGHT, Arrow, RoutedArrow, chip_width, route
+from comity.checkers.report.picture.arrows import (
+    ARROW_LABEL_HEIGHT,
+    Arrow,
+    RoutedArrow,
+    arrow_label_width,
+    route,
+)
 from comity.checkers.report.picture.labels import PADDING, READS, name_of, shortened, width_of
 from comity.checkers.report.picture.layout import (
-    FAULT_CHARACTERS,
-    LINE,
+    LINE_HEIGHT,
     MARGIN,
+    MAX_FAULT_LABEL_CHARACTERS,
     MIN_WIDTH,
     NO_REPLY_LABEL,
     Bar,
     Layout,
-    is_open,
+    is_open_ended,
 )
 from comity.checkers.report.picture.selection import Selection
 from comity.checkers.report.picture.style import DARK, STYLE
 from comity.checkers.verdict import Edge
 from comity.svg import Markup, circle, document, element, path, rect, text
 
-TOP = 64.0
+HEADER_TOP = 64.0
 PILL_ROW_HEIGHT = 30.0
 
 EDGE_CAPTIONS = {
@@ -47,17 +53,17 @@ class _Drawing:
     """The SVG rendering of one selection of operations: header, lanes, bars, arrows and legend."""
 
     def __init__(self, shown: Selection) -> None:
-        self.shown = shown
+        self.selection = shown
         self.pills = self._pill_rows()
-        self.layout = Layout(shown, self._header_width(), TOP + self._header_height())
+        self.layout = Layout(shown, self._header_width(), HEADER_TOP + self._header_height())
         self.bars = self.layout.bars
         self.width = self.layout.width
 
     def svg(self) -> str:
         ways = self._route_arrows()
-        legend, height = self._legend(max([self.layout.bottom, *(way.chip.bottom for way in ways)]) + 34)
+        legend, height = self._legend(max([self.layout.bottom, *(way.label_box.bottom for way in ways)]) + 34)
         parts = [
-            text(MARGIN, 38, self.shown.title, "title"),
+            text(MARGIN, 38, self.selection.title, "title"),
             *self._header(),
             *self._lanes(),
             # Draw arrows under the bars, so that they never strike through a bar's label.
@@ -66,10 +72,14 @@ class _Drawing:
             *(path(way.head, class_="head") for way in ways),
             *(self._bar(bar) for bar in self.bars.values()),
             *self._badges(),
-            *(part for way in ways for part in _chip(way.chip.left, way.chip.top, way.arrow.label)),
+            *(
+                part
+                for way in ways
+                for part in _arrow_label(way.label_box.left, way.label_box.top, way.arrow.label)
+            ),
             *legend,
         ]
-        return document(self.width, height, self.shown.title, parts, STYLE, DARK)
+        return document(self.width, height, self.selection.title, parts, STYLE, DARK)
 
     def _pill_rows(self) -> list[list[tuple[str, str, float, float]]]:
         """Wrap the header badges into rows of (text, colour, x, width). A group that does not fit starts a
@@ -77,7 +87,7 @@ class _Drawing:
         """
         rows: list[list[tuple[str, str, float, float]]] = [[]]
         x = MARGIN
-        pills = self.shown.pills()
+        pills = self.selection.pills()
         for place, (label, colour) in enumerate(pills):
             wide = width_of(label, bold=True) + 22 if colour else width_of(label)
             needed = wide
@@ -93,14 +103,14 @@ class _Drawing:
         return rows
 
     def _header_height(self) -> float:
-        return PILL_ROW_HEIGHT * len(self.pills) + (20 if self.shown.omission_note() else 0)
+        return PILL_ROW_HEIGHT * len(self.pills) + (20 if self.selection.omission_note() else 0)
 
     def _header_width(self) -> float:
         widest = max((x + wide + MARGIN for row in self.pills for _, _, x, wide in row), default=0.0)
-        return max(widest, 1.4 * width_of(self.shown.title, bold=True) + 2 * MARGIN)
+        return max(widest, 1.4 * width_of(self.selection.title, bold=True) + 2 * MARGIN)
 
     def _header(self) -> Iterator[Markup]:
-        y = TOP
+        y = HEADER_TOP
         for row in self.pills:
             for label, colour, x, wide in row:
                 if colour:
@@ -109,32 +119,34 @@ class _Drawing:
                 else:
                     yield text(x, y + 6.5, label, "dim")
             y += PILL_ROW_HEIGHT
-        if self.shown.omission_note():
-            yield text(MARGIN, y + 4, self.shown.omission_note(), "dim")
+        if self.selection.omission_note():
+            yield text(MARGIN, y + 4, self.selection.omission_note(), "dim")
 
     def _lanes(self) -> Iterator[Markup]:
         right = self.width - MARGIN
-        for name, y in self.layout.names:
+        for name, y in self.layout.lane_labels:
             yield path(f"M{self.layout.left:.1f} {y:.1f}H{right:.1f}", class_="lane")
             if name:
                 yield text(MARGIN, y + 4.5, name, "name")
-        for x in self.layout.breaks:
+        for x in self.layout.omission_x:
             line = f"M{x:.1f} {self.layout.top + 4:.1f}V{self.layout.bottom + 6:.1f}"
             yield path(line, class_="break")
         if not self.layout.fault_x:
             return
-        y = TOP + self._header_height() + 10
+        y = HEADER_TOP + self._header_height() + 10
         yield text(MARGIN, y + 4, "faults", "name")
         for x, event in self.layout.fault_x:
             yield path(f"M{x:.1f} {y - 8:.1f}V{self.layout.bottom + 6:.1f}", class_="fault")
-            yield text(x + 5, y + 4, shortened(event.f, FAULT_CHARACTERS), "faultword")
+            yield text(x + 5, y + 4, shortened(event.f, MAX_FAULT_LABEL_CHARACTERS), "faultword")
 
     def _bar(self, bar: Bar) -> Markup:
         box, o = bar.box, bar.operation
-        classes = " ".join(filter(None, (bar.kind, o.outcome.value if o.outcome is not Outcome.OK else "")))
+        classes = " ".join(
+            filter(None, (bar.css_class, o.outcome.value if o.outcome is not Outcome.OK else ""))
+        )
         middle, anchor = (box.left + box.right) / 2, "middle"
-        first = (box.top + box.bottom) / 2 + 4.5 - LINE * (len(bar.lines) - 1) / 2
-        if is_open(o):
+        first = (box.top + box.bottom) / 2 + 4.5 - LINE_HEIGHT * (len(bar.lines) - 1) / 2
+        if is_open_ended(o):
             middle, anchor = box.left + PADDING, ""
             outline = (
                 f"M{box.right:.1f} {box.top:.1f}H{box.left + 7:.1f}q-7 0 -7 7"
@@ -144,25 +156,25 @@ class _Drawing:
         else:
             size = box.right - box.left, box.bottom - box.top
             parts = [rect(box.left, box.top, *size, rx=7, class_="bar")]
-        if bar.tick is not None:
+        if bar.timeout_x is not None:
             parts += [
-                path(f"M{bar.tick:.1f} {box.top + 5:.1f}V{box.bottom - 5:.1f}", class_="gaveup"),
-                text(bar.tick + 7, (box.top + box.bottom) / 2 + 4, NO_REPLY_LABEL, "dim"),
+                path(f"M{bar.timeout_x:.1f} {box.top + 5:.1f}V{box.bottom - 5:.1f}", class_="gaveup"),
+                text(bar.timeout_x + 7, (box.top + box.bottom) / 2 + 4, NO_REPLY_LABEL, "dim"),
             ]
         parts += [
-            text(middle, first + LINE * number, line, "label", anchor)
+            text(middle, first + LINE_HEIGHT * number, line, "label", anchor)
             for number, line in enumerate(bar.lines)
         ]
         return element("g", *parts, element("title", _tooltip(o)), class_=classes)
 
     def _badges(self) -> Iterator[Markup]:
         points = self._linearization_points()
-        for index, number in self.shown.order.items():
+        for index, number in self.selection.order.items():
             if index not in points:
                 continue
             x, y = points[index], self.bars[index].box.top - 1
             yield from _badge(x, y, number)
-        for index in self.shown.stuck:
+        for index in self.selection.stuck:
             if index in self.bars:
                 box = self.bars[index].box
                 yield from _cross((box.left + box.right) / 2, box.top - 1)
@@ -173,7 +185,7 @@ class _Drawing:
         Each point is about midway between its earliest and latest feasible position, and x never decreases
         along the order.
         """
-        drawn = [self.bars[index].box for index in self.shown.order if index in self.bars]
+        drawn = [self.bars[index].box for index in self.selection.order if index in self.bars]
         earliest, latest = [], []
         at = 0.0
         for box in drawn:
@@ -186,7 +198,7 @@ class _Drawing:
         latest.reverse()
         x, points = 0.0, {}
         for index, low, high in zip(
-            (i for i in self.shown.order if i in self.bars), earliest, latest, strict=True
+            (i for i in self.selection.order if i in self.bars), earliest, latest, strict=True
         ):
             # Keep some distance from the previous point if there is room.
             x = max(min(max((low + high) / 2, x + 18), high), x)
@@ -197,7 +209,7 @@ class _Drawing:
         """Route the arrows of the dependency cycle."""
         wanted = [
             Arrow(edge.source.index, edge.target.index, _kind_of(edge))
-            for edge in self.shown.cycle
+            for edge in self.selection.cycle
             if edge.source.index in self.bars and edge.target.index in self.bars
         ]
         boxes = {index: bar.box for index, bar in self.bars.items()}
@@ -223,26 +235,30 @@ class _Drawing:
 
     def _legend_entries(self) -> Iterator[tuple[list[Markup], str, float]]:
         """Yield (symbol, caption, caption offset) for each legend entry."""
-        order, violation = self.shown.order, self.shown.violation
+        order, violation = self.selection.order, self.selection.violation
         if order:
             label = "longest valid order" if violation else "a valid order"
             yield _badge(8.5, 0, 1), label, 24
-        if self.shown.stuck & self.bars.keys():
+        if self.selection.stuck & self.bars.keys():
             label = "cannot be ordered" if order else "impossible response"
             yield _cross(8.5, 0), label, 24
-        if any(is_open(bar.operation) for bar in self.bars.values()):
+        if any(is_open_ended(bar.operation) for bar in self.bars.values()):
             sign = path("M24 -7H5q-5 0 -5 5V2q0 5 5 5H24", class_="bar")
             yield [element("g", sign, class_="info")], "outcome unknown", 32
         if any(bar.operation.outcome is Outcome.FAIL for bar in self.bars.values()):
             sign = rect(0, -7, 24, 14, rx=5, class_="bar")
             yield [element("g", sign, class_="fail")], "failed (no effect)", 32
-        if self.layout.breaks:
+        if self.layout.omission_x:
             yield [path("M6 -9V9", class_="break")], "operations omitted", 16
-        if self.shown.cycle:
+        if self.selection.cycle:
             arrow = [path("M0 0H19", class_="arrow"), path("M26 0l-9 -4.5v9z", class_="head")]
             yield arrow, "A → B: A must precede B", 34
-        for kind in dict.fromkeys(map(_kind_of, self.shown.cycle)):
-            yield _chip(0, -9, kind), EDGE_CAPTIONS.get(kind, "A comes first"), chip_width(kind) + 8
+        for kind in dict.fromkeys(map(_kind_of, self.selection.cycle)):
+            yield (
+                _arrow_label(0, -9, kind),
+                EDGE_CAPTIONS.get(kind, "A comes first"),
+                arrow_label_width(kind) + 8,
+            )
 
 
 def _badge(x: float, y: float, number: int) -> list[Markup]:
@@ -258,10 +274,10 @@ def _cross(x: float, y: float) -> list[Markup]:
     return [circle(x, y, 8.5, class_="cross"), tick]
 
 
-def _chip(left: float, top: float, label: str) -> list[Markup]:
+def _arrow_label(left: float, top: float, label: str) -> list[Markup]:
     """Draw the label of an arrow."""
-    wide = chip_width(label)
-    ground = rect(left, top, wide, CHIP_HEIGHT, rx=9, class_="chip")
+    wide = arrow_label_width(label)
+    ground = rect(left, top, wide, ARROW_LABEL_HEIGHT, rx=9, class_="chip")
     return [ground, text(left + wide / 2, top + 13, label, "kind")]
 
 

@@ -174,7 +174,7 @@ class Selection:
             first, last = 0, self.history.event_count
         return [fault for fault in self.history.faults if first <= fault[0] <= last][:MAX_FAULTS]
 
-    def kind(self, o: Operation) -> str:
+    def css_class(self, o: Operation) -> str:
         """Return the operation's CSS class: "stuck", "marked", "aside" or ""."""
         if o.index in self.stuck:
             return "stuck"

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from comity.learn.course.exercises import abd, broadcast, byzantine, checker, clocks, commit, crdts, paxos
 
-SHEETS = {
+EXERCISES = {
     "clocks": clocks.TASKS,
     "broadcast": broadcast.TASKS,
     "crdts": crdts.TASKS,
@@ -18,9 +18,9 @@ SHEETS = {
 }
 
 
-def sheet_named(word: str) -> str:
+def exercise_named(word: str) -> str:
     """Return an exercise's name, given its name or number. Raises `ValueError`."""
-    for number, name in enumerate(SHEETS, 1):
+    for number, name in enumerate(EXERCISES, 1):
         if word in (name, str(number)):
             return name
-    raise ValueError(f"unknown exercise {word!r}; choose 1 to {len(SHEETS)}, or {', '.join(SHEETS)}")
+    raise ValueError(f"unknown exercise {word!r}; choose 1 to {len(EXERCISES)}, or {', '.join(EXERCISES)}")

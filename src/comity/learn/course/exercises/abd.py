@@ -6,7 +6,7 @@ from typing import Any
 
 from comity.checkers import Event, EventType, History, Limits, Status, check_history
 from comity.learn.course.network import DUPLICATES, STOPS, Network
-from comity.learn.course.run import Flaw, Task, show
+from comity.learn.course.run import RuleViolation, Task, show
 from comity.replica import SeededRng
 
 WRITERS = "writers"
@@ -16,7 +16,7 @@ class Register(Network):
     """Checks the linearizability of a register. Each node has one client, with one operation at a time."""
 
     episodes = 12
-    traps = (
+    scripted_schedules = (
         "a! ab a a b? ab* c? bc*",  # a reader sees half a write
         "a! ab a b b? bc* c? ac*",
         "a! a b? ab* c? bc*",
@@ -29,58 +29,64 @@ class Register(Network):
     )
 
     def start(self) -> None:
-        self.open: dict[int, tuple[Event, int]] = {}
+        self.pending_operations: dict[int, tuple[Event, int]] = {}
         self.events: list[Event] = []
         super().start()
 
     def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
-        if node in self.open:
-            for name in rng.shuffled([name for name in self.flying if node in name[1:3]][-4:]):
-                self.do("deliver", name)
-        elif (WRITERS in self.hazards or node == 0) and (sign or rng.pick(("!", "?"))) == "!":
-            self.do("ask", node, "write", self.fresh(rng))
+        if node in self.pending_operations:
+            for name in rng.shuffled([name for name in self.in_flight if node in name[1:3]][-4:]):
+                self.make_move("deliver", name)
+        elif (WRITERS in self.enabled_faults or node == 0) and (sign or rng.pick(("!", "?"))) == "!":
+            self.make_move("ask", node, "write", self.unique_value(rng))
         else:
-            self.do("ask", node, "read")
+            self.make_move("ask", node, "read")
 
     def ask(self, node: int, method: str, *value: str) -> bool:
         """Start a read or write on a node. Return False if the node already has an operation in progress."""
-        if node in self.open:
+        if node in self.pending_operations:
             return False
         self.events.append(Event(node, EventType.INVOKE, method, None, value[0] if value else None))
-        self.open[node] = self.events[-1], len(self.steps) + 1
+        self.pending_operations[node] = self.events[-1], len(self.steps) + 1
         self.call(node, method, *value)
         return True
 
     def output(self, node: int, value: Any) -> None:
-        if node not in self.open:
-            raise Flaw("one answer", f"node {node} outputs {show(value)} with no operation in progress")
-        asked, step = self.open.pop(node)
+        if node not in self.pending_operations:
+            raise RuleViolation(
+                "one answer", f"node {node} outputs {show(value)} with no operation in progress"
+            )
+        asked, step = self.pending_operations.pop(node)
         if asked.f == "write":
             self.events.append(Event(node, EventType.OK, "write", None, asked.value))
             return
         if value is not None and not (isinstance(value, str) and value):
-            raise Flaw("linearizability", f"node {node} reads {show(value)}, which was never written")
+            raise RuleViolation(
+                "linearizability", f"node {node} reads {show(value)}, which was never written"
+            )
         if not self._may_read(node, value):
             values = dict.fromkeys([None, *(event.value for event in self.events)])
             right = " or ".join(repr(each) for each in values if self._may_read(node, each))
             why = f"the earlier results allow only {right}"
-            raise Flaw("linearizability", f"the read started in step {step} returns {show(value)}, but {why}")
+            raise RuleViolation(
+                "linearizability", f"the read started in step {step} returns {show(value)}, but {why}"
+            )
         self.events.append(Event(node, EventType.OK, "read", None, value))
 
     def _may_read(self, node: int, value: str | None) -> bool:
         history = History.of([*self.events, Event(node, EventType.OK, "read", None, value)])
         return check_history(history, "register", Limits(time_ns=None)).status is Status.VALID
 
-    def calm(self) -> None:
-        super().calm()
+    def run_fault_free_phase(self) -> None:
+        super().run_fault_free_phase()
         for node in self.alive[:2]:
-            self.do("ask", node, "read")
+            self.make_move("ask", node, "read")
             self.drain()
 
     def finish(self) -> None:
-        for node, (asked, step) in self.open.items():
+        for node, (asked, step) in self.pending_operations.items():
             if node in self.alive:
-                raise Flaw(
+                raise RuleViolation(
                     "progress", f"the {asked.f} in step {step} never completes, although a majority is up"
                 )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from comity.learn.course.network import DUPLICATES, LOSS, STOPS, Network
-from comity.learn.course.run import Flaw, Task, show
+from comity.learn.course.run import RuleViolation, Task, show
 from comity.learn.course.sandboxes import Reply
 from comity.replica import SeededRng
 
@@ -21,47 +21,51 @@ class Broadcast(Network):
         super().start()
 
     def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
-        if LOSS in self.hazards and rng.chance(0.25):
-            self.do("tick", node)
+        if LOSS in self.enabled_faults and rng.chance(0.25):
+            self.make_move("tick", node)
         else:
-            self.do("broadcast", node, self.fresh(rng))
+            self.make_move("broadcast", node, self.unique_value(rng))
 
     def broadcast(self, node: int, value: str) -> None:
         """Make a node broadcast a value, and check that it outputs the value itself at once."""
         self.causes[value] = set(self.seen[node])
         self.call(node, "broadcast", value)
         if value not in self.seen[node]:
-            raise Flaw("at once", f"node {node} does not output its own {value!r} during broadcast()")
+            raise RuleViolation(
+                "at once", f"node {node} does not output its own {value!r} during broadcast()"
+            )
 
     def observe(self, node: int, reply: Reply) -> None:
         super().observe(node, reply)
         if any(sum(f'"{value}"' in message for value in self.causes) > 1 for _, message in reply.sent):
-            raise Flaw("size", f"node {node} sends a message that contains more than one value")
+            raise RuleViolation("size", f"node {node} sends a message that contains more than one value")
 
     def output(self, node: int, value: Any) -> None:
         said = f"node {node} outputs {show(value)}"
         if not isinstance(value, str) or value not in self.causes:
-            raise Flaw("integrity", f"{said}, which was never broadcast")
+            raise RuleViolation("integrity", f"{said}, which was never broadcast")
         if value in self.seen[node]:
-            raise Flaw("integrity", f"{said} for the second time")
+            raise RuleViolation("integrity", f"{said} for the second time")
         if missing := self.causes[value] - self.seen[node]:
-            raise Flaw("causal order", f"{said} before {min(missing)!r}, which its author had output earlier")
+            raise RuleViolation(
+                "causal order", f"{said} before {min(missing)!r}, which its author had output earlier"
+            )
         self.seen[node].add(value)
 
-    def calm(self) -> None:
-        super().calm()
-        for _ in range(TICKS + len(self.causes) if LOSS in self.hazards else 0):
-            if self._missing():
+    def run_fault_free_phase(self) -> None:
+        super().run_fault_free_phase()
+        for _ in range(TICKS + len(self.causes) if LOSS in self.enabled_faults else 0):
+            if self._undelivered_values():
                 self.tick_all()
 
-    def _missing(self) -> list[tuple[int, str, int]]:
+    def _undelivered_values(self) -> list[tuple[int, str, int]]:
         return [
             (a, value, b) for a in self.alive for b in self.alive for value in self.seen[a] - self.seen[b]
         ]
 
     def finish(self) -> None:
-        if missing := self._missing():
-            raise Flaw(
+        if missing := self._undelivered_values():
+            raise RuleViolation(
                 "progress", "node {} has output {!r}, but node {} never outputs it".format(*min(missing))
             )
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.learn.course.run import Flaw, Run, Step, Task, show
+from comity.learn.course.run import RuleViolation, Run, Step, Task, show
 from comity.replica import SeededRng
 
 LIES: tuple[tuple[int | None, ...], ...] = ((0,), (1,), (None,), (0, 1), (0, 1, None))
@@ -27,80 +27,92 @@ class Generals(Run):
     """
 
     def start(self) -> None:
-        self.most = (len(self.nodes) - 1) // 3
-        self.rounds = (2 if len(self.nodes) > 4 * self.most else 3) * (self.most + 1)
-        self.entry = "Queen" if len(self.nodes) > 4 * self.most else "King"
-        self.bits: dict[int, int] = {}
+        self.max_faulty = (len(self.nodes) - 1) // 3
+        self.rounds = (2 if len(self.nodes) > 4 * self.max_faulty else 3) * (self.max_faulty + 1)
+        self.solution_class_name = "Queen" if len(self.nodes) > 4 * self.max_faulty else "King"
+        self.input_bits: dict[int, int] = {}
         """The input values of the correct nodes."""
-        self.lies: dict[tuple[int, int], dict[int, int | None]] = {}
+        self.byzantine_messages: dict[tuple[int, int], dict[int, int | None]] = {}
 
     def attack(self, rng: SeededRng) -> None:
-        suspects = self.nodes[: rng.pick((self.most, self.most, self.most + 1, len(self.nodes)))]
-        traitors = rng.shuffled(suspects)[: self.most]
+        suspects = self.nodes[
+            : rng.pick((self.max_faulty, self.max_faulty, self.max_faulty + 1, len(self.nodes)))
+        ]
+        traitors = rng.shuffled(suspects)[: self.max_faulty]
         loyal = [node for node in self.nodes if node not in traitors]
-        self.do("cast", _distribute_bits(loyal, rng.pick(((0,), (1,), *[(0, 1)] * 8)), rng))
-        faces: dict[int, int | None] = dict(self.bits)
+        self.make_move("cast", _distribute_bits(loyal, rng.pick(((0,), (1,), *[(0, 1)] * 8)), rng))
+        faces: dict[int, int | None] = dict(self.input_bits)
         fickle, united = rng.pick((0.0, 0.3, *[1.0] * 6)), rng.chance(0.8)
         mixed = rng.chance(0.3)
         for round_ in range(self.rounds):
             for traitor in traitors:
                 if (traitor == traitors[0] or not united) and rng.chance(fickle):
                     faces = _distribute_bits(loyal, rng.pick(LIES) if mixed else (0, 1), rng)
-                self.do("lie", round_, traitor, faces)
+                self.make_move("lie", round_, traitor, faces)
 
     def cast(self, bits: dict[int, int]) -> None:
         """Choose the correct nodes and their input bits. All other nodes are Byzantine."""
-        self.bits = bits
+        self.input_bits = bits
 
     def lie(self, round_: int, traitor: int, faces: dict[int, int | None]) -> None:
         """Script what a Byzantine node sends in one round: `faces` maps each recipient to a bit, or to None
         for no message.
         """
-        self.lies[round_, traitor] = {node: bit for node, bit in faces.items() if bit is not None}
+        self.byzantine_messages[round_, traitor] = {
+            node: bit for node, bit in faces.items() if bit is not None
+        }
 
     def _round(self, round_: int) -> None:
         heading = Step(None, f"round {round_}")
         self.steps.append(heading)
-        said = {node: self._bit(node, "speak", round_, silent=True, step=heading) for node in self.bits}
+        said = {
+            node: self._call_for_bit(node, "speak", round_, silent=True, step=heading)
+            for node in self.input_bits
+        }
         heading.effects = [each for each in heading.effects if each.startswith("prints")]
         forged = {}
         for traitor in self.nodes:
-            if faces := self.lies.get((round_, traitor)):
+            if faces := self.byzantine_messages.get((round_, traitor)):
                 forged[traitor] = faces, len(self.steps)
                 words = ", ".join(f"{bit} to node {node}" for node, bit in faces.items())
                 self.steps.append(Step(traitor, f"sends {words}", "fault"))
-        for node in self.bits:
+        for node in self.input_bits:
             heard = [forged[each][0].get(node) if each in forged else said.get(each) for each in self.nodes]
             causes = [step for faces, step in forged.values() if node in faces]
             step = Step(node, f"sent {said[node]}; hear({round_}, {heard})", "receive", causes)
             self.call(node, "hear", round_, heard, step=step)
 
-    def _bit(
+    def _call_for_bit(
         self, node: int, method: str, *given: int, silent: bool = False, step: Step | None = None
     ) -> Any:
         bit = self.call(node, method, *given, step=step)
         if bit not in (0, 1) and not (silent and bit is None):
-            raise Flaw("error", f"{method} of node {node} returns {show(bit)}, which is not a bit")
+            raise RuleViolation("error", f"{method} of node {node} returns {show(bit)}, which is not a bit")
         return None if bit is None else int(bit)
 
     def finish(self) -> None:
         for node in self.nodes:
-            if node in self.bits:
-                self.boot(node, self.most, self.bits[node], step=Step(node, f"starts with {self.bits[node]}"))
+            if node in self.input_bits:
+                self.boot(
+                    node,
+                    self.max_faulty,
+                    self.input_bits[node],
+                    step=Step(node, f"starts with {self.input_bits[node]}"),
+                )
             else:
                 self.steps.append(Step(node, "is Byzantine", "fault"))
         for round_ in range(self.rounds):
             self._round(round_)
-        deciders = {self._bit(node, "decide"): node for node in self.bits}
+        deciders = {self._call_for_bit(node, "decide"): node for node in self.input_bits}
         for bit, node in deciders.items():
-            if bit not in self.bits.values():
-                raise Flaw(
+            if bit not in self.input_bits.values():
+                raise RuleViolation(
                     "validity", f"all correct nodes start with {1 - bit}, but node {node} decides {bit}"
                 )
         if len(deciders) > 1:
-            for step in self.steps[-len(self.bits) :]:
-                step.guilty = step.node in deciders.values()
-            raise Flaw(
+            for step in self.steps[-len(self.input_bits) :]:
+                step.violates_rule = step.node in deciders.values()
+            raise RuleViolation(
                 "agreement", f"correct node {deciders[0]} decides 0, but correct node {deciders[1]} decides 1"
             )
 

@@ -8,7 +8,7 @@ from itertools import permutations
 from typing import Any
 
 from comity.checkers import REFUSED, CasRegister, Event, EventType, History, Limits, Status, check_history
-from comity.learn.course.run import Flaw, Run, Step, Task, show
+from comity.learn.course.run import RuleViolation, Run, Step, Task, show
 from comity.replica import SeededRng
 
 CAS, UNKNOWN, LONG = "cas", "unknown", "long"
@@ -42,14 +42,14 @@ class Histories(Run):
     one operation, so that a history on which the checker is wrong can be shrunk.
     """
 
-    entry, lane = "", "client"
+    solution_class_name, lane_label = "", "client"
 
     def start(self) -> None:
         self.operations: list[tuple[int, dict[str, Any]]] = []
         super().start()
 
     def attack(self, rng: SeededRng) -> None:
-        swaps, long = CAS in self.hazards, LONG in self.hazards
+        swaps, long = CAS in self.enabled_faults, LONG in self.enabled_faults
         mutant = rng.pick(("", STALE, EARLY, FORGETS, ROLLS_BACK, *(SWAPS_BLINDLY, REFUSES_SWAPS) * swaps))
         free, planned = dict.fromkeys(self.nodes, 0), []
         count = 120 if long else rng.between(4, 8)
@@ -59,7 +59,7 @@ class Histories(Run):
             end = free[client] = start + rng.between(1, rng.pick((4, 25)))
             bug = mutant if place >= count - 20 and rng.chance(0.6) else ""
             kind = rng.pick(("read", "read", "write", CAS if swaps else "write"))
-            unknown = UNKNOWN in self.hazards and rng.chance(0.3)
+            unknown = UNKNOWN in self.enabled_faults and rng.chance(0.3)
             operation = {
                 "kind": kind,
                 "expected": rng.below(3) if kind == CAS else None,
@@ -76,7 +76,7 @@ class Histories(Run):
             if operation["end"] is None:
                 operation["result"] = None
         for _, client, operation, _ in sorted(planned, key=lambda each: each[2]["start"] or 0):
-            self.do("record", client, operation)
+            self.make_move("record", client, operation)
 
     def record(self, client: int, operation: dict[str, Any]) -> None:
         """Add one client operation to the history."""
@@ -104,7 +104,7 @@ class Histories(Run):
             events.append(Event(number, kind, o["kind"], None, value))
         return History.of(events)
 
-    def _order(self, history: History) -> str:
+    def _describe_linearization(self, history: History) -> str:
         """Describe a valid linearization, if the history is short enough for an exhaustive search."""
         counted = [each for each in history.operations if REGISTER.counts(each)]
         for order in permutations(counted) if 0 < len(counted) <= 6 else ():
@@ -127,12 +127,13 @@ class Histories(Run):
         assert status is not Status.UNKNOWN
         answer = self.call(0, "linearizable", given, step=Step(None, "linearizable(history)"))
         if not isinstance(answer, bool):
-            raise Flaw("error", f"linearizable returns {show(answer)} instead of True or False")
+            raise RuleViolation("error", f"linearizable returns {show(answer)} instead of True or False")
         if answer and status is Status.VIOLATION:
-            raise Flaw("missed", "the solution accepts a history that is not linearizable")
+            raise RuleViolation("missed", "the solution accepts a history that is not linearizable")
         if not answer and status is not Status.VIOLATION:
-            raise Flaw(
-                "false alarm", f"the solution rejects a history that is linearizable{self._order(history)}"
+            raise RuleViolation(
+                "false alarm",
+                f"the solution rejects a history that is linearizable{self._describe_linearization(history)}",
             )
 
 

@@ -5,62 +5,62 @@ from __future__ import annotations
 from typing import Any
 
 from comity.learn.course.gossip import Gossip
-from comity.learn.course.run import Flaw, Step, Task, same, show
+from comity.learn.course.run import RuleViolation, Step, Task, same_json, show
 from comity.replica import SeededRng
 
 
 class Clock(Gossip):
     """A run of a logical clock, in which every call to the solution is an event and returns its timestamp."""
 
-    gives, takes = "send", "receive"
-    length = 24
+    send_method, receive_method = "send", "receive"
+    move_count = 24
 
     def start(self) -> None:
         self.stamps: dict[int, Any] = {}
         super().start()
 
-    def update(self, rng: SeededRng) -> tuple[Any, ...]:
+    def random_update(self, rng: SeededRng) -> tuple[Any, ...]:
         return ("local",)
 
 
 class Lamport(Clock):
     """Checks that each timestamp is the length of the longest causal chain that ends in its event."""
 
-    entry = "Lamport"
+    solution_class_name = "Lamport"
 
-    def judge(self, node: int, event: int, result: Any) -> None:
+    def check_event(self, node: int, event: int, result: Any) -> None:
         due = self.stamps[event] = 1 + max((self.stamps[each] for each in self.past[event]), default=0)
-        if not same(result, due):
+        if not same_json(result, due):
             why = f"the longest causal chain ending at this event has length {due}"
-            raise Flaw("stamp", f"step {event + 1} has timestamp {show(result)}, but {why}")
+            raise RuleViolation("stamp", f"step {event + 1} has timestamp {show(result)}, but {why}")
 
 
 class Vector(Clock):
     """Checks that each timestamp counts, per node, the event and its causal predecessors."""
 
-    entry = "Vector"
+    solution_class_name = "Vector"
 
-    def judge(self, node: int, event: int, result: Any) -> None:
-        places = [self.steps[each].node for each in self.known[node]]
+    def check_event(self, node: int, event: int, result: Any) -> None:
+        places = [self.steps[each].node for each in self.seen_events[node]]
         due = self.stamps[event] = [places.count(each) for each in self.nodes]
-        if not same(result, due):
+        if not same_json(result, due):
             why = f"the per-node counts of this event and its causal past are {due}"
-            raise Flaw("stamp", f"step {event + 1} has timestamp {show(result)}, but {why}")
+            raise RuleViolation("stamp", f"step {event + 1} has timestamp {show(result)}, but {why}")
 
     def ask(self, method: str, arguments: list[Any], due: object, why: str) -> None:
         """Call a method of the solution, and fail the run unless it returns `due`, the expected value. The
         report shows the call only if it fails.
         """
         answer = self.call(0, method, *arguments, step=Step(None, f"{method}({show(*arguments)})"))
-        if not same(answer, due):
-            raise Flaw(method, f"{method} returns {show(answer)} instead of {due!r}: {why}")
+        if not same_json(answer, due):
+            raise RuleViolation(method, f"{method} returns {show(answer)} instead of {due!r}: {why}")
         self.steps.pop()
 
 
 class Order(Vector):
     """Checks that the solution derives the happened-before relation from timestamps alone."""
 
-    length = 12
+    move_count = 12
 
     def finish(self) -> None:
         for a, b in ((a, b) for a in self.stamps for b in self.stamps):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from comity.learn.course.network import DUPLICATES, LOSS, RESTARTS, STOPS, Network
-from comity.learn.course.run import Flaw, Task, show
+from comity.learn.course.run import RuleViolation, Task, show
 from comity.replica import SeededRng
 
 TICKS = 5
@@ -22,14 +22,14 @@ class Commit(Network):
         self.abort_allowed = False
         super().start()
 
-    def victims(self, rng: SeededRng) -> list[int]:
+    def nodes_to_crash(self, rng: SeededRng) -> list[int]:
         return [0]
 
     def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
         if (silent := [each for each in self.nodes[1:] if each not in self.votes]) and rng.chance(0.7):
-            self.do("vote", rng.pick(silent), rng.chance(0.9))
-        elif LOSS in self.hazards:
-            self.do("timeout" if rng.chance(0.25) else "tick", node)
+            self.make_move("vote", rng.pick(silent), rng.chance(0.9))
+        elif LOSS in self.enabled_faults:
+            self.make_move("timeout" if rng.chance(0.25) else "tick", node)
 
     def vote(self, node: int, yes: bool) -> None:
         self.votes[node] = yes
@@ -41,7 +41,7 @@ class Commit(Network):
         self.abort_allowed = True
         self.call(node, "timeout")
         if not self.votes.get(node) and node not in self.decided:
-            raise Flaw(
+            raise RuleViolation(
                 "no needless wait", f"node {node} has not voted yes, but is still undecided after timeout()"
             )
 
@@ -52,24 +52,24 @@ class Commit(Network):
     def output(self, node: int, value: Any) -> None:
         said = f"node {node} outputs {show(value)}"
         if value not in ("commit", "abort"):
-            raise Flaw("validity", f"{said} instead of 'commit' or 'abort'")
+            raise RuleViolation("validity", f"{said} instead of 'commit' or 'abort'")
         for other, earlier in self.decided.items():
             if earlier != value:
-                self.blame(other, earlier)
-                raise Flaw("agreement", f"{said}, but node {other} has output {earlier!r}")
+                self.mark_conflicting_output(other, earlier)
+                raise RuleViolation("agreement", f"{said}, but node {other} has output {earlier!r}")
         if value == "commit" and (against := [each for each in self.nodes[1:] if not self.votes.get(each)]):
-            raise Flaw("validity", f"{said}, but node {against[0]} has not voted yes")
+            raise RuleViolation("validity", f"{said}, but node {against[0]} has not voted yes")
         if value == "abort" and not self.abort_allowed:
-            raise Flaw("validity", f"{said}, but no node voted no, timed out or restarted")
+            raise RuleViolation("validity", f"{said}, but no node voted no, timed out or restarted")
         self.decided[node] = value
 
-    def calm(self) -> None:
-        super().calm()
+    def run_fault_free_phase(self) -> None:
+        super().run_fault_free_phase()
         for node in self.nodes[1:]:
             if node not in self.votes:
-                self.do("vote", node, True)
+                self.make_move("vote", node, True)
         self.drain()
-        for _ in range(TICKS if LOSS in self.hazards else 0):
+        for _ in range(TICKS if LOSS in self.enabled_faults else 0):
             self.tick_all()
             if self.decided.keys() >= set(self.alive):
                 break
@@ -79,7 +79,7 @@ class Commit(Network):
         for node in self.alive:
             if node not in self.decided and (knowing or 0 in self.alive):
                 why = f"node {knowing[0]} knows the outcome" if knowing else "all nodes are up and voted"
-                raise Flaw("progress", f"node {node} never decides, although {why}")
+                raise RuleViolation("progress", f"node {node} never decides, although {why}")
 
 
 TASKS = (

@@ -8,7 +8,7 @@ import json
 from typing import Any
 
 from comity.learn.course.gossip import Gossip
-from comity.learn.course.run import Flaw, Task, same, show
+from comity.learn.course.run import RuleViolation, Task, same_json, show
 from comity.replica import SeededRng
 
 
@@ -17,34 +17,40 @@ class Replicas(Gossip):
 
     state_bytes = 4000
 
-    def due(self, node: int) -> Any:
+    def expected_value(self, node: int) -> Any:
         """Return the value that a correct replica on this node must return from `read`."""
         raise NotImplementedError
 
-    def heard(self, node: int, method: str) -> dict[int, Any]:
+    def observed_updates(self, node: int, method: str) -> dict[int, Any]:
         """Return the argument of each call of `method` that the node has seen, by event index."""
-        return {each: self.events[each][1] for each in self.known[node] if self.events[each][0] == method}
+        return {
+            each: self.events[each][1] for each in self.seen_events[node] if self.events[each][0] == method
+        }
 
-    def judge(self, node: int, event: int, result: Any) -> None:
+    def check_event(self, node: int, event: int, result: Any) -> None:
         if (size := len(json.dumps(result, separators=(",", ":")))) > self.state_bytes:
-            raise Flaw("size", f"the state of node {node} is {size} bytes; the limit is {self.state_bytes}")
-        value, due = self.call(node, "read", step=self.steps[-1]), self.due(node)
-        if not same(sorted(value, key=str) if isinstance(value, list) else value, due):
-            steps = [e + 1 for e in sorted(self.known[node]) if self.events[e][0] not in ("state", "merge")]
+            raise RuleViolation(
+                "size", f"the state of node {node} is {size} bytes; the limit is {self.state_bytes}"
+            )
+        value, due = self.call(node, "read", step=self.steps[-1]), self.expected_value(node)
+        if not same_json(sorted(value, key=str) if isinstance(value, list) else value, due):
+            steps = [
+                e + 1 for e in sorted(self.seen_events[node]) if self.events[e][0] not in ("state", "merge")
+            ]
             why = f"the updates it has observed (steps {steps}) give {due}"
-            raise Flaw("value", f"node {node} reads {show(value)}, but {why}")
+            raise RuleViolation("value", f"node {node} reads {show(value)}, but {why}")
 
 
 class Counter(Replicas):
     """Checks a counter, whose value is the sum of all observed updates."""
 
-    entry, state_bytes, length = "Counter", 120, 80
+    solution_class_name, state_bytes, move_count = "Counter", 120, 80
 
-    def update(self, rng: SeededRng) -> tuple[Any, ...]:
+    def random_update(self, rng: SeededRng) -> tuple[Any, ...]:
         return "add", rng.between(-99, 99)
 
-    def due(self, node: int) -> Any:
-        return sum(self.heard(node, "add").values())
+    def expected_value(self, node: int) -> Any:
+        return sum(self.observed_updates(node, "add").values())
 
 
 class Register(Replicas):
@@ -52,27 +58,31 @@ class Register(Replicas):
     superseded.
     """
 
-    entry = "Register"
+    solution_class_name = "Register"
 
-    def update(self, rng: SeededRng) -> tuple[Any, ...]:
+    def random_update(self, rng: SeededRng) -> tuple[Any, ...]:
         return "write", rng.pick(("red", "green", "blue", "black", "white"))
 
-    def due(self, node: int) -> Any:
-        writes = self.heard(node, "write")
+    def expected_value(self, node: int) -> Any:
+        writes = self.observed_updates(node, "write")
         return sorted({writes[one] for one in writes if not any(one in self.past[each] for each in writes)})
 
 
 class Set(Replicas):
     """Checks an observed-remove set, which contains the additions that no observed removal has seen."""
 
-    entry = "Set"
+    solution_class_name = "Set"
 
-    def update(self, rng: SeededRng) -> tuple[Any, ...]:
+    def random_update(self, rng: SeededRng) -> tuple[Any, ...]:
         return rng.pick(("add", "remove")), rng.pick(("milk", "tea"))
 
-    def due(self, node: int) -> Any:
-        gone = {(each, item) for one, item in self.heard(node, "remove").items() for each in self.past[one]}
-        return sorted({item for _, item in self.heard(node, "add").items() - gone})
+    def expected_value(self, node: int) -> Any:
+        gone = {
+            (each, item)
+            for one, item in self.observed_updates(node, "remove").items()
+            for each in self.past[one]
+        }
+        return sorted({item for _, item in self.observed_updates(node, "add").items() - gone})
 
 
 class SmallSet(Set):
@@ -80,7 +90,7 @@ class SmallSet(Set):
     tombstones.
     """
 
-    state_bytes, length = 300, 500
+    state_bytes, move_count = 300, 500
 
 
 TASKS = (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from comity.learn.course.network import DUPLICATES, LOSS, RESTARTS, STOPS, Network
-from comity.learn.course.run import Flaw, Task, show
+from comity.learn.course.run import RuleViolation, Task, show
 from comity.replica import SeededRng
 
 
@@ -14,7 +14,7 @@ class Consensus(Network):
     decide.
     """
 
-    traps = (
+    scripted_schedules = (
         "a! ab a a b! bc b bc b a! ac* a! ac*",  # promises report two different values
         "a! ac a b! ab b bc b a>c c! ac* c! ac*",  # an acceptor misses a prepare, then gets an old accept
         "a! ab c! bc c bc c a! a! a a b>a ab*",  # a promise for an earlier ballot
@@ -33,7 +33,7 @@ class Consensus(Network):
         super().start()
 
     def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
-        self.do("propose", node, self.fresh(rng))
+        self.make_move("propose", node, self.unique_value(rng))
 
     def propose(self, node: int, value: str) -> None:
         self.proposed.append(value)
@@ -42,25 +42,27 @@ class Consensus(Network):
     def output(self, node: int, value: Any) -> None:
         said = f"node {node} outputs {show(value)}"
         if value not in self.proposed:
-            raise Flaw("validity", f"{said}, which was never proposed")
+            raise RuleViolation("validity", f"{said}, which was never proposed")
         for other, (earlier, step) in self.decided.items():
             if earlier != value:
-                self.blame(other, earlier)
-                raise Flaw("agreement", f"{said}, but node {other} has output {earlier!r} in step {step}")
+                self.mark_conflicting_output(other, earlier)
+                raise RuleViolation(
+                    "agreement", f"{said}, but node {other} has output {earlier!r} in step {step}"
+                )
         self.decided.setdefault(node, (value, len(self.steps)))
 
-    def calm(self) -> None:
-        super().calm()
-        self.last = min(self.alive, key=self.decided.__contains__)
+    def run_fault_free_phase(self) -> None:
+        super().run_fault_free_phase()
+        self.final_proposer = min(self.alive, key=self.decided.__contains__)
         for _ in range(len(self.proposed) + 3):
-            if self.last not in self.decided:
-                self.do("propose", self.last, "last")
+            if self.final_proposer not in self.decided:
+                self.make_move("propose", self.final_proposer, "last")
                 self.drain()
 
     def finish(self) -> None:
-        if self.last not in self.decided:
+        if self.final_proposer not in self.decided:
             why = "although it is the only proposer, retries repeatedly, and a majority is up"
-            raise Flaw("progress", f"node {self.last} never decides, {why}")
+            raise RuleViolation("progress", f"node {self.final_proposer} never decides, {why}")
 
 
 TASKS = (

@@ -9,7 +9,12 @@ from itertools import islice
 
 import msgspec
 
-from comity.store.client_sessions import ClientRecord, SessionTable, compact, for_keyspace
+from comity.store.client_sessions import (
+    ClientRecord,
+    SessionTable,
+    convert_for_keyspace_migration,
+    encodable_record,
+)
 from comity.store.commands.migration import IMPORT_SESSIONS
 
 CLIENTS_PER_COMMAND = 256
@@ -27,7 +32,7 @@ class ClientExport:
 
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
-        self._uses = -1
+        self._exported_use_count = -1
         """The session table's use counter at the last export, from which the next export continues; -1 before
         the first.
         """
@@ -38,22 +43,29 @@ class ClientExport:
 
         `forgotten` holds the records of expired sessions that were flushed to storage since the first call.
         """
-        first = self._uses < 0
-        records, self._uses = clients.since(self._uses), clients.uses
-        traces = [*forgotten, *clients.expired.unflushed()]
+        first = self._exported_use_count < 0
+        records, self._exported_use_count = (
+            clients.sessions_used_since(self._exported_use_count),
+            clients.lru_clock,
+        )
+        traces = [*forgotten, *clients.expired.unflushed_tombstones()]
         for at in range(0, max(len(records), len(traces)), CLIENTS_PER_COMMAND):
             end = at + CLIENTS_PER_COMMAND
             yield self._command(records[at:end], traces[at:end])
         place = b""
-        while first and (found := list(islice(clients.expired.flushed(place), EXPIRED_SESSIONS_PER_COMMAND))):
+        while first and (
+            found := list(islice(clients.expired.flushed_tombstones(place), EXPIRED_SESSIONS_PER_COMMAND))
+        ):
             yield self._command([], found)
             place = found[-1] + b"\0"
 
     def _command(self, records: list[tuple[bytes, ClientRecord]], traces: list[bytes]) -> list[bytes]:
         if self._prefix:
-            records = [(client, for_keyspace(record, self._prefix)) for client, record in records]
+            records = [
+                (client, convert_for_keyspace_migration(record, self._prefix)) for client, record in records
+            ]
         return [
             IMPORT_SESSIONS,
-            _encode([(client, compact(record)) for client, record in records]),
+            _encode([(client, encodable_record(record)) for client, record in records]),
             _encode(traces),
         ]

@@ -13,8 +13,8 @@ from functools import partial
 from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import Catalogue, DesiredState, KeyspaceError, Migration, with_decision
 from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
-from comity.keyspaces.options import AnyProtocol, is_log, majority_settles
-from comity.node.control.migration.external_source import open_space
+from comity.keyspaces.options import AnyProtocol, is_log_replicated, majority_settles
+from comity.node.control.migration.external_source import fence_existing_namespace
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import MigrationProgress, NodeReport
@@ -70,11 +70,11 @@ class MigrationCoordinator:
     """Returns whether a node is alive and connected."""
     candidate_nodes: migrations.Members
     """Returns the candidate nodes for a new group."""
-    unconfirmed: Callable[[int], list[int]]
+    unconfirmed_nodes: Callable[[int], list[int]]
     """Returns the members that have not confirmed the given catalogue version."""
-    protocol: Callable[[int], AnyProtocol]
+    protocol_of_group: Callable[[int], AnyProtocol]
     """Returns the replication protocol of a group."""
-    unsupported: Mapping[int, str] = field(default_factory=dict)
+    unsupported_groups: Mapping[int, str] = field(default_factory=dict)
     """The groups whose protocol is not installed on this node, see `KeyRouter.unsupported`."""
     report_age_ns: Callable[[int], int] = lambda _: 0
     """Returns the time since a node last reported."""
@@ -115,7 +115,9 @@ class MigrationCoordinator:
 
     def _step(self, catalogue: Catalogue, name: str, migration: Migration) -> Catalogue | None:
         """Return the catalogue with one migration advanced, restarted or aborted, or None if it must wait."""
-        if migration.after is not None and any(source in self.unsupported for source in migration.sources):
+        if migration.after is not None and any(
+            source in self.unsupported_groups for source in migration.sources
+        ):
             return None  # The source's protocol is not installed here, so leave this to another controller.
         now = self.context.now_ns
         state = self._states.get(name)
@@ -189,7 +191,7 @@ class MigrationCoordinator:
                 else self._can_remove_without_worker(migration, source, grace_expired)
                 for source in migration.sources
             )
-            if cleared and (not self.unconfirmed(migration.since) or grace_expired):
+            if cleared and (not self.unconfirmed_nodes(migration.since) or grace_expired):
                 self._log_event(name, "is over")
                 return migrations.finish(catalogue, name)
         return None
@@ -201,7 +203,7 @@ class MigrationCoordinator:
         backend is given up on after `FENCE_TIMEOUT_NS`.
         """
         if (
-            not self.unconfirmed(migration.since)
+            not self.unconfirmed_nodes(migration.since)
             or self.context.now_ns - state.stage_started_ns > FENCE_TIMEOUT_NS
         ):
             return True
@@ -213,7 +215,7 @@ class MigrationCoordinator:
             if space not in state.fences:
                 state.fences[space] = False
                 callbacks = partial(state.on_fenced, space), partial(state.on_fence_failed, space)
-                self.context.call_engine(url, partial(open_space, space), *callbacks)
+                self.context.call_engine(url, partial(fence_existing_namespace, space), *callbacks)
         return all(state.fences[space] for space in urls)
 
     def _can_remove_without_worker(self, migration: Migration, source: int, grace_expired: bool) -> bool:
@@ -223,15 +225,15 @@ class MigrationCoordinator:
         transaction outcomes.
         """
         return source not in migration.retained_sources and (
-            grace_expired or not is_log(self.protocol(source))
+            grace_expired or not is_log_replicated(self.protocol_of_group(source))
         )
 
     def _freeze(self, catalogue: Catalogue, name: str, migration: Migration) -> Catalogue:
-        protocols = {source: self.protocol(source) for source in migration.sources if source}
+        protocols = {source: self.protocol_of_group(source) for source in migration.sources if source}
         fenced = [
             source
             for source, protocol in protocols.items()
-            if majority_settles(protocol) or (migration.after is None and not is_log(protocol))
+            if majority_settles(protocol) or (migration.after is None and not is_log_replicated(protocol))
         ]
         absent = self._skippable_replicas(catalogue, migration)
         self._log_event(name, "sealed", absent=absent)
@@ -248,8 +250,8 @@ class MigrationCoordinator:
         If all sources are leaderless, unreachable nodes do not count, because the group's new epoch fences
         off their writes.
         """
-        logs = any(is_log(self.protocol(source)) for source in migration.sources)
-        return [node for node in self.unconfirmed(migration.since) if logs or self.is_reachable(node)]
+        logs = any(is_log_replicated(self.protocol_of_group(source)) for source in migration.sources)
+        return [node for node in self.unconfirmed_nodes(migration.since) if logs or self.is_reachable(node)]
 
     def _skippable_replicas(self, catalogue: Catalogue, migration: Migration) -> list[int]:
         """Return the unreachable nodes with a replica of a leaderless source group that the freeze need not
@@ -260,9 +262,9 @@ class MigrationCoordinator:
         """
         absent = []
         for group in catalogue.keyspaces.values():
-            protocol = self.protocol(group.number)
+            protocol = self.protocol_of_group(group.number)
             if group.number in migration.sources and (
-                majority_settles(protocol) or (migration.desired.force and not is_log(protocol))
+                majority_settles(protocol) or (migration.desired.force and not is_log_replicated(protocol))
             ):
                 absent += [node for node in group.view.nodes if not self.is_reachable(node)]
         return sorted(set(absent))

@@ -64,16 +64,16 @@ class ExternalSource(MigrationSource):
         """
         self._marker_scan_epoch = -1
         """The confirmed fencing epoch when the last scan for changed keys began; -1 before the first."""
-        self._keys: dict[bytes, None] = {}
+        self._keys_to_read: dict[bytes, None] = {}
         self._markers_to_delete: list[Row] = []
-        self._read: KeyCopies = []
+        self._ready_copies: KeyCopies = []
         self._changed_key_count = self._next_call_ns = 0
 
     def next_batch(self, limit: int) -> KeyCopies:
         """Return the keys read since the last call, and start the next backend call unless one is in flight
         or backing off.
         """
-        found, self._read = self._read, []
+        found, self._ready_copies = self._ready_copies, []
         self.keys_copied += len(found)
         if self.context.now_ns >= self._next_call_ns:
             self._start_next_call(limit)
@@ -82,9 +82,9 @@ class ExternalSource(MigrationSource):
     def _start_next_call(self, limit: int) -> None:
         space, marks = self.space, self._markers_to_delete
         if self._fenced_epoch < space.epoch:
-            self._call(partial(open_space, space), partial(self._on_fenced, space.epoch))
-        elif self._keys:
-            places = list(map(place_of, islice(self._keys, self._rows_per_call)))
+            self._call(partial(fence_existing_namespace, space), partial(self._on_fenced, space.epoch))
+        elif self._keys_to_read:
+            places = list(map(place_of, islice(self._keys_to_read, self._rows_per_call)))
             self._call(lambda engine: engine.read(space, places), self._queue_rows)
         elif marks:
             self._call(lambda engine: engine.write(space, marks), self._on_markers_deleted)
@@ -110,7 +110,7 @@ class ExternalSource(MigrationSource):
                 self.error = f"external backend: {error}"
 
         self._next_call_ns = NEVER
-        self.group.call(call, done, failed)
+        self.group.call_backend(call, done, failed)
 
     def _on_fenced(self, epoch: int, rows_per_call: int) -> None:
         self._fenced_epoch, self._rows_per_call = epoch, rows_per_call
@@ -138,10 +138,10 @@ class ExternalSource(MigrationSource):
         semantics = self.group.semantics
         for row in rows:
             key = row.place[PLACE_BYTES:]
-            self._keys.pop(key, None)
+            self._keys_to_read.pop(key, None)
             try:
                 reply = semantics.read([[EXPORT_KEY, key]], key, row.value)
-                self._read.append((key, decode_give_reply(reply)))
+                self._ready_copies.append((key, decode_give_reply(reply)))
             except (ValueError, msgspec.MsgspecError):
                 self.fatal_error = (
                     f"the row of {key[:64]!r} was not written by comity: overwrite that key with SET"
@@ -149,7 +149,7 @@ class ExternalSource(MigrationSource):
 
     def requeue(self, keys: list[bytes]) -> None:
         """Queue these keys to be read and copied again."""
-        self._keys.update(dict.fromkeys(keys))
+        self._keys_to_read.update(dict.fromkeys(keys))
 
     def rewind(self) -> None:
         """Restart the scan of all values."""
@@ -160,7 +160,7 @@ class ExternalSource(MigrationSource):
         """Whether the backend has confirmed the fence, all scans have finished, and every key has been passed
         to the worker.
         """
-        left = self._scan_positions or self._keys or self._markers_to_delete or self._read
+        left = self._scan_positions or self._keys_to_read or self._markers_to_delete or self._ready_copies
         return not left and self._fenced_epoch == self.space.epoch
 
     def collect_changes(self) -> int:
@@ -190,7 +190,7 @@ class ExternalSource(MigrationSource):
         self._freeze_version = 0
 
 
-def open_space(space: Space, engine: Engine) -> int:
+def fence_existing_namespace(space: Space, engine: Engine) -> int:
     """Raise the fence of an existing namespace, and return the backend's limit on rows per call."""
     # Fail if the backend has lost the namespace: a fence would make it look empty.
     engine.read(space, [VALUES])
@@ -204,14 +204,14 @@ class NamespaceCleaner:
 
     context: NodeContext
     _next_attempt_ns: dict[str, int] = field(default_factory=dict)
-    _erased: set[str] = field(default_factory=set)
+    _erased_namespaces: set[str] = field(default_factory=set)
 
     def next_change(self, catalogue: Catalogue) -> Catalogue | None:
         """Start the next backend calls that erase unused namespaces. Return the catalogue without the
         namespaces that are now empty, or None if there are none.
         """
         left = catalogue.leftovers
-        self._erased &= left.keys()
+        self._erased_namespaces &= left.keys()
         self._next_attempt_ns = {name: self._next_attempt_ns.get(name, 0) for name in left}
         free_slots = max(
             0,
@@ -222,12 +222,12 @@ class NamespaceCleaner:
                 self._next_attempt_ns[name] = NEVER
                 callbacks = partial(self._on_erased, name), partial(self._on_error, name)
                 self.context.call_engine(left[name], partial(_erase, name), *callbacks)
-        kept = {name: url for name, url in left.items() if name not in self._erased}
-        return msgspec.structs.replace(catalogue, leftovers=kept) if self._erased else None
+        kept = {name: url for name, url in left.items() if name not in self._erased_namespaces}
+        return msgspec.structs.replace(catalogue, leftovers=kept) if self._erased_namespaces else None
 
     def _on_erased(self, name: str, empty: bool) -> None:
         if empty:
-            self._erased.add(name)
+            self._erased_namespaces.add(name)
         else:
             self._next_attempt_ns[name] = self.context.now_ns
 

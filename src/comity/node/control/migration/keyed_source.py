@@ -49,7 +49,7 @@ class DirtyKeyFeed:
         """The last response, which is sent again if the request is retransmitted."""
         self.dirty_keys = group.machine.track_writes()
         self._scan_position: int | None = 0
-        self._rewound = False
+        self._scan_restarted = False
 
     def page(self, number: int, since: int, rewound: bool = False) -> DirtyKeysResponse:
         """Return the page with sequence number `number`: keys written since the last page first, then the
@@ -59,8 +59,8 @@ class DirtyKeyFeed:
         """
         if number == self.last_response.number:
             return self.last_response
-        if rewound and not self._rewound:
-            self._rewound, self._scan_position = True, 0
+        if rewound and not self._scan_restarted:
+            self._scan_restarted, self._scan_position = True, 0
         group, context = self.group, self.group.context
         keys = list(islice(self.dirty_keys, MAX_PAGE_KEYS))
         changed = len(keys)
@@ -68,7 +68,7 @@ class DirtyKeyFeed:
             del self.dirty_keys[key]
         if self._scan_position is not None and len(keys) < MAX_PAGE_KEYS:
             keys += self._scan()
-        quiesced = group.idle and context.version >= since and not group.core.status().get("hints")
+        quiesced = group.idle and context.catalogue_version >= since and not group.core.status().get("hints")
         more = bool(self.dirty_keys) or self._scan_position is not None
         self.last_response = DirtyKeysResponse(
             self.migration_id, number, keys, more, quiesced and not more, changed=changed
@@ -103,7 +103,7 @@ class DirtyKeyFeeds:
     _sources: set[int] = field(default_factory=set)
     """The IDs of the source groups of all migrations."""
 
-    def adopt(self, catalogue: Catalogue) -> None:
+    def on_catalogue_changed(self, catalogue: Catalogue) -> None:
         """Close the feeds of groups that are no longer migration sources."""
         self._sources = {
             source for migration_id in catalogue.migrations.values() for source in migration_id.sources
@@ -193,14 +193,14 @@ class KeyedSource(MigrationSource):
         self.migration_id = migration_id
         self.feeds = feeds
         self.replicas: dict[int, SourceReplica] = {}
-        self.token = b""
+        self.session_token = b""
         self.freeze_version = NEVER
         """The catalogue version that froze the source; NEVER while it is not frozen."""
-        self.absent: Sequence[int] = ()
+        self.absent_nodes: Sequence[int] = ()
         """The nodes that were unreachable when the source was frozen, and whose replicas are not
         waited for.
         """
-        self._keys: dict[bytes, None] = {}
+        self._keys_to_read: dict[bytes, None] = {}
         self._recently_scanned_keys: OrderedDict[bytes, None] = OrderedDict()
         """The keys most recently seen in the replicas' full scans, used to skip duplicates from other
         replicas.
@@ -209,9 +209,9 @@ class KeyedSource(MigrationSource):
         """The keys being read from the source, each with whether it must be read again afterwards. A key is
         never read twice concurrently, because the reads could finish out of order.
         """
-        self._read: KeyCopies = []
+        self._ready_copies: KeyCopies = []
         self._changed_key_count = 0
-        self._rewound = False
+        self._scan_restarted = False
         self._request_pages()
 
     # -- listing keys
@@ -230,7 +230,7 @@ class KeyedSource(MigrationSource):
                 continue
             replica.last_sent_ns = now_ns
             request = DirtyKeysRequest(
-                self.migration_id, replica.request_number, replica.freeze_version, self._rewound
+                self.migration_id, replica.request_number, replica.freeze_version, self._scan_restarted
             )
             if node == self.context.node:
                 self.feeds.fetch_page(self.group.number, request, partial(self.on_page, node))
@@ -261,12 +261,12 @@ class KeyedSource(MigrationSource):
         self._recently_scanned_keys.update(dict.fromkeys(unseen))
         while len(self._recently_scanned_keys) > MAX_SEEN_KEYS:
             self._recently_scanned_keys.popitem(last=False)
-        self._keys.update(dict.fromkeys(response.keys[: response.changed] + unseen))
+        self._keys_to_read.update(dict.fromkeys(response.keys[: response.changed] + unseen))
         self._changed_key_count += response.changed + len(unseen)
         if response.keys or self.freeze_version < NEVER:
             self.on_ready(0 if response.keys else MILLISECOND_NS)
         if response.token:
-            self.token = self.group.join_tokens(self.token, response.token)
+            self.session_token = self.group.join_tokens(self.session_token, response.token)
 
     def _required_replicas(self) -> list[SourceReplica]:
         """Return the replicas whose responses are required.
@@ -276,7 +276,7 @@ class KeyedSource(MigrationSource):
         """
         nodes = self.group.core.current.nodes
         replicas = [
-            self.replicas.setdefault(node, SourceReplica()) for node in nodes if node not in self.absent
+            self.replicas.setdefault(node, SourceReplica()) for node in nodes if node not in self.absent_nodes
         ]
         if self.freeze_version == NEVER and (majority_settles(self.group.protocol) or not self.wait_for_all):
             late_ns = self.context.now_ns - RESPONSE_TIMEOUT_NS
@@ -301,11 +301,11 @@ class KeyedSource(MigrationSource):
             replica.has_more or replica.response_number < replica.request_number
             for replica in self._required_replicas()
         )
-        if incomplete and len(self._keys) < MAX_QUEUED_KEYS:
+        if incomplete and len(self._keys_to_read) < MAX_QUEUED_KEYS:
             self._request_pages()
-        for _ in range(min(limit - len(self._reads_in_flight), len(self._keys))):
-            self._read_key(self._keys.popitem()[0])
-        found, self._read = self._read[:limit], self._read[limit:]
+        for _ in range(min(limit - len(self._reads_in_flight), len(self._keys_to_read))):
+            self._read_key(self._keys_to_read.popitem()[0])
+        found, self._ready_copies = self._ready_copies[:limit], self._ready_copies[limit:]
         self.keys_copied += len(found)
         return found
 
@@ -321,26 +321,26 @@ class KeyedSource(MigrationSource):
             if level == EVENTUAL and group.protocol.semantics != "lattice"
             else 0
         )
-        group.export_key(key, partial(self._on_read, key), self.token, quorum)
+        group.export_key(key, partial(self._on_read, key), self.session_token, quorum)
 
     def _on_read(self, key: bytes, outcome: Outcome) -> None:
         if self._reads_in_flight.pop(key):
-            self._keys[key] = None
+            self._keys_to_read[key] = None
         self.on_ready(0)
         if not isinstance(outcome, Answered):
-            self._keys[key] = None
+            self._keys_to_read[key] = None
         elif outcome.reply[:1] == b"$":
-            self._read.append((key, decode_give_reply(outcome.reply)))
+            self._ready_copies.append((key, decode_give_reply(outcome.reply)))
         else:
             self.error = outcome.reply[1:].strip().decode("utf-8", "replace")
 
     def requeue(self, keys: list[bytes]) -> None:
         """Queue these keys to be read and copied again."""
-        self._keys.update(dict.fromkeys(keys))
+        self._keys_to_read.update(dict.fromkeys(keys))
 
     def rewind(self) -> None:
         """Ask every replica to restart its scan of all keys."""
-        self._rewound = True
+        self._scan_restarted = True
         self._recently_scanned_keys.clear()
         self._request_pages(from_all=True)
 
@@ -353,7 +353,7 @@ class KeyedSource(MigrationSource):
             replica.response_number == replica.request_number and not replica.has_more
             for replica in self._required_replicas()
         )
-        return heard and not (self._keys or self._reads_in_flight or self._read)
+        return heard and not (self._keys_to_read or self._reads_in_flight or self._ready_copies)
 
     def collect_changes(self) -> int:
         """Poll the replicas for new writes, and return the number of keys reported since the
@@ -374,7 +374,7 @@ class KeyedSource(MigrationSource):
         seen the freeze already holds back new commands.
         """
         if self.freeze_version != since:
-            self.freeze_version, self.absent = since, absent
+            self.freeze_version, self.absent_nodes = since, absent
             self.collect_changes()
 
     def unfreeze(self) -> None:

@@ -109,9 +109,9 @@ class LogSource(MigrationSource):
         self.machine = group.machine
         self.cursor = MigrationCursor(self.machine.context, prefix)
         self.machine.migration_cursors.append(self.cursor)
-        self._pending_freeze = 0
+        self._pending_freeze_version = 0
         """The catalogue version of the freeze command in flight; 0 if there is none."""
-        self._in_flight: Container[bytes] | None = None
+        self._keys_in_flight: Container[bytes] | None = None
         """The keys whose previous copy has not reached the target yet. None until `enable_patches`
         is called.
         """
@@ -122,20 +122,20 @@ class LogSource(MigrationSource):
 
     def next_batch(self, limit: int) -> KeyCopies:
         """Return the next keys from the migration cursor, with the commands that copy them."""
-        if self.cursor.emptied:
+        if self.cursor.tracking_lost:
             self.error = "all keys were deleted or replaced during the migration"
             return []
         found = self.cursor.next(limit)
         self.keys_copied += len(found)
-        return [(key, self._commands(key, cell)) for key, cell in dict(found).items()]
+        return [(key, self._commands_for_key(key, cell)) for key, cell in dict(found).items()]
 
-    def _commands(self, key: bytes, cell: Cell | None) -> list[list[bytes]]:
+    def _commands_for_key(self, key: bytes, cell: Cell | None) -> list[list[bytes]]:
         """Return the commands that update the target's copy of a key, or extend it by one chunk."""
-        if self._in_flight is None:
+        if self._keys_in_flight is None:
             return copy_commands(key, cell)
-        if key in self._in_flight:
+        if key in self._keys_in_flight:
             return []
-        if key in self._patch_senders and (cell is None or not self._patch_senders[key].follows(cell[0])):
+        if key in self._patch_senders and (cell is None or not self._patch_senders[key].is_tracking(cell[0])):
             self._patch_senders.pop(key).close()
         if cell is None or not (key in self._patch_senders or is_large(cell[0])):
             return copy_commands(key, cell)
@@ -143,7 +143,7 @@ class LogSource(MigrationSource):
         if sender is None:
             sender = self._patch_senders[key] = PatchSender(cell[0], copied=False)
         commands = sender.commands(key, cell[0], cell[2])
-        if not sender.complete:
+        if not sender.all_elements_sent:
             self.cursor.requeue([key])
             self.keys_copied -= 1  # The key counts once, with its last chunk.
         return commands
@@ -152,7 +152,7 @@ class LogSource(MigrationSource):
         """From now on, copy large values in chunks and then send only their edits. Keys in `in_flight` are
         not sent until their previous copy has been acknowledged.
         """
-        self._in_flight = in_flight
+        self._keys_in_flight = in_flight
 
     def postpone(self, keys: list[bytes]) -> None:
         """Requeue keys that were not sent because an earlier copy was still in flight. Unlike `requeue`, this
@@ -174,7 +174,7 @@ class LogSource(MigrationSource):
     @property
     def is_drained(self) -> bool:
         """Whether the scan has finished and no changed keys are queued."""
-        return self.cursor.walked and self.cursor.is_drained
+        return self.cursor.scan_complete and self.cursor.is_drained
 
     def collect_changes(self) -> int:
         """Queue the keys written since the previous call, and return the number of changed keys."""
@@ -194,25 +194,27 @@ class LogSource(MigrationSource):
         """Propose a freeze command, after which the log rejects writes routed under an older catalogue."""
 
         def on_reply(replies: list[bytes]) -> None:
-            if self._pending_freeze == since:  # Otherwise the reply belongs to a freeze that was cancelled.
-                self.frozen, self._pending_freeze = replies == [resp.OK], 0
+            if (
+                self._pending_freeze_version == since
+            ):  # Otherwise the reply belongs to a freeze that was cancelled.
+                self.frozen, self._pending_freeze_version = replies == [resp.OK], 0
 
-        if self._pending_freeze == since:
+        if self._pending_freeze_version == since:
             return
-        self._pending_freeze = since
+        self._pending_freeze_version = since
         if submit(self.group, [[FREEZE, b"%d" % since]], on_reply, new_session(self.group.context)):
-            self._pending_freeze = 0
+            self._pending_freeze_version = 0
 
     def unfreeze(self) -> None:
         """Cancel the freeze, and ignore the reply to any freeze command in flight."""
         super().unfreeze()
-        self._pending_freeze = 0
+        self._pending_freeze_version = 0
 
     def export_sessions(self, export: ClientExport) -> Iterator[list[bytes]]:
         """Return commands that copy the client sessions, which deduplicate retried requests: all of them at
         first, and later only the changes.
         """
-        return export.commands(self.machine.context.clients, self.cursor.forgotten)
+        return export.commands(self.machine.context.clients, self.cursor.session_tombstones)
 
     def close(self) -> None:
         """Unregister the migration cursor, and stop tracking changes to large values."""

@@ -15,7 +15,7 @@ class CopyVerifier:
     """Compares the keys that one migration worker has copied with the target's values."""
 
     def __init__(self) -> None:
-        self.compared = 0
+        self.verified_key_count = 0
         """The number of successful comparisons so far."""
         self._scratch_registers = Registers()
         self._mismatch_counts: dict[bytes, int] = {}
@@ -33,7 +33,7 @@ class CopyVerifier:
                 other is not None
                 and self._canonical_value(other, now_ms) == self._canonical_value(commands, now_ms)
             ):
-                self.compared += 1
+                self.verified_key_count += 1
                 self._mismatch_counts.pop(key, None)
             else:
                 mismatches.append((key, commands))

@@ -96,22 +96,22 @@ class MigrationWorker:
         self.deadline_ns = 0
         source = open_source(self.schedule)  # The source may call back at once, which needs the fields above.
         self.router = router
-        self.spaces = spaces
+        self.target_namespaces = spaces
         """The namespace of each target that is stored in an external backend."""
         self.verifies_copies = bool(spaces) or is_external(source.group.protocol)
         self.verifier: CopyVerifier | None = None
         """Verifies the copy after the first full pass. Used only if an external backend is involved."""
         self.source = source
-        self.name = name
+        self.keyspace_name = name
         self.migration = migration
-        self.done = False
+        self.stage_done = False
         """Whether this worker has finished the current stage."""
         self.error = self.fatal_error = ""
         self.read_tokens: dict[int, bytes] = {}
         """For each target group, the session token that a read needs in order to see all keys
         copied so far.
         """
-        self.inflight_commands = self.inflight_bytes = self.rounds = 0
+        self.inflight_commands = self.inflight_bytes = self.catch_up_rounds = 0
         self.batch_size = self.min_batch_size = MIN_EXTERNAL_BATCH if self.verifies_copies else MIN_BATCH
         self.inflight_keys: dict[bytes, bool] = {}
         """The keys being copied to targets that may reorder writes. The value is True if the key has changed
@@ -119,7 +119,7 @@ class MigrationWorker:
         """
         self.paused_until_ns = 0
         """No keys are sent before this time, unless the source is frozen."""
-        self.export: ClientExport | None = None
+        self.session_export: ClientExport | None = None
         self.session_commands: Iterator[list[bytes]] = self._export_sessions()
         """The commands that are still to be sent to copy the CLIENT ONCE deduplication table."""
         self.final_export_started = False
@@ -140,7 +140,7 @@ class MigrationWorker:
         any error.
         """
         for number in migration.targets:
-            (self._create_namespace if spaces else self._probe)(number)
+            (self._create_namespace if spaces else self._probe_target)(number)
 
     def stop(self) -> None:
         """Stop this worker, because the migration has ended or was assigned to another node."""
@@ -154,9 +154,16 @@ class MigrationWorker:
     def progress(self) -> MigrationProgress:
         """Return this worker's progress, for the report to the controller."""
         error = self.error or self.source.error
-        copied, compared = self.source.keys_copied, self.verifier.compared if self.verifier else 0
+        copied, compared = self.source.keys_copied, self.verifier.verified_key_count if self.verifier else 0
         return MigrationProgress(
-            self.migration.since, True, self.done, copied, self.read_tokens, error, self.fatal_error, compared
+            self.migration.since,
+            True,
+            self.stage_done,
+            copied,
+            self.read_tokens,
+            error,
+            self.fatal_error,
+            compared,
         )
 
     def set_stage(self, migration: Migration, open_source: SourceFactory | None) -> None:
@@ -167,7 +174,7 @@ class MigrationWorker:
         delete them.
         """
         if migration.since != self.migration.since:
-            self.done = self.final_export_started = False
+            self.stage_done = self.final_export_started = False
             self.deadline_ns = 0
             if open_source is not None:
                 previous, self.source = self.source, open_source(self.schedule)
@@ -185,12 +192,12 @@ class MigrationWorker:
             number for number, retry_ns in self.probe_retry_ns.items() if retry_ns <= self.context.now_ns
         ]:
             del self.probe_retry_ns[number]
-            self._probe(number)
+            self._probe_target(number)
         group, stage = self.source.group, self.migration.stage
         self.fatal_error = self.fatal_error or self.source.fatal_error
-        if self.error or self.fatal_error or self.source.error or group.installing:
+        if self.error or self.fatal_error or self.source.error or group.installing_snapshot:
             return
-        if self.done and stage == FROZEN:
+        if self.stage_done and stage == FROZEN:
             return  # The cutover may have happened, so the targets must not be overwritten.
         if stage == CLEARING:
             self._clean_up()
@@ -198,7 +205,7 @@ class MigrationWorker:
         if stage == FROZEN and not self.source.frozen:
             self.source.freeze(self.migration.since, self.migration.absent)
         if not self.migration.targets:  # The keyspace is being dropped, so there is nothing to copy.
-            self.done = stage == COPYING or self.source.frozen
+            self.stage_done = stage == COPYING or self.source.frozen
         elif len(self.ready_targets) == len(self.migration.targets):
             self._copy()
 
@@ -231,9 +238,9 @@ class MigrationWorker:
         frozen = self.source.frozen and self.source.txns_decided
         changed = self.source.collect_changes()
         if self.migration.stage == COPYING:
-            self.rounds += 1
+            self.catch_up_rounds += 1
             self.session_commands = self._export_sessions()
-            self.done = changed <= FREEZE_THRESHOLD_KEYS or self.rounds > MAX_CATCH_UP_ROUNDS
+            self.stage_done = changed <= FREEZE_THRESHOLD_KEYS or self.catch_up_rounds > MAX_CATCH_UP_ROUNDS
         elif frozen and not self.final_export_started:
             self.session_commands, self.final_export_started, self.deadline_ns = (
                 self._export_sessions(),
@@ -241,7 +248,7 @@ class MigrationWorker:
                 0,
             )
         else:
-            self.done = frozen and not changed
+            self.stage_done = frozen and not changed
         if changed:
             self.deadline_ns = 0
 
@@ -252,7 +259,7 @@ class MigrationWorker:
         return (
             self.context.format >= WITH_ENTRY_FORMATS
             and not self.verifies_copies
-            and all(self.router.serving(number).has_log for number in self.migration.targets)
+            and all(self.router.serving_handle(number).has_log for number in self.migration.targets)
         )
 
     def _copy_next_batch(self) -> bool:
@@ -269,15 +276,15 @@ class MigrationWorker:
             else:
                 parts.setdefault(after.group_of(key), []).append((key, commands))
         for target, keys in parts.items():
-            if self.verifier is None or self.rounds:
+            if self.verifier is None or self.catch_up_rounds:
                 self._copy_keys(target, keys)
             else:  # The verification pass: copy only the keys that differ.
                 self._verify(target, keys, partial(self._copy_keys, target))
         return bool(found)
 
     def _copy_keys(self, target: int, keys: KeyCopies) -> None:
-        group, names = self.router.serving(target), [key for key, _ in keys]
-        if not _keeps_order(group):
+        group, names = self.router.serving_handle(target), [key for key, _ in keys]
+        if not _preserves_write_order(group):
             self.inflight_keys.update(dict.fromkeys(names, False))
 
         def on_copied(_: object) -> None:
@@ -315,12 +322,12 @@ class MigrationWorker:
         def on_created(_: object) -> None:
             self.probe_retry_ns[number] = self.deadline_ns = 0
 
-        space = Space(self.spaces[number], 0)
+        space = Space(self.target_namespaces[number], 0)
         self.context.call_engine(
             self.migration.desired.options["url"], lambda engine: engine.fence(space), on_created, failed
         )
 
-    def _probe(self, number: int) -> None:
+    def _probe_target(self, number: int) -> None:
         """Test whether a target group is ready for keys, by deleting the key that consists of just the
         keyspace's prefix.
         """
@@ -331,7 +338,7 @@ class MigrationWorker:
             else:
                 self.ready_targets.add(number)
 
-        self._send(number, [[b"DEL", f"{self.name}:".encode()]], on_done=on_reply)
+        self._send(number, [[b"DEL", f"{self.keyspace_name}:".encode()]], on_done=on_reply)
 
     def _send_next_sessions(self) -> bool:
         """Send the next part of the deduplication table to the targets, and return whether there was one."""
@@ -349,7 +356,7 @@ class MigrationWorker:
         Groups without a log cannot hold it. The metadata group keeps it for them, so that a retry is still
         recognized after the keyspace has been altered back to a mode with a log.
         """
-        logged = [number for number in self.migration.targets if self.router.serving(number).has_log]
+        logged = [number for number in self.migration.targets if self.router.serving_handle(number).has_log]
         source, metadata = self.source.group, self.router.default
         if logged or not source.has_log or source is metadata or self.context.format < WITH_ENTRY_FORMATS:
             return logged
@@ -363,14 +370,16 @@ class MigrationWorker:
         if not targets:
             return
         upgraded, logged = self.context.format >= WITH_ENTRY_FORMATS, self.source.group.has_log
-        if self.export is None:
+        if self.session_export is None:
             crosses = self.source.prefix or not logged or targets == [metadata.number]
-            prefix = f"{self.name}:" if upgraded and crosses and self.name != DEFAULT else ""
-            self.export = ClientExport(prefix.encode())
+            prefix = (
+                f"{self.keyspace_name}:" if upgraded and crosses and self.keyspace_name != DEFAULT else ""
+            )
+            self.session_export = ClientExport(prefix.encode())
         if logged:
-            yield from self.source.export_sessions(self.export)
+            yield from self.source.export_sessions(self.session_export)
         elif upgraded:
-            yield from self.export.commands(metadata.machine.context.clients)
+            yield from self.session_export.commands(metadata.machine.context.clients)
 
     def _send_sessions(self, number: int, command: list[bytes]) -> None:
         """Send part of the deduplication table to a target, retrying on errors: it may have no leader yet."""
@@ -387,9 +396,9 @@ class MigrationWorker:
         """
         source = self.source.group.number
         if source not in self.migration.retained_sources:
-            self.done = self.source.txns_finished
-        elif self.name == DEFAULT:
-            if not self.inflight_commands and not self.done:
+            self.stage_done = self.source.txns_finished
+        elif self.keyspace_name == DEFAULT:
+            if not self.inflight_commands and not self.stage_done:
                 self._send(source, [[b"FLUSHALL"]], on_done=self._on_flushed)
         elif self._can_send():
             keys = [
@@ -398,10 +407,10 @@ class MigrationWorker:
             if keys:
                 self._send(source, [[DELETE_MIGRATED, *keys]], keys)
                 self.deadline_ns = 0
-            self.done = self.source.is_drained and not self.inflight_commands
+            self.stage_done = self.source.is_drained and not self.inflight_commands
 
     def _on_flushed(self, replies: list[bytes]) -> None:
-        self.done = replies == [resp.OK]
+        self.stage_done = replies == [resp.OK]
 
     # -- requests in flight
 
@@ -413,7 +422,7 @@ class MigrationWorker:
         on_done: Callable[[list[bytes]], None] | None = None,
     ) -> None:
         """Submit commands to a group. `keys` are the keys that they copy, which are requeued on failure."""
-        group = self.router.serving(number)
+        group = self.router.serving_handle(number)
         if number in self.blind_write_targets:
             commands = [_blind_delete(args[1]) if args[0] == b"DEL" else args for args in commands]
         if is_lattice(group.protocol):
@@ -425,7 +434,7 @@ class MigrationWorker:
         size = sum([len(word) for args in commands for word in args])
         connection = new_session(self.context)
         if commands[0][0] == EXPORT_KEY:
-            connection.level, connection.tokens[number] = (
+            connection.level, connection.session_tokens[number] = (
                 group.guarantees.levels[0],
                 self.read_tokens.get(number, b""),
             )
@@ -459,15 +468,19 @@ class MigrationWorker:
             self.blind_write_targets.add(group.number)  # The next probe is a blind write.
         elif failed:
             self.source.requeue(sent.keys)
-            transient = (b"-TRYAGAIN", b"-CLUSTERDOWN", *([b"-INDETERMINATE"] if _keeps_order(group) else []))
-            if group.number in self.spaces and failed[0].startswith(b"-ERR"):
+            transient = (
+                b"-TRYAGAIN",
+                b"-CLUSTERDOWN",
+                *([b"-INDETERMINATE"] if _preserves_write_order(group) else []),
+            )
+            if group.number in self.target_namespaces and failed[0].startswith(b"-ERR"):
                 self.fatal_error = reworded(failed[0])[5:].strip().decode("utf-8", "replace")
-            elif group.number in self.spaces and failed[0].startswith(b"-CLUSTERDOWN the engine"):
+            elif group.number in self.target_namespaces and failed[0].startswith(b"-CLUSTERDOWN the engine"):
                 self.error = reworded(failed[0])[13:].strip().decode("utf-8", "replace")
             elif unexpected := [reply for reply in failed if not reply.startswith(transient)]:
                 self.error = reworded(unexpected[0])[1:].strip().decode("utf-8", "replace")
         group.advance_session(connection)
-        if token := connection.tokens.get(group.number):
+        if token := connection.session_tokens.get(group.number):
             before = self.read_tokens.get(group.number, b"")
             self.read_tokens[group.number] = group.join_tokens(before, token)
         if sent.on_done is not None:
@@ -485,7 +498,7 @@ class MigrationWorker:
             and isinstance(protocol, KeyedProtocol)
             and protocol.semantics == "register"
             and not protocol.atomic
-            and target.number not in (*self.ready_targets, *self.blind_write_targets, *self.spaces)
+            and target.number not in (*self.ready_targets, *self.blind_write_targets, *self.target_namespaces)
         )
 
 
@@ -501,7 +514,7 @@ class MigrationWorkers:
     workers: dict[int, MigrationWorker] = field(default_factory=dict)
     """The workers, by the ID of their source group."""
 
-    def adopt(self, catalogue: Catalogue) -> None:
+    def on_catalogue_changed(self, catalogue: Catalogue) -> None:
         """Start, update and stop workers to match the catalogue's assignments for this node."""
         assigned = {
             source: (name, migration)
@@ -511,7 +524,7 @@ class MigrationWorkers:
         }
         for source in [source for source in self.workers if source not in assigned]:
             self.workers.pop(source).stop()
-        self.feeds.adopt(catalogue)
+        self.feeds.on_catalogue_changed(catalogue)
         for source, (name, migration) in assigned.items():
             group, worker = self.router.replicas.get(source), self.workers.get(source)
             if worker is not None and (
@@ -569,7 +582,7 @@ class MigrationWorkers:
         for worker in self.workers.values():
             if worker.deadline_ns <= self.context.now_ns:
                 worker.step()
-                state = worker.migration.since, worker.done, worker.error + worker.fatal_error
+                state = worker.migration.since, worker.stage_done, worker.error + worker.fatal_error
                 if worker.last_reported_state != state:
                     worker.last_reported_state = state
                     self.on_state_changed()
@@ -597,7 +610,7 @@ def _blind_delete(key: bytes) -> list[bytes]:
     return [b"SET", key, b"", b"PXAT", b"1"]
 
 
-def _keeps_order(target: GroupHandle) -> bool:
+def _preserves_write_order(target: GroupHandle) -> bool:
     """Return whether a target group applies this node's writes in the order sent. Only a local replica of a
     log-replicated group guarantees that.
     """

@@ -10,9 +10,9 @@ from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, F
 from comity.protocols.engine.core import EngineCore
 from comity.replica import NEVER
 
-PAGE, PAGE_BYTES = 200, 128 << 10
-SWEEP_NS, FAST_SWEEP_NS = 2 * SECOND_NS, 20 * MILLISECOND_NS
-WATCH_NS = 10 * MILLISECOND_NS
+PAGE_ROWS, PAGE_BYTES = 200, 128 << 10
+SWEEP_INTERVAL_NS, FAST_SWEEP_INTERVAL_NS = 2 * SECOND_NS, 20 * MILLISECOND_NS
+POLL_INTERVAL_NS = 10 * MILLISECOND_NS
 
 
 class ExpirySweeper:
@@ -25,12 +25,12 @@ class ExpirySweeper:
 
     def __init__(self, group: KeyedReplica, core: EngineCore) -> None:
         self.group, self.core, self.context = group, core, group.context
-        self.deadline_ns = self.context.now_ns + SWEEP_NS
-        self._start = VALUES + bytes([core.context.stream("sweep").below(256)])
+        self.deadline_ns = self.context.now_ns + SWEEP_INTERVAL_NS
+        self._next_row_key = VALUES + bytes([core.context.stream("sweep").below(256)])
 
     def tick(self) -> None:
         """Scan the next page of rows if it is due."""
-        core, start, space = self.core, self._start, self.core.space
+        core, start, space = self.core, self._next_row_key, self.core.space
         if self.context.now_ns < self.deadline_ns:
             return
         if self.group.internal_operations or self.group.closed_reason or not self.group.can_migrate:
@@ -39,24 +39,26 @@ class ExpirySweeper:
         self.deadline_ns = NEVER
         if core.abilities is None or not core.abilities.expiry:
             core.ask(
-                lambda engine: engine.scan(space, start, end_of(VALUES), PAGE), self._on_page, self._pause
+                lambda engine: engine.scan(space, start, end_of(VALUES), PAGE_ROWS),
+                self._on_page,
+                self._pause,
             )
 
     def _pause(self, error: EngineError | None = None) -> None:
         if error is not None and not isinstance(error, Fenced):
             self.core.last_error = str(error)
-        self.deadline_ns = self.context.now_ns + SWEEP_NS
+        self.deadline_ns = self.context.now_ns + SWEEP_INTERVAL_NS
 
     def _on_page(self, rows: list[Row]) -> None:
         self.core.last_error = ""
         expired = list(filter(self.core.expired, rows))
-        rest_ns = SWEEP_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
-        many_expired = 10 * len(expired) >= len(rows) and bool(rows or self._start != VALUES)
-        self._start = rows[-1].place + b"\0" if rows else VALUES
+        rest_ns = SWEEP_INTERVAL_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
+        many_expired = 10 * len(expired) >= len(rows) and bool(rows or self._next_row_key != VALUES)
+        self._next_row_key = rows[-1].place + b"\0" if rows else VALUES
 
         def go_on(_: object = None) -> None:
             if not self.group.internal_operations:
-                self.deadline_ns = self.context.now_ns + (FAST_SWEEP_NS if many_expired else rest_ns)
+                self.deadline_ns = self.context.now_ns + (FAST_SWEEP_INTERVAL_NS if many_expired else rest_ns)
 
         for row in expired:
             self.group.export_key(row.place[PLACE_BYTES:], go_on)  # Reading an expired key deletes it.
@@ -93,7 +95,7 @@ class ExternalWatch:
             self.deadline_ns = NEVER
         elif self.deadline_ns == NEVER or self.context.now_ns >= self.deadline_ns:
             self._polling, self.deadline_ns = True, NEVER
-            core.ask(lambda engine: engine.changes(space), self._on_changes, self._failed)
+            core.ask(lambda engine: engine.changes(space), self._on_changes, self._on_poll_failed)
 
     def on_local_write(self, key: bytes) -> None:
         """Invalidate a key that a local client has written, before that client gets its reply."""
@@ -101,26 +103,26 @@ class ExternalWatch:
             self._invalidate([key])
 
     def _on_changes(self, places: list[bytes] | None) -> None:
-        self._polling, self.deadline_ns = False, self.context.now_ns + WATCH_NS
+        self._polling, self.deadline_ns = False, self.context.now_ns + POLL_INTERVAL_NS
         if places is None:
             self._on_feed_lost()
         else:
             keys = [place[PLACE_BYTES:] for place in places if place.startswith(VALUES)]
-            self._changes.append((self.context.now_ns, keys + self.core.expiring))
-            self.core.expiring = []
+            self._changes.append((self.context.now_ns, keys + self.core.keys_with_ttl))
+            self.core.keys_with_ttl = []
 
-    def _failed(self, error: EngineError) -> None:
+    def _on_poll_failed(self, error: EngineError) -> None:
         self._polling, self.deadline_ns = False, self.context.now_ns + SECOND_NS
         self._on_feed_lost()
 
     def _on_feed_lost(self) -> None:
         self._changes.clear()
-        self.core.expiring.clear()
+        self.core.keys_with_ttl.clear()
         if self.reliable:
             self.reliable = False
             self.context.changes.invalidate_all()
 
     def _invalidate(self, keys: list[bytes]) -> None:
         if keys:
-            self.context.changes.locked += keys
+            self.context.changes.locked_keys += keys
             self.context.changes.publish()

@@ -17,16 +17,16 @@ from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED, OVERLOADED
 from comity.protocols.engine.contract import Engine, EngineError, Space
-from comity.protocols.engine.core import FENCED, LARGE_BYTES, EngineCore
+from comity.protocols.engine.core import FENCED, LARGE_VALUE_BYTES, EngineCore
 from comity.replica import KeyedProtocol, Outcome, Refused
 from comity.store.keyed_store import KeyedStore
-from comity.store.scan import LISTING_OR_COUNTING
+from comity.store.scan import LISTING_OR_COUNTING_COMMANDS
 from comity.store.semantics import Semantics
 
 Result = TypeVar("Result")
 
 MAX_LISTINGS = 8
-LEFT = resp.error("TRYAGAIN this key has just moved: nothing was done; try again")
+KEY_MOVED = resp.error("TRYAGAIN this key has just moved: nothing was done; try again")
 
 
 class ExternalGroup(KeyedReplica):
@@ -51,13 +51,13 @@ class ExternalGroup(KeyedReplica):
         space: str,
     ) -> None:
         super().__init__(context, clients, jobs, number, name, protocol, core, machine, semantics)
-        core.attach(self.call, Space(space, 0))
-        self.large_bytes = LARGE_BYTES // 4
+        core.attach(self.call_backend, Space(space, 0))
+        self.large_reply_threshold = LARGE_VALUE_BYTES // 4
         self.listings: dict[ExternalScan, None] = {}
         self.sweeper = ExpirySweeper(self, self.core)
         self.watcher = ExternalWatch(self, self.core)
 
-    def call(
+    def call_backend(
         self,
         call: Callable[[Engine], Result],
         done: Callable[[Result], None],
@@ -71,7 +71,7 @@ class ExternalGroup(KeyedReplica):
     def _with_turn_scheduled(self, callback: Callable[[Result], None]) -> Callable[[Result], None]:
         def on_result(result: Result) -> None:
             callback(result)
-            self.context.dirty[self.key] = None
+            self.context.dirty_groups[self.key] = None
 
         return on_result
 
@@ -79,28 +79,28 @@ class ExternalGroup(KeyedReplica):
         """Use the catalogue version as the fencing epoch of later backend calls. `leaving` says that a
         migration is moving the keys out of this group.
         """
-        self.core.space, self.core.marking = Space(self.core.space.name, version), leaving
+        self.core.space, self.core.marks_changed_keys = Space(self.core.space.name, version), leaving
 
     # -- commands
 
     def submit(self, request: ClientRequest) -> None:
         """Execute commands. Key listings scan the backend instead of the local store."""
-        if request.info.name not in LISTING_OR_COUNTING:
+        if request.info.name not in LISTING_OR_COUNTING_COMMANDS:
             super().submit(request)
         elif len(self.listings) >= MAX_LISTINGS:
             self.clients.answer(request.connection, OVERLOADED)
         else:
-            request.connection.begin(LOG, self.number, request.count)
+            request.connection.add_outstanding(LOG, self.number, request.count)
             listing = ExternalScan(self.context, self.core, request, self._on_listing_finished)
             self.listings[listing] = None
             listing.begin()
 
     def _on_listing_finished(self, listing: ExternalScan, answer: bytes) -> None:
         del self.listings[listing]
-        if answer is MOVED and listing.run.connection.queue:
+        if answer is MOVED and listing.request.connection.queue:
             # On MOVED, the proxying node would resend the later commands, which do get executed here.
-            answer = LEFT
-        self.clients.deliver([listing.run], [answer])
+            answer = KEY_MOVED
+        self.clients.deliver([listing.request], [answer])
 
     def _on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
         if part.writes:
@@ -108,17 +108,17 @@ class ExternalGroup(KeyedReplica):
         super()._on_outcome(request, part, outcome)
 
     def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
-        return LEFT if outcome is FENCED else rejection_reply(outcome)
+        return KEY_MOVED if outcome is FENCED else rejection_reply(outcome)
 
     def _reply(self, owner: KeyedRequest, answers: list[bytes]) -> None:
         """Deliver the replies. Commands at the end of the batch that the backend rejected because their keys
         have migrated are rerouted to the new owner.
         """
-        run, done = owner.run, len(answers)
-        while done and answers[done - 1] is LEFT and run.finish is None:
+        run, done = owner.client_request, len(answers)
+        while done and answers[done - 1] is KEY_MOVED and run.finish is None:
             done -= 1
         if run.connection.proxied_group != NO_GROUP:
-            answers[done:] = [LEFT if run.connection.queue else MOVED] * (len(answers) - done)
+            answers[done:] = [KEY_MOVED if run.connection.queue else MOVED] * (len(answers) - done)
         elif done < len(answers):
             self.clients.requeue_commands(run.connection, run.commands[done:], hold=True)
             run.count, answers = done, answers[:done]
@@ -127,7 +127,7 @@ class ExternalGroup(KeyedReplica):
 
     def key_size(self, key: bytes) -> int:
         """Return the last observed size of a large value, or 0 for any other key."""
-        return self.core.sizes.get(key, 0)
+        return self.core.large_value_sizes.get(key, 0)
 
     def count_keys(self, limit: int = 0) -> tuple[int | None, bool]:
         """Return an unknown count, because only the backend has the keys."""

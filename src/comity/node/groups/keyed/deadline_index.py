@@ -8,10 +8,10 @@ from heapq import heappop, heappush
 from comity.replica import NEVER
 from comity.store.keyed_store import CLIENT, KeyedStore, Put
 
-INDEX_BYTES = 16 << 20
+MAX_INDEX_BYTES = 16 << 20
 ENTRY_BYTES = 200
 """The estimated memory use of an index entry, excluding its key."""
-SCAN_CELLS, SCAN_BYTES = 256, 4 << 20
+SCAN_STEP_RECORDS, SCAN_STEP_BYTES = 256, 4 << 20
 """The maximum number of records and of bytes that one step of a scan reads."""
 
 
@@ -25,32 +25,32 @@ class DeadlineIndex:
     """
 
     def __init__(self, cells: KeyedStore, deadline_of: Callable[[bytes], int]) -> None:
-        self.cells = cells
+        self.store = cells
         self.deadline_of = deadline_of
-        self.limit_bytes = INDEX_BYTES
+        self.limit_bytes = MAX_INDEX_BYTES
         self.size_bytes = 0
         self._heap: list[tuple[int, bytes]] = []
         self._deadlines: dict[bytes, int] = {}
-        self._omitted_ms = NEVER
+        self._earliest_omitted_ms = NEVER
         """The earliest deadline among the keys left out because the index was full."""
-        self._position: int | None = 0
+        self._scan_position: int | None = 0
         """The key hash at which the scan continues, or None if no scan is in progress."""
 
     @property
-    def first_ms(self) -> int:
+    def earliest_deadline_ms(self) -> int:
         """The earliest deadline, including those of keys that did not fit in the index, or NEVER if there is
         none.
         """
-        return min(self._heap[0][0], self._omitted_ms) if self._heap else self._omitted_ms
+        return min(self._heap[0][0], self._earliest_omitted_ms) if self._heap else self._earliest_omitted_ms
 
     @property
-    def first_key(self) -> bytes:
+    def earliest_key(self) -> bytes:
         """The key with the earliest deadline. The index must not be empty."""
         return self._heap[0][1]
 
     @property
     def scanning(self) -> bool:
-        return self._position is not None
+        return self._scan_position is not None
 
     def index_writes(self, puts: Iterable[Put]) -> bool:
         """Add the keys with an expiry deadline among the records written in one event-loop turn, and return
@@ -71,7 +71,7 @@ class DeadlineIndex:
         if self._deadlines.get(key, NEVER) <= deadline_ms:
             return
         if self.size_bytes >= self.limit_bytes and not force:
-            self._omitted_ms = min(self._omitted_ms, deadline_ms)
+            self._earliest_omitted_ms = min(self._earliest_omitted_ms, deadline_ms)
             return
         self._deadlines[key] = deadline_ms
         self.size_bytes += len(key) + ENTRY_BYTES
@@ -92,7 +92,7 @@ class DeadlineIndex:
 
     def rescan(self) -> None:
         """Restart the scan from the first stored record."""
-        self._position, self._omitted_ms = 0, NEVER
+        self._scan_position, self._earliest_omitted_ms = 0, NEVER
 
     def scan(self, before_ms: int) -> None:
         """Scan the next stored records for expiry deadlines. If no scan is in progress, start one only if a
@@ -101,18 +101,18 @@ class DeadlineIndex:
         Keys that expire by then enter the index even when it is full. To bound memory, the scan therefore
         pauses while the index is full and contains such keys.
         """
-        if self._position is None:
-            if self._omitted_ms > before_ms:
+        if self._scan_position is None:
+            if self._earliest_omitted_ms > before_ms:
                 return
             self.rescan()
         if self.size_bytes >= self.limit_bytes and self.has_due(before_ms):
             return
         size, last = 0, -1
-        for count, (place, name, cell) in enumerate(self.cells.peek_walk(self._position or 0)):
-            if (count >= SCAN_CELLS or size >= SCAN_BYTES) and place != last:
-                self._position = place
+        for count, (place, name, cell) in enumerate(self.store.peek_walk(self._scan_position or 0)):
+            if (count >= SCAN_STEP_RECORDS or size >= SCAN_STEP_BYTES) and place != last:
+                self._scan_position = place
                 return
             size, last = size + len(cell), place
             if name[:1] == CLIENT and (deadline_ms := self.deadline_of(cell)):
                 self.add(name[1:], deadline_ms, force=deadline_ms <= before_ms)
-        self._position = None
+        self._scan_position = None

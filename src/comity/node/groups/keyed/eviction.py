@@ -21,7 +21,7 @@ from comity.store.access_tracker import MIN_GENERATION_KEYS, AccessTracker
 from comity.store.keyed_store import CLIENT
 from comity.store.write_back_cache import weight_of
 
-STEP_CELLS, STEP_BYTES = 256, 4 << 20
+STEP_RECORDS, STEP_BYTES = 256, 4 << 20
 """The maximum number of stored records and of bytes that the eviction scan reads in one step."""
 STEP_NS = 10 * MILLISECOND_NS
 PAUSE_NS = 100 * MILLISECOND_NS
@@ -71,7 +71,9 @@ class LeaderlessEviction:
         if self._deleting:
             return STEP_NS
         if self._position is None:
-            self._bytes_to_evict = self._share_of(min(budget.excess(self), self.weight), reachable)
+            self._bytes_to_evict = self._share_of_excess(
+                min(budget.excess_bytes(self), self.weight), reachable
+            )
             if self._bytes_to_evict <= 0 and (
                 now_ns < self._resume_ns or replica.machine.applied == self._measured_at_record
             ):
@@ -89,7 +91,7 @@ class LeaderlessEviction:
             self._resume_ns = now_ns + max(PAUSE_NS, PAUSE_FACTOR * (now_ns - self._began_ns))
         return STEP_NS
 
-    def _share_of(self, excess: int, reachable: Collection[int]) -> int:
+    def _share_of_excess(self, excess: int, reachable: Collection[int]) -> int:
         """Return how many of the shard's `excess` bytes this replica must evict."""
         nodes, own = self.replica.core.current.nodes, self.replica.context.node
         if self.replica.guarantees.replication_factor < len(nodes):
@@ -110,7 +112,7 @@ class LeaderlessEviction:
         read_bytes, last = 0, -1
         following = None
         for visited, (place, name, cell) in enumerate(replica.machine.peek_walk(start)):
-            if (visited >= STEP_CELLS or read_bytes >= STEP_BYTES) and place != last:
+            if (visited >= STEP_RECORDS or read_bytes >= STEP_BYTES) and place != last:
                 following = place
                 break
             read_bytes, last = read_bytes + len(cell), place

@@ -42,8 +42,8 @@ MARKER_MS = 60_000
 earlier writes. One that has not reached them all after this time is replaced, because a replica may have been
 reset and lost it.
 """
-IDLE_NS = 1000 * MILLISECOND_NS
-BUSY_NS = 20 * MILLISECOND_NS
+IDLE_INTERVAL_NS = 1000 * MILLISECOND_NS
+BUSY_INTERVAL_NS = 20 * MILLISECOND_NS
 MAX_KEYS_PER_STEP = 128
 """The maximum number of keys reclaimed in one step, and of operations in flight."""
 MAX_BYTES_PER_STEP = 8 << 20
@@ -58,20 +58,20 @@ class ExpiryReclaimer:
     def __init__(self, group: KeyedReplica) -> None:
         self.group = group
         self.context = group.context
-        self.index = DeadlineIndex(group.machine, self._deadline)
+        self.index = DeadlineIndex(group.machine, self._record_deadline_ms)
         self.deadline_ns = 0
-        self.watching = False
+        self.indexes_writes = False
         """Whether new writes are checked for expiry deadlines. It becomes true when this node coordinates a
         write with a TTL, a scan finds a TTL, or another replica requests this node's time.
         """
         self._trimming_core = group.core if isinstance(group.core, TrimmingCore) else None
         self._stability_core = group.core if isinstance(group.core, StabilityCore) else None
         self._atomic = group.protocol.atomic and group.semantics.kind == "register"
-        self._clocks: dict[int, int] = {}
+        self._wall_ms_by_replica: dict[int, int] = {}
         """The wall-clock time, in milliseconds, that each replica has reported since the last round of
         requests.
         """
-        self._clocks_requested_ns = -IDLE_NS
+        self._clocks_requested_ns = -IDLE_INTERVAL_NS
         self._marker: tuple[bytes, int] | None = None
         """For the last gossip marker (see `MARKER_MS`): its session token, and the Unix time up to which
         expired data may be reclaimed once every replica has the marker.
@@ -81,7 +81,7 @@ class ExpiryReclaimer:
         self._in_flight_sizes: dict[bytes, int] = {}
         """The keys with an operation in flight, and the sizes of their records."""
 
-    def _deadline(self, cell: bytes) -> int:
+    def _record_deadline_ms(self, cell: bytes) -> int:
         """Return the earliest deadline in a stored record, or 0 if it has none or is corrupt.
 
         Corruption is reported when a client reads the key.
@@ -100,19 +100,19 @@ class ExpiryReclaimer:
         """Add the expiry deadlines of one event-loop turn's writes to the index. The caller skips this until
         the keyspace is known to use TTLs.
         """
-        self._watch()
+        self._start_indexing()
         if self.index.index_writes(puts):
             self._schedule_step()
 
     def _schedule_step(self) -> None:
-        self.deadline_ns = min(self.deadline_ns, self.context.now_ns + IDLE_NS)
+        self.deadline_ns = min(self.deadline_ns, self.context.now_ns + IDLE_INTERVAL_NS)
 
-    def _watch(self, *, announce: bool = True) -> None:
+    def _start_indexing(self, *, announce: bool = True) -> None:
         """Start checking new writes for expiry deadlines, and schedule a scan of the stored records for
         earlier ones. With `announce`, make the other replicas do the same.
         """
-        if not self.watching:
-            self.watching = True
+        if not self.indexes_writes:
+            self.indexes_writes = True
             self.rescan()
             if announce:
                 self._request_clocks()
@@ -126,7 +126,7 @@ class ExpiryReclaimer:
 
     def on_link_up(self, peer: int) -> None:
         """Notify a reconnected replica that the keyspace uses TTLs, by requesting its time."""
-        if self.index.first_ms != NEVER and peer in self.group.core.current.nodes:
+        if self.index.earliest_deadline_ms != NEVER and peer in self.group.core.current.nodes:
             self._request_clock(peer)
 
     # -- clocks
@@ -135,21 +135,21 @@ class ExpiryReclaimer:
         """Send this node's time to a replica that has keys with a TTL."""
         reply = messages.encode(messages.ClockReply(self.context.wall_ms))
         self.context.send(peer, self.group.number, messages.KIND_CLOCK_REPLY, reply)
-        if not self.watching:
-            self._watch()
-            self.context.dirty[self.group.key] = None
+        if not self.indexes_writes:
+            self._start_indexing()
+            self.context.dirty_groups[self.group.key] = None
 
     def on_clock(self, peer: int, reply: messages.ClockReply) -> None:
         """Record the wall-clock time that another replica has reported."""
-        self._clocks[peer] = reply.wall_ms
-        self.deadline_ns = min(self.deadline_ns, self.context.now_ns + BUSY_NS)
-        self.context.dirty[self.group.key] = None
+        self._wall_ms_by_replica[peer] = reply.wall_ms
+        self.deadline_ns = min(self.deadline_ns, self.context.now_ns + BUSY_INTERVAL_NS)
+        self.context.dirty_groups[self.group.key] = None
 
     def _request_clocks(self) -> None:
         context = self.context
-        if context.now_ns - self._clocks_requested_ns < IDLE_NS:
+        if context.now_ns - self._clocks_requested_ns < IDLE_INTERVAL_NS:
             return
-        self._clocks_requested_ns, self._clocks = context.now_ns, {}
+        self._clocks_requested_ns, self._wall_ms_by_replica = context.now_ns, {}
         for node in self.group.core.current.nodes:
             if node != context.node:
                 self._request_clock(node)
@@ -158,12 +158,14 @@ class ExpiryReclaimer:
         if self.context.format >= WITH_ENTRY_FORMATS:
             self.context.send(peer, self.group.number, messages.KIND_CLOCK_REQUEST, b"")
 
-    def _agreed_ms(self) -> int:
+    def _majority_time_ms(self) -> int:
         """Return a time that has passed by this node's clock and by those of a majority of the replicas,
         minus `MARGIN_MS`.
         """
         nodes, own_ms = self.group.core.current.nodes, self.context.wall_ms
-        times = sorted([own_ms if node == self.context.node else self._clocks.get(node, 0) for node in nodes])
+        times = sorted(
+            [own_ms if node == self.context.node else self._wall_ms_by_replica.get(node, 0) for node in nodes]
+        )
         return min(own_ms, times[(len(times) - 1) // 2]) - MARGIN_MS if times else 0
 
     # -- steps
@@ -173,24 +175,26 @@ class ExpiryReclaimer:
         schedule the next run.
         """
         index, context = self.index, self.context
-        before_ms, busy = self._agreed_ms(), False
+        before_ms, busy = self._majority_time_ms(), False
         index.scan(before_ms)
         # Where nodes hold only some of the keys, the coordinator of a write may never index it.
-        if index.first_ms != NEVER or 0 < self.group.guarantees.replication_factor < len(
+        if index.earliest_deadline_ms != NEVER or 0 < self.group.guarantees.replication_factor < len(
             self.group.core.current.nodes
         ):
-            self._watch(announce=index.first_ms != NEVER)
-        if index.first_ms <= context.wall_ms - MARGIN_MS and self._may_write():
+            self._start_indexing(announce=index.earliest_deadline_ms != NEVER)
+        if index.earliest_deadline_ms <= context.wall_ms - MARGIN_MS and self._may_reclaim():
             busy = self._reclaim(
                 before_ms if self._stability_core is None else self._stable_until_ms(before_ms)
             )
             self._request_clocks()
         if busy or index.scanning:
-            self.deadline_ns = context.now_ns + BUSY_NS
+            self.deadline_ns = context.now_ns + BUSY_INTERVAL_NS
         else:
-            self.deadline_ns = NEVER if index.first_ms == NEVER else context.now_ns + IDLE_NS
+            self.deadline_ns = (
+                NEVER if index.earliest_deadline_ms == NEVER else context.now_ns + IDLE_INTERVAL_NS
+            )
 
-    def _may_write(self) -> bool:
+    def _may_reclaim(self) -> bool:
         """Return True if this replica may reclaim expired data now.
 
         Reclaiming pauses until an upgrade is finalized, during a migration, and while the disk lags.
@@ -200,8 +204,8 @@ class ExpiryReclaimer:
             (self._atomic or self._trimming_core is not None or self._stability_core is not None)
             and context.format >= WITH_ENTRY_FORMATS
             and context.serving
-            and not (context.stopping or context.clock_unchecked or group.jobs.behind)
-            and group.machine.written is None
+            and not (context.stopping or context.clock_unchecked or group.jobs.disk_is_behind)
+            and group.machine.written_keys is None
             and context.node in group.core.current.nodes
         )
 
@@ -230,7 +234,7 @@ class ExpiryReclaimer:
         return index.has_due(before_ms)
 
     def _reclaim_key(self, key: bytes, cell: bytes, before_ms: int) -> None:
-        deadline_ms, group = self._deadline(cell), self.group
+        deadline_ms, group = self._record_deadline_ms(cell), self.group
         if not deadline_ms or key in self._in_flight_sizes:
             return
         if self._trimming_core is None:
@@ -239,7 +243,7 @@ class ExpiryReclaimer:
         if deadline_ms > before_ms:
             self.index.add(key, deadline_ms)
         elif self._trimming_core is not None:
-            registers = group.semantics.meaning
+            registers = group.semantics.implementation
             assert isinstance(registers, Registers)  # No protocol for CRDTs trims its cells.
             remainder = partial(registers.unexpired, before_ms=before_ms)
             self._trimming_core.trim(self.context.now_ns, key, remainder)
@@ -253,7 +257,7 @@ class ExpiryReclaimer:
         """
         del self._in_flight_sizes[key]
         cell = self.group.machine.peek(CLIENT + key)
-        if cell is not None and (deadline_ms := self._deadline(cell)):
+        if cell is not None and (deadline_ms := self._record_deadline_ms(cell)):
             self.index.add(key, max(deadline_ms, self.context.wall_ms - MARGIN_MS + STAGGER_MS))
             self._schedule_step()
 
@@ -263,10 +267,10 @@ class ExpiryReclaimer:
         Once every replica has the marker, this replica has every write that they accepted before receiving
         it.
         """
-        before_ms = self._agreed_ms()
+        before_ms = self._majority_time_ms()
         waits = self._marker is not None and before_ms < self._marker[1] + MARKER_MS
         if not waits and not self._in_flight_sizes and self.index.has_due(before_ms):
-            key = self.index.first_key
+            key = self.index.earliest_key
             self._in_flight_sizes[key] = 0
             self._write(key, Marker(), partial(self._on_marker_written, key, before_ms))
 

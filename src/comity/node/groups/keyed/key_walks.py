@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from comity.formats import resp
 from comity.node.clients.connection import ClientRequest
-from comity.node.groups.keyed.pages import END, PAGE_CELLS
+from comity.node.groups.keyed.pages import END_POSITION, PAGE_RECORDS
 from comity.node.runtime.messages import ListedKey, PageReply
 from comity.store.commands.keys import scan_options
 from comity.store.glob import matcher
 from comity.store.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT, MAX_REPLY_BYTES
 
 HASH_SPACE_SIZE = 1 << 64
-RANDOM_CELLS = 16
+RANDOMKEY_PAGE_RECORDS = 16
 
 
 class KeyWalk:
@@ -21,21 +21,21 @@ class KeyWalk:
     """
 
     def __init__(self, request: ClientRequest, number: int) -> None:
-        self.run = request
+        self.client_request = request
         self.name = request.info.name
         self.position = 0
-        self.count = PAGE_CELLS
+        self.records_per_page = PAGE_RECORDS
         """The number of stored records that each replica examines for one page."""
         self.pattern, self.type_name = b"*", b""
-        self.number = 0
+        self.page_request_id = 0
         """The request ID of the page being collected, or 0 between pages."""
         self.epoch = 0
         """The epoch of the replica set (view) from which the current page is collected."""
         self.pages: dict[int, PageReply] = {}
-        self.since_ns = request.arrived_ns
+        self.last_progress_ns = request.arrived_ns
         """The time at which the command arrived or last completed a page."""
         self.deadline_ns = request.arrived_ns
-        self.request = 0
+        self.catch_up_request_id = 0
         """In a gossip keyspace, the ID of the read that waits for this replica to catch up with the client's
         session, or 0.
         """
@@ -50,13 +50,13 @@ class KeyWalk:
             self.pattern = args[1]
         elif self.name == "scan":
             options = scan_options(args)
-            self.position, self.count = options.position, min(options.count, PAGE_CELLS)
+            self.position, self.records_per_page = options.position, min(options.count, PAGE_RECORDS)
             self.pattern, self.type_name = options.pattern, options.type_name
             self._scan_count = options.count
         elif self.name == "randomkey":
-            self.position, self.count, self._may_wrap_around = (
+            self.position, self.records_per_page, self._may_wrap_around = (
                 number * GOLDEN_RATIO_STEP % HASH_SPACE_SIZE,
-                RANDOM_CELLS,
+                RANDOMKEY_PAGE_RECORDS,
                 True,
             )
         matcher(self.pattern)
@@ -68,32 +68,32 @@ class KeyWalk:
         self.position = following
         if self.name == "dbsize":
             self._key_count += len(keys)
-            done = following == END or self._key_count > MAX_EXACT_COUNT
+            done = following == END_POSITION or self._key_count > MAX_EXACT_COUNT
             return (
                 resp.integer(self._key_count * HASH_SPACE_SIZE // (following or HASH_SPACE_SIZE))
                 if done
                 else None
             )
         if self.name == "randomkey":
-            return self._random(keys, following)
+            return self._random_key_reply(keys, following)
         found = [resp.bulk(entry.key) for entry in keys if self.type_name in (b"", entry.type_name)]
         self._encoded_keys += found
         self._bytes += sum(map(len, found))
         if self.name == "scan":
-            self._scan_count -= self.count
-            if following != END and self._scan_count > 0 and self._bytes < MAX_REPLY_BYTES // 2:
+            self._scan_count -= self.records_per_page
+            if following != END_POSITION and self._scan_count > 0 and self._bytes < MAX_REPLY_BYTES // 2:
                 return None
             return resp.array([resp.bulk(b"%d" % following), resp.array(self._encoded_keys)])
         if self._bytes > MAX_REPLY_BYTES:
             return resp.error(f"ERR the reply would exceed {MAX_REPLY_BYTES} bytes; use SCAN")
-        return resp.array(self._encoded_keys) if following == END else None
+        return resp.array(self._encoded_keys) if following == END_POSITION else None
 
-    def _random(self, keys: list[ListedKey], following: int) -> bytes | None:
+    def _random_key_reply(self, keys: list[ListedKey], following: int) -> bytes | None:
         if keys:
             return resp.bulk(keys[0].key)
-        self.count = min(2 * self.count, PAGE_CELLS)
-        if following == END:
+        self.records_per_page = min(2 * self.records_per_page, PAGE_RECORDS)
+        if following == END_POSITION:
             if not self._may_wrap_around:
-                return resp.null(self.run.connection.protocol)
+                return resp.null(self.client_request.connection.protocol)
             self._may_wrap_around = False
         return None

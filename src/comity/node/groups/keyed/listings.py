@@ -66,18 +66,18 @@ class Listings:
         except CommandError as error:
             group.clients.answer(connection, replies.error(error.text))
             return
-        connection.begin(LOG, group.number, request.count)
+        connection.add_outstanding(LOG, group.number, request.count)
         self.walks[walk] = None
-        self.context.dirty[group.key] = None
+        self.context.dirty_groups[group.key] = None
         if group.semantics.kind == "lattice":
-            walk.deadline_ns = walk.since_ns + self.context.bounds.request_deadline_ns
-            walk.request = group.catch_up(request, partial(self._on_caught_up, walk))
+            walk.deadline_ns = walk.last_progress_ns + self.context.bounds.request_deadline_ns
+            walk.catch_up_request_id = group.catch_up(request, partial(self._on_caught_up, walk))
 
     def _on_caught_up(self, walk: KeyWalk, outcome: Outcome) -> None:
-        walk.request = 0
+        walk.catch_up_request_id = 0
         if isinstance(outcome, Answered):
             walk.deadline_ns = self.context.now_ns
-            self.context.dirty[self.group.key] = None
+            self.context.dirty_groups[self.group.key] = None
         else:
             self._end(walk, self.group.error_of(outcome))
 
@@ -85,10 +85,10 @@ class Listings:
         """Advance each listing that is due by at most one page, and fail those that have timed out."""
         now_ns = self.context.now_ns
         for walk in [walk for walk in self.walks if walk.deadline_ns <= now_ns]:
-            if now_ns - walk.since_ns >= self.context.bounds.request_deadline_ns:
+            if now_ns - walk.last_progress_ns >= self.context.bounds.request_deadline_ns:
                 self._fail(walk, NO_QUORUM)
             else:
-                self._collect(walk)
+                self._collect_page(walk)
 
     def fail_all(self) -> None:
         """Fail all listings in progress, because this node no longer serves the keyspace."""
@@ -96,31 +96,36 @@ class Listings:
             self._fail(walk, NO_QUORUM)
 
     def _fail(self, walk: KeyWalk, error: bytes) -> None:
-        self.group.abandon(walk.request)
+        self.group.abandon(walk.catch_up_request_id)
         self._end(walk, error)
 
     def _end(self, walk: KeyWalk, reply: bytes) -> None:
         del self.walks[walk]
-        self.group.clients.deliver([walk.run], [reply])
+        self.group.clients.deliver([walk.client_request], [reply])
         # Listings are expensive, so a connection runs at most one per turn.
-        self.group.clients.defer(walk.run.connection)
+        self.group.clients.defer(walk.client_request.connection)
 
     # -- pages
 
-    def _collect(self, walk: KeyWalk) -> None:
+    def _collect_page(self, walk: KeyWalk) -> None:
         """Read the current page locally and, if that is not enough, request it from the replicas that have
         not sent it.
         """
         context, view = self.context, self.group.core.current
-        retry = bool(walk.number) and walk.epoch == view.epoch
+        retry = bool(walk.page_request_id) and walk.epoch == view.epoch
         if not retry:
-            walk.number, walk.epoch, walk.pages = context.next_request_id(), view.epoch, {}
+            walk.page_request_id, walk.epoch, walk.pages = context.next_request_id(), view.epoch, {}
         request = PageRequest(
-            context.incarnation, walk.number, walk.epoch, walk.position, walk.count, walk.pattern
+            context.incarnation,
+            walk.page_request_id,
+            walk.epoch,
+            walk.position,
+            walk.records_per_page,
+            walk.pattern,
         )
         walk.deadline_ns = context.now_ns + RETRY_NS
         try:
-            if context.node not in walk.pages and (page := self._page(request)):
+            if context.node not in walk.pages and (page := self._read_local_page(request)):
                 walk.pages[context.node] = page
         except CommandError as error:
             self._fail(walk, replies.error(error.text))
@@ -131,7 +136,7 @@ class Listings:
         if not self._has_enough_pages(walk):
             for node in missing:
                 context.send(node, self.group.number, messages.KIND_PAGE_REQUEST, messages.encode(request))
-        self._merge(walk)
+        self._merge_if_complete(walk)
 
     def _peers(self) -> list[int]:
         view = self.group.core.current
@@ -144,19 +149,19 @@ class Listings:
             return True
         return self._versioned_core.is_read_quorum(walk.pages)
 
-    def _merge(self, walk: KeyWalk) -> None:
+    def _merge_if_complete(self, walk: KeyWalk) -> None:
         """Merge the replicas' pages and advance `walk`, if enough replicas have responded."""
         if not self._has_enough_pages(walk):
             waits = any(node not in walk.pages and node not in self._unresponsive for node in self._peers())
-            if waits or not walk.pages or walk.run.level != EVENTUAL:
+            if waits or not walk.pages or walk.client_request.level != EVENTUAL:
                 return
         reply = walk.on_page(*merge_pages(walk.pages.values(), self.context.wall_ms))
-        walk.number, walk.pages, walk.since_ns = 0, {}, self.context.now_ns
+        walk.page_request_id, walk.pages, walk.last_progress_ns = 0, {}, self.context.now_ns
         walk.deadline_ns = self.context.now_ns + 1  # The next page waits for another turn.
         if reply is not None:
             self._end(walk, reply)
 
-    def _page(self, request: PageRequest) -> PageReply | None:
+    def _read_local_page(self, request: PageRequest) -> PageReply | None:
         """Return the requested page of this replica's keys, or None if the request is for another replica set
         (view) or the replica cannot serve listings yet.
         """
@@ -164,9 +169,9 @@ class Listings:
             return None
         if self._versioned_core is not None and not self._versioned_core.listable:
             return None
-        return read_page(self.group.machine, request, self._describe)
+        return read_page(self.group.machine, request, self._listed_key)
 
-    def _describe(self, place: int, key: bytes, cell: bytes) -> ListedKey:
+    def _listed_key(self, place: int, key: bytes, cell: bytes) -> ListedKey:
         value = self.group.core.client_value(cell)
         version = (0, 0) if self._versioned_core is None else self._versioned_core.version(cell)
         type_name, expires_ms = (b"", 0) if value is None else self.group.semantics.describe(value)
@@ -175,7 +180,7 @@ class Listings:
     def on_request(self, peer: int, request: PageRequest) -> None:
         """Send the requested page to the node that coordinates a listing."""
         try:
-            page = self._page(request)
+            page = self._read_local_page(request)
         except CommandError:
             return  # The pattern is too costly for one of these keys; the coordinator times out.
         if page is not None:
@@ -187,9 +192,9 @@ class Listings:
         if page.incarnation != self.context.incarnation:
             return
         for walk in self.walks:
-            current = walk.number == page.number > 0 and walk.epoch == self.group.core.current.epoch
+            current = walk.page_request_id == page.number > 0 and walk.epoch == self.group.core.current.epoch
             if current and not 0 < page.following <= walk.position:
                 walk.pages[peer] = page
-                self._merge(walk)
-                self.context.dirty[self.group.key] = None
+                self._merge_if_complete(walk)
+                self.context.dirty_groups[self.group.key] = None
                 return

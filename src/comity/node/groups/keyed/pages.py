@@ -8,10 +8,10 @@ from comity.node.runtime.messages import ListedKey, PageReply, PageRequest
 from comity.store.glob import matcher
 from comity.store.keyed_store import CLIENT, KeyedStore
 
-PAGE_CELLS = 2000
+PAGE_RECORDS = 2000
 PAGE_KEY_BYTES = 1 << 20
-PAGE_CELL_BYTES = 32 << 20
-END = 0
+PAGE_RECORD_BYTES = 32 << 20
+END_POSITION = 0
 """The position that stands for the end of the keys, like the cursor 0 in a reply to SCAN."""
 
 Describe = Callable[[int, bytes, bytes], ListedKey]
@@ -23,19 +23,19 @@ def read_page(cells: KeyedStore, request: PageRequest, describe: Describe) -> Pa
 
     Keys with the same hash are never split across pages. Raises `CommandError` for a bad pattern.
     """
-    matches, limit = matcher(request.pattern), max(min(request.count, PAGE_CELLS), 1)
+    matches, limit = matcher(request.pattern), max(min(request.count, PAGE_RECORDS), 1)
     keys: list[ListedKey] = []
     key_bytes = cell_bytes = 0
     last = -1
     for visited, (place, name, cell) in enumerate(cells.peek_walk(request.position)):
-        full = visited >= limit or key_bytes >= PAGE_KEY_BYTES or cell_bytes >= PAGE_CELL_BYTES
+        full = visited >= limit or key_bytes >= PAGE_KEY_BYTES or cell_bytes >= PAGE_RECORD_BYTES
         if full and place != last:
             return PageReply(request.incarnation, request.number, keys, place)
         last, cell_bytes = place, cell_bytes + len(cell)
         if name[:1] == CLIENT and matches(name[1:]):
             keys.append(describe(place, name[1:], cell))
             key_bytes += len(name)
-    return PageReply(request.incarnation, request.number, keys, END)
+    return PageReply(request.incarnation, request.number, keys, END_POSITION)
 
 
 def merge_pages(pages: Collection[PageReply], now_ms: int) -> tuple[list[ListedKey], int]:
@@ -44,12 +44,16 @@ def merge_pages(pages: Collection[PageReply], now_ms: int) -> tuple[list[ListedK
     The result covers only the hash range that all pages cover. A key is live if its newest version is neither
     deleted nor expired.
     """
-    following = min([page.following for page in pages if page.following != END], default=END)
+    following = min(
+        [page.following for page in pages if page.following != END_POSITION], default=END_POSITION
+    )
     newest: dict[bytes, ListedKey] = {}
     for page in pages:
         for entry in page.keys:
             known = newest.get(entry.key)
-            if (following == END or entry.place < following) and (not known or entry.version > known.version):
+            if (following == END_POSITION or entry.place < following) and (
+                not known or entry.version > known.version
+            ):
                 newest[entry.key] = entry
     live = [entry for entry in newest.values() if entry.type_name and not 0 < entry.expires_ms <= now_ms]
     return sorted(live, key=lambda entry: entry.place), following

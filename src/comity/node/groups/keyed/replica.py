@@ -17,7 +17,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE
+from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE_EPOCH
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.idempotency import NODE_CLIENT_PREFIX
 from comity.node.groups.keyed.expiry import ExpiryReclaimer
@@ -67,7 +67,7 @@ progress have already reached that memory limit.
 CAPACITY_POLL_NS = 5_000_000
 """The polling interval for batches that wait for memory or WAL capacity, which other groups may free."""
 
-MAX_TRACE_MARKS, MAX_MARK_AGE_NS = 100, 1_000_000_000
+MAX_WAL_TRACE_PARENTS, MAX_TRACE_PARENT_AGE_NS = 100, 1_000_000_000
 """The maximum number and age of the traced writes whose spans wait for the next WAL record."""
 
 ORDERED_LEVELS = frozenset({SEQUENTIAL, CAUSAL, SESSION})
@@ -119,25 +119,25 @@ class KeyedReplica(KeyedReplicaBase):
         self.bounds = self.context.bounds
         self.max_batch_output_bytes = self.bounds.register_bytes // BATCH_BUDGET_DIVISOR
         """The limit on the estimated size of the values and replies of one batch."""
-        self.large_bytes = self.max_batch_output_bytes
+        self.large_reply_threshold = self.max_batch_output_bytes
         """The size above which a reply counts towards the limit on buffered replies."""
         self.small_batch_bytes = self.bounds.register_bytes // SMALL_BATCH_DIVISOR
-        self.runs: dict[int, KeyedRequest] = {}
+        self.pending_requests: dict[int, KeyedRequest] = {}
         """The unanswered requests, oldest first."""
         self.internal_operations = 0
         """The number of operations in flight that the node started for its own purposes."""
         self.queued_operations = 0
         """The number of operations that wait for an earlier operation of the same request."""
-        self.held: dict[int, KeyedRequest] = {}
+        self.waiting_for_capacity: dict[int, KeyedRequest] = {}
         """The requests that wait to start, because those in progress have reached
         `NodeLimits.register_bytes`, the disk is behind, or the node's clock has not been checked against its
         peers yet.
         """
-        self.poll_ns = NEVER
+        self.capacity_poll_ns = NEVER
         """The next time to check whether the requests that wait for memory or for the disk can start."""
         self.waiting_bytes = 0
         """The total size of the unanswered commands."""
-        self.marks: deque[tuple[int, SpanContext]] = deque(maxlen=MAX_TRACE_MARKS)
+        self.wal_trace_parents: deque[tuple[int, SpanContext]] = deque(maxlen=MAX_WAL_TRACE_PARENTS)
         """The (time added, span context) of each traced write that the next WAL record belongs to."""
         self.buffered_reply_bytes = 0
         """The total size of the large replies that wait for the rest of their request."""
@@ -151,10 +151,10 @@ class KeyedReplica(KeyedReplicaBase):
         keys = keys_of(route.command, args)
         if request.validated and (
             len(request.validated) >= MAX_BATCH_COMMANDS
-            or scan.LISTING_OR_COUNTING & {route.name, request.info.name}
+            or scan.LISTING_OR_COUNTING_COMMANDS & {route.name, request.info.name}
         ):
             return OVERLOADED
-        if route.name not in scan.LISTING_OR_COUNTING:
+        if route.name not in scan.LISTING_OR_COUNTING_COMMANDS:
             error = self._unsupported_error(route, args, keys, request)
             if error is not None:
                 return error
@@ -171,8 +171,8 @@ class KeyedReplica(KeyedReplicaBase):
         """Return the error reply if this keyspace does not support the command, else None."""
         if route.name == "mset" and len(args) % 2 == 0:
             return wrong_arity(route.command)
-        error = self.semantics.too_large(args, keys, self._has_key)
-        if error and not (request.connection.importing and self._may_import(error, args)):
+        error = self.semantics.size_limit_error(args, keys, self._has_key)
+        if error and not (request.connection.is_internal and self._may_import(error, args)):
             return error
         if "basic" in route.command.flags and len(args) <= 3:
             return None
@@ -202,7 +202,7 @@ class KeyedReplica(KeyedReplicaBase):
     def _has_key(self, key: bytes) -> bool:
         """Return whether the key exists on this replica."""
         cell = self.machine.get(CLIENT + key)
-        return cell is not None and self._exists(cell)
+        return cell is not None and self._record_has_value(cell)
 
     def _may_import(self, error: bytes, args: list[bytes]) -> bool:
         """Return whether a migration or restore may import data that the current size limits reject with
@@ -234,12 +234,12 @@ class KeyedReplica(KeyedReplicaBase):
 
     def submit(self, request: ClientRequest) -> None:
         """Start a batch of commands, or hold it until the node has capacity."""
-        self.commands += request.count
+        self.submitted_commands += request.count
         connection = request.connection
-        if request.info.name in scan.LISTING_OR_COUNTING:
+        if request.info.name in scan.LISTING_OR_COUNTING_COMMANDS:
             self.key_listings.begin(request)
             return
-        connection.begin(LOG, self.number, request.count)
+        connection.add_outstanding(LOG, self.number, request.count)
         if self.access_tracker is not None and request.finish is None:
             self.access_tracker.record_reads(request.commands, self.machine.applied)
         request.size = sum([sum(map(len, args)) for args in request.commands])
@@ -248,13 +248,13 @@ class KeyedReplica(KeyedReplicaBase):
         owner = KeyedRequest(
             self.context.next_request_id(), request, quorums, [b""] * request.count, request.count
         )
-        self.runs[owner.number] = owner
+        self.pending_requests[owner.number] = owner
         if self._may_begin(request):
-            self._start(owner)
+            self._start_request(owner)
         else:
-            self.held[owner.number] = owner
-        self.admission_epoch = STALE  # Any request may fill the queue, so make admission check again.
-        self.context.dirty[self.key] = None
+            self.waiting_for_capacity[owner.number] = owner
+        self.admission_epoch = STALE_EPOCH  # Any request may fill the queue, so make admission check again.
+        self.context.dirty_groups[self.key] = None
 
     def _may_begin(self, request: ClientRequest) -> bool:
         """Return whether a batch may start now. It waits while the batches in progress use too much memory or
@@ -265,12 +265,12 @@ class KeyedReplica(KeyedReplicaBase):
             full and request.output_bytes + request.size > self.small_batch_bytes
         ) or self.context.clock_unchecked:
             return False
-        return not self.jobs.behind or not any(
+        return not self.jobs.disk_is_behind or not any(
             "write" in route.command.flags for route, _, _ in request.validated
         )
 
-    def _start(self, owner: KeyedRequest) -> None:
-        run = owner.run
+    def _start_request(self, owner: KeyedRequest) -> None:
+        run = owner.client_request
         owner.begun = True
         self.context.keyed_output_bytes += run.output_bytes + run.size
         # CRDT operations run locally and so are in order anyway. Register operations could overtake each
@@ -279,53 +279,55 @@ class KeyedReplica(KeyedReplicaBase):
         for slot, (route, args, keys) in enumerate(run.validated):
             writes = "write" in route.command.flags
             if len(keys) == 1:
-                self._begin(KeyedSubRequest(owner, slot, keys[0], args, writes))
+                self._start_or_queue_operation(KeyedSubRequest(owner, slot, keys[0], args, writes))
                 continue
             owner.in_order = owner.in_order or run.output_bytes > self.max_batch_output_bytes
             gather = ReplyMerger(route.name, writes, [b""] * len(keys), len(keys))
             name = SINGLE_KEY_COMMANDS.get(route.name, args[0])
             for position, key in enumerate(keys):
                 key_args = [name, key, args[2 + 2 * position]] if route.name == "mset" else [name, key]
-                self._begin(KeyedSubRequest(owner, slot, key, key_args, writes, gather, position))
+                self._start_or_queue_operation(
+                    KeyedSubRequest(owner, slot, key, key_args, writes, gather, position)
+                )
 
     def count_keys(self, limit: int = scan.MAX_EXACT_COUNT) -> tuple[int | None, bool]:
-        return scan.count_cells(self.machine.peek_walk, self._exists, limit)
+        return scan.count_visible_keys(self.machine.peek_walk, self._record_has_value, limit)
 
-    def _exists(self, cell: bytes) -> bool:
+    def _record_has_value(self, cell: bytes) -> bool:
         value = self.core.client_value(cell)
         return value is not None and self.semantics.exists(value, self.context.wall_ms)
 
-    def _begin(self, part: KeyedSubRequest) -> None:
+    def _start_or_queue_operation(self, part: KeyedSubRequest) -> None:
         """Start an operation, or queue it behind an earlier one of the same request that must
         finish first.
         """
-        owner = part.owner
+        owner = part.batch
         if owner.in_order or not self.protocol.atomic:
             place = b"" if owner.in_order else part.key
-            waiting = owner.busy.get(place)
+            waiting = owner.queued_by_key.get(place)
             if waiting is not None:
                 waiting.append(part)
                 self.queued_operations += 1
                 return
-            owner.busy[place] = deque()
+            owner.queued_by_key[place] = deque()
         self._execute(part)
 
     def _execute(self, part: KeyedSubRequest) -> None:
-        owner = part.owner
+        owner = part.batch
         operation = KeyOperation(
             key=part.key,
-            payload=self.semantics.payload(owner.run.connection.protocol, [part.args], part.key),
+            payload=self.semantics.payload(owner.client_request.connection.protocol, [part.args], part.key),
             writes=part.writes,
-            level=owner.run.level,
-            token=owner.run.connection.tokens.get(self.number) or self._min_read_token(),
+            level=owner.client_request.level,
+            token=owner.client_request.connection.session_tokens.get(self.number) or self._min_read_token(),
             read_quorum=owner.quorums[0],
             write_quorum=owner.quorums[1],
         )
         request = self.context.next_request_id()
         self.core_callbacks[request] = partial(self._on_outcome, request, part)
         owner.in_flight[request] = part
-        if owner.run.trace is not None:
-            self._trace(part, owner.run.trace.context)
+        if owner.client_request.trace is not None:
+            self._trace(part, owner.client_request.trace.context)
         self.core.execute(self.context.now_ns, request, operation)
 
     def _trace(self, part: KeyedSubRequest, parent: SpanContext) -> None:
@@ -334,7 +336,7 @@ class KeyedReplica(KeyedReplicaBase):
         if not part.writes:
             return
         mark = part.trace.context
-        self.marks.append((self.context.now_ns, mark))
+        self.wal_trace_parents.append((self.context.now_ns, mark))
         encoded = messages.encode(messages.Traced(0, mark.traceparent()))
         for node in self.core.current.nodes:
             if node != self.context.node:
@@ -347,7 +349,7 @@ class KeyedReplica(KeyedReplicaBase):
         if kind == messages.KIND_TRACED:
             found = parse_traceparent(messages.decode(messages.Traced, body).mark)
             if found is not None:
-                self.marks.append((self.context.now_ns, found[0]))
+                self.wal_trace_parents.append((self.context.now_ns, found[0]))
         elif kind == messages.KIND_PAGE_REQUEST:
             self.key_listings.on_request(peer, messages.decode(messages.PageRequest, body))
         elif kind == messages.KIND_PAGE_REPLY:
@@ -390,14 +392,14 @@ class KeyedReplica(KeyedReplicaBase):
 
         self.core_callbacks[request] = answered
         self.core.execute(self.context.now_ns, request, operation)
-        self.context.dirty[self.key] = None
+        self.context.dirty_groups[self.key] = None
         return request
 
     def catch_up(self, request: ClientRequest, then: Callable[[Outcome], None]) -> int:
         """Call `then` once this replica has caught up with the session token of the client that sent
         `request`, or has failed to. Return the ID of the internal read that waits for this.
         """
-        tokens = request.connection.tokens
+        tokens = request.connection.session_tokens
         operation = KeyOperation(
             key=b"",
             payload=self.semantics.payload(2, [[b"EXISTS", b""]], b""),
@@ -435,87 +437,91 @@ class KeyedReplica(KeyedReplicaBase):
 
     def _on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
         """Handle the core's answer to a client's operation."""
-        owner = part.owner
+        owner = part.batch
         del owner.in_flight[request]
         if part.trace is not None:
             self.context.tracer.end(part.trace)
         if isinstance(outcome, Answered):
             token = outcome.token
             if token:
-                tokens = owner.run.connection.tokens
+                tokens = owner.client_request.connection.session_tokens
                 before = tokens.get(self.number)
                 if before != token:
                     tokens[self.number] = self.core.join_tokens(before, token) if before else token
-            self._done(part, outcome.reply)
+            self._finish_operation(part, outcome.reply)
         elif isinstance(outcome, Refused):
-            self._done(part, self._rejection_reply(outcome))
+            self._finish_operation(part, self._rejection_reply(outcome))
         else:
-            self._done(part, INDETERMINATE)
+            self._finish_operation(part, INDETERMINATE)
 
     def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
         return NO_QUORUM if late else rejection_reply(outcome)
 
-    def _done(self, part: KeyedSubRequest, answer: bytes) -> None:
-        owner = part.owner
-        if owner.busy:
+    def _finish_operation(self, part: KeyedSubRequest, answer: bytes) -> None:
+        owner = part.batch
+        if owner.queued_by_key:
             place = b"" if owner.in_order else part.key
-            waiting = owner.busy.get(place)
+            waiting = owner.queued_by_key.get(place)
             if waiting:
                 self.queued_operations -= 1
                 self._execute(waiting.popleft())
-                self.context.dirty[self.key] = None
+                self.context.dirty_groups[self.key] = None
             else:
-                owner.busy.pop(place, None)
-        self._answer(part, answer)
+                owner.queued_by_key.pop(place, None)
+        self._record_reply(part, answer)
 
-    def _answer(self, part: KeyedSubRequest, answer: bytes) -> None:
-        owner = part.owner
-        if len(answer) > self.large_bytes:
+    def _record_reply(self, part: KeyedSubRequest, answer: bytes) -> None:
+        owner = part.batch
+        if len(answer) > self.large_reply_threshold:
             answer = self._buffer_large_reply(part, answer)
-        gather = part.gather
+        gather = part.merger
         if gather is not None:
-            gather.answers[part.position] = answer
-            gather.missing -= 1
-            if gather.missing:
+            gather.replies[part.key_position] = answer
+            gather.missing_replies -= 1
+            if gather.missing_replies:
                 return
             answer = gather.reply()
-        owner.answers[part.slot] = answer
-        owner.missing -= 1
-        if not owner.missing:
-            self._deliver(owner, owner.answers)
+        owner.replies[part.command_position] = answer
+        owner.missing_replies -= 1
+        if not owner.missing_replies:
+            self._deliver(owner, owner.replies)
 
     def _buffer_large_reply(self, part: KeyedSubRequest, answer: bytes) -> bytes:
         """Account for a large reply and return it, or return an error if too many are buffered already.
 
         The size of a value that this replica lacks is not known before its reply arrives.
         """
-        owner = part.owner
+        owner = part.batch
         if self.buffered_reply_bytes + len(answer) > self.bounds.waiting_bytes:
             return REPLY_DROPPED if part.writes else READ_REPLY_DROPPED
-        owner.kept += len(answer)
+        owner.large_reply_bytes += len(answer)
         self.buffered_reply_bytes += len(answer)
         return answer
 
     def _deliver(self, owner: KeyedRequest, answers: list[bytes]) -> None:
         """Release a finished request's resources and deliver its replies."""
-        run = owner.run
-        del self.runs[owner.number]
+        run = owner.client_request
+        del self.pending_requests[owner.number]
         self.waiting_bytes -= run.size
-        self.buffered_reply_bytes -= owner.kept
+        self.buffered_reply_bytes -= owner.large_reply_bytes
         if owner.begun:
             self.context.keyed_output_bytes -= run.output_bytes + run.size
-            if self.held:
-                self.context.dirty[self.key] = None
+            if self.waiting_for_capacity:
+                self.context.dirty_groups[self.key] = None
         self._reply(owner, answers)
 
     def _reply(self, owner: KeyedRequest, answers: list[bytes]) -> None:
-        self.clients.deliver([owner.run], answers)
+        self.clients.deliver([owner.client_request], answers)
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
         return self.core.join_tokens(first, second) if first else second
 
     def oldest_ns(self) -> int:
-        return next(iter(self.runs.values())).run.arrived_ns if self.runs else NEVER
+        return (
+            next(iter(self.pending_requests.values())).client_request.arrived_ns
+            if self.pending_requests
+            else NEVER
+        )
 
     def rejection(self) -> bytes | None:
         """Reject commands while too many operations or bytes are pending."""
@@ -530,34 +536,34 @@ class KeyedReplica(KeyedReplicaBase):
             self.key_listings.on_timer()
         if self.reclaimer.deadline_ns <= now_ns:
             self.reclaimer.on_timer()
-        self.poll_ns = NEVER
-        while self.held:
-            owner = next(iter(self.held.values()))
-            if not self._may_begin(owner.run):
-                self.poll_ns = now_ns + CAPACITY_POLL_NS
+        self.capacity_poll_ns = NEVER
+        while self.waiting_for_capacity:
+            owner = next(iter(self.waiting_for_capacity.values()))
+            if not self._may_begin(owner.client_request):
+                self.capacity_poll_ns = now_ns + CAPACITY_POLL_NS
                 return
-            del self.held[owner.number]
-            self._start(owner)
+            del self.waiting_for_capacity[owner.number]
+            self._start_request(owner)
 
-    def records(self) -> Sequence[Record]:
+    def drain_wal_records(self) -> Sequence[Record]:
         """Return this turn's changes to the store as one WAL record."""
-        if self.reclaimer.watching or self.semantics.meaning.made_deadline:
+        if self.reclaimer.indexes_writes or self.semantics.implementation.made_deadline:
             self.reclaimer.on_written(self.machine.puts)
         record = self.machine.record()
         if record is None:
             return ()
-        while self.marks:
-            since_ns, mark = self.marks.popleft()
-            if self.context.now_ns - since_ns < MAX_MARK_AGE_NS:
+        while self.wal_trace_parents:
+            since_ns, mark = self.wal_trace_parents.popleft()
+            if self.context.now_ns - since_ns < MAX_TRACE_PARENT_AGE_NS:
                 self.context.tracer.trace_wal_write(mark, self.name)
-        self.jobs.applied(len(record[1]))
+        self.jobs.on_applied(len(record[1]))
         return (Record(*record),)
 
     def deadline_ns(self) -> int:
-        deadline = min(self.core.deadline_ns, self.poll_ns, self.reclaimer.deadline_ns)
+        deadline = min(self.core.deadline_ns, self.capacity_poll_ns, self.reclaimer.deadline_ns)
         if self.key_listings.walks:
             deadline = min(deadline, self.key_listings.deadline_ns)
-        if self.runs:
+        if self.pending_requests:
             deadline = min(deadline, self.oldest_ns() + self.bounds.request_deadline_ns)
         return deadline
 
@@ -567,38 +573,38 @@ class KeyedReplica(KeyedReplicaBase):
             self.core.wake(now_ns)
         limit = now_ns - self.bounds.request_deadline_ns
         while self.oldest_ns() <= limit:
-            self._time_out(next(iter(self.runs.values())), now_ns)
+            self._time_out(next(iter(self.pending_requests.values())), now_ns)
 
     def _time_out(self, owner: KeyedRequest, now_ns: int) -> None:
         """Time out a request. Operations that never started are rejected. Those in flight are rejected if the
         core confirms that they had no effect, and are otherwise indeterminate.
         """
-        if self.held.pop(owner.number, None) is not None:
-            self._deliver(owner, [OVERLOADED] * owner.missing)
+        if self.waiting_for_capacity.pop(owner.number, None) is not None:
+            self._deliver(owner, [OVERLOADED] * owner.missing_replies)
             return
-        behind = [part for waiting in owner.busy.values() for part in waiting]
-        in_flight, owner.in_flight, owner.busy = owner.in_flight, {}, {}
+        behind = [part for waiting in owner.queued_by_key.values() for part in waiting]
+        in_flight, owner.in_flight, owner.queued_by_key = owner.in_flight, {}, {}
         self.queued_operations -= len(behind)
         for request, part in in_flight.items():
             del self.core_callbacks[request]
             outcome = self.core.abandon(now_ns, request)
-            self._answer(
+            self._record_reply(
                 part,
                 self._rejection_reply(outcome, late=True) if isinstance(outcome, Refused) else INDETERMINATE,
             )
         for part in behind:
-            self._answer(part, NO_QUORUM)
+            self._record_reply(part, NO_QUORUM)
 
     def requeue_unsent(self) -> None:
         """Requeue the requests that have not started, because their keys may have a new owner."""
-        held, self.held = self.held, {}
+        held, self.waiting_for_capacity = self.waiting_for_capacity, {}
         for owner in held.values():
-            del self.runs[owner.number]
-            self.waiting_bytes -= owner.run.size
-        self.clients.requeue([owner.run for owner in held.values()])
+            del self.pending_requests[owner.number]
+            self.waiting_bytes -= owner.client_request.size
+        self.clients.requeue([owner.client_request for owner in held.values()])
 
     def fail_pending(self) -> None:
-        for owner in list(self.runs.values()):
+        for owner in list(self.pending_requests.values()):
             self._time_out(owner, self.context.now_ns)
         self.key_listings.fail_all()
 
@@ -623,7 +629,7 @@ class KeyedReplica(KeyedReplicaBase):
     @property
     def idle(self) -> bool:
         """Whether no client request or key listing is in progress."""
-        return not self.runs and not self.key_listings.walks
+        return not self.pending_requests and not self.key_listings.walks
 
     @property
     def view(self) -> View | None:
@@ -631,9 +637,9 @@ class KeyedReplica(KeyedReplicaBase):
 
     def digest(self) -> tuple[int, bytes]:
         """Return the number of the last WAL record and a digest of the clients' values on this replica."""
-        return self.machine.applied, self.machine.digest(self._data)
+        return self.machine.applied, self.machine.digest(self._client_value)
 
-    def _data(self, cell: bytes) -> bytes | None:
+    def _client_value(self, cell: bytes) -> bytes | None:
         return self.core.client_value(cell)
 
     def status(self) -> dict[str, Any]:
@@ -652,15 +658,15 @@ class KeyedReplica(KeyedReplicaBase):
     def check(self) -> None:
         self.core.check()
         assert self.queued_operations >= 0, "more operations went on than waited"
-        assert self.waiting_bytes == sum(owner.run.size for owner in self.runs.values()), (
-            f"{self.waiting_bytes} bytes wait, and those of runs are others"
-        )
-        kept = sum(owner.kept for owner in self.runs.values())
+        assert self.waiting_bytes == sum(
+            owner.client_request.size for owner in self.pending_requests.values()
+        ), f"{self.waiting_bytes} bytes wait, and those of runs are others"
+        kept = sum(owner.large_reply_bytes for owner in self.pending_requests.values())
         assert self.buffered_reply_bytes == kept, (
             f"{self.buffered_reply_bytes} bytes of answers are counted, {kept} are kept"
         )
         assert len(self.core_callbacks) - self.internal_operations == sum(
-            len(owner.in_flight) for owner in self.runs.values()
+            len(owner.in_flight) for owner in self.pending_requests.values()
         ), "operations are under way that belong to no run, or are no more"
 
 

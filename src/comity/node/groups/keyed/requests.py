@@ -16,17 +16,17 @@ class KeyedRequest(msgspec.Struct, eq=False):
     """An unanswered batch of commands from one connection."""
 
     number: int
-    run: ClientRequest
+    client_request: ClientRequest
     quorums: tuple[int, int]
     """The connection's read and write quorum sizes, or 0 for the keyspace's default."""
-    answers: list[bytes]
-    missing: int
+    replies: list[bytes]
+    missing_replies: int
     begun: bool = False
-    kept: int = 0
+    large_reply_bytes: int = 0
     """The size of the large replies that wait for the rest of the batch."""
     in_order: bool = False
     """Whether each operation waits for the previous one, even if their keys differ."""
-    busy: dict[bytes, deque[KeyedSubRequest]] = {}
+    queued_by_key: dict[bytes, deque[KeyedSubRequest]] = {}
     """For each key with an operation in flight, the operations queued behind it. With `in_order` there is one
     queue, under b"".
     """
@@ -37,14 +37,14 @@ class KeyedRequest(msgspec.Struct, eq=False):
 class KeyedSubRequest(msgspec.Struct, eq=False):
     """One operation on one key: a single-key command, or one key of a multi-key command."""
 
-    owner: KeyedRequest
-    slot: int
+    batch: KeyedRequest
+    command_position: int
     """The position of the command in its batch."""
     key: bytes
     args: list[bytes]
     writes: bool
-    gather: ReplyMerger | None = None
-    position: int = 0
+    merger: ReplyMerger | None = None
+    key_position: int = 0
     """For a multi-key command, the position of this key among its keys."""
     trace: ActiveSpan | None = None
 
@@ -52,20 +52,20 @@ class KeyedSubRequest(msgspec.Struct, eq=False):
 class ReplyMerger(msgspec.Struct, eq=False):
     """Collects the per-key replies of a multi-key command."""
 
-    name: str
+    command_name: str
     writes: bool
-    answers: list[bytes]
-    missing: int
+    replies: list[bytes]
+    missing_replies: int
 
     def reply(self) -> bytes:
         """Merge the per-key replies into the reply to the command."""
-        if error := error_of(self.answers, self.writes):
+        if error := error_of(self.replies, self.writes):
             return error
-        if self.name == "mget":
-            return resp.array(self.answers)
-        if self.name == "mset":
+        if self.command_name == "mget":
+            return resp.array(self.replies)
+        if self.command_name == "mset":
             return resp.OK
-        return resp.integer(sum(int(answer[1:-2]) for answer in self.answers))
+        return resp.integer(sum(int(answer[1:-2]) for answer in self.replies))
 
 
 def error_of(answers: list[bytes], writes: bool) -> bytes | None:

@@ -29,7 +29,7 @@ from comity.store.batches import Batch, decode_batch, decode_proposal
 from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.snapshots import SnapshotChunkData
 
-ARGUMENT_OVERHEAD_BYTES, BATCH_BYTES = 5, 1024
+ARGUMENT_OVERHEAD_BYTES, BATCH_OVERHEAD_BYTES = 5, 1024
 """Upper bounds on the encoding overhead of one command argument and of one batch."""
 
 
@@ -64,16 +64,16 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         """Reject commands unless this node is a voting replica. They are not proxied, because a proxy would
         be one more node that clients must trust.
         """
-        if self.core.votes:
+        if self.core.is_voter:
             return super().rejection()
-        there = ", ".join(replica.redis for replica in self.core.newest.replicas.values())
+        there = ", ".join(replica.redis for replica in self.core.newest_charter.replicas.values())
         return resp.error(
             f"CLUSTERDOWN this node is not a replica of '{self.name}': nothing was done; use {there}"
         )
 
     def write_rejection(self) -> bytes | None:
         """Reject unsigned writes, unless the keyspace's charter allows them on this replica (`open`)."""
-        if self.core.votes and self.core.charter.replicas[self.context.node].open:
+        if self.core.is_voter and self.core.charter.replicas[self.context.node].open:
             return None
         return resp.error(
             f"NOPERM keyspace '{self.name}' accepts only signed writes: use "
@@ -88,15 +88,15 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         """Execute the commands of local clients. Reject proxied commands, and writes that do not fit in a
         block.
         """
-        max_bytes = self.core.options.block_bytes - BATCH_BYTES
+        max_bytes = self.core.options.block_bytes - BATCH_OVERHEAD_BYTES
         if (
             request.connection.proxied_group >= 0 and not request.connection.is_subrequest
-        ) or request.connection.importing:
+        ) or request.connection.is_internal:
             error = f"ERR keyspace '{self.name}' is Byzantine and does not accept proxied commands"
         elif (
             request.mode != READ
-            and request.size > BATCH_BYTES
-            and max(map(_size, request.commands)) > max_bytes
+            and request.size > BATCH_OVERHEAD_BYTES
+            and max(map(_encoded_command_size, request.commands)) > max_bytes
         ):
             error = (
                 f"ERR a command for '{self.name}' can have at most {max_bytes} bytes (block_bytes): "
@@ -105,13 +105,13 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         else:
             super().submit(request)
             return
-        request.connection.begin(request.mode, self.number, request.count)
+        request.connection.add_outstanding(request.mode, self.number, request.count)
         self.clients.deliver_error([request], resp.error(error))
 
     @property
     def groups(self) -> Sequence[GroupHandle]:
         """The replica, or nothing if this node does not vote, so that key listings skip the keyspace."""
-        return (self,) if self.core.votes else ()
+        return (self,) if self.core.is_voter else ()
 
     # -- the event loop
 
@@ -119,10 +119,10 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         """Pass pending requests to the protocol core. If keys are due to expire, request a block, whose
         timestamp makes all replicas expire them.
         """
-        self.writes.push(now_ns, self.context.node)
+        self.writes.send_batches(now_ns, self.context.node)
         self.reads.start_round(now_ns)
-        self.signed_requests.check()
-        if now_ns >= self._expiry_checked_ns + SECOND_NS and not self.core.pool:
+        self.signed_requests.verify_queued()
+        if now_ns >= self._expiry_checked_ns + SECOND_NS and not self.core.mempool:
             self._expiry_checked_ns = now_ns
             if (self.machine.next_expiry_ms() or NEVER) <= self.context.wall_ms:
                 self.core.submit_signed(BARRIER, b"")
@@ -139,27 +139,27 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
             self._pending_checkpoint_read is not None
             and self.machine.flushed >= self._pending_checkpoint_read.snapshot
         ):
-            self._read(self._pending_checkpoint_read)
+            self._read_checkpoint_chunk(self._pending_checkpoint_read)
             self._pending_checkpoint_read = None
-        elif self._pending_checkpoint_read is not None and not self.committed:
+        elif self._pending_checkpoint_read is not None and not self.committed_entries:
             self.jobs.flush_soon()
         return more
 
     def apply_entry(self, entry: Committed) -> None:
         """Apply a block."""
-        stamp_ms, batches, orders = contents_of(entry.payload)
+        stamp_ms, batches, orders = decode_block_contents(entry.payload)
         for answer in self.machine.apply_block(entry.index, entry.term, stamp_ms, batches):
             if answer.origin >= FIRST_SESSION_ORIGIN:
-                self.signed_requests.done(orders.pop(0), entry.index, answer.replies)
+                self.signed_requests.on_applied(orders.pop(0), entry.index, answer.replies)
             else:
-                self.writes.answer(answer.sequence, answer.replies)
+                self.writes.on_batch_applied(answer.sequence, answer.replies)
         own = self.context.node, self.context.incarnation
         for batch in batches:
             if (batch.origin, batch.incarnation) == own and (
-                pending := self.writes.pending.get(batch.sequence)
+                pending := self.writes.inflight_batches.get(batch.sequence)
             ):
                 pending.sent = False  # It was ordered before its predecessor and skipped, so resend it.
-                self.context.dirty[self.key] = None
+                self.context.dirty_groups[self.key] = None
 
     def on_timer(self, now_ns: int) -> None:
         """Also time out signed requests. The core's timer fires often enough while any are pending."""
@@ -180,11 +180,11 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
             super().snapshot(request)
         elif request.peer == SELF and not request.cursor:
             self._pending_checkpoint_read = request
-            self.context.dirty[self.key] = None
+            self.context.dirty_groups[self.key] = None
         else:
-            self._read(request)
+            self._read_checkpoint_chunk(request)
 
-    def _read(self, request: SnapshotRead) -> None:
+    def _read_checkpoint_chunk(self, request: SnapshotRead) -> None:
         found: list[SnapshotChunkData | None] = [None]
         max_bytes, kept = self.core.options.chunk_bytes, set(self.core.transfer_server.checkpoints)
 
@@ -196,7 +196,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
             if data is not None:
                 chunk = SnapshotChunk(data.index, data.term, b"", request.cursor, data.next_cursor, data.data)
             self.core.snapshot_chunk(self.context.now_ns, request, chunk)
-            self.context.dirty[self.key] = None
+            self.context.dirty_groups[self.key] = None
 
         self.jobs.add("snapshot-read", run, then)
 
@@ -204,12 +204,12 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         """Report a missing quorum or a state transfer in progress, or return "" if there is neither."""
         charter = self.core.charter
         reached = len(charter.replicas.keys() & {*self.peers.up, self.context.node})
-        if self.core.votes and reached < charter.quorum:
+        if self.core.is_voter and reached < charter.quorum:
             return f"needs {charter.quorum} replicas, but only {reached} can be reached"
         return "is installing a snapshot" if self.core.transfer_client.trusted_offer is not None else ""
 
 
-def contents_of(payload: bytes) -> tuple[int, list[Batch], list[Request]]:
+def decode_block_contents(payload: bytes) -> tuple[int, list[Batch], list[Request]]:
     """Decode a block, and return its timestamp, all its batches, and the signed client requests
     among them.
     """
@@ -234,5 +234,5 @@ def batches_of(request: Request) -> list[Batch]:
     return [batch for batch in batches if batch.origin == request.node]
 
 
-def _size(args: list[bytes]) -> int:
+def _encoded_command_size(args: list[bytes]) -> int:
     return sum(map(len, args)) + ARGUMENT_OVERHEAD_BYTES * len(args)

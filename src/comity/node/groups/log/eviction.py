@@ -12,7 +12,7 @@ from xxhash import xxh3_64_intdigest
 
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LogReplicaBase
-from comity.node.groups.memory_budget import EMPTY_BYTES, MemoryBudget
+from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
 from comity.store.access_tracker import MIN_GENERATION_KEYS, AccessTracker
 from comity.store.commands.eviction import NAME
 from comity.store.layout import HASH_BYTES, Cell
@@ -30,7 +30,7 @@ class Eviction:
     """The evictor that keeps one log-replicated shard near its share of the keyspace's `maxmemory`."""
 
     def __init__(self, log: LogReplicaBase) -> None:
-        self.log = log
+        self.replica = log
         self.context = log.context
         self.machine = log.machine
         self.budget: MemoryBudget | None = None
@@ -47,7 +47,7 @@ class Eviction:
             (self.machine.access_tracker or AccessTracker()) if self.policy.endswith(("lru", "lfu")) else None
         )
         if budget is not None:
-            self.context.dirty[self.log.key] = None
+            self.context.dirty_groups[self.replica.key] = None
 
     @property
     def weight(self) -> int:
@@ -57,13 +57,13 @@ class Eviction:
     @property
     def size(self) -> int:
         """The approximate size of the shard in bytes, including the overhead of an empty one."""
-        return EMPTY_BYTES + self.weight
+        return EMPTY_KEYSPACE_BYTES + self.weight
 
-    def excess(self) -> int:
+    def excess_bytes(self) -> int:
         """Return the number of bytes that this shard must evict; zero or less if it need not or may not
         evict.
         """
-        return 0 if self.budget is None or self.policy == "noeviction" else self.budget.excess(self)
+        return 0 if self.budget is None or self.policy == "noeviction" else self.budget.excess_bytes(self)
 
     def rejection(self) -> bytes | None:
         """Return the OOM error if the shard is full and eviction cannot free memory, else None."""
@@ -73,13 +73,13 @@ class Eviction:
             return OUT_OF_MEMORY if self.budget.is_full(self) else None
         context = self.machine.context
         evictable = context.expiry.count if self.policy.startswith("volatile") else context.keys
-        return OUT_OF_MEMORY if not evictable and self.excess() > 0 else None
+        return OUT_OF_MEMORY if not evictable and self.excess_bytes() > 0 else None
 
     # -- choosing victims
 
     def tick(self) -> None:
         """Propose an eviction if the shard is over its budget. Only the leader calls this."""
-        if self._in_flight or self.log.frozen or (excess := self.excess()) <= 0:
+        if self._in_flight or self.replica.frozen or (excess := self.excess_bytes()) <= 0:
             return
         if self.machine.access_tracker is not None:
             self.machine.access_tracker.generation_keys = max(
@@ -96,7 +96,7 @@ class Eviction:
                 break
         if len(args) > 1:
             self._in_flight = True
-            submit(self.log, [args], self._done)
+            submit(self.replica, [args], self._on_evicted)
 
     def _sample_victims(self) -> list[tuple[bytes, Cell]]:
         """Sample keys from a pseudo-random position in hash order, and return those that the policy ranks
@@ -118,6 +118,6 @@ class Eviction:
             found.sort(key=lambda each: rank(each[0], each[1][1]))
         return found[: -(-len(found) // EVICT_ONE_IN)]
 
-    def _done(self, replies: list[bytes]) -> None:
+    def _on_evicted(self, replies: list[bytes]) -> None:
         self._in_flight = False
-        self.context.dirty[self.log.key] = None  # More may have to be evicted.
+        self.context.dirty_groups[self.replica.key] = None  # More may have to be evicted.

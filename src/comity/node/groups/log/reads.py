@@ -12,7 +12,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import READ
 from comity.node.clients.connection import APPLIED, ClientRequest
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
-from comity.node.groups.base import STALE
+from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.runtime.config import MILLISECOND_NS
@@ -21,28 +21,28 @@ from comity.node.storage.health import DiskHealth
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, Outcome, ReadAt
 
 ROUND_TIMEOUT_NS = 1000 * MILLISECOND_NS
-REFUSED_WAIT_NS = 10 * MILLISECOND_NS
+ROUND_RETRY_DELAY_NS = 10 * MILLISECOND_NS
 
 
 class ReadIndexRound(msgspec.Struct):
     """A pending ReadIndex request, and the reads that share it."""
 
-    request: int
+    request_id: int
     started_ns: int
     started_ms: int
     """The Unix time of the request. The reads must not see keys that had expired by then."""
-    runs: list[ClientRequest]
+    reads: list[ClientRequest]
 
 
 class ReadPipeline:
     """The read path of one log replica, with its unanswered reads."""
 
     def __init__(self, log: LogReplicaBase, clients: ClientManager, disk: DiskHealth) -> None:
-        self.log = log
+        self.replica = log
         self.context = log.context
         self.clients = clients
         self.disk = disk
-        self.waiting: list[ClientRequest] = []
+        self.awaiting_round: list[ClientRequest] = []
         """The linearizable reads that wait for the next ReadIndex round."""
         self.round: ReadIndexRound | None = None
         """The ReadIndex round in flight. There is at most one."""
@@ -53,13 +53,13 @@ class ReadPipeline:
         """The earliest time for the next ReadIndex round, after the core has rejected one."""
 
     @property
-    def any(self) -> bool:
+    def has_pending_reads(self) -> bool:
         """Whether any read is unanswered."""
-        return bool(self.waiting or self.round or self.awaiting_apply)
+        return bool(self.awaiting_round or self.round or self.awaiting_apply)
 
     def submit(self, request: ClientRequest) -> None:
         """Execute one connection's reads now, or queue them until the state is recent enough."""
-        connection, log = request.connection, self.log
+        connection, log = request.connection, self.replica
         if connection.outstanding and connection.pending_reads is not None:
             # These follow linearizable reads of the same connection, so they join them whatever their level.
             joined = connection.pending_reads
@@ -67,20 +67,21 @@ class ReadPipeline:
             joined.count += request.count
             connection.outstanding += request.count
         elif request.level == LINEARIZABLE:
-            connection.begin(READ, log.number, request.count)
+            connection.add_outstanding(READ, log.number, request.count)
             connection.pending_reads = request if request.info.kind == READ else None
-            self.waiting.append(request)
-            if len(self.waiting) >= self.context.bounds.commands_waiting:
-                log.admission_epoch = STALE  # Make admission notice that the queue is full.
+            self.awaiting_round.append(request)
+            if len(self.awaiting_round) >= self.context.bounds.commands_waiting:
+                log.admission_epoch = STALE_EPOCH  # Make admission notice that the queue is full.
         elif log.min_read_tokens and (floor := self._min_read_index()):
-            connection.begin(READ, log.number, request.count)
+            connection.add_outstanding(READ, log.number, request.count)
             self.awaiting_apply.append((floor, 0, [request]))
         elif (
             request.level != APPLIED
             and (request.level != EVENTUAL or connection.watches)
-            and (seen := int.from_bytes(connection.tokens.get(log.number, b""), "big")) > log.machine.applied
+            and (seen := int.from_bytes(connection.session_tokens.get(log.number, b""), "big"))
+            > log.machine.applied
         ):
-            connection.begin(READ, log.number, request.count)
+            connection.add_outstanding(READ, log.number, request.count)
             self.awaiting_apply.append((seen, 0, [request]))
         else:
             connection.group_id = log.number
@@ -92,10 +93,10 @@ class ReadPipeline:
         """Return the log index that covers the keys migrated into this group, which reads must wait for, or 0
         once it is applied.
         """
-        floor = int.from_bytes(max(self.log.min_read_tokens), "big")
-        if floor > self.log.machine.applied:
+        floor = int.from_bytes(max(self.replica.min_read_tokens), "big")
+        if floor > self.replica.machine.applied:
             return floor
-        self.log.min_read_tokens = ()
+        self.replica.min_read_tokens = ()
         return 0
 
     @property
@@ -103,14 +104,14 @@ class ReadPipeline:
         """Whether new reads must wait, because a ReadIndex round is in flight or the next is waiting for more
         reads to join.
         """
-        return self.round is not None or self.linger.is_lingering(len(self.waiting))
+        return self.round is not None or self.linger.is_lingering(len(self.awaiting_round))
 
     def start_round(self, now_ns: int) -> None:
         """Start a ReadIndex round for the waiting reads, if one may start now."""
-        self.linger.tick(now_ns, len(self.waiting))
-        if not self.waiting or self.held or now_ns < self.next_round_ns:
+        self.linger.tick(now_ns, len(self.awaiting_round))
+        if not self.awaiting_round or self.held or now_ns < self.next_round_ns:
             return
-        runs, self.waiting = self.waiting, []
+        runs, self.awaiting_round = self.awaiting_round, []
         for run in runs:
             run.connection.pending_reads = (
                 None  # Reads that arrive after the round has started need a later round.
@@ -118,9 +119,9 @@ class ReadPipeline:
         context = self.context
         request = context.next_request_id()
         self.round = ReadIndexRound(request, now_ns, context.wall_ms, runs)
-        self.log.core_callbacks[request] = self._on_read_index
+        self.replica.core_callbacks[request] = self._on_read_index
         context.metrics.read_rounds += 1
-        self.log.core.read(now_ns, request)
+        self.replica.core.read(now_ns, request)
 
     def _on_read_index(self, outcome: Outcome) -> None:
         """Handle the core's answer to the ReadIndex round in flight: execute its reads, let them wait until
@@ -130,18 +131,18 @@ class ReadPipeline:
         assert found is not None
         if not isinstance(outcome, ReadAt):
             # Reads have no effect, so retry them until their deadline.
-            self.waiting = found.runs + self.waiting
-            self.next_round_ns = self.context.now_ns + REFUSED_WAIT_NS
+            self.awaiting_round = found.reads + self.awaiting_round
+            self.next_round_ns = self.context.now_ns + ROUND_RETRY_DELAY_NS
             return
-        if self.context.tracer.open:
-            for trace in [run.trace for run in found.runs if run.connection.trace and run.trace]:
+        if self.context.tracer.open_spans:
+            for trace in [run.trace for run in found.reads if run.connection.trace and run.trace]:
                 self.context.tracer.record(
-                    "read index", trace.context, found.started_ns, keyspace=self.log.name
+                    "read index", trace.context, found.started_ns, keyspace=self.replica.name
                 )
-        if self._has_budget() and self._is_readable(outcome.index, found.started_ms):
-            self._execute(found.runs)
+        if self._has_reply_budget() and self._is_readable(outcome.index, found.started_ms):
+            self._execute(found.reads)
         else:
-            self.awaiting_apply.append((outcome.index, found.started_ms, found.runs))
+            self.awaiting_apply.append((outcome.index, found.started_ms, found.reads))
 
     def _is_readable(self, index: int, requested_ms: int) -> bool:
         """Return whether reads that were requested at Unix time `requested_ms` and got this read index can
@@ -150,33 +151,33 @@ class ReadPipeline:
         The index must be applied. The leader also waits until the time recorded in the log has expired the
         keys that were due at `requested_ms`; the entry that advances that time is already on its way.
         """
-        log = self.log
+        log = self.replica
         machine = log.machine
-        if index > machine.applied or log.installing or log.frozen:
+        if index > machine.applied or log.installing_snapshot or log.frozen:
             return False
         if machine.stamp_ms >= requested_ms or not log.is_leader or self.disk.wal_blocked_reason:
             return True
         due = machine.next_expiry_ms()
         return due is None or due > requested_ms
 
-    def _has_budget(self) -> bool:
+    def _has_reply_budget(self) -> bool:
         """Return whether this turn's read replies are still below `READ_BYTES_PER_TURN`. If not, schedule
         another turn.
         """
         if self.clients.read_bytes < READ_BYTES_PER_TURN:
             return True
-        self.context.dirty[self.log.key] = None
+        self.context.dirty_groups[self.replica.key] = None
         return False
 
     def _execute(self, runs: list[ClientRequest]) -> None:
-        machine = self.log.machine
-        if self.log.has_locks:
-            blocked = [run for run in runs if any(self.log.is_blocked(args) for args in run.commands)]
+        machine = self.replica.machine
+        if self.replica.has_locks:
+            blocked = [run for run in runs if any(self.replica.is_blocked(args) for args in run.commands)]
             self.clients.requeue(blocked)
             runs = [run for run in runs if not run.done]
             if not runs:
                 return
-        self.linger.answered(self.context.now_ns, runs[0].arrived_ns, len(runs), len(self.waiting))
+        self.linger.on_answered(self.context.now_ns, runs[0].arrived_ns, len(runs), len(self.awaiting_round))
         for protocol in (2, 3):
             chosen = [run for run in runs if run.connection.protocol == protocol and run.info.kind == READ]
             if not chosen:
@@ -206,19 +207,19 @@ class ReadPipeline:
                     # The replies exceed the budget even on their own.
                     self.clients.deliver_error([run], OVERLOADED)
                     continue
-                self.waiting.append(run)  # An internal caller needs all its replies at once.
-                self.context.dirty[self.log.key] = None
+                self.awaiting_round.append(run)  # An internal caller needs all its replies at once.
+                self.context.dirty_groups[self.replica.key] = None
                 continue
             self.clients.requeue_reads(run.connection, run.commands[len(read) :])
             run.count = len(read)
             if read:
                 self.clients.deliver([run], read)
 
-    def release(self) -> None:
+    def execute_ready_reads(self) -> None:
         """Execute the reads whose index has been applied."""
         at, self.awaiting_apply = self.awaiting_apply, []
         for index, requested_ms, runs in at:
-            if self._has_budget() and self._is_readable(index, requested_ms):
+            if self._has_reply_budget() and self._is_readable(index, requested_ms):
                 self._execute(runs)
             else:
                 self.awaiting_apply.append((index, requested_ms, runs))
@@ -228,8 +229,8 @@ class ReadPipeline:
         runs = [run for _, _, runs in self.awaiting_apply for run in runs]
         if self.round is not None:
             runs += self._abandon_round()
-        runs += self.waiting
-        self.waiting, self.awaiting_apply = [], []
+        runs += self.awaiting_round
+        self.awaiting_round, self.awaiting_apply = [], []
         self.clients.requeue(runs)
 
     def on_history_replaced(self) -> None:
@@ -237,7 +238,7 @@ class ReadPipeline:
         replaced the log's history.
         """
         at, self.awaiting_apply = self.awaiting_apply, []
-        self.waiting = [run for _, _, runs in at for run in runs] + self.waiting
+        self.awaiting_round = [run for _, _, runs in at for run in runs] + self.awaiting_round
 
     # -- timers
 
@@ -245,15 +246,17 @@ class ReadPipeline:
         """Return the time at which a ReadIndex round must be started or retried."""
         if self.round is not None:
             return self.round.started_ns + ROUND_TIMEOUT_NS
-        return max(self.next_round_ns, self.context.now_ns) if self.waiting and not self.held else NEVER
+        return (
+            max(self.next_round_ns, self.context.now_ns) if self.awaiting_round and not self.held else NEVER
+        )
 
     def oldest_ns(self) -> int:
         """Return the arrival time of the oldest unanswered read, or `NEVER` if there is none."""
         oldest = [runs[0].arrived_ns for _, _, runs in self.awaiting_apply]
         if self.round is not None:
-            oldest.append(self.round.runs[0].arrived_ns)
-        if self.waiting:
-            oldest.append(self.waiting[0].arrived_ns)
+            oldest.append(self.round.reads[0].arrived_ns)
+        if self.awaiting_round:
+            oldest.append(self.awaiting_round[0].arrived_ns)
         return min(oldest, default=NEVER)
 
     def retry_round(self, now_ns: int) -> None:
@@ -261,13 +264,13 @@ class ReadPipeline:
         a new one.
         """
         if self.round is not None and self.round.started_ns <= now_ns - ROUND_TIMEOUT_NS:
-            self.waiting = self._abandon_round() + self.waiting
+            self.awaiting_round = self._abandon_round() + self.awaiting_round
 
     def _abandon_round(self) -> list[ClientRequest]:
         found, self.round = self.round, None
         assert found is not None
-        del self.log.core_callbacks[found.request]
-        return found.runs
+        del self.replica.core_callbacks[found.request_id]
+        return found.reads
 
     def expire(self, limit_ns: int, refusal: bytes) -> None:
         """Reject the reads that arrived at or before `limit_ns`."""
@@ -276,13 +279,13 @@ class ReadPipeline:
             self.clients.deliver_error([run for run in runs if run.arrived_ns <= limit_ns], refusal)
             return [run for run in runs if not run.done]
 
-        self.waiting = fresh(self.waiting)
+        self.awaiting_round = fresh(self.awaiting_round)
         self.awaiting_apply = [
             (index, requested_ms, kept)
             for index, requested_ms, runs in self.awaiting_apply
             if (kept := fresh(runs))
         ]
         if self.round is not None:
-            self.round.runs = fresh(self.round.runs)
-            if not self.round.runs:
+            self.round.reads = fresh(self.round.reads)
+            if not self.round.reads:
                 self._abandon_round()

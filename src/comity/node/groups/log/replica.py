@@ -26,7 +26,7 @@ from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD, NO_MEMBER, NO_QUORUM, OVERLOADED
+from comity.node.runtime.errors import HELD, NO_QUORUM, NOT_A_MEMBER, OVERLOADED
 from comity.node.runtime.timers import TimerId
 from comity.replica import (
     NEVER,
@@ -47,7 +47,7 @@ from comity.store.lock_checks import is_blocked
 from comity.store.scan import MAX_EXACT_COUNT
 from comity.store.state_machine import StateMachine
 
-COMMAND_BYTES = 128
+COMMAND_COST_BYTES = 128
 """The number of bytes that each executed command counts for in the limit on bytes applied per turn, in
 addition to its data.
 """
@@ -82,13 +82,13 @@ class LogReplica(LogReplicaBase):
         self.jobs = jobs
         self.core = core
         self.machine = machine
-        self.entries = EntryTracer(self)
-        self.traced_entries = self.entries.traced
-        self.writes = WritePipeline(self, clients, self.entries, self.combines_batches)
+        self.entry_tracer = EntryTracer(self)
+        self.traced_entries = self.entry_tracer.traced
+        self.writes = WritePipeline(self, clients, self.entry_tracer, self.combines_batches)
         self.reads = ReadPipeline(self, clients, jobs.disk)
         self.clients = clients
         self.eviction = Eviction(self)
-        self.committed: deque[Committed] = deque()
+        self.committed_entries: deque[Committed] = deque()
         self.committed_bytes = 0
         self._deferred_turns = 0
         self._throttled = False
@@ -106,11 +106,11 @@ class LogReplica(LogReplicaBase):
 
     def submit(self, request: ClientRequest) -> None:
         """Pass the commands to the read path or the write path."""
-        self.commands += request.count
+        self.submitted_commands += request.count
         pipeline = self.reads if request.mode == READ else self.writes
         pipeline.submit(request)
         if not pipeline.held:  # Otherwise the event that they wait for schedules a turn.
-            self.context.dirty[self.key] = None
+            self.context.dirty_groups[self.key] = None
 
     def can_pipeline(self, connection: Connection, kind: int) -> bool:
         """Allow writes to follow writes, and reads to follow reads whose ReadIndex round has not started."""
@@ -123,14 +123,14 @@ class LogReplica(LogReplicaBase):
         node, members = self.context.node, self.core.members
         if not members.votes(node) and node not in members.learners:
             # Even if a leader is known: it would execute the command, but this node would never apply it.
-            return HELD if self.number else NO_MEMBER
+            return HELD if self.number else NOT_A_MEMBER
         if not self.leader and self.peers.removed:
-            return NO_MEMBER
+            return NOT_A_MEMBER
         bounds = self.bounds
         if (
-            self.writes.waiting >= bounds.commands_waiting
+            self.writes.waiting_commands >= bounds.commands_waiting
             or self.writes.waiting_bytes >= bounds.waiting_bytes
-            or len(self.reads.waiting) >= bounds.commands_waiting
+            or len(self.reads.awaiting_round) >= bounds.commands_waiting
         ):
             return OVERLOADED
         return None
@@ -140,7 +140,7 @@ class LogReplica(LogReplicaBase):
         """Whether a migration has frozen the group at a catalogue version that this node has not adopted yet,
         so that the new owner of the keys is unknown here.
         """
-        return self.machine.frozen_version > self.context.version
+        return self.machine.frozen_version > self.context.catalogue_version
 
     def set_notifications(self, serves: bool) -> None:
         self.machine.watch(self.context.changes if serves else UNWATCHED)
@@ -148,12 +148,12 @@ class LogReplica(LogReplicaBase):
     def requeue_unsent(self) -> None:
         self.writes.requeue_unsent()
         self.reads.requeue_unsent()
-        self.context.dirty[self.key] = None
+        self.context.dirty_groups[self.key] = None
 
     def oom_rejection(self) -> bytes | None:
         return self.eviction.rejection()
 
-    def size(self) -> int:
+    def size_bytes(self) -> int:
         return self.eviction.size
 
     def key_size(self, key: bytes) -> int:
@@ -162,8 +162,8 @@ class LogReplica(LogReplicaBase):
         return int(reply[1:-2]) if reply[:1] == b":" else 0
 
     def advance_session(self, connection: Connection) -> None:
-        seen = connection.tokens.get(self.number, b"")
-        connection.tokens[self.number] = max(seen, self.machine.applied.to_bytes(8, "big"))
+        seen = connection.session_tokens.get(self.number, b"")
+        connection.session_tokens[self.number] = max(seen, self.machine.applied.to_bytes(8, "big"))
 
     # -- the event loop
 
@@ -176,7 +176,7 @@ class LogReplica(LogReplicaBase):
             self._leader_changed(leader)
         if self.eviction.budget is not None and leader == self.context.node:
             self.eviction.tick()
-        self.writes.push(now_ns, leader)
+        self.writes.send_batches(now_ns, leader)
         self.reads.start_round(now_ns)
 
     def _leader_changed(self, leader: int) -> None:
@@ -190,20 +190,20 @@ class LogReplica(LogReplicaBase):
         self.leader = leader
         self.writes.leader_changed()
         self.reads.next_round_ns = 0
-        self.reads.release()
+        self.reads.execute_ready_reads()
 
     # -- apply
 
     def commit(self, entries: Sequence[Committed]) -> None:
-        self.committed.extend(entries)
+        self.committed_entries.extend(entries)
         for entry in entries:
             self.committed_bytes += len(entry.payload)
         if self.traced_entries:
-            self.entries.committed(entries[-1].index)
+            self.entry_tracer.on_committed(entries[-1].index)
 
     @property
-    def lags(self) -> bool:  # type: ignore[override]
-        return self.installing or self.committed_bytes > LAG_THRESHOLD_BYTES
+    def is_lagging(self) -> bool:  # type: ignore[override]
+        return self.installing_snapshot or self.committed_bytes > LAG_THRESHOLD_BYTES
 
     def defer_apply(self) -> bool:
         """Defer applying a large backlog, but for at most `MAX_DEFERRED_TURNS` turns in a row."""
@@ -219,7 +219,7 @@ class LogReplica(LogReplicaBase):
         applies in the background, at a throttled rate.
         """
         self._throttled = False
-        if self.installing or not (self.committed or self.reads.awaiting_apply):
+        if self.installing_snapshot or not (self.committed_entries or self.reads.awaiting_apply):
             return False
         unneeded = self.is_standby and self.oldest_ns() == NEVER
         self._throttled = unneeded and not self.context.catch_up_throttle.try_acquire(now_ns)
@@ -230,8 +230,8 @@ class LogReplica(LogReplicaBase):
         self._deferred_turns = 0
         changes, tails = machine.changes, self.context.backup_buffer
         size = 0
-        while self.committed and size < limit and not jobs.full:
-            entry = self.committed.popleft()
+        while self.committed_entries and size < limit and not jobs.at_unflushed_limit:
+            entry = self.committed_entries.popleft()
             size += len(entry.payload)
             self.committed_bytes -= len(entry.payload)
             if tails.enabled:
@@ -240,50 +240,54 @@ class LogReplica(LogReplicaBase):
                 self.apply_entry(entry)
                 if changes.enabled:
                     changes.publish()
-                size += machine.generated_bytes + machine.visited_bytes + COMMAND_BYTES * machine.executed
-                jobs.applied(len(entry.payload) + machine.generated_bytes)
+                size += (
+                    machine.generated_bytes
+                    + machine.visited_bytes
+                    + COMMAND_COST_BYTES * machine.last_entry_command_count
+                )
+                jobs.on_applied(len(entry.payload) + machine.generated_bytes)
             elif entry.kind == EntryKind.MEMBERS:
                 machine.advance(entry.index, entry.term, entry.payload)
-                jobs.applied(0)
+                jobs.on_applied(0)
                 self.peers.members_changed()
             else:
                 machine.advance(entry.index, entry.term)
-                jobs.applied(0)
+                jobs.on_applied(0)
         if self.traced_entries:
-            self.entries.applied(machine.applied)
-        if machine.faults > self._logged_faults:
-            self._logged_faults = machine.faults
-            self.context.log_event("command failed", group=self.name, fault=machine.fault)
+            self.entry_tracer.on_applied(machine.applied)
+        if machine.command_exception_count > self._logged_faults:
+            self._logged_faults = machine.command_exception_count
+            self.context.log_event("command failed", group=self.name, fault=machine.last_command_exception)
         if self.reads.awaiting_apply:
-            self.reads.release()
+            self.reads.execute_ready_reads()
         ledger = machine.context.txns
-        if ledger.released:
-            ledger.released = False
+        if ledger.locks_released:
+            ledger.locks_released = False
             self.context.locks_released = True
             self.context.timers.invalidate(TimerId.TRANSACTIONS)
-            self.clients.parked.release()
-        return bool(self.committed) and not jobs.full
+            self.clients.parked.retry_all()
+        return bool(self.committed_entries) and not jobs.at_unflushed_limit
 
     def apply_entry(self, entry: Committed) -> None:
         """Apply an entry that contains batches, and answer this node's commands in it."""
         for answer in self.machine.apply(entry.index, entry.term, entry.payload):
-            self.writes.answer(answer.sequence, answer.replies)
+            self.writes.on_batch_applied(answer.sequence, answer.replies)
 
     def snapshot(self, request: SnapshotRead | SnapshotWrite) -> None:
         """Queue a storage job that reads or stages a snapshot chunk."""
-        self.jobs.snapshot(self, request)
+        self.jobs.queue_snapshot_job(self, request)
 
     def on_wal_write(self, records: Sequence[Record]) -> None:
-        self.entries.written(records)
+        self.entry_tracer.on_wal_write(records)
 
     def on_snapshot_installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
         """Resume after a snapshot has replaced the state. This node's batches that the snapshot includes are
         reported as indeterminate, because it does not contain their replies.
         """
-        self.installing = False
-        kept = () if replaces else (entry for entry in self.committed if entry.index > index)
-        self.committed = deque(kept)
-        self.committed_bytes = sum(len(entry.payload) for entry in self.committed)
+        self.installing_snapshot = False
+        kept = () if replaces else (entry for entry in self.committed_entries if entry.index > index)
+        self.committed_entries = deque(kept)
+        self.committed_bytes = sum(len(entry.payload) for entry in self.committed_entries)
         self.core.snapshot_installed(now_ns, index)
         last = self.machine.last_sequence(self.context.node, self.context.incarnation)
         self.writes.on_snapshot_installed(last, replaces)
@@ -295,7 +299,7 @@ class LogReplica(LogReplicaBase):
         self.context.changes.invalidate_all()
         self.peers.members_changed()
         if self.reads.awaiting_apply:
-            self.reads.release()
+            self.reads.execute_ready_reads()
 
     # -- timers
 
@@ -304,14 +308,14 @@ class LogReplica(LogReplicaBase):
         deadline = min(self.core.deadline_ns, writes.linger.until_ns, reads.linger.until_ns)
         if self._throttled:
             deadline = min(deadline, self.context.catch_up_throttle.until_ns)
-        if writes.pending or writes.waiting or reads.any:
+        if writes.inflight_batches or writes.waiting_commands or reads.has_pending_reads:
             oldest_ns = self.oldest_ns() + self.bounds.request_deadline_ns
             deadline = min(deadline, oldest_ns, reads.deadline_ns(), writes.deadline_ns())
         if self.leader == self.context.node:
             if self.machine.context.txns.has_pending:
                 deadline = min(deadline, self._undecided_checked_ns + UNDECIDED_CHECK_NS)
             due = self.machine.next_expiry_ms()
-            if due is not None and writes.tick_index <= self.machine.applied:
+            if due is not None and writes.last_proposal_index <= self.machine.applied:
                 wait_ns = max(due - self.context.wall_ms, 1) * MILLISECOND_NS
                 deadline = min(deadline, self.context.now_ns + wait_ns)
         return deadline
@@ -326,7 +330,7 @@ class LogReplica(LogReplicaBase):
         if now_ns >= self._undecided_checked_ns + UNDECIDED_CHECK_NS:
             self._undecided_checked_ns = now_ns
             if self.leader == self.context.node and self.machine.context.txns.has_pending:
-                self.context.undecided[self.number] = None
+                self.context.groups_with_undecided_txns[self.number] = None
                 self.context.timers.invalidate(TimerId.TRANSACTIONS)
         self.reads.retry_round(now_ns)
         limit_ns = now_ns - self.bounds.request_deadline_ns
@@ -350,18 +354,18 @@ class LogReplica(LogReplicaBase):
         elif kind == messages.KIND_NOT_LEADER:
             self.writes.on_decline(peer, body)
         elif kind == messages.KIND_TRACED:
-            self.entries.on_traced(body)
+            self.entry_tracer.on_traced(body)
             return True
         else:
             return False
-        self.context.dirty[self.key] = None
+        self.context.dirty_groups[self.key] = None
         return True
 
     def on_link_up(self, peer: int) -> None:
         """Mark the batches in flight for resending if the connection to the leader was re-established."""
         if peer == self.leader:
             self.writes.resend_all()
-            self.context.dirty[self.key] = None
+            self.context.dirty_groups[self.key] = None
 
     def administer(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
 
@@ -373,7 +377,7 @@ class LogReplica(LogReplicaBase):
         request = self.context.next_request_id()
         self.core_callbacks[request] = on_outcome
         self.core.administer(self.context.now_ns, request, operation)
-        self.context.dirty[self.key] = None
+        self.context.dirty_groups[self.key] = None
 
     def transfer_leadership(self) -> None:
         if self.is_leader and self.can_transfer_leadership:
@@ -391,7 +395,7 @@ class LogReplica(LogReplicaBase):
         self.machine.synced()
         if self.machine.durable > self.core.compaction_index():
             self.core.compact(now_ns, self.machine.durable)
-            self.context.dirty[self.key] = None
+            self.context.dirty_groups[self.key] = None
 
     def compaction_index(self) -> int:
         return self.core.compaction_index()
@@ -403,7 +407,7 @@ class LogReplica(LogReplicaBase):
     def retained_records(self, max_bytes: int) -> Sequence[Record]:
         """Return the core's log entries, unless they are too large or a snapshot is about to replace them."""
         entries = self.core.entries  # A core that predates this method may keep its log under the name.
-        return entries(max_bytes) if callable(entries) and not self.installing else ()
+        return entries(max_bytes) if callable(entries) and not self.installing_snapshot else ()
 
     # -- introspection
 
@@ -414,7 +418,7 @@ class LogReplica(LogReplicaBase):
     @property
     def idle(self) -> bool:
         """Whether no write batch of this node is in flight."""
-        return not self.writes.pending
+        return not self.writes.inflight_batches
 
     def health(self) -> str:
         if not self.core.members.voters:
@@ -426,7 +430,7 @@ class LogReplica(LogReplicaBase):
             )
         if not self.core.leader:
             return "has no leader known to this node"
-        return "is installing a snapshot" if self.installing else ""
+        return "is installing a snapshot" if self.installing_snapshot else ""
 
     @property
     def view(self) -> View | None:
@@ -446,17 +450,19 @@ class LogReplica(LogReplicaBase):
             **self.core.status(),
             "applied": machine.applied,
             "durable": machine.durable,
-            "pending_batches": len(self.writes.pending),
-            "waiting_commands": self.writes.waiting,
-            "waiting_reads": len(self.reads.waiting),
-            "installing": self.installing,
+            "pending_batches": len(self.writes.inflight_batches),
+            "waiting_commands": self.writes.waiting_commands,
+            "waiting_reads": len(self.reads.awaiting_round),
+            "installing": self.installing_snapshot,
         }
 
     def check(self) -> None:
         self.core.check()
-        assert not self.machine.faults, f"a command failed: {self.machine.fault}"
+        assert not self.machine.command_exception_count, (
+            f"a command failed: {self.machine.last_command_exception}"
+        )
         self.writes.check()
-        assert self.committed_bytes == sum(len(entry.payload) for entry in self.committed), (
+        assert self.committed_bytes == sum(len(entry.payload) for entry in self.committed_entries), (
             f"{self.committed_bytes} committed bytes are not what waits to be applied"
         )
 

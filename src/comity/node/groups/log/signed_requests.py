@@ -16,19 +16,21 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, OVERLOADED
 from comity.protocols.byzantine import ByzantineCore, signatures
 from comity.protocols.byzantine.client import SIGNED_REQUEST, SignedReply, SignedRequest
-from comity.protocols.byzantine.messages import BLOCK_REQUESTS, Request, read
+from comity.protocols.byzantine.messages import MAX_BLOCK_REQUESTS, Request, decode_or_none
 from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Batch
 
-REPLY_CACHE_BYTES, ANSWER_BYTES = 64 << 20, 1024
+REPLY_CACHE_BYTES, CACHE_ENTRY_OVERHEAD_BYTES = 64 << 20, 1024
 """The size limit of the reply cache, and the overhead that is counted for each entry."""
-MAX_UNVERIFIED = 4 * BLOCK_REQUESTS
-FORGED = b"-NOPERM this order is not signed by a client of the charter in force: see comity charter show\r\n"
+MAX_UNVERIFIED = 4 * MAX_BLOCK_REQUESTS
+INVALID_SIGNATURE_REPLY = (
+    b"-NOPERM this order is not signed by a client of the charter in force: see comity charter show\r\n"
+)
 
 
 def batch_of(request: Request) -> Batch | None:
     """Convert a signed request into a batch for the state machine. Return None if it is malformed."""
-    order: SignedRequest | None = read(SIGNED_REQUEST, request.payload)
+    order: SignedRequest | None = decode_or_none(SIGNED_REQUEST, request.payload)
     if order is None:
         return None
     session = int.from_bytes(signatures.digest_of(request.key, request.nonce), "big") % FIRST_SESSION_ORIGIN
@@ -44,53 +46,57 @@ class SignedRequests:
 
     def __init__(self, context: NodeContext, clients: ClientManager, core: ByzantineCore, key: int) -> None:
         self.context, self.clients, self.core, self.key = context, clients, core, key
-        self.unchecked: list[tuple[ClientRequest, Request]] = []
-        self.checking = False
+        self.unverified_requests: list[tuple[ClientRequest, Request]] = []
+        self.verifying = False
         self.waiting: dict[bytes, list[ClientRequest]] = {}
         """The client requests that wait for the result of each signed request, by its digest,
         oldest first.
         """
-        self.kept: OrderedDict[bytes, SignedReply] = OrderedDict()
+        self.reply_cache: OrderedDict[bytes, SignedReply] = OrderedDict()
         self.reply_cache_bytes = 0
-        self._replies: dict[bytes, bytes] = {}
+        self._signed_replies: dict[bytes, bytes] = {}
         """The signed form of each cached reply that a client has requested, kept so that a malicious client
         cannot force repeated signing.
         """
 
     def submit(self, run: ClientRequest, request: Request) -> None:
         """Queue a client's signed request for verification, or reject it if the queue is full."""
-        size = sum([len(each.payload) for _, each in self.unchecked])
-        if len(self.unchecked) >= MAX_UNVERIFIED or size > REPLY_CACHE_BYTES:
+        size = sum([len(each.payload) for _, each in self.unverified_requests])
+        if len(self.unverified_requests) >= MAX_UNVERIFIED or size > REPLY_CACHE_BYTES:
             self.clients.deliver_error([run], OVERLOADED)
             return
-        self.unchecked.append((run, request))
-        self.context.dirty[self.key] = None
+        self.unverified_requests.append((run, request))
+        self.context.dirty_groups[self.key] = None
 
-    def check(self) -> None:
+    def verify_queued(self) -> None:
         """Verify the signatures of the queued requests in a worker thread, one batch at a time."""
-        if self.checking or not self.unchecked:
+        if self.verifying or not self.unverified_requests:
             return
-        taken, self.unchecked, self.checking = self.unchecked, [], True
+        taken, self.unverified_requests, self.verifying = self.unverified_requests, [], True
         genuine: dict[int, bytes] = {}
 
         def work() -> None:
             for at, (_, request) in enumerate(taken):
-                digest = request.digest(self.core.identity)
+                digest = request.digest(self.core.keyspace_id)
                 if signatures.is_signed(request.key, digest, request.signature):
                     genuine[at] = digest
 
         def then() -> None:
-            self.checking = False
-            self.context.dirty[self.key] = None
+            self.verifying = False
+            self.context.dirty_groups[self.key] = None
             for at, (run, request) in enumerate(taken):
-                if reply := self._begin(run, request, genuine[at]) if at in genuine else FORGED:
+                if (
+                    reply := self._submit_verified(run, request, genuine[at])
+                    if at in genuine
+                    else INVALID_SIGNATURE_REPLY
+                ):
                     self.clients.deliver([run], [reply])
                 if at not in genuine:
                     self.clients.close(run.connection)
 
         self.context.offload(work, then)
 
-    def _begin(self, run: ClientRequest, request: Request, digest: bytes) -> bytes | None:
+    def _submit_verified(self, run: ClientRequest, request: Request, digest: bytes) -> bytes | None:
         """Submit a verified request to the core and return None. Return a reply instead for a handshake, a
         request that was already executed, or one that is rejected.
         """
@@ -100,11 +106,13 @@ class SignedRequests:
         # Sequence 0 is a handshake. It lifts the limits on unauthenticated connections.
         if not batch.sequence:
             bounds, connection = self.context.bounds, run.connection
-            connection.parser.limit(bounds.request_bytes, bounds.request_arguments, unauthenticated=False)
-            self.clients.idle_reaper.end(connection.number)
+            connection.parser.set_limits(
+                bounds.request_bytes, bounds.request_arguments, unauthenticated=False
+            )
+            self.clients.idle_reaper.cancel_login_timeout(connection.number)
             return resp.OK
-        if digest in self.kept:
-            return self._reply(self.kept[digest])
+        if digest in self.reply_cache:
+            return self._reply(self.reply_cache[digest])
         if not self.core.submit(digest, request):
             return OVERLOADED
         # Free the payload: the core keeps one copy for all waiting commands.
@@ -112,24 +120,26 @@ class SignedRequests:
         self.waiting.setdefault(digest, []).append(run)
         return None
 
-    def done(self, request: Request, height: int, replies: list[bytes] | None) -> None:
+    def on_applied(self, request: Request, height: int, replies: list[bytes] | None) -> None:
         """Cache and deliver the reply to an applied request. A duplicate in the log is ignored."""
-        digest = request.digest(self.core.identity)
-        if digest in self.kept:
+        digest = request.digest(self.core.keyspace_id)
+        if digest in self.reply_cache:
             return
-        signed_reply = self.kept[digest] = SignedReply(digest, height, replies, self.context.node)
+        signed_reply = self.reply_cache[digest] = SignedReply(digest, height, replies, self.context.node)
         self.reply_cache_bytes += _size(signed_reply)
-        while self.reply_cache_bytes > REPLY_CACHE_BYTES and len(self.kept) > 1:
-            _, oldest = self.kept.popitem(last=False)
+        while self.reply_cache_bytes > REPLY_CACHE_BYTES and len(self.reply_cache) > 1:
+            _, oldest = self.reply_cache.popitem(last=False)
             self.reply_cache_bytes -= _size(oldest)
-            self._replies.pop(oldest.request, None)
+            self._signed_replies.pop(oldest.request, None)
         if runs := self.waiting.pop(digest, None):
             self.clients.deliver(runs, [self._reply(signed_reply)] * len(runs))
 
     def _reply(self, signed_reply: SignedReply) -> bytes:
-        if signed_reply.request not in self._replies:
-            self._replies[signed_reply.request] = resp.bulk(signed_reply.signed(self.core.context.secret))
-        return self._replies[signed_reply.request]
+        if signed_reply.request not in self._signed_replies:
+            self._signed_replies[signed_reply.request] = resp.bulk(
+                signed_reply.signed(self.core.context.secret)
+            )
+        return self._signed_replies[signed_reply.request]
 
     def expire(self, limit_ns: int) -> None:
         """Report the requests that arrived at or before `limit_ns` as indeterminate."""
@@ -139,4 +149,4 @@ class SignedRequests:
 
 def _size(signed_reply: SignedReply) -> int:
     replies = signed_reply.replies or ()
-    return ANSWER_BYTES + sum(map(len, replies)) + 40 * len(replies)
+    return CACHE_ENTRY_OVERHEAD_BYTES + sum(map(len, replies)) + 40 * len(replies)

@@ -21,8 +21,8 @@ class Entry(msgspec.Struct, eq=False):
     parent span itself, which stays open until the entry commits.
     """
 
-    mark: SpanContext
-    own: ActiveSpan | None = None
+    parent_context: SpanContext
+    proposal_span: ActiveSpan | None = None
     committed_ns: int = 0
 
 
@@ -30,17 +30,17 @@ class EntryTracer:
     """Records the spans of one log's traced entries on this node."""
 
     def __init__(self, log: LogReplicaBase) -> None:
-        self.log = log
-        self.spans = log.context.tracer
+        self.replica = log
+        self.tracer = log.context.tracer
         self.traced: dict[int, Entry] = {}
         """The traced entries, by log index."""
 
     def begin(self, index: int, requests: Sequence[SpanContext]) -> None:
         """Start the span of an entry that this node proposed, and tell the other replicas to trace it too."""
-        context, log = self.log.context, self.log
-        step = self.spans.begin_shared("entry", requests, keyspace=log.name, index=index)
+        context, log = self.replica.context, self.replica
+        step = self.tracer.begin_shared("entry", requests, keyspace=log.name, index=index)
         self._track(index, Entry(step.context, step))
-        self.spans.trace_wal_write(step.context, log.name)
+        self.tracer.trace_wal_write(step.context, log.name)
         encoded = messages.encode(Traced(index, step.context.traceparent()))
         members = log.core.members
         for node in members.everyone() if members.outgoing or members.learners else members.voters:
@@ -51,36 +51,36 @@ class EntryTracer:
         """Start tracing an entry that the leader has marked as traced."""
         traced = messages.decode(Traced, body)
         found = parse_traceparent(traced.mark)
-        if found is not None and traced.index > self.log.machine.applied:
+        if found is not None and traced.index > self.replica.machine.applied:
             self._track(traced.index, Entry(found[0]))
 
     def _track(self, index: int, entry: Entry) -> None:
         self.traced[index] = entry
         if len(self.traced) > MAX_TRACED_ENTRIES:
             oldest = self.traced.pop(next(iter(self.traced)))
-            if oldest.own is not None:
-                self.spans.end(oldest.own)
+            if oldest.proposal_span is not None:
+                self.tracer.end(oldest.proposal_span)
 
-    def written(self, records: Sequence[Record]) -> None:
+    def on_wal_write(self, records: Sequence[Record]) -> None:
         """Start a WAL write span for each record that holds a traced entry proposed by another node."""
         for record in records:
             entry = self.traced.get(record.index)
-            if entry is not None and entry.own is None:
-                self.spans.trace_wal_write(entry.mark, self.log.name)
+            if entry is not None and entry.proposal_span is None:
+                self.tracer.trace_wal_write(entry.parent_context, self.replica.name)
 
-    def committed(self, index: int) -> None:
+    def on_committed(self, index: int) -> None:
         """Record the commit time of the traced entries up to `index`, and end the spans of those proposed
         here.
         """
         for number, entry in self.traced.items():
             if number <= index and not entry.committed_ns:
-                entry.committed_ns = self.log.context.now_ns
-                if entry.own is not None:
-                    self.spans.end(entry.own)
+                entry.committed_ns = self.replica.context.now_ns
+                if entry.proposal_span is not None:
+                    self.tracer.end(entry.proposal_span)
 
-    def applied(self, index: int) -> None:
+    def on_applied(self, index: int) -> None:
         """Record the apply span of the entries up to `index`, and stop tracing them."""
         for number in [number for number in self.traced if number <= index]:
             entry = self.traced.pop(number)
-            began_ns = entry.committed_ns or self.log.context.now_ns
-            self.spans.record("apply", entry.mark, began_ns, keyspace=self.log.name)
+            began_ns = entry.committed_ns or self.replica.context.now_ns
+            self.tracer.record("apply", entry.parent_context, began_ns, keyspace=self.replica.name)

@@ -14,7 +14,7 @@ import msgspec
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import STALE
+from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.tracing import EntryTracer
@@ -23,7 +23,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, REPLY_NOT_STORED
 from comity.node.runtime.spans import ActiveSpan, parse_traceparent
 from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
-from comity.store.batches import FROZEN, LOCKED, encode_batch, encode_proposal, is_from
+from comity.store.batches import FROZEN, LOCKED, batch_has_origin, encode_batch, encode_proposal
 from comity.store.commands.two_phase import DECIDE
 
 
@@ -31,12 +31,12 @@ class BatchBuilder(msgspec.Struct, eq=False):
     """The commands collected for one batch, and the client requests that wait for their replies."""
 
     protocol: int
-    version: int = 0
+    catalogue_version: int = 0
     """The catalogue version under which the commands were routed. It is set when the batch gets its sequence
     number.
     """
     commands: list[list[bytes]] = []
-    runs: list[ClientRequest] = []
+    requests: list[ClientRequest] = []
     size: int = 0
 
     def remove_late(self, limit_ns: int) -> list[ClientRequest]:
@@ -45,7 +45,7 @@ class BatchBuilder(msgspec.Struct, eq=False):
         runs: list[ClientRequest] = []
         commands: list[list[bytes]] = []
         position = 0
-        for run in self.runs:
+        for run in self.requests:
             if run.arrived_ns <= limit_ns:
                 late.append(run)
             else:
@@ -54,7 +54,7 @@ class BatchBuilder(msgspec.Struct, eq=False):
             position += run.count
         if late:
             self.size = self.size * len(commands) // len(self.commands)
-            self.runs, self.commands = runs, commands
+            self.requests, self.commands = runs, commands
         return late
 
 
@@ -93,27 +93,27 @@ class WritePipeline:
     def __init__(
         self, log: LogReplicaBase, clients: ClientManager, entries: EntryTracer, combines_batches: bool
     ) -> None:
-        self.log = log
-        self.entries = entries
+        self.replica = log
+        self.entry_tracer = entries
         self.context = log.context
         self.bounds = log.context.bounds
-        self.entry_bytes = self.bounds.frame_bytes if combines_batches else 1
+        self.max_entry_bytes = self.bounds.frame_bytes if combines_batches else 1
         """The size limit for combining several batches into one log entry."""
         self.clients = clients
         self.builders = {2: BatchBuilder(2), 3: BatchBuilder(3)}
         """The open batch for each RESP version. All replies to one batch use the same version."""
-        self.closed: deque[BatchBuilder] = deque()
+        self.closed_batches: deque[BatchBuilder] = deque()
         """The closed batches that have no sequence number yet, oldest first."""
-        self.waiting = 0
+        self.waiting_commands = 0
         """The number of commands in the open and the closed batches."""
-        self.pending: dict[int, InflightBatch] = {}
+        self.inflight_batches: dict[int, InflightBatch] = {}
         """The batches in flight, by sequence number, in ascending order."""
         self.forwarded: list[Forwarded] = []
         self.forwarded_size = 0
         self.sequence = 0
-        self.answered = 0
+        self.applied_sequence = 0
         """The highest sequence number that has been applied."""
-        self.refusals = 0
+        self.lock_rejections = 0
         """How many of this node's batches the state machine has rejected because their keys were locked. Each
         new batch carries this count as `Batch.refusals`.
         """
@@ -124,7 +124,7 @@ class WritePipeline:
         must not be pipelined behind them.
         """
         self.linger = BatchLinger()
-        self.tick_index = 0
+        self.last_proposal_index = 0
         """The log index of this leader's last accepted proposal. Until it is applied, the leader proposes no
         empty entry just to advance the log's time and expire keys.
         """
@@ -134,20 +134,20 @@ class WritePipeline:
     def submit(self, request: ClientRequest) -> None:
         """Add a client request's commands to the open batch."""
         connection = request.connection
-        connection.begin(LOG, self.log.number, request.count)
-        self.waiting += request.count
+        connection.add_outstanding(LOG, self.replica.number, request.count)
+        self.waiting_commands += request.count
         bounds = self.bounds
         builder = self.builders[connection.protocol]
         if builder.size + request.size > bounds.batch_bytes:
             builder = self._split(request, builder)
         else:
             builder.commands += request.commands
-            builder.runs.append(request)
+            builder.requests.append(request)
             builder.size += request.size
         if len(builder.commands) >= bounds.batch_commands or builder.size >= bounds.batch_bytes:
             self.close_batch(builder)
-        if self.waiting >= bounds.commands_waiting:
-            self.log.admission_epoch = STALE  # Make admission notice that the queue is full.
+        if self.waiting_commands >= bounds.commands_waiting:
+            self.replica.admission_epoch = STALE_EPOCH  # Make admission notice that the queue is full.
 
     def _split(self, request: ClientRequest, builder: BatchBuilder) -> BatchBuilder:
         """Split a large client request over as many batches as it needs, and return the last, open one."""
@@ -160,7 +160,7 @@ class WritePipeline:
                 builder, part = self.builders[connection.protocol], None
             if part is None:
                 part = msgspec.structs.replace(request, commands=[], count=0)
-                builder.runs.append(part)
+                builder.requests.append(part)
             part.count += 1
             part.commands.append(command)
             builder.commands.append(command)
@@ -170,53 +170,57 @@ class WritePipeline:
     def close_batch(self, builder: BatchBuilder) -> None:
         """Close a batch that has commands, and open a new one for its RESP version."""
         if builder.commands:
-            self.closed.append(builder)
+            self.closed_batches.append(builder)
             self.builders[builder.protocol] = BatchBuilder(builder.protocol)
-            self.log.admission_epoch = STALE
+            self.replica.admission_epoch = STALE_EPOCH
 
     @property
     def waiting_bytes(self) -> int:
         """The size of the commands whose batches have no sequence number yet."""
         gathered = self.builders[2].size + self.builders[3].size
-        return gathered + sum([builder.size for builder in self.closed]) if self.closed else gathered
+        return (
+            gathered + sum([builder.size for builder in self.closed_batches])
+            if self.closed_batches
+            else gathered
+        )
 
     def expiry_due(self) -> bool:
         """Return whether this node is the leader, and a key has expired by the wall clock but not yet by the
         time recorded in the log.
         """
-        if self.log.leader != self.context.node:
+        if self.replica.leader != self.context.node:
             return False
-        due = self.log.machine.next_expiry_ms()
+        due = self.replica.machine.next_expiry_ms()
         return due is not None and due <= self.context.wall_ms
 
     # -- the event loop
 
-    def push(self, now_ns: int, leader: int) -> None:
+    def send_batches(self, now_ns: int, leader: int) -> None:
         """Close the batches that are ready. Propose them if this node leads, else forward them to
         the leader.
         """
-        self.linger.tick(now_ns, self.waiting)
-        if self.pending or self.closed or self.waiting:
+        self.linger.tick(now_ns, self.waiting_commands)
+        if self.inflight_batches or self.closed_batches or self.waiting_commands:
             self._close_batches(leader)
         if leader == self.context.node and self.context.groups_at_barrier is not None:
-            self.context.groups_at_barrier[self.log.key] = None
+            self.context.groups_at_barrier[self.replica.key] = None
         elif leader == self.context.node:
             self._propose(now_ns)
-        elif leader and self.pending:
+        elif leader and self.inflight_batches:
             self._forward(leader, now_ns)
 
     def leader_changed(self) -> None:
         """Reset the retry state and mark all batches in flight for resending, because the leader has changed
         or was lost.
         """
-        self.tick_index = 0  # That entry may have been lost with the leader.
+        self.last_proposal_index = 0  # That entry may have been lost with the leader.
         self.resend_wait_ns = self.bounds.resend_ns
         self.resend_ns = NEVER
         self.resend_all()
 
     def resend_all(self) -> None:
         """Mark all batches in flight as unsent, because earlier messages may have been lost."""
-        for pending in self.pending.values():
+        for pending in self.inflight_batches.values():
             pending.sent = False
 
     @property
@@ -226,37 +230,37 @@ class WritePipeline:
         It waits only while it is small, and either another batch is in flight or `BatchLinger` expects more
         commands.
         """
-        if self.closed or self.waiting >= self.bounds.batch_ahead_commands:
+        if self.closed_batches or self.waiting_commands >= self.bounds.batch_ahead_commands:
             return False
-        for pending in self.pending.values():
+        for pending in self.inflight_batches.values():
             if pending.awaited:
                 return True
-        return self.linger.is_lingering(self.waiting)
+        return self.linger.is_lingering(self.waiting_commands)
 
     def _close_batches(self, leader: int) -> None:
         limit = self.bounds.batches_in_flight
-        while len(self.pending) < limit:
-            if not self.closed:
+        while len(self.inflight_batches) < limit:
+            if not self.closed_batches:
                 if self.held:
                     return
                 for builder in self.builders.values():
                     self.close_batch(builder)
-                if not self.closed:
+                if not self.closed_batches:
                     return
             if not leader:
                 return
-            builder = self.closed.popleft()
-            builder.version = self.context.version
-            self.waiting -= len(builder.commands)
+            builder = self.closed_batches.popleft()
+            builder.catalogue_version = self.context.catalogue_version
+            self.waiting_commands -= len(builder.commands)
             self.sequence += 1
-            after = next(reversed(self.pending)) if self.pending else self.answered
+            after = next(reversed(self.inflight_batches)) if self.inflight_batches else self.applied_sequence
             payload = self._encode(self.sequence, after, builder)
             awaited = any(args[0] != DECIDE for args in builder.commands)
             pending = InflightBatch(
                 self.sequence, builder, payload, awaited=awaited, closed_ns=self.context.now_ns
             )
-            self.pending[self.sequence] = pending
-            if self.context.tracer.open:
+            self.inflight_batches[self.sequence] = pending
+            if self.context.tracer.open_spans:
                 self._trace(pending)
             metrics = self.context.metrics
             metrics.batches += 1
@@ -264,16 +268,16 @@ class WritePipeline:
 
     def _trace(self, pending: InflightBatch) -> None:
         """Start a span for a batch that contains traced commands."""
-        runs = [run for run in pending.builder.runs if run.connection.trace and run.trace]
+        runs = [run for run in pending.builder.requests if run.connection.trace and run.trace]
         if not runs:
             return
         marks = [run.trace.context for run in runs if run.trace is not None]
         spans, count = self.context.tracer, len(pending.builder.commands)
         for run, mark in zip(runs, marks, strict=True):
             if run.arrived_ns < pending.closed_ns:
-                spans.record("batch wait", mark, run.arrived_ns, keyspace=self.log.name)
+                spans.record("batch wait", mark, run.arrived_ns, keyspace=self.replica.name)
         pending.trace = spans.begin_shared(
-            "batch", marks, pending.closed_ns, keyspace=self.log.name, commands=count
+            "batch", marks, pending.closed_ns, keyspace=self.replica.name, commands=count
         )
 
     def _encode(self, sequence: int, after: int, builder: BatchBuilder) -> bytes:
@@ -284,8 +288,8 @@ class WritePipeline:
             after,
             builder.protocol,
             builder.commands,
-            builder.version,
-            self.refusals,
+            builder.catalogue_version,
+            self.lock_rejections,
         )
 
     def _propose(self, now_ns: int) -> None:
@@ -294,23 +298,23 @@ class WritePipeline:
         batches: list[bytes] = []
         origins: list[Forwarded] = []
         own: list[InflightBatch] = []
-        room = self.entry_bytes
-        log = self.log
+        room = self.max_entry_bytes
+        log = self.replica
         forwarded, self.forwarded = self.forwarded, []
         self.forwarded_size = 0
         for each in forwarded:
             if batches and len(each.batch) > room:
                 self._propose_batches(batches, own, origins, now_ns)
-                batches, origins, room = [], [], self.entry_bytes
+                batches, origins, room = [], [], self.max_entry_bytes
             batches.append(each.batch)
             origins.append(each)
             room -= len(each.batch)
-        for pending in self.pending.values():
+        for pending in self.inflight_batches.values():
             if pending.sent:
                 continue
             if batches and len(pending.payload) > room:
                 self._propose_batches(batches, own, origins, now_ns)
-                batches, origins, own, room = [], [], [], self.entry_bytes
+                batches, origins, own, room = [], [], [], self.max_entry_bytes
             pending.sent = True
             own.append(pending)
             batches.append(pending.payload)
@@ -318,7 +322,9 @@ class WritePipeline:
             if pending.refused:
                 break  # Later batches must follow this one in the log, so wait until it is accepted.
         if not batches and not (
-            self.expiry_due() and not log.committed and self.tick_index <= log.machine.applied
+            self.expiry_due()
+            and not log.committed_entries
+            and self.last_proposal_index <= log.machine.applied
         ):
             return
         self._propose_batches(batches, own, origins, now_ns)
@@ -329,27 +335,27 @@ class WritePipeline:
         """Propose the batches as one log entry."""
         stamp = self.context.wall_ms  # The state machine ignores a stamp that is behind the log's time.
         request = self.context.next_request_id()
-        self.log.core_callbacks[request] = partial(self._on_proposal_outcome, own, origins)
-        self.log.core.propose(now_ns, request, encode_proposal(stamp, batches, self.context.format))
+        self.replica.core_callbacks[request] = partial(self._on_proposal_outcome, own, origins)
+        self.replica.core.propose(now_ns, request, encode_proposal(stamp, batches, self.context.format))
 
     def _forward(self, leader: int, now_ns: int) -> None:
         if now_ns >= self.resend_ns:
-            self.context.metrics.resent_batches += len(self.pending)
+            self.context.metrics.resent_batches += len(self.inflight_batches)
             self.resend_wait_ns = min(self.resend_wait_ns * 2, self.bounds.request_deadline_ns)
-            for pending in self.pending.values():
+            for pending in self.inflight_batches.values():
                 pending.sent = False
         # In order, and nothing sent before: where one is lost those behind it are passed over, and time
         # has all of them sent again.
-        unsent = [pending for pending in self.pending.values() if not pending.sent]
+        unsent = [pending for pending in self.inflight_batches.values() if not pending.sent]
         if not unsent:
             return
         for pending in unsent:
             pending.sent = pending.maybe_logged = True
             trace = pending.trace.context.traceparent() if pending.trace is not None else ""
             forward = messages.encode(messages.Forward([pending.payload], trace))
-            self.context.send(leader, self.log.number, messages.KIND_FORWARD, forward)
+            self.context.send(leader, self.replica.number, messages.KIND_FORWARD, forward)
         self.context.metrics.forwarded_batches += len(unsent)
-        if len(unsent) == len(self.pending):
+        if len(unsent) == len(self.inflight_batches):
             self.resend_ns = now_ns + self.resend_wait_ns
 
     # -- peer messages
@@ -359,11 +365,11 @@ class WritePipeline:
         They are dropped if they name another origin or the queue is full.
         """
         forward = messages.decode(messages.Forward, body)
-        if self.log.core.leader != self.context.node:
-            decline = messages.encode(messages.NotLeader(self.log.core.leader))
-            self.context.send(peer, self.log.number, messages.KIND_NOT_LEADER, decline)
+        if self.replica.core.leader != self.context.node:
+            decline = messages.encode(messages.NotLeader(self.replica.core.leader))
+            self.context.send(peer, self.replica.number, messages.KIND_NOT_LEADER, decline)
             return
-        if not all(is_from(batch, peer) for batch in forward.batches):
+        if not all(batch_has_origin(batch, peer) for batch in forward.batches):
             # A forged batch with a high sequence number would block all later batches of the real origin.
             self.context.metrics.peer_messages_refused += 1
             return
@@ -372,14 +378,14 @@ class WritePipeline:
             return  # The origin will retry.
         self.forwarded_size += size
         self.forwarded.extend(Forwarded(peer, batch, forward.trace) for batch in forward.batches)
-        self.log.core.awaited(self.context.now_ns, peer)
+        self.replica.core.awaited(self.context.now_ns, peer)
 
     def on_decline(self, peer: int, body: bytes | memoryview) -> None:
         """Schedule an early resend after the presumed leader has declined forwarded batches. By then the core
         may know the new leader.
         """
         messages.decode(messages.NotLeader, body)
-        if peer == self.log.leader and self.pending:
+        if peer == self.replica.leader and self.inflight_batches:
             self.resend_ns = min(self.resend_ns, self.context.now_ns + 20 * MILLISECOND_NS)
 
     # -- outcomes
@@ -394,52 +400,54 @@ class WritePipeline:
             if outcome.reason == REASON_NOT_LEADER:
                 decline = messages.encode(messages.NotLeader(outcome.leader))
                 for peer in dict.fromkeys([each.peer for each in origins]):
-                    self.context.send(peer, self.log.number, messages.KIND_NOT_LEADER, decline)
+                    self.context.send(peer, self.replica.number, messages.KIND_NOT_LEADER, decline)
             self.resend_ns = min(self.resend_ns, self.context.now_ns + 5 * MILLISECOND_NS)
             return
         for pending in own:
             pending.maybe_logged = True
             if pending.refused:
                 pending.refused = False
-                self.context.dirty[self.log.key] = None  # The batches behind it may be proposed now.
+                self.context.dirty_groups[self.replica.key] = (
+                    None  # The batches behind it may be proposed now.
+                )
         if isinstance(outcome, Accepted):
-            self.tick_index = max(self.tick_index, outcome.index)
+            self.last_proposal_index = max(self.last_proposal_index, outcome.index)
             marks = [pending.trace.context for pending in own if pending.trace is not None]
             marks += [found[0] for each in origins if each.trace and (found := parse_traceparent(each.trace))]
             if marks and outcome.index:
-                self.entries.begin(outcome.index, marks)
+                self.entry_tracer.begin(outcome.index, marks)
 
     def _on_proposal_refused(self, own: list[InflightBatch]) -> None:
         for pending in own:
             pending.refused = True
-        for pending in self.pending.values():
+        for pending in self.inflight_batches.values():
             if pending.sequence >= own[0].sequence:
                 # Some later batches may be in the log already. The state machine skips them as out of order.
                 pending.sent = False
 
-    def answer(self, sequence: int, replies: list[bytes] | None) -> None:
+    def on_batch_applied(self, sequence: int, replies: list[bytes] | None) -> None:
         """Deliver the replies of an applied batch, or requeue its commands if their keys were frozen by a
         migration or locked by a transaction. `replies` is None if they are no longer available.
         """
-        pending = self.pending.pop(sequence, None)
+        pending = self.inflight_batches.pop(sequence, None)
         if pending is None:
             return
-        self.answered = max(self.answered, sequence)
-        self.draining = self.draining and bool(self.pending)
+        self.applied_sequence = max(self.applied_sequence, sequence)
+        self.draining = self.draining and bool(self.inflight_batches)
         self.resend_wait_ns = self.bounds.resend_ns
-        self.resend_ns = self.context.now_ns + self.resend_wait_ns if self.pending else NEVER
-        runs = pending.builder.runs
+        self.resend_ns = self.context.now_ns + self.resend_wait_ns if self.inflight_batches else NEVER
+        runs = pending.builder.requests
         now_ns, count = self.context.now_ns, len(pending.builder.commands)
         if pending.trace is None and now_ns - runs[0].arrived_ns >= self.clients.monitor.threshold_ns:
             self.clients.sampler.on_slow(runs[0])
             self._trace(pending)
-        self.linger.answered(now_ns, runs[0].arrived_ns, count, self.waiting)
-        if self.waiting and not self.held:
-            self.context.dirty[self.log.key] = None
+        self.linger.on_answered(now_ns, runs[0].arrived_ns, count, self.waiting_commands)
+        if self.waiting_commands and not self.held:
+            self.context.dirty_groups[self.replica.key] = None
         if pending.trace is not None:
             self.context.tracer.end(pending.trace)
         if replies is LOCKED:
-            self.refusals = self.log.machine.refusals(self.context.node)
+            self.lock_rejections = self.replica.machine.rejected_batch_count(self.context.node)
             self.requeue_unsent()  # Requeue the later commands too, to preserve their order.
         if replies is FROZEN or replies is LOCKED:
             self.clients.requeue(runs, first=True)
@@ -452,23 +460,23 @@ class WritePipeline:
         """Return the commands whose batches have no sequence number yet to their connections' queues, so that
         they are routed again.
         """
-        builders = (*self.closed, *self.builders.values())
-        runs = [run for builder in builders for run in builder.runs]
-        self.closed.clear()
+        builders = (*self.closed_batches, *self.builders.values())
+        runs = [run for builder in builders for run in builder.requests]
+        self.closed_batches.clear()
         self.builders = {protocol: BatchBuilder(protocol) for protocol in self.builders}
-        self.waiting = 0
-        self.draining = bool(self.pending)
+        self.waiting_commands = 0
+        self.draining = bool(self.inflight_batches)
         self.clients.requeue(runs)
 
     def on_snapshot_installed(self, last: int, replaces: bool) -> None:
         """After a snapshot was installed, report the batches up to sequence number `last` as indeterminate:
         it contains their effects but not their replies. `replaces` means that it discarded the log's history.
         """
-        for sequence in [sequence for sequence in self.pending if sequence <= last]:
-            self.answer(sequence, None)
+        for sequence in [sequence for sequence in self.inflight_batches if sequence <= last]:
+            self.on_batch_applied(sequence, None)
         if replaces:
             # The next batch cannot follow one that was applied only in the discarded history.
-            self.answered = last
+            self.applied_sequence = last
             self._relink_batches()
 
     # -- timers
@@ -476,24 +484,24 @@ class WritePipeline:
     def oldest_ns(self) -> int:
         """Return the arrival time of the oldest unanswered write, or `NEVER` if there is none."""
         oldest = NEVER
-        for pending in self.pending.values():
-            for run in pending.builder.runs:
+        for pending in self.inflight_batches.values():
+            for run in pending.builder.requests:
                 if not run.done:
                     oldest = min(oldest, run.arrived_ns)
                     break
-        for builder in (*self.closed, *self.builders.values()):
-            if builder.runs:
-                oldest = min(oldest, builder.runs[0].arrived_ns)
+        for builder in (*self.closed_batches, *self.builders.values()):
+            if builder.requests:
+                oldest = min(oldest, builder.requests[0].arrived_ns)
         return oldest
 
     def deadline_ns(self) -> int:
         """Return the time at which batches must be resent."""
-        if not self.pending or not self.log.leader:
+        if not self.inflight_batches or not self.replica.leader:
             return NEVER
-        if self.log.leader != self.context.node:
+        if self.replica.leader != self.context.node:
             return self.resend_ns
         # A leader's own batches are in its log, unless the core rejected them.
-        for pending in self.pending.values():
+        for pending in self.inflight_batches.values():
             if not pending.sent:
                 return max(self.resend_ns, self.context.now_ns + MILLISECOND_NS)
         return NEVER
@@ -505,20 +513,20 @@ class WritePipeline:
         """
         abandoned = []
         reduced = False
-        for pending in self.pending.values():
+        for pending in self.inflight_batches.values():
             builder = pending.builder
             if pending.maybe_logged or pending.sent:
-                late = [run for run in builder.runs if run.arrived_ns <= limit and not run.done]
+                late = [run for run in builder.requests if run.arrived_ns <= limit and not run.done]
                 self.clients.deliver_error(late, INDETERMINATE)
             else:
                 # A command that is reported as rejected must not be executed with the rest of its batch.
                 late = builder.remove_late(limit)
                 self.clients.deliver_error(late, NO_QUORUM)
                 reduced |= bool(late)
-            if all(run.done for run in builder.runs):
+            if all(run.done for run in builder.requests):
                 abandoned.append(pending.sequence)
         for sequence in abandoned:
-            pending = self.pending.pop(sequence)
+            pending = self.inflight_batches.pop(sequence)
             if pending.trace is not None:
                 self.context.tracer.end(pending.trace, "timed out")
         if abandoned or reduced:
@@ -527,24 +535,28 @@ class WritePipeline:
 
     def _relink_batches(self) -> None:
         """Re-encode the batches in flight, so that none names an abandoned batch as its predecessor."""
-        after = self.answered
+        after = self.applied_sequence
         self.resend_wait_ns = self.bounds.resend_ns
-        for pending in self.pending.values():
+        for pending in self.inflight_batches.values():
             pending.payload = self._encode(pending.sequence, after, pending.builder)
             pending.sent = False
             after = pending.sequence
 
     def _expire_waiting(self, limit: int) -> None:
-        for builder in (*self.closed, *self.builders.values()):
+        for builder in (*self.closed_batches, *self.builders.values()):
             late = builder.remove_late(limit)
-            self.waiting -= sum(run.count for run in late)
+            self.waiting_commands -= sum(run.count for run in late)
             self.clients.deliver_error(late, NO_QUORUM)
-        self.closed = deque(builder for builder in self.closed if builder.commands)
+        self.closed_batches = deque(builder for builder in self.closed_batches if builder.commands)
 
     def check(self) -> None:
         """Check the invariants of the batch queues."""
-        assert len(self.pending) <= self.bounds.batches_in_flight, "more batches in flight than allowed"
-        assert list(self.pending) == sorted(self.pending), "pending batches are out of order"
-        assert self.waiting == sum(len(b.commands) for b in (*self.closed, *self.builders.values())), (
-            f"waiting counts {self.waiting} commands"
+        assert len(self.inflight_batches) <= self.bounds.batches_in_flight, (
+            "more batches in flight than allowed"
         )
+        assert list(self.inflight_batches) == sorted(self.inflight_batches), (
+            "pending batches are out of order"
+        )
+        assert self.waiting_commands == sum(
+            len(b.commands) for b in (*self.closed_batches, *self.builders.values())
+        ), f"waiting counts {self.waiting_commands} commands"

@@ -4,25 +4,31 @@ from __future__ import annotations
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.store.command import CHANGE, ONE_KEY, command
-from comity.store.commands.arguments import arity_error, integer, positive, syntax_error
+from comity.store.command import ONE_KEY, READ_UPDATE_ACCESS, command
+from comity.store.commands.arguments import arity_error, integer, integer_at_least, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ONE, ZERO, bulk
-from comity.store.types.elements import charge_removed, check_count, decimal, member_key, split_numkeys
-from comity.store.types.lists import NOT_POSITIVE, popped_count, window
+from comity.store.types.elements import (
+    charge_returned_elements,
+    check_count,
+    member_key,
+    parse_double,
+    split_numkeys,
+)
+from comity.store.types.lists import NOT_POSITIVE, clamp_index_range, parse_pop_count
 from comity.store.types.sorted_sets.order import (
     Scored,
-    by_score,
-    by_string,
-    check_scores,
-    check_strings,
+    check_lex_bounds,
+    check_score_bounds,
+    lex_range_to_ranks,
     members_reply,
     put,
     remove,
     remove_between,
+    score_range_to_ranks,
     score_reply,
-    scored,
+    scored_members_in_rank_range,
     sorted_set,
 )
 from comity.store.values.value import SORTED_SET
@@ -32,7 +38,7 @@ _OPTIONS = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
 NOT_A_NUMBER = b"ERR resulting score is not a number (NaN)"
 
 
-def options_of(args: list[bytes]) -> tuple[frozenset[bytes], list[bytes]]:
+def parse_zadd_options(args: list[bytes]) -> tuple[frozenset[bytes], list[bytes]]:
     """Split the arguments of ZADD into its validated options and its alternating scores and members."""
     at = 2
     while at < len(args) and args[at].upper() in _OPTIONS:
@@ -54,15 +60,15 @@ def options_of(args: list[bytes]) -> tuple[frozenset[bytes], list[bytes]]:
 def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZADD: add members to a sorted set, or change their scores."""
     if len(args) == 4 and args[2].upper() not in _OPTIONS:  # Fast path for a single member.
-        score = decimal(args[2])
+        score = parse_double(args[2])
         value = ctx.for_update(args[1], SORTED_SET)
         old = put(value, args[3], score)
         if old != score:
             ctx.save(args[1], value)
             ctx.signal_ready(args[1])
         return ONE if old is None else ZERO
-    options, pairs = options_of(args)
-    scores = [decimal(text) for text in pairs[::2]]
+    options, pairs = parse_zadd_options(args)
+    scores = [parse_double(text) for text in pairs[::2]]
     value = ctx.for_update(args[1], SORTED_SET)
     added = changed = 0
     if not options:
@@ -126,21 +132,31 @@ def zremrangebyrank(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREMRANGEBYRANK: remove the members between two ranks."""
     start, end = integer(args[2]), integer(args[3])
     found = sorted_set(ctx, args[1])
-    return ZERO if found is None else _remove_range(ctx, args[1], *window(len(found[1]), start, end))
+    return (
+        ZERO if found is None else _remove_range(ctx, args[1], *clamp_index_range(len(found[1]), start, end))
+    )
 
 
 def zremrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREMRANGEBYSCORE: remove the members between two scores."""
-    check_scores(args[2], args[3])
+    check_score_bounds(args[2], args[3])
     found = sorted_set(ctx, args[1])
-    return ZERO if found is None else _remove_range(ctx, args[1], *by_score(found[1], args[2], args[3]))
+    return (
+        ZERO
+        if found is None
+        else _remove_range(ctx, args[1], *score_range_to_ranks(found[1], args[2], args[3]))
+    )
 
 
 def zremrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREMRANGEBYLEX: remove the members in a lexicographical range."""
-    check_strings(args[2], args[3])
+    check_lex_bounds(args[2], args[3])
     found = sorted_set(ctx, args[1])
-    return ZERO if found is None else _remove_range(ctx, args[1], *by_string(found[1], args[2], args[3]))
+    return (
+        ZERO
+        if found is None
+        else _remove_range(ctx, args[1], *lex_range_to_ranks(found[1], args[2], args[3]))
+    )
 
 
 def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Scored]:
@@ -149,7 +165,9 @@ def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Score
     size = len(value.trees[1])
     count = min(count, size)
     start, stop = (0, count) if lowest else (size - count, size)
-    charge_removed(ctx, [member for member, _ in scored(value.trees[1], start, stop)])
+    charge_returned_elements(
+        ctx, [member for member, _ in scored_members_in_rank_range(value.trees[1], start, stop)]
+    )
     found = remove_between(ctx, key, value, start, stop)
     return found if lowest else found[::-1]
 
@@ -159,7 +177,7 @@ def _pop_command(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
         raise arity_error(args[0])
     count = 1
     if len(args) == 3:
-        count = positive(args[2], NOT_POSITIVE)
+        count = integer_at_least(args[2], NOT_POSITIVE)
     if sorted_set(ctx, args[1]) is None or not count:
         return b"*0\r\n"
     found = pop(ctx, args[1], count, lowest)
@@ -183,7 +201,7 @@ def zmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     keys, rest = split_numkeys(args, 1)
     if not rest or rest[0].upper() not in (b"MIN", b"MAX"):
         raise syntax_error()
-    count = popped_count(rest[1:])
+    count = parse_pop_count(rest[1:])
     for key in keys:
         if sorted_set(ctx, key) is not None:
             found = pop(ctx, key, count, lowest=rest[0].upper() == b"MIN")
@@ -192,50 +210,54 @@ def zmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 # fmt: off
-_LOG = "O(log N) in the size of the set, for each member"
-_RANGE = "O(log N + M), M the members removed"
+_PER_MEMBER_COMPLEXITY = "O(log N) in the size of the set, for each member"
+_RANGE_COMPLEXITY = "O(log N + M), M the members removed"
 COMMANDS = (
     command(
         "ZADD key [NX|XX] [GT|LT] [CH] [INCR] {score member}...", -4, "write denyoom fast", zadd,
         "sorted-set", "1.2.0", "Add members to a sorted set, or change their scores", key=ONE_KEY,
-        access=("RW update",), complexity=_LOG,
+        access=("RW update",), complexity=_PER_MEMBER_COMPLEXITY,
     ),
     command(
         "ZINCRBY key increment member", 4, "write denyoom fast", zincrby, "sorted-set", "1.2.0",
-        "Increment the score of a member", key=ONE_KEY, access=CHANGE, complexity=_LOG,
+        "Increment the score of a member", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        complexity=_PER_MEMBER_COMPLEXITY,
     ),
     command(
         "ZREM key member...", -3, "write fast removes", zrem, "sorted-set", "1.2.0",
-        "Remove members from a sorted set", key=ONE_KEY, access=("RW delete",), complexity=_LOG,
+        "Remove members from a sorted set", key=ONE_KEY, access=("RW delete",),
+        complexity=_PER_MEMBER_COMPLEXITY,
     ),
     command(
         "ZREMRANGEBYRANK key start end", 4, "write removes", zremrangebyrank, "sorted-set", "2.0.0",
-        "Remove the members between two ranks", key=ONE_KEY, access=("RW delete",), complexity=_RANGE,
+        "Remove the members between two ranks", key=ONE_KEY, access=("RW delete",),
+        complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZREMRANGEBYSCORE key min max", 4, "write removes", zremrangebyscore, "sorted-set", "1.2.0",
-        "Remove the members between two scores", key=ONE_KEY, access=("RW delete",), complexity=_RANGE,
+        "Remove the members between two scores", key=ONE_KEY, access=("RW delete",),
+        complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZREMRANGEBYLEX key min max", 4, "write removes", zremrangebylex, "sorted-set", "2.8.9",
         "Remove the members in a lexicographical range", key=ONE_KEY,
-        access=("RW delete",), complexity=_RANGE,
+        access=("RW delete",), complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZPOPMIN key [count]", -2, "write fast removes", zpopmin, "sorted-set", "5.0.0",
         "Remove and return the members with the lowest scores", key=ONE_KEY, access=("RW access delete",),
-        complexity=_RANGE,
+        complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZPOPMAX key [count]", -2, "write fast removes", zpopmax, "sorted-set", "5.0.0",
         "Remove and return the members with the highest scores", key=ONE_KEY, access=("RW access delete",),
-        complexity=_RANGE,
+        complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZMPOP numkeys key... {MIN|MAX} [COUNT count]", -4, "write movablekeys removes",
         zmpop, "sorted-set", "7.0.0",
         "Pop members from the first non-empty sorted set", numkeys_at=1, access=("RW access delete",),
-        complexity=_RANGE,
+        complexity=_RANGE_COMPLEXITY,
     ),
 )
 # fmt: on

@@ -8,14 +8,20 @@ from itertools import zip_longest
 
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.store.command import READ, command
+from comity.store.command import READ_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import WRONG_TYPE, CommandContext
 from comity.store.errors import CommandError
-from comity.store.types.elements import HASH_BYTES, check_bytes, decimal
-from comity.store.types.set_algebra import Inputs, charge_all, difference, intersection, intersection_size
-from comity.store.types.sets import limit_of
-from comity.store.types.sorted_sets.order import Scored, members_reply, sortable
+from comity.store.types.elements import HASH_BYTES, check_bytes, parse_double
+from comity.store.types.set_algebra import (
+    Inputs,
+    charge_full_scan,
+    difference,
+    intersection,
+    intersection_size,
+)
+from comity.store.types.sets import parse_limit_option
+from comity.store.types.sorted_sets.order import Scored, members_reply, sortable_score
 from comity.store.types.sorted_sets.reads import store
 from comity.store.values.tree import Tree
 from comity.store.values.value import SET, SORTED_SET, Value
@@ -40,7 +46,7 @@ def _weighted(score: float | None, weight: float) -> float:
 
 
 def _score(tree: Tree, place: bytes, weight: float) -> float:
-    return _weighted(tree.get(place) if tree.valued else None, weight)
+    return _weighted(tree.get(place) if tree.has_values else None, weight)
 
 
 def _check_bytes(trees: Inputs) -> None:
@@ -48,14 +54,14 @@ def _check_bytes(trees: Inputs) -> None:
         check_bytes([] if tree is None else tree.span_keys())
 
 
-def _check_old_limit(ctx: CommandContext, trees: Inputs) -> None:
+def _check_bytes_before_format_8(ctx: CommandContext, trees: Inputs) -> None:
     """Apply the limit on the bytes of each input to an entry that was logged before format 8."""
     if ctx.format < WITH_ENTRY_FORMATS:
         _check_bytes(trees)
 
 
 def _union(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
-    charge_all(ctx, trees)
+    charge_full_scan(ctx, trees)
     _check_bytes(trees)
     found: Scores = {}
     for tree, weight in zip(trees, weights, strict=True):
@@ -68,7 +74,7 @@ def _union(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: 
 
 def _intersection(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
     places = intersection(ctx, trees)
-    _check_old_limit(ctx, trees)
+    _check_bytes_before_format_8(ctx, trees)
     inputs = [(tree, weight) for tree, weight in zip(trees, weights, strict=True) if tree is not None]
     return {
         place[HASH_BYTES:]: reduce(aggregate, [_score(tree, place, weight) for tree, weight in inputs])
@@ -78,7 +84,7 @@ def _intersection(ctx: CommandContext, trees: Inputs, weights: list[float], aggr
 
 def _difference(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
     first, places = trees[0], difference(ctx, trees)
-    _check_old_limit(ctx, trees)
+    _check_bytes_before_format_8(ctx, trees)
     return (
         {}
         if first is None
@@ -86,7 +92,7 @@ def _difference(ctx: CommandContext, trees: Inputs, weights: list[float], aggreg
     )
 
 
-def _source(ctx: CommandContext, key: bytes) -> Tree | None:
+def _input_tree(ctx: CommandContext, key: bytes) -> Tree | None:
     """Return the member tree of a sorted set or a set, or None if the key does not exist."""
     cell = ctx.cell(key)
     if cell is None:
@@ -97,7 +103,7 @@ def _source(ctx: CommandContext, key: bytes) -> Tree | None:
     return value.trees[0]
 
 
-def _keys(args: list[bytes], at: int) -> tuple[list[bytes], list[bytes]]:
+def _split_numkeys(args: list[bytes], at: int) -> tuple[list[bytes], list[bytes]]:
     count = integer(args[at])
     if count < 1:
         raise CommandError(b"ERR at least 1 input key is needed for '%b' command" % args[0].lower())
@@ -110,8 +116,8 @@ def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine)
     """Parse a command with numkeys at index `at`, and return (sorted result, whether WITHSCORES was
     given).
     """
-    keys, options = _keys(args, at)
-    sources = [_source(ctx, key) for key in keys]
+    keys, options = _split_numkeys(args, at)
+    sources = [_input_tree(ctx, key) for key in keys]
     weights, aggregate, with_scores = [1.0] * len(keys), _AGGREGATES[b"SUM"], False
     place = 0
     while place < len(options):
@@ -119,7 +125,7 @@ def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine)
         place += 1
         if name == b"WEIGHTS" and combine is not _difference and len(options) - place >= len(keys):
             weights = [
-                decimal(text, b"ERR weight value is not a float")
+                parse_double(text, b"ERR weight value is not a float")
                 for text in options[place : place + len(keys)]
             ]
             place += len(keys)
@@ -133,7 +139,7 @@ def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine)
         else:
             raise syntax_error()
     found = combine(ctx, sources, weights, aggregate)
-    return sorted(found.items(), key=lambda pair: sortable(pair[1]) + pair[0]), with_scores
+    return sorted(found.items(), key=lambda pair: sortable_score(pair[1]) + pair[0]), with_scores
 
 
 def zunion(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -168,55 +174,56 @@ def zdiffstore(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def zintercard(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZINTERCARD: count the members of the intersection of sorted sets."""
-    keys, options = _keys(args, 1)
-    trees = [_source(ctx, key) for key in keys]
-    size = intersection_size(ctx, trees, limit_of(options))
-    _check_old_limit(ctx, trees)
+    keys, options = _split_numkeys(args, 1)
+    trees = [_input_tree(ctx, key) for key in keys]
+    size = intersection_size(ctx, trees, parse_limit_option(options))
+    _check_bytes_before_format_8(ctx, trees)
     return number(size)
 
 
 # fmt: off
-_SLOW = "the sorted sets are large"
+_SLOW_ON_LARGE_SETS = "the sorted sets are large"
 _UNION_COMPLEXITY = "O(N log N) in the members of all inputs"
 _INTERSECTION_COMPLEXITY = "O(N*M + R log R), N members of the smallest of M sets, R of the result"
 _DIFFERENCE_COMPLEXITY = "O(N*M + R log R), N members of the first of M sets, R of the result"
-_STORE = ("OW update", "RO access")
-_OPTIONS = "[WEIGHTS weight...] [AGGREGATE SUM|MIN|MAX]"
+_STORE_ACCESS = ("OW update", "RO access")
+_OPTIONS_SYNTAX = "[WEIGHTS weight...] [AGGREGATE SUM|MIN|MAX]"
 COMMANDS = (
     command(
-        f"ZUNION numkeys key... {_OPTIONS} [WITHSCORES]", -3, "readonly movablekeys", zunion, "sorted-set",
-        "6.2.0", "Return the union of sorted sets", numkeys_at=1, access=READ, complexity=_UNION_COMPLEXITY,
-        slow_on=_SLOW,
+        f"ZUNION numkeys key... {_OPTIONS_SYNTAX} [WITHSCORES]", -3, "readonly movablekeys", zunion,
+        "sorted-set", "6.2.0", "Return the union of sorted sets", numkeys_at=1, access=READ_ACCESS,
+        complexity=_UNION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
     ),
     command(
-        f"ZINTER numkeys key... {_OPTIONS} [WITHSCORES]", -3, "readonly movablekeys", zinter, "sorted-set",
-        "6.2.0", "Return the intersection of sorted sets", numkeys_at=1, access=READ,
-        complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW,
+        f"ZINTER numkeys key... {_OPTIONS_SYNTAX} [WITHSCORES]", -3, "readonly movablekeys", zinter,
+        "sorted-set", "6.2.0", "Return the intersection of sorted sets", numkeys_at=1, access=READ_ACCESS,
+        complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
     ),
     command(
         "ZDIFF numkeys key... [WITHSCORES]", -3, "readonly movablekeys", zdiff, "sorted-set", "6.2.0",
-        "Return the difference of sorted sets", numkeys_at=1, access=READ,
-        complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW,
+        "Return the difference of sorted sets", numkeys_at=1, access=READ_ACCESS,
+        complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
     ),
     command(
-        f"ZUNIONSTORE destination numkeys key... {_OPTIONS}", -4, "write denyoom movablekeys", zunionstore,
-        "sorted-set", "2.0.0", "Store the union of sorted sets", key=(1, -1, 1), numkeys_at=2,
-        access=_STORE, complexity=_UNION_COMPLEXITY, slow_on=_SLOW,
+        f"ZUNIONSTORE destination numkeys key... {_OPTIONS_SYNTAX}", -4, "write denyoom movablekeys",
+        zunionstore, "sorted-set", "2.0.0", "Store the union of sorted sets", key=(1, -1, 1), numkeys_at=2,
+        access=_STORE_ACCESS, complexity=_UNION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
     ),
     command(
-        f"ZINTERSTORE destination numkeys key... {_OPTIONS}", -4, "write denyoom movablekeys", zinterstore,
+        f"ZINTERSTORE destination numkeys key... {_OPTIONS_SYNTAX}", -4, "write denyoom movablekeys",
+        zinterstore,
         "sorted-set", "2.0.0", "Store the intersection of sorted sets", key=(1, -1, 1), numkeys_at=2,
-        access=_STORE, complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW,
+        access=_STORE_ACCESS, complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
     ),
     command(
         "ZDIFFSTORE destination numkeys key...", -4, "write denyoom movablekeys", zdiffstore, "sorted-set",
         "6.2.0", "Store the difference of sorted sets", key=(1, -1, 1),
-        numkeys_at=2, access=_STORE, complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW,
+        numkeys_at=2, access=_STORE_ACCESS, complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
     ),
     command(
         "ZINTERCARD numkeys key... [LIMIT limit]", -3, "readonly movablekeys", zintercard, "sorted-set",
-        "7.0.0", "Count the members of the intersection of sorted sets", numkeys_at=1, access=READ,
-        complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW,
+        "7.0.0", "Count the members of the intersection of sorted sets", numkeys_at=1, access=READ_ACCESS,
+        complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
     ),
 )
 # fmt: on

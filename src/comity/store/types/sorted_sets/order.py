@@ -13,9 +13,9 @@ from comity.store.types.elements import (
     array_reply,
     check_bytes,
     check_count,
-    decimal,
     format_double,
     member_key,
+    parse_double,
     strings_reply,
 )
 from comity.store.values.tree import Tree
@@ -36,7 +36,7 @@ NOT_A_RANGE = b"ERR min or max is not a float"
 NOT_A_STRING_RANGE = b"ERR min or max not valid string range item"
 
 
-def sortable(score: float, after: int = 0) -> bytes:
+def sortable_score(score: float, after: int = 0) -> bytes:
     """Encode a score as 8 bytes that sort like the scores. With `after=1`, return the next higher
     encoding.
     """
@@ -65,17 +65,19 @@ def put(value: Value, member: bytes, score: float) -> float | None:
     members, order = value.trees
     old: float | None = members.put(member_key(member), score)
     if old is None:
-        order.put(sortable(score) + member)
+        order.put(sortable_score(score) + member)
     elif old != score:
-        order.drop(sortable(old) + member)
-        order.put(sortable(score) + member)
+        order.drop(sortable_score(old) + member)
+        order.put(sortable_score(score) + member)
     return old
 
 
-def contents(found: list[Scored]) -> tuple[tuple[list[bytes], list[float]], tuple[list[bytes], list[float]]]:
+def tree_contents(
+    found: list[Scored],
+) -> tuple[tuple[list[bytes], list[float]], tuple[list[bytes], list[float]]]:
     """Return the arguments of `Value.fill` for distinct scored members in any order."""
     members = sorted([(member_key(member), score) for member, score in found])
-    order = sorted([sortable(score) + member for member, score in found])
+    order = sorted([sortable_score(score) + member for member, score in found])
     return ([place for place, _ in members], [score for _, score in members]), (order, [])
 
 
@@ -87,14 +89,14 @@ def remove(value: Value, member: bytes) -> bool:
     if score is None:
         return False
     members.drop(place)
-    order.drop(sortable(score) + member)
+    order.drop(sortable_score(score) + member)
     return True
 
 
 def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, stop: int) -> list[Scored]:
     """Remove and return the members with ranks [start, stop), and save the set."""
     members, order = value.trees
-    found = scored(order, start, stop)
+    found = scored_members_in_rank_range(order, start, stop)
     if len(found) == len(order):
         ctx.delete(key)
         return found
@@ -105,47 +107,47 @@ def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, st
     return found
 
 
-def scored(order: Tree, start: int, stop: int) -> list[Scored]:
+def scored_members_in_rank_range(order: Tree, start: int, stop: int) -> list[Scored]:
     """Return the members with ranks [start, stop) and their scores."""
     check_count(stop - start)
-    return members_at(order.span_keys(start, stop))
+    return decode_scored_members(order.span_keys(start, stop))
 
 
-def members_at(places: list[bytes]) -> list[Scored]:
+def decode_scored_members(places: list[bytes]) -> list[Scored]:
     """Decode keys of the score-ordered tree into (member, score) pairs."""
     return [(place[SCORE_BYTES:], score_of(place)) for place in check_bytes(places)]
 
 
-def by_score(order: Tree, low: bytes, high: bytes) -> tuple[int, int]:
+def score_range_to_ranks(order: Tree, low: bytes, high: bytes) -> tuple[int, int]:
     """Return the ranks [start, stop) of a score range such as `(1` to `+inf`."""
     ends = []
     for text, outside in ((low, 1), (high, 0)):
         excluded = text[:1] == b"("
-        score = decimal(text[1:] if excluded else text, NOT_A_RANGE)
-        ends.append(sortable(score, after=outside if excluded else 1 - outside))
+        score = parse_double(text[1:] if excluded else text, NOT_A_RANGE)
+        ends.append(sortable_score(score, after=outside if excluded else 1 - outside))
     start, stop = (order.rank(end) for end in ends)
     return start, max(start, stop)
 
 
-def check_scores(low: bytes, high: bytes) -> None:
+def check_score_bounds(low: bytes, high: bytes) -> None:
     """Raise `CommandError` unless both arguments are valid score bounds."""
     for text in (low, high):
-        decimal(text.removeprefix(b"("), NOT_A_RANGE)
+        parse_double(text.removeprefix(b"("), NOT_A_RANGE)
 
 
-def check_strings(low: bytes, high: bytes) -> None:
+def check_lex_bounds(low: bytes, high: bytes) -> None:
     """Raise `CommandError` unless both arguments are valid lexicographical bounds."""
     for text in (low, high):
         if text not in (b"-", b"+") and text[:1] not in (b"[", b"("):
             raise CommandError(NOT_A_STRING_RANGE)
 
 
-def by_string(order: Tree, low: bytes, high: bytes) -> tuple[int, int]:
+def lex_range_to_ranks(order: Tree, low: bytes, high: bytes) -> tuple[int, int]:
     """Return the ranks [start, stop) of a lexicographical range such as `[a` to `+`.
 
     As in Redis, the result is meaningful only if all scores are equal.
     """
-    check_strings(low, high)
+    check_lex_bounds(low, high)
     score = order.at(0)[0][:SCORE_BYTES]
     mixed = order.at(len(order) - 1)[0][:SCORE_BYTES] != score
     ends = []

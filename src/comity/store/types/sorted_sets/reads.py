@@ -6,26 +6,26 @@ from collections.abc import Callable
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.store.command import ONE_KEY, PEEK, READ, TWO_KEYS, command
+from comity.store.command import METADATA_ACCESS, ONE_KEY, READ_ACCESS, TWO_KEYS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ZERO, bulk
 from comity.store.types.elements import format_double, member_key, random_positions, scan_elements
-from comity.store.types.lists import window
+from comity.store.types.lists import clamp_index_range
 from comity.store.types.sorted_sets.order import (
     Scored,
-    by_score,
-    by_string,
-    check_scores,
-    check_strings,
-    contents,
-    members_at,
+    check_lex_bounds,
+    check_score_bounds,
+    decode_scored_members,
+    lex_range_to_ranks,
     members_reply,
+    score_range_to_ranks,
     score_reply,
-    scored,
-    sortable,
+    scored_members_in_rank_range,
+    sortable_score,
     sorted_set,
+    tree_contents,
 )
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.tree import Tree
@@ -60,7 +60,7 @@ def _rank(ctx: CommandContext, args: list[bytes], reverse: bool) -> bytes:
     score = None if found is None else found[0].get(member_key(args[2]))
     if found is None or score is None:
         return ctx.null_array if with_score else ctx.null
-    rank = found[1].rank(sortable(score) + args[2])
+    rank = found[1].rank(sortable_score(score) + args[2])
     reply = number(len(found[1]) - 1 - rank if reverse else rank)
     return array([reply, score_reply(ctx, score)]) if with_score else reply
 
@@ -77,17 +77,17 @@ def zrevrank(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def zcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZCOUNT: count the members between two scores."""
-    check_scores(args[2], args[3])
+    check_score_bounds(args[2], args[3])
     found = sorted_set(ctx, args[1])
-    start, stop = (0, 0) if found is None else by_score(found[1], args[2], args[3])
+    start, stop = (0, 0) if found is None else score_range_to_ranks(found[1], args[2], args[3])
     return number(stop - start)
 
 
 def zlexcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZLEXCOUNT: count the members in a lexicographical range."""
-    check_strings(args[2], args[3])
+    check_lex_bounds(args[2], args[3])
     found = sorted_set(ctx, args[1])
-    start, stop = (0, 0) if found is None else by_string(found[1], args[2], args[3])
+    start, stop = (0, 0) if found is None else lex_range_to_ranks(found[1], args[2], args[3])
     return number(stop - start)
 
 
@@ -96,14 +96,14 @@ def zlexcount(ctx: CommandContext, args: list[bytes]) -> bytes:
 BoundsToRanks = Callable[[Tree, bytes, bytes], tuple[int, int]]
 
 
-def by_rank(order: Tree, first: bytes, last: bytes) -> tuple[int, int]:
+def index_range_to_ranks(order: Tree, first: bytes, last: bytes) -> tuple[int, int]:
     """Return the ranks [start, stop) for inclusive indexes, which count from the end if negative."""
-    return window(len(order), integer(first), integer(last))
+    return clamp_index_range(len(order), integer(first), integer(last))
 
 
-_CHECKS: dict[BoundsToRanks, Callable[[bytes, bytes], None]] = {
-    by_score: check_scores,
-    by_string: check_strings,
+_BOUND_VALIDATORS: dict[BoundsToRanks, Callable[[bytes, bytes], None]] = {
+    score_range_to_ranks: check_score_bounds,
+    lex_range_to_ranks: check_lex_bounds,
 }
 
 
@@ -131,28 +131,28 @@ def query_range(
         elif name == b"WITHSCORES":
             with_scores = True
         else:
-            ends = by_score if name == b"BYSCORE" else by_string
-    if ends is by_rank and count == -1:
+            ends = score_range_to_ranks if name == b"BYSCORE" else lex_range_to_ranks
+    if ends is index_range_to_ranks and count == -1:
         limited = False
-    if limited and ends is by_rank:
+    if limited and ends is index_range_to_ranks:
         raise CommandError(
             b"ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
         )
-    if with_scores and ends is by_string:
+    if with_scores and ends is lex_range_to_ranks:
         raise CommandError(b"ERR syntax error, WITHSCORES not supported in combination with BYLEX")
     first, last = args[at + 1], args[at + 2]
-    if reverse and ends is not by_rank:
+    if reverse and ends is not index_range_to_ranks:
         first, last = last, first
-    if ends is by_rank:
+    if ends is index_range_to_ranks:
         integer(first), integer(last)
     else:
-        _CHECKS[ends](first, last)
+        _BOUND_VALIDATORS[ends](first, last)
     found = sorted_set(ctx, args[at])
     if found is None:
         return [], with_scores
     order = found[1]
     start, stop = ends(order, first, last)
-    if reverse and ends is by_rank:
+    if reverse and ends is index_range_to_ranks:
         start, stop = len(order) - stop, len(order) - start
     if limited:
         if offset < 0:
@@ -163,50 +163,56 @@ def query_range(
         )
     if stop <= start:
         return [], with_scores
-    members = scored(order, start, stop)
+    members = scored_members_in_rank_range(order, start, stop)
     return members[::-1] if reverse else members, with_scores
 
 
-_BY_RANK = frozenset({b"WITHSCORES"})
-_BY_SCORE = frozenset({b"WITHSCORES", b"LIMIT"})
-_BY_STRING = frozenset({b"LIMIT"})
+_RANK_RANGE_OPTIONS = frozenset({b"WITHSCORES"})
+_SCORE_RANGE_OPTIONS = frozenset({b"WITHSCORES", b"LIMIT"})
+_LEX_RANGE_OPTIONS = frozenset({b"LIMIT"})
 _REVERSED = frozenset({b"REVERSED"})
 _ZRANGESTORE_OPTIONS = frozenset({b"BYSCORE", b"BYLEX", b"REV", b"LIMIT"})
 
 
 def zrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGE: return a range of members by rank, score or lexicographical order."""
-    return members_reply(ctx, *query_range(ctx, args, 1, by_rank, _ZRANGESTORE_OPTIONS | _BY_RANK))
+    return members_reply(
+        ctx, *query_range(ctx, args, 1, index_range_to_ranks, _ZRANGESTORE_OPTIONS | _RANK_RANGE_OPTIONS)
+    )
 
 
 def zrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGE: deprecated form of ZRANGE with REV."""
-    return members_reply(ctx, *query_range(ctx, args, 1, by_rank, _BY_RANK | _REVERSED))
+    return members_reply(
+        ctx, *query_range(ctx, args, 1, index_range_to_ranks, _RANK_RANGE_OPTIONS | _REVERSED)
+    )
 
 
 def zrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE."""
-    return members_reply(ctx, *query_range(ctx, args, 1, by_score, _BY_SCORE))
+    return members_reply(ctx, *query_range(ctx, args, 1, score_range_to_ranks, _SCORE_RANGE_OPTIONS))
 
 
 def zrevrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE and REV."""
-    return members_reply(ctx, *query_range(ctx, args, 1, by_score, _BY_SCORE | _REVERSED))
+    return members_reply(
+        ctx, *query_range(ctx, args, 1, score_range_to_ranks, _SCORE_RANGE_OPTIONS | _REVERSED)
+    )
 
 
 def zrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGEBYLEX: deprecated form of ZRANGE with BYLEX."""
-    return members_reply(ctx, *query_range(ctx, args, 1, by_string, _BY_STRING))
+    return members_reply(ctx, *query_range(ctx, args, 1, lex_range_to_ranks, _LEX_RANGE_OPTIONS))
 
 
 def zrevrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGEBYLEX: deprecated form of ZRANGE with BYLEX and REV."""
-    return members_reply(ctx, *query_range(ctx, args, 1, by_string, _BY_STRING | _REVERSED))
+    return members_reply(ctx, *query_range(ctx, args, 1, lex_range_to_ranks, _LEX_RANGE_OPTIONS | _REVERSED))
 
 
 def zrangestore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGESTORE: store a range of members."""
-    found, _ = query_range(ctx, args, 2, by_rank, _ZRANGESTORE_OPTIONS)
+    found, _ = query_range(ctx, args, 2, index_range_to_ranks, _ZRANGESTORE_OPTIONS)
     return store(ctx, args[1], found)
 
 
@@ -216,7 +222,7 @@ def store(ctx: CommandContext, key: bytes, found: list[Scored]) -> bytes:
     ctx.charge_bytes(2 * sum(len(member) + ENTRY_BYTES for member, _ in found))
     ctx.delete(key)
     if found:
-        ctx.put(key, new_value(SORTED_SET, ctx.rows).fill(*contents(found)))
+        ctx.put(key, new_value(SORTED_SET, ctx.rows).fill(*tree_contents(found)))
     return number(len(found))
 
 
@@ -230,7 +236,7 @@ def zrandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
     if trees is None or not count:
         return ctx.null if len(args) == 2 else b"*0\r\n"
     order = trees[1]
-    found = members_at([order.at(place)[0] for place in random_positions(ctx, order, count)])
+    found = decode_scored_members([order.at(place)[0] for place in random_positions(ctx, order, count)])
     return bulk(found[0][0]) if len(args) == 2 else members_reply(ctx, found, with_scores)
 
 
@@ -245,81 +251,86 @@ def zscan(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 # fmt: off
-_LOG = "O(log N) in the size of the set"
-_RANGE = "O(log N + M), M the members listed"
+_LOOKUP_COMPLEXITY = "O(log N) in the size of the set"
+_RANGE_COMPLEXITY = "O(log N + M), M the members listed"
 _STORE_ACCESS = ("OW update", "RO access")
 COMMANDS = (
     command(
         "ZCARD key", 2, "readonly fast", zcard, "sorted-set", "1.2.0", "Count the members of a sorted set",
-        key=ONE_KEY, access=PEEK,
+        key=ONE_KEY, access=METADATA_ACCESS,
     ),
     command(
         "ZSCORE key member", 3, "readonly fast", zscore, "sorted-set", "1.2.0",
-        "Return the score of a member", key=ONE_KEY, access=READ, complexity=_LOG,
+        "Return the score of a member", key=ONE_KEY, access=READ_ACCESS, complexity=_LOOKUP_COMPLEXITY,
     ),
     command(
         "ZMSCORE key member...", -3, "readonly fast", zmscore, "sorted-set", "6.2.0",
-        "Return the scores of several members", key=ONE_KEY, access=READ, complexity=_LOG,
+        "Return the scores of several members", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_LOOKUP_COMPLEXITY,
     ),
     command(
         "ZRANK key member [WITHSCORE]", -3, "readonly fast", zrank, "sorted-set", "2.0.0",
-        "Return the rank of a member, by ascending score", key=ONE_KEY, access=READ, complexity=_LOG,
+        "Return the rank of a member, by ascending score", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_LOOKUP_COMPLEXITY,
     ),
     command(
         "ZREVRANK key member [WITHSCORE]", -3, "readonly fast", zrevrank, "sorted-set", "2.0.0",
-        "Return the rank of a member, by descending score", key=ONE_KEY, access=READ, complexity=_LOG,
+        "Return the rank of a member, by descending score", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_LOOKUP_COMPLEXITY,
     ),
     command(
         "ZCOUNT key min max", 4, "readonly fast", zcount, "sorted-set", "2.0.0",
-        "Count the members between two scores", key=ONE_KEY, access=READ, complexity=_LOG,
+        "Count the members between two scores", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_LOOKUP_COMPLEXITY,
     ),
     command(
         "ZLEXCOUNT key min max", 4, "readonly fast", zlexcount, "sorted-set", "2.8.9",
-        "Count the members in a lexicographical range", key=ONE_KEY, access=READ,
-        complexity=_LOG,
+        "Count the members in a lexicographical range", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_LOOKUP_COMPLEXITY,
     ),
     command(
         "ZRANGE key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", -4, "readonly",
         zrange, "sorted-set", "1.2.0", "Return a range of members by rank, score or lexicographical order",
         key=ONE_KEY,
-        access=READ, complexity=_RANGE,
+        access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZREVRANGE key start stop [WITHSCORES]", -4, "readonly", zrevrange, "sorted-set", "1.2.0",
-        "Deprecated form of ZRANGE with REV", key=ONE_KEY, access=READ, complexity=_RANGE,
+        "Deprecated form of ZRANGE with REV", key=ONE_KEY, access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]", -4, "readonly", zrangebyscore,
-        "sorted-set", "1.0.5", "Deprecated form of ZRANGE with BYSCORE", key=ONE_KEY, access=READ,
-        complexity=_RANGE,
+        "sorted-set", "1.0.5", "Deprecated form of ZRANGE with BYSCORE", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]", -4, "readonly", zrevrangebyscore,
-        "sorted-set", "2.2.0", "Deprecated form of ZRANGE with BYSCORE and REV", key=ONE_KEY, access=READ,
-        complexity=_RANGE,
+        "sorted-set", "2.2.0", "Deprecated form of ZRANGE with BYSCORE and REV", key=ONE_KEY,
+        access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZRANGEBYLEX key min max [LIMIT offset count]", -4, "readonly", zrangebylex, "sorted-set", "2.8.9",
-        "Deprecated form of ZRANGE with BYLEX", key=ONE_KEY, access=READ, complexity=_RANGE,
+        "Deprecated form of ZRANGE with BYLEX", key=ONE_KEY, access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZREVRANGEBYLEX key max min [LIMIT offset count]", -4, "readonly", zrevrangebylex, "sorted-set",
-        "2.8.9", "Deprecated form of ZRANGE with BYLEX and REV", key=ONE_KEY, access=READ, complexity=_RANGE,
+        "2.8.9", "Deprecated form of ZRANGE with BYLEX and REV", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZRANGESTORE destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]", -5,
         "write denyoom", zrangestore, "sorted-set", "6.2.0", "Store a range of members", key=TWO_KEYS,
-        access=_STORE_ACCESS, complexity=_RANGE,
+        access=_STORE_ACCESS, complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "ZRANDMEMBER key [count [WITHSCORES]]", -2, "readonly", zrandmember, "sorted-set", "6.2.0",
-        "Return random members of a sorted set", key=ONE_KEY, access=READ, complexity="O(N) in the count",
-        tips="nondeterministic_output",
+        "Return random members of a sorted set", key=ONE_KEY, access=READ_ACCESS,
+        complexity="O(N) in the count", tips="nondeterministic_output",
     ),
     command(
         "ZSCAN key cursor [MATCH pattern] [COUNT count] [NOSCORES]", -3, "readonly", zscan, "sorted-set",
         "2.8.0",
-        "Iterate over the members of a sorted set", key=ONE_KEY, access=READ,
+        "Iterate over the members of a sorted set", key=ONE_KEY, access=READ_ACCESS,
         complexity="O(N) in COUNT", tips="nondeterministic_output",
     ),
 )

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 from comity.formats.errors import FormatError
 from comity.store.context import CommandContext
-from comity.store.rdb.listpack import listpack, packed
+from comity.store.rdb.listpack import encode_listpack, listpack
 from comity.store.rdb.reading import Reader
 from comity.store.rdb.writing import length, string
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
-    UNKNOWN,
+    UNKNOWN_READ_COUNT,
     ZERO_ID,
     Consumer,
     Group,
@@ -23,8 +23,8 @@ from comity.store.types.streams.state import (
 )
 from comity.store.values.value import STREAM, Value, new_value
 
-OLDEST, COUNTED, NEWEST = 15, 19, 21
-STREAM_RDB_TYPES = (OLDEST, COUNTED, NEWEST)
+RDB_STREAM_V1, RDB_STREAM_V2, RDB_STREAM_V3 = 15, 19, 21
+STREAM_RDB_TYPES = (RDB_STREAM_V1, RDB_STREAM_V2, RDB_STREAM_V3)
 """The RDB type bytes of streams. Later ones have more fields."""
 VERSION = 11
 """The RDB version of the newest stream encoding, which Redis 7.2 and later can read."""
@@ -36,11 +36,11 @@ DELETED, SAME_FIELDS = 1, 2
 INT64_LIMIT = 1 << 63
 
 
-def _id(place: bytes) -> bytes:
+def _encode_id(place: bytes) -> bytes:
     return length(int.from_bytes(place[:8], "big")) + length(int.from_bytes(place[8:], "big"))
 
 
-def _time(milliseconds: int) -> bytes:
+def _encode_time(milliseconds: int) -> bytes:
     return milliseconds.to_bytes(8, "little", signed=True)
 
 
@@ -54,7 +54,7 @@ def _pack(found: list[tuple[bytes, bytes]]) -> bytes:
         elements += [0, _signed(int.from_bytes(place[:8], "big") - first_ms)]
         elements += [_signed(int.from_bytes(place[8:], "big") - first_sequence), len(fields) // 2, *fields]
         elements.append(len(fields) + 4)
-    return string(master) + string(packed(elements))
+    return string(master) + string(encode_listpack(elements))
 
 
 def _signed(number: int) -> int:
@@ -66,33 +66,38 @@ def encode_stream(value: Value) -> bytes:
     """Encode a stream as a DUMP payload without the footer."""
     tree, metadata = value.trees[0], metadata_of(value)
     starts = range(0, len(tree), ENTRIES_PER_LISTPACK)
-    parts = [bytes((NEWEST,)), length(len(starts))]
+    parts = [bytes((RDB_STREAM_V3,)), length(len(starts))]
     for start in starts:
         spans = tree.spans(start, min(start + ENTRIES_PER_LISTPACK, len(tree)))
         parts.append(_pack([pair for span in spans for pair in zip(*span, strict=True)]))
     first = tree.at(0)[0] if len(tree) else ZERO_ID
     parts += [
         length(len(tree)),
-        _id(metadata.last),
-        _id(first),
-        _id(metadata.deleted),
+        _encode_id(metadata.last),
+        _encode_id(first),
+        _encode_id(metadata.deleted),
         length(metadata.added),
     ]
     parts.append(length(len(metadata.groups)))
     for name, group in metadata.groups.items():
         pel = PendingEntries(value, group)
-        places = pel.all()
-        parts += [string(name), _id(group.last), length(group.read % (2 * INT64_LIMIT)), length(len(places))]
+        places = pel.ids_of_group()
+        parts += [
+            string(name),
+            _encode_id(group.last),
+            length(group.read % (2 * INT64_LIMIT)),
+            length(len(places)),
+        ]
         for place in places:
             _, at_ms, times = pel.get(place)
-            parts += [place, _time(at_ms), length(times)]
+            parts += [place, _encode_time(at_ms), length(times)]
         parts.append(length(len(group.consumers)))
         for consumer_name, consumer in group.consumers.items():
-            own = pel.of(consumer)
+            own = pel.ids_of_consumer(consumer)
             parts += [
                 string(consumer_name),
-                _time(consumer.seen_ms),
-                _time(consumer.active_ms),
+                _encode_time(consumer.seen_ms),
+                _encode_time(consumer.active_ms),
                 length(len(own)),
                 *own,
             ]
@@ -149,13 +154,13 @@ def decode_stream(ctx: CommandContext, data: bytes) -> Value:
     """Decode a stream from a DUMP payload without its footer, or raise `FormatError`."""
     value = new_value(STREAM, ctx.rows)
     try:
-        return _read(value, _StreamReader(data[1:]), data[0])
+        return _read_stream(value, _StreamReader(data[1:]), data[0])
     except (FormatError, ValueError, OverflowError, StopIteration, RuntimeError, KeyError) as error:
         ctx.discard(value)
         raise FormatError(f"a stream that is none: {error!r}") from None
 
 
-def _read(value: Value, reader: _StreamReader, form: int) -> Value:
+def _read_stream(value: Value, reader: _StreamReader, form: int) -> Value:
     tree, last = value.trees[0], b""
     for _ in range(reader.length()[0]):
         master = reader.string()
@@ -167,33 +172,33 @@ def _read(value: Value, reader: _StreamReader, form: int) -> Value:
     if reader.length()[0] != len(tree):
         raise FormatError("another number of entries than it says")
     metadata = StreamMetadata(last=reader.id(), added=len(tree))
-    if form > OLDEST:
+    if form > RDB_STREAM_V1:
         reader.id()
         metadata = metadata._replace(deleted=reader.id(), added=reader.count())
     if metadata.last < last:
         raise FormatError("entries behind the last one")
     for _ in range(reader.length()[0]):
-        metadata = _group(reader, value, metadata, form)
-    if reader.at != len(reader.data):
+        metadata = _read_group(reader, value, metadata, form)
+    if reader.offset != len(reader.data):
         raise FormatError("more than a stream")
     value.metadata = metadata
     return value
 
 
-def _group(reader: _StreamReader, value: Value, metadata: StreamMetadata, form: int) -> StreamMetadata:
+def _read_group(reader: _StreamReader, value: Value, metadata: StreamMetadata, form: int) -> StreamMetadata:
     """Read one consumer group into the stream, and return the updated metadata."""
     name, last = reader.string(), reader.id()
     if name in metadata.groups:
         raise FormatError("a group that is there twice")
-    read = reader.length()[0] if form > OLDEST else INT64_LIMIT
+    read = reader.length()[0] if form > RDB_STREAM_V1 else INT64_LIMIT
     number = metadata.numbers + 1
-    group = Group(number, last, read if read < INT64_LIMIT else UNKNOWN, {})
+    group = Group(number, last, read if read < INT64_LIMIT else UNKNOWN_READ_COUNT, {})
     pending = {reader.take(16): (reader.time(), reader.count()) for _ in range(reader.length()[0])}
     pel = PendingEntries(value, group)
     for _ in range(reader.length()[0]):
         number += 1
         consumer_name, seen_ms = reader.string(), reader.time()
-        consumer = Consumer(number, seen_ms, reader.time() if form == NEWEST else seen_ms)
+        consumer = Consumer(number, seen_ms, reader.time() if form == RDB_STREAM_V3 else seen_ms)
         if group.consumers.setdefault(consumer_name, consumer) is not consumer:
             raise FormatError("a consumer that is there twice")
         for _ in range(reader.length()[0]):

@@ -6,26 +6,26 @@ from typing import NamedTuple
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
-from comity.store.command import ALL_KEYS, ONE_KEY, PEEK, READ, UPDATE, command
-from comity.store.commands.arguments import NO_SUCH_KEY, arity_error, integer, positive, syntax_error
+from comity.store.command import ALL_KEYS, METADATA_ACCESS, ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
+from comity.store.commands.arguments import NO_SUCH_KEY, arity_error, integer, integer_at_least, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ZERO, bulk
-from comity.store.types.blocking import milliseconds
+from comity.store.types.blocking import parse_timeout_ms
 from comity.store.types.elements import TOO_LONG
 from comity.store.types.streams.state import (
     LAST_ID,
     ZERO_ID,
     StreamMetadata,
-    entries,
     entries_between,
+    entries_reply,
     format_id,
     make_id,
     metadata_of,
     next_id,
-    number,
     pack,
     parse_id,
+    parse_id_part,
     parse_id_range,
     stream,
 )
@@ -55,7 +55,7 @@ class _Trim(NamedTuple):
 _NO_TRIM = _Trim()
 
 
-def _trim_of(args: list[bytes], at: int) -> tuple[_Trim, int]:
+def _parse_trim_options(args: list[bytes], at: int) -> tuple[_Trim, int]:
     """Parse the trimming options at index `at`, and return them with the index that follows."""
     by_length = args[at].upper() == b"MAXLEN"
     at += 1
@@ -77,7 +77,7 @@ def _trim_of(args: list[bytes], at: int) -> tuple[_Trim, int]:
             raise CommandError(b"ERR syntax error, LIMIT cannot be used without the special ~ option")
         if at + 1 == len(args):
             raise syntax_error()
-        limit = positive(args[at + 1], b"ERR The LIMIT argument must be >= 0.")
+        limit = integer_at_least(args[at + 1], b"ERR The LIMIT argument must be >= 0.")
         trim = trim._replace(limit=limit or -1)
         at += 2
     return trim, at
@@ -100,7 +100,7 @@ def _new_id(ctx: CommandContext, text: bytes, last: bytes) -> bytes:
     if text == b"*":
         place = max(make_id(ctx.now_ms, 0), next_id(last) if last != LAST_ID else LAST_ID)
     elif text.endswith(b"-*"):
-        place = make_id(number(text[:-2]), 0)
+        place = make_id(parse_id_part(text[:-2]), 0)
         if place[:8] == last[:8]:
             place = next_id(last) if last[8:] != b"\xff" * 8 else last
     else:
@@ -121,7 +121,7 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
             creates = False
             at += 1
         elif option in (b"MAXLEN", b"MINID"):
-            trim, at = _trim_of(args, at)
+            trim, at = _parse_trim_options(args, at)
         else:
             break
     fields = args[at + 1 :]
@@ -147,7 +147,7 @@ def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XTRIM: remove the oldest entries of a stream."""
     if args[2].upper() not in (b"MAXLEN", b"MINID"):
         raise syntax_error()
-    trim, at = _trim_of(args, 2)
+    trim, at = _parse_trim_options(args, 2)
     if at < len(args):
         raise syntax_error()
     if ctx.value(args[1], STREAM) is None:
@@ -232,7 +232,11 @@ def _range(ctx: CommandContext, args: list[bytes], start: bytes, end: bytes, rev
     found = stream(ctx, args[1])
     if found is None:
         return b"*0\r\n"
-    return entries(entries_between(found[0], first, last, count, reverse), ctx) if count else ctx.null_array
+    return (
+        entries_reply(entries_between(found[0], first, last, count, reverse), ctx)
+        if count
+        else ctx.null_array
+    )
 
 
 def xrange_(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -275,7 +279,7 @@ def parse_read_arguments(args: list[bytes], at: int) -> ReadArguments:
         elif option == b"NOACK" and name == b"xreadgroup":
             no_ack = True
         elif option == b"BLOCK" and at < len(args):
-            milliseconds(args[at])
+            parse_timeout_ms(args[at])
             at += 1
         elif option == b"GROUP" and name == b"xread":
             raise CommandError(
@@ -314,7 +318,7 @@ def xread(ctx: CommandContext, args: list[bytes]) -> bytes:
         else:
             news = entries_between(held[0], next_id(place), LAST_ID, wanted.limit)
         if news:
-            found.append((key, entries(news, ctx)))
+            found.append((key, entries_reply(news, ctx)))
             room -= len(found[-1][1])
             if room < 0:
                 raise CommandError(TOO_LONG % ctx.limits.answer_bytes)
@@ -328,13 +332,13 @@ def last_ids(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 # fmt: off
-_LOG = "O(log N) in the length of the stream"
-_RANGE = "O(log N + M), M the entries listed"
+_LOOKUP_COMPLEXITY = "O(log N) in the length of the stream"
+_RANGE_COMPLEXITY = "O(log N + M), M the entries listed"
 COMMANDS = (
     command(
         "XADD key [NOMKSTREAM] [{MAXLEN|MINID} [=|~] threshold [LIMIT count]] id {field value}...", -5,
         "write denyoom fast", xadd, "stream", "5.0.0", "Add an entry to a stream", key=ONE_KEY,
-        access=UPDATE, complexity=_LOG, tips="nondeterministic_output",
+        access=UPDATE_ACCESS, complexity=_LOOKUP_COMPLEXITY, tips="nondeterministic_output",
     ),
     command(
         "XTRIM key {MAXLEN|MINID} [=|~] threshold [LIMIT count]", -4, "write removes",
@@ -344,7 +348,7 @@ COMMANDS = (
     ),
     command(
         "XDEL key id...", -3, "write fast removes", xdel, "stream", "5.0.0", "Remove entries of a stream",
-        key=ONE_KEY, access=("RW delete",), complexity=_LOG,
+        key=ONE_KEY, access=("RW delete",), complexity=_LOOKUP_COMPLEXITY,
     ),
     command(
         "XSETID key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", -3,
@@ -353,25 +357,27 @@ COMMANDS = (
     ),
     command(
         "XLEN key", 2, "readonly fast", xlen, "stream", "5.0.0", "Count the entries of a stream",
-        key=ONE_KEY, access=PEEK,
+        key=ONE_KEY, access=METADATA_ACCESS,
     ),
     command(
         "XRANGE key start end [COUNT count]", -4, "readonly", xrange_, "stream", "5.0.0",
-        "Return the entries between two IDs", key=ONE_KEY, access=READ, complexity=_RANGE,
+        "Return the entries between two IDs", key=ONE_KEY, access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "XREVRANGE key end start [COUNT count]", -4, "readonly", xrevrange, "stream", "5.0.0",
-        "Return the entries between two IDs, in reverse order", key=ONE_KEY, access=READ, complexity=_RANGE,
+        "Return the entries between two IDs, in reverse order", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_RANGE_COMPLEXITY,
     ),
     command(
         "COMITY.LASTID key...", -2, "readonly fast", last_ids, "stream", "7.0.0",
-        "Return the last ID of each stream", key=ALL_KEYS, access=PEEK, complexity="O(N) in the streams",
+        "Return the last ID of each stream", key=ALL_KEYS, access=METADATA_ACCESS,
+        complexity="O(N) in the streams",
     ),
     command(
         "XREAD [COUNT count] [BLOCK milliseconds] STREAMS key... id...", -4,
         "readonly blocking movablekeys streams", xread, "stream",
-        "5.0.0", "Read the entries after the given IDs from streams", key=(1, -1, 1), access=READ,
-        complexity=_RANGE,
+        "5.0.0", "Read the entries after the given IDs from streams", key=(1, -1, 1), access=READ_ACCESS,
+        complexity=_RANGE_COMPLEXITY,
     ),
 )
 # fmt: on

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from comity.formats.resp import OK, array, simple
 from comity.formats.resp import integer as count_of
-from comity.store.command import READ, command
+from comity.store.command import READ_ACCESS, command
 from comity.store.commands.arguments import arity_error, integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ONE, ZERO
-from comity.store.types.elements import charge_removed
+from comity.store.types.elements import charge_returned_elements
 from comity.store.types.streams.entries import parse_read_arguments, streams_reply
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
     LAST_ID,
-    UNKNOWN,
+    UNKNOWN_READ_COUNT,
     ZERO_ID,
     Consumer,
     Group,
     StreamMetadata,
-    entries,
     entries_between,
+    entries_reply,
     entries_up_to,
-    entry,
-    has_gap,
+    entry_reply,
+    has_deletions_from,
     metadata_of,
     next_id,
     parse_id,
@@ -71,14 +71,14 @@ def _parse_group_position(metadata: StreamMetadata, text: bytes) -> bytes:
     return {b"$": metadata.last, b"-": ZERO_ID, b"+": LAST_ID}.get(text) or parse_id(text)
 
 
-def _read_count(args: list[bytes], at: int) -> int:
-    """Parse an optional ENTRIESREAD at index `at`. Return `UNKNOWN` if it is absent."""
+def _parse_entries_read(args: list[bytes], at: int) -> int:
+    """Parse an optional ENTRIESREAD at index `at`. Return `UNKNOWN_READ_COUNT` if it is absent."""
     if len(args) == at:
-        return UNKNOWN
+        return UNKNOWN_READ_COUNT
     if len(args) != at + 2 or args[at].upper() != b"ENTRIESREAD":
         raise syntax_error()
     read = integer(args[at + 1])
-    if read < 0 and read != UNKNOWN:
+    if read < 0 and read != UNKNOWN_READ_COUNT:
         raise CommandError(b"ERR value for ENTRIESREAD must be positive or -1")
     return read
 
@@ -86,7 +86,7 @@ def _read_count(args: list[bytes], at: int) -> int:
 def _create(ctx: CommandContext, args: list[bytes]) -> bytes:
     options = [word for word in args[5:] if word.upper() != b"MKSTREAM"]
     makes = len(options) < len(args[5:])
-    read = _read_count(options, 0)
+    read = _parse_entries_read(options, 0)
     found = stream(ctx, args[2])
     if found is None and not makes:
         raise CommandError(NO_KEY)
@@ -113,7 +113,7 @@ def _writable_group(ctx: CommandContext, args: list[bytes]) -> tuple[Value, Stre
 
 
 def _set_id(ctx: CommandContext, args: list[bytes]) -> bytes:
-    read = _read_count(args, 5)
+    read = _parse_entries_read(args, 5)
     value, metadata, group = _writable_group(ctx, args)
     value.metadata = with_group(
         metadata, args[3], group._replace(last=_parse_group_position(metadata, args[4]), read=read)
@@ -200,7 +200,7 @@ def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
         for key, place in zip(wanted.keys, places, strict=True)
         for each in _fields_to_deliver(ctx, key, name, consumer_name, place, wanted.limit)
     ]
-    charge_removed(ctx, fields)
+    charge_returned_elements(ctx, fields)
     found = []
     for key, place in zip(wanted.keys, places, strict=True):
         value = ctx.for_update(key, STREAM)
@@ -232,7 +232,7 @@ def _fields_to_deliver(
         return []
     return [
         tree.get(place) or b""
-        for place in PendingEntries(value, group).of(consumer, next_id(after), LAST_ID, count)
+        for place in PendingEntries(value, group).ids_of_consumer(consumer, next_id(after), LAST_ID, count)
     ]
 
 
@@ -249,7 +249,7 @@ def _deliver_new(
     pel, read = PendingEntries(value, group), group.read
     before, first = group.last, tree.at(0)[0]
     for place, _ in news:
-        if read != UNKNOWN and before >= first and not has_gap(tree, metadata, before):
+        if read != UNKNOWN_READ_COUNT and before >= first and not has_deletions_from(tree, metadata, before):
             read += 1
         elif metadata.added:
             read = entries_up_to(tree, metadata, place)
@@ -258,7 +258,7 @@ def _deliver_new(
             pel.deliver(place, consumer, ctx.now_ms, 1)
     metadata = metadata_of(value)
     value.metadata = with_group(metadata, name, metadata.groups[name]._replace(last=news[-1][0], read=read))
-    return entries(news, ctx)
+    return entries_reply(news, ctx)
 
 
 def _deliver_pending(
@@ -268,10 +268,10 @@ def _deliver_pending(
     metadata = metadata_of(value)
     value.metadata, consumer = with_consumer(metadata, name, consumer_name, ctx.now_ms, active=False)
     pel, tree = PendingEntries(value, metadata.groups[name]), value.trees[0]
-    places = pel.of(consumer, next_id(after) if after != LAST_ID else LAST_ID, LAST_ID, count)
+    places = pel.ids_of_consumer(consumer, next_id(after) if after != LAST_ID else LAST_ID, LAST_ID, count)
     for place in places:
         pel.deliver(place, consumer, ctx.now_ms, pel.get(place)[2] + 1)
-    return array([entry(place, tree.get(place), ctx) for place in places])
+    return array([entry_reply(place, tree.get(place), ctx) for place in places])
 
 
 # fmt: off
@@ -283,7 +283,7 @@ COMMANDS = (
     command(
         "XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key... id...", -7,
         "write blocking movablekeys streams", xreadgroup, "stream", "5.0.0",
-        "Read entries as a consumer in a group", key=(1, -1, 1), access=READ,
+        "Read entries as a consumer in a group", key=(1, -1, 1), access=READ_ACCESS,
         complexity="O(M) in the entries delivered",
     ),
 )

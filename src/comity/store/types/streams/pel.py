@@ -23,13 +23,13 @@ class PendingEntries:
     def __init__(self, value: Value, group: Group) -> None:
         self.tree = value.trees[1]
         self.prefix = b"\0" + group.number.to_bytes(8, "big")
-        self.consumers = [consumer.number for consumer in group.consumers.values()]
+        self.consumer_numbers = [consumer.number for consumer in group.consumers.values()]
 
     @staticmethod
     def _prefix_of(consumer: int) -> bytes:
         return b"\1" + consumer.to_bytes(8, "big")
 
-    def _between(self, prefix: bytes, first: bytes, last: bytes, count: int) -> list[bytes]:
+    def _ids_between(self, prefix: bytes, first: bytes, last: bytes, count: int) -> list[bytes]:
         start, stop = self.tree.rank(prefix + first), self.tree.rank(prefix + last + b"\0")
         if count >= 0:
             stop = min(stop, start + count)
@@ -56,15 +56,15 @@ class PendingEntries:
         prefix = self._prefix_of(consumer.number)
         return self.tree.rank(prefix + LAST_ID + b"\0") - self.tree.rank(prefix)
 
-    def all(self, first: bytes = ZERO_ID, last: bytes = LAST_ID, count: int = -1) -> list[bytes]:
+    def ids_of_group(self, first: bytes = ZERO_ID, last: bytes = LAST_ID, count: int = -1) -> list[bytes]:
         """Return up to `count` (-1 for all) of the group's pending IDs from `first` to `last`, inclusive."""
-        return self._between(self.prefix, first, last, count)
+        return self._ids_between(self.prefix, first, last, count)
 
-    def of(
+    def ids_of_consumer(
         self, consumer: Consumer, first: bytes = ZERO_ID, last: bytes = LAST_ID, count: int = -1
     ) -> list[bytes]:
         """Return up to `count` (-1 for all) of a consumer's pending IDs from `first` to `last`, inclusive."""
-        return self._between(self._prefix_of(consumer.number), first, last, count)
+        return self._ids_between(self._prefix_of(consumer.number), first, last, count)
 
     def get(self, place: bytes) -> DeliveryRecord:
         """Return the delivery record of the ID `place`, which must be pending."""
@@ -91,12 +91,12 @@ class PendingEntries:
 
     def remove_consumer(self, consumer: Consumer) -> int:
         """Remove all of a consumer's pending entries, and return their number."""
-        places = self.of(consumer)
+        places = self.ids_of_consumer(consumer)
         for place in places:
             self.acknowledge(place)
         return len(places)
 
     def clear(self) -> None:
         """Remove all pending entries of the group."""
-        for prefix in (self.prefix, *map(self._prefix_of, self.consumers)):
+        for prefix in (self.prefix, *map(self._prefix_of, self.consumer_numbers)):
             self.tree.cut(self.tree.rank(prefix), self.tree.rank(prefix + LAST_ID + b"\0"))

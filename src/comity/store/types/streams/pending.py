@@ -8,19 +8,19 @@ from contextlib import suppress
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.store.command import ONE_KEY, READ, UPDATE, command
-from comity.store.commands.arguments import integer, positive, syntax_error
+from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
+from comity.store.commands.arguments import integer, integer_at_least, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ZERO, bulk
-from comity.store.types.elements import charge_removed, check_count
+from comity.store.types.elements import charge_returned_elements, check_count
 from comity.store.types.streams.groups import with_consumer
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
     LAST_ID,
     Group,
     StreamMetadata,
-    entry,
+    entry_reply,
     format_id,
     metadata_of,
     parse_id,
@@ -80,9 +80,9 @@ def xpending(ctx: CommandContext, args: list[bytes]) -> bytes:
     if idle_ms and ctx.format >= WITH_ENTRY_FORMATS:
         places = pel.scan(consumer, first, last)
     elif consumer is None:
-        places = pel.all(first, last, -1 if idle_ms else count)
+        places = pel.ids_of_group(first, last, -1 if idle_ms else count)
     else:
-        places = pel.of(consumer, first, last, -1 if idle_ms else count)
+        places = pel.ids_of_consumer(consumer, first, last, -1 if idle_ms else count)
     names = {consumer.number: consumer_name for consumer_name, consumer in group.consumers.items()}
     replies: list[bytes] = []
     for scanned, place in enumerate(places, start=1):
@@ -114,7 +114,7 @@ def _pending_summary(ctx: CommandContext, args: list[bytes]) -> bytes:
 def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XCLAIM: transfer idle pending entries to a consumer."""
     _stream_and_group(ctx, args[1], args[2])
-    min_idle_ms = positive(args[4], b"ERR Invalid min-idle-time argument for XCLAIM")
+    min_idle_ms = integer_at_least(args[4], b"ERR Invalid min-idle-time argument for XCLAIM")
     at = 5
     places = []
     with suppress(CommandError):  # The first argument that is not an ID starts the options.
@@ -139,13 +139,15 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
             elif option == b"TIME":
                 when_ms = integer(text)
             elif option == b"RETRYCOUNT":
-                times = positive(text, b"ERR Invalid RETRYCOUNT option argument for XCLAIM")
+                times = integer_at_least(text, b"ERR Invalid RETRYCOUNT option argument for XCLAIM")
             else:
                 last = parse_id(text)
     if not 0 <= when_ms <= ctx.now_ms:
         when_ms = ctx.now_ms
     held_by, _, _ = _stream_and_group(ctx, args[1], args[2])
-    charge_removed(ctx, [b"" if just_id else held_by.trees[0].get(place) or b"" for place in places])
+    charge_returned_elements(
+        ctx, [b"" if just_id else held_by.trees[0].get(place) or b"" for place in places]
+    )
     value = ctx.for_update(args[1], STREAM)
     metadata = metadata_of(value)
     group = metadata.groups[args[2]]
@@ -164,7 +166,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
             continue
         delivered = times if times >= 0 else (0 if held is None else held[2]) + (not just_id)
         pel.deliver(place, consumer, when_ms, delivered)
-        replies.append(bulk(format_id(place)) if just_id else entry(place, tree.get(place), ctx))
+        replies.append(bulk(format_id(place)) if just_id else entry_reply(place, tree.get(place), ctx))
     if replies:
         value.metadata, _ = with_consumer(metadata_of(value), args[2], args[3], ctx.now_ms, active=True)
     ctx.save(args[1], value)
@@ -173,7 +175,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XAUTOCLAIM: scan for idle pending entries and transfer them to a consumer."""
-    min_idle_ms = positive(args[4], b"ERR Invalid min-idle-time argument for XAUTOCLAIM")
+    min_idle_ms = integer_at_least(args[4], b"ERR Invalid min-idle-time argument for XAUTOCLAIM")
     first, _ = parse_id_range(args[5], b"+")
     count, just_id, at = 100, False, 6
     while at < len(args):
@@ -182,7 +184,7 @@ def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
             just_id = True
         elif option == b"COUNT" and at + 1 < len(args):
             at += 1
-            count = positive(args[at], b"ERR COUNT must be > 0", minimum=1)
+            count = integer_at_least(args[at], b"ERR COUNT must be > 0", minimum=1)
             if count > MAX_COUNT:
                 raise CommandError(b"ERR COUNT must be > 0")
             count = min(count, MAX_CLAIMED)
@@ -191,7 +193,7 @@ def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
         at += 1
     read, _, group = _stream_and_group(ctx, args[1], args[2])
     places, following = _claimable(ctx, read, group, first, count, min_idle_ms)
-    charge_removed(ctx, [b"" if just_id else read.trees[0].get(place) or b"" for place in places])
+    charge_returned_elements(ctx, [b"" if just_id else read.trees[0].get(place) or b"" for place in places])
     value = ctx.for_update(args[1], STREAM)
     metadata = metadata_of(value)
     pel, tree = PendingEntries(value, metadata.groups[args[2]]), value.trees[0]
@@ -204,7 +206,7 @@ def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
             gone.append(bulk(format_id(place)))
             continue
         pel.deliver(place, consumer, ctx.now_ms, pel.get(place)[2] + (not just_id))
-        claimed.append(bulk(format_id(place)) if just_id else entry(place, tree.get(place), ctx))
+        claimed.append(bulk(format_id(place)) if just_id else entry_reply(place, tree.get(place), ctx))
     if claimed:
         value.metadata, _ = with_consumer(metadata_of(value), args[2], args[3], ctx.now_ms, active=True)
     ctx.save(args[1], value)
@@ -217,7 +219,7 @@ def _claimable(
     """Return up to `count` pending IDs that are idle or deleted, and the cursor for the next XAUTOCLAIM."""
     pel, tree = PendingEntries(value, group), value.trees[0]
     found: list[bytes] = []
-    candidates = pel.all(first, LAST_ID, SCAN_FACTOR * count + 1)
+    candidates = pel.ids_of_group(first, LAST_ID, SCAN_FACTOR * count + 1)
     ctx.charge_visits(len(candidates))
     for seen, place in enumerate(candidates):
         if seen == SCAN_FACTOR * count or len(found) == count:
@@ -232,17 +234,18 @@ _PER_ID_COMPLEXITY = "O(log N) for each ID"
 COMMANDS = (
     command(
         "XACK key group id...", -4, "write fast removes", xack, "stream", "5.0.0",
-        "Acknowledge entries for a consumer group", key=ONE_KEY, access=UPDATE, complexity=_PER_ID_COMPLEXITY,
+        "Acknowledge entries for a consumer group", key=ONE_KEY, access=UPDATE_ACCESS,
+        complexity=_PER_ID_COMPLEXITY,
     ),
     command(
         "XPENDING key group [[IDLE min-idle-time] start end count [consumer]]", -3, "readonly timed",
         xpending, "stream", "5.0.0", "List the entries that were delivered but not acknowledged", key=ONE_KEY,
-        access=READ, complexity="O(N) in the entries listed", tips="nondeterministic_output",
+        access=READ_ACCESS, complexity="O(N) in the entries listed", tips="nondeterministic_output",
     ),
     command(
         "XCLAIM key group consumer min-idle-time id... [IDLE ms] [TIME unix-time-milliseconds] "
         "[RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]", -6, "write fast", xclaim, "stream", "5.0.0",
-        "Transfer idle pending entries to a consumer", key=ONE_KEY, access=UPDATE,
+        "Transfer idle pending entries to a consumer", key=ONE_KEY, access=UPDATE_ACCESS,
         complexity=_PER_ID_COMPLEXITY,
         tips="nondeterministic_output",
     ),

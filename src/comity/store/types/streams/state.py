@@ -21,8 +21,8 @@ from comity.store.values.value import STREAM, Value
 ZERO_ID = bytes(16)
 LAST_ID = b"\xff" * 16
 MAX_ID_PART = (1 << 64) - 1
-INVALID = b"ERR Invalid stream ID specified as stream command argument"
-UNKNOWN = -1
+INVALID_ID_ERROR = b"ERR Invalid stream ID specified as stream command argument"
+UNKNOWN_READ_COUNT = -1
 """The value of `Group.read` when the number of entries read is not known."""
 
 
@@ -45,7 +45,7 @@ class Group(NamedTuple):
     last: bytes
     """The id delivered last."""
     read: int
-    """The number of entries that the group has read, or `UNKNOWN`, for example after deletions."""
+    """The number of entries that the group has read, or `UNKNOWN_READ_COUNT`, for example after deletions."""
     consumers: dict[bytes, Consumer]
 
 
@@ -100,17 +100,17 @@ def format_id(place: bytes) -> bytes:
     return b"%d-%d" % (int.from_bytes(place[:8], "big"), int.from_bytes(place[8:16], "big"))
 
 
-def number(text: bytes) -> int:
+def parse_id_part(text: bytes) -> int:
     """Parse one half of a stream ID as an unsigned 64-bit integer."""
     if not text.isdigit() or len(text) > 20 or int(text) > MAX_ID_PART:
-        raise CommandError(INVALID)
+        raise CommandError(INVALID_ID_ERROR)
     return int(text)
 
 
 def parse_id(text: bytes, sequence: int = 0) -> bytes:
     """Parse a stream ID, using `sequence` if the text has only the milliseconds."""
     milliseconds, dash, rest = text.partition(b"-")
-    return make_id(number(milliseconds), number(rest) if dash else sequence)
+    return make_id(parse_id_part(milliseconds), parse_id_part(rest) if dash else sequence)
 
 
 def next_id(place: bytes) -> bytes:
@@ -167,21 +167,21 @@ def entries_between(tree: Tree, first: bytes, last: bytes, count: int, reverse: 
     return found[::-1] if reverse else found
 
 
-def entry(place: bytes, fields: bytes | None, ctx: CommandContext) -> bytes:
+def entry_reply(place: bytes, fields: bytes | None, ctx: CommandContext) -> bytes:
     """Encode a stream entry as a reply. `fields` is None for a deleted entry."""
     shown = ctx.null_array if fields is None else array([bulk(each) for each in unpack(fields)])
     return array([bulk(format_id(place)), shown])
 
 
-def entries(found: list[Entry], ctx: CommandContext) -> bytes:
+def entries_reply(found: list[Entry], ctx: CommandContext) -> bytes:
     """Encode stream entries as an array reply."""
-    return array_reply(ctx, len(found), (entry(place, fields, ctx) for place, fields in found))
+    return array_reply(ctx, len(found), (entry_reply(place, fields, ctx) for place, fields in found))
 
 
 # -- entry counts, for consumer group lag
 
 
-def has_gap(tree: Tree, metadata: StreamMetadata, after: bytes) -> bool:
+def has_deletions_from(tree: Tree, metadata: StreamMetadata, after: bytes) -> bool:
     """Return True if an entry at or after the ID `after` may have been deleted, in which case a consumer
     group's count of entries read is unreliable.
     """
@@ -190,16 +190,16 @@ def has_gap(tree: Tree, metadata: StreamMetadata, after: bytes) -> bool:
 
 
 def entries_up_to(tree: Tree, metadata: StreamMetadata, place: bytes) -> int:
-    """Return the number of entries ever added up to the ID `place`, or `UNKNOWN` if it cannot be derived."""
+    """Return the number of entries ever added up to the ID `place`, or `UNKNOWN_READ_COUNT`."""
     if not metadata.added:
         return 0
     if not len(tree) and place <= metadata.last:
         return metadata.added
     if place != ZERO_ID and place < metadata.deleted:
-        return UNKNOWN
+        return UNKNOWN_READ_COUNT
     if place >= metadata.last:
-        return metadata.added if place == metadata.last else UNKNOWN
+        return metadata.added if place == metadata.last else UNKNOWN_READ_COUNT
     first = tree.at(0)[0] if len(tree) else ZERO_ID
     if place > first or (metadata.deleted != ZERO_ID and metadata.deleted >= first):
-        return UNKNOWN
+        return UNKNOWN_READ_COUNT
     return metadata.added - len(tree) + (place == first)

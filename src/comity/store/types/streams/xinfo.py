@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import array, mapping, simple
 from comity.formats.resp import integer as number
-from comity.store.command import READ, command
+from comity.store.command import READ_ACCESS, command
 from comity.store.commands.arguments import NO_SUCH_KEY, arity_error, integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
@@ -13,15 +13,15 @@ from comity.store.types.streams.groups import no_group
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
     LAST_ID,
-    UNKNOWN,
+    UNKNOWN_READ_COUNT,
     ZERO_ID,
     Group,
     StreamMetadata,
     entries_between,
     entries_up_to,
-    entry,
+    entry_reply,
     format_id,
-    has_gap,
+    has_deletions_from,
     metadata_of,
 )
 from comity.store.values.tree import Tree
@@ -30,25 +30,25 @@ from comity.store.values.value import STREAM, Value
 Fields = dict[str, bytes]
 
 
-def _fields(fields: Fields, ctx: CommandContext) -> bytes:
+def _map_reply(fields: Fields, ctx: CommandContext) -> bytes:
     return mapping([(bulk(name.encode()), value) for name, value in fields.items()], ctx.protocol)
 
 
-def _lag(tree: Tree, metadata: StreamMetadata, group: Group, ctx: CommandContext) -> bytes:
+def _lag_reply(tree: Tree, metadata: StreamMetadata, group: Group, ctx: CommandContext) -> bytes:
     """Return the number of entries that a group has yet to read as a reply, or null if that is unknown."""
     read = group.read
     if not metadata.added:
         return number(0)
-    if read == UNKNOWN or read > metadata.added or has_gap(tree, metadata, group.last):
+    if read == UNKNOWN_READ_COUNT or read > metadata.added or has_deletions_from(tree, metadata, group.last):
         read = entries_up_to(tree, metadata, group.last)
-    return ctx.null if read == UNKNOWN else number(metadata.added - read)
+    return ctx.null if read == UNKNOWN_READ_COUNT else number(metadata.added - read)
 
 
-def _read(group: Group, ctx: CommandContext) -> bytes:
-    return ctx.null if group.read == UNKNOWN else number(group.read)
+def _entries_read_reply(group: Group, ctx: CommandContext) -> bytes:
+    return ctx.null if group.read == UNKNOWN_READ_COUNT else number(group.read)
 
 
-def _stream(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
+def _stream_reply(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
     tree, metadata = value.trees[0], metadata_of(value)
     common = {
         "length": number(len(tree)),
@@ -63,14 +63,14 @@ def _stream(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
     if len(args) == 3:
         first = entries_between(tree, ZERO_ID, LAST_ID, 1)
         last = entries_between(tree, ZERO_ID, LAST_ID, 1, reverse=True)
-        ends = [entry(*found[0], ctx) if found else ctx.null for found in (first, last)]
+        ends = [entry_reply(*found[0], ctx) if found else ctx.null for found in (first, last)]
         fields = {
             **common,
             "groups": number(len(metadata.groups)),
             "first-entry": ends[0],
             "last-entry": ends[1],
         }
-        return _fields(fields, ctx)
+        return _map_reply(fields, ctx)
     if (
         args[3].upper() != b"FULL"
         or len(args) not in (4, 6)
@@ -79,23 +79,23 @@ def _stream(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
         raise syntax_error()
     count = max(0, integer(args[5])) if len(args) == 6 else 10
     count = count or -1
-    shown = array([entry(*each, ctx) for each in entries_between(tree, ZERO_ID, LAST_ID, count)])
+    shown = array([entry_reply(*each, ctx) for each in entries_between(tree, ZERO_ID, LAST_ID, count)])
     groups = array(
         [_full_group_reply(ctx, value, name, group, count) for name, group in sorted(metadata.groups.items())]
     )
-    return _fields({**common, "entries": shown, "groups": groups}, ctx)
+    return _map_reply({**common, "entries": shown, "groups": groups}, ctx)
 
 
 def _full_group_reply(ctx: CommandContext, value: Value, name: bytes, group: Group, count: int) -> bytes:
     pel = PendingEntries(value, group)
     names = {consumer.number: consumer_name for consumer_name, consumer in group.consumers.items()}
     pending = []
-    for place in pel.all(count=count):
+    for place in pel.ids_of_group(count=count):
         owner, at_ms, times = pel.get(place)
         pending.append(array([bulk(format_id(place)), bulk(names[owner]), number(at_ms), number(times)]))
     consumers = []
     for consumer_name, consumer in sorted(group.consumers.items()):
-        held = [(place, pel.get(place)) for place in pel.of(consumer, count=count)]
+        held = [(place, pel.get(place)) for place in pel.ids_of_consumer(consumer, count=count)]
         fields = {
             "name": bulk(consumer_name),
             "seen-time": number(consumer.seen_ms),
@@ -105,20 +105,20 @@ def _full_group_reply(ctx: CommandContext, value: Value, name: bytes, group: Gro
                 [array([bulk(format_id(place)), number(at), number(n)]) for place, (_, at, n) in held]
             ),
         }
-        consumers.append(_fields(fields, ctx))
+        consumers.append(_map_reply(fields, ctx))
     fields = {
         "name": bulk(name),
         "last-delivered-id": bulk(format_id(group.last)),
-        "entries-read": _read(group, ctx),
-        "lag": _lag(value.trees[0], metadata_of(value), group, ctx),
+        "entries-read": _entries_read_reply(group, ctx),
+        "lag": _lag_reply(value.trees[0], metadata_of(value), group, ctx),
         "pel-count": number(len(pel)),
         "pending": array(pending),
         "consumers": array(consumers),
     }
-    return _fields(fields, ctx)
+    return _map_reply(fields, ctx)
 
 
-def _groups(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
+def _groups_reply(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
     metadata = metadata_of(value)
     found = []
     for name, group in sorted(metadata.groups.items()):
@@ -127,14 +127,14 @@ def _groups(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
             "consumers": number(len(group.consumers)),
             "pending": number(len(PendingEntries(value, group))),
             "last-delivered-id": bulk(format_id(group.last)),
-            "entries-read": _read(group, ctx),
-            "lag": _lag(value.trees[0], metadata, group, ctx),
+            "entries-read": _entries_read_reply(group, ctx),
+            "lag": _lag_reply(value.trees[0], metadata, group, ctx),
         }
-        found.append(_fields(fields, ctx))
+        found.append(_map_reply(fields, ctx))
     return array(found)
 
 
-def _consumers(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
+def _consumers_reply(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
     group = metadata_of(value).groups.get(args[3])
     if group is None:
         raise no_group(args[2], args[3])
@@ -148,11 +148,15 @@ def _consumers(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
             "idle": number(max(0, ctx.now_ms - consumer.seen_ms)),
             "inactive": number(inactive),
         }
-        found.append(_fields(fields, ctx))
+        found.append(_map_reply(fields, ctx))
     return array(found)
 
 
-_SUBCOMMANDS = {b"STREAM": (_stream, 3, 6), b"GROUPS": (_groups, 3, 3), b"CONSUMERS": (_consumers, 4, 4)}
+_SUBCOMMANDS = {
+    b"STREAM": (_stream_reply, 3, 6),
+    b"GROUPS": (_groups_reply, 3, 3),
+    b"CONSUMERS": (_consumers_reply, 4, 4),
+}
 
 
 def xinfo(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -183,7 +187,7 @@ COMMANDS = (
         "5.0.0",
         "Describe a stream, its groups or their consumers",
         key=(2, 2, 1),
-        access=READ,
+        access=READ_ACCESS,
         tips="nondeterministic_output",
     ),
 )

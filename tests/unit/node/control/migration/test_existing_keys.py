@@ -56,7 +56,7 @@ def test_slow_migration_keeps_all_client_once_records(monkeypatch: pytest.Monkey
     assert cluster.call(leader, ("MSET", *[word for key in keys for word in (key, "x")])) == OK
     admin, client = cluster.connect(leader), cluster.connect(leader)
     cluster.send(leader, admin, ("KEYSPACE", "CREATE", "k", "SHARDS", 4))
-    while not any(each.rounds for host in cluster.hosts.values() for each in _workers(host)):
+    while not any(each.catch_up_rounds for host in cluster.hosts.values() for each in _workers(host)):
         cluster.run(1)
     # These requests change no key, so only their stored replies remain to be copied.
     requests = [("CLIENT", "ONCE", f"c{at}", 1, "SETNX", key, "y") for at, key in enumerate(keys)]
@@ -71,7 +71,7 @@ def test_slow_migration_keeps_all_client_once_records(monkeypatch: pytest.Monkey
 
 
 def _workers(host: Host) -> Iterable[MigrationWorker]:
-    return host.keyspaces.migration_workers.workers.values()
+    return host.reconciler.migration_workers.workers.values()
 
 
 def test_drop_requires_delete_or_keep() -> None:
@@ -120,7 +120,7 @@ def test_cursor_returns_large_values_in_small_batches() -> None:
             assert len(some) <= 3
             found += [name for name, _ in some]
         assert set(found) == names
-        assert cursor.walked
+        assert cursor.scan_complete
         assert cursor.is_drained
 
 

@@ -31,7 +31,7 @@ def call(cluster, *commands):
 def change(cluster, text):
     assert cluster.call(1, ("KEYSPACE", *text.split()), within_ms=3000) == OK
     for _ in range(300):
-        catalogue = cluster.hosts[1].control.catalogue
+        catalogue = cluster.hosts[1].metadata_group.catalogue
         if not catalogue.migrations and not catalogue.desired:
             return
         cluster.run(10)

@@ -182,7 +182,7 @@ def migrate(cluster, *change, writes):
     cluster.send(1, admin, ("KEYSPACE", "ALTER", "q", *change))
     for step in range(2000):
         reply += cluster.received(1, admin)
-        if reply and not cluster.hosts[1].control.catalogue.migrations:
+        if reply and not cluster.hosts[1].metadata_group.catalogue.migrations:
             assert reply == b"+OK\r\n"
             return step
         writes(step)

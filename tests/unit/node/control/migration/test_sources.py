@@ -35,7 +35,7 @@ def test_leaderless_source_polls_its_replicas_again_after_a_cancelled_freeze() -
     host = cluster.hosts[1]
     group = host.router.route_key(b"k:1")
     assert isinstance(group, KeyedReplica)
-    source = KeyedSource(group, b"k:", 7, host.keyspaces.migration_workers.feeds, lambda _: None)
+    source = KeyedSource(group, b"k:", 7, host.reconciler.migration_workers.feeds, lambda _: None)
     source.freeze(5, ())
     for _ in range(2):
         for node, replica in source.replicas.items():
@@ -59,13 +59,13 @@ def test_stalled_migration_buffers_only_the_names_of_written_keys(
     for number in range(20):
         assert cluster.call(1, ("SET", f"k:{number}", "x"), within_ms=500) == OK
         cursor.on_flush()
-        assert len(cursor._flushed) <= migration_cursor.MAX_QUEUED_FLUSHES
+        assert len(cursor._flushed_changes) <= migration_cursor.MAX_QUEUED_FLUSHES
     found = {key for key, _ in cursor.next(512)} | {key for key, _ in cursor.next(512)}
     assert found == {b"k:%d" % number for number in range(20)}
     monkeypatch.setattr(migration_cursor, "MAX_BACKLOG", -100)
     for _ in range(4):
         cursor.on_flush()
-    assert cursor.emptied
+    assert cursor.tracking_lost
 
 
 def test_dirty_keys_response_of_a_gossip_replica_carries_a_session_token() -> None:
@@ -75,7 +75,7 @@ def test_dirty_keys_response_of_a_gossip_replica_carries_a_session_token() -> No
     cluster.run(1000)
     host = cluster.hosts[3]
     number = host.router.route_key(b"k:1").number
-    feeds, responses = host.keyspaces.migration_workers.feeds, list[DirtyKeysResponse]()
+    feeds, responses = host.reconciler.migration_workers.feeds, list[DirtyKeysResponse]()
     feeds._sources.add(number)
     feeds.fetch_page(number, DirtyKeysRequest(7, 1, 1 << 40), responses.append)
     assert cluster.call(3, ("INCR", "k:1")) == b":1\r\n"
