@@ -58,6 +58,9 @@ class RunVerdict:
         """
         if self.problems:
             return Status.VIOLATION
+        analyses = (*self.levels.values(), *self.keyspaces.values())
+        if any(Status.UNKNOWN in analysis.models.values() for analysis in analyses):
+            return Status.UNKNOWN
         if self.report.status is Status.VALID and not self.account.acknowledged:
             return Status.UNTESTED
         return self.report.status

@@ -325,7 +325,7 @@ class Components:
     def _peer_handlers(self, proxy_server: ProxyServer) -> dict[int, PeerHandler]:
         """Return the handler of each kind of peer message that is addressed to the node as a whole.
 
-        All other kinds are addressed to one group, see `PeerInput.frame`.
+        All other kinds are addressed to one group, see `PeerInput.on_frame`.
         """
         keyspaces, clock = self.reconciler, self.clock
         return {

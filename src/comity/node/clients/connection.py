@@ -99,7 +99,7 @@ class Connection(msgspec.Struct, eq=False):
     output: list[bytes] = []
     """The replies to send at the end of this turn."""
     flush_scheduled: bool = False
-    """Whether the connection is on the list whose output `ClientManager.collect` hands to the I/O driver in
+    """Whether the connection is on the list whose output `ClientManager.collect_output` hands to the I/O driver in
     this turn.
     """
     deferred: bool = False

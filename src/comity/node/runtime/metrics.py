@@ -56,7 +56,7 @@ class Metrics:
         "Commands in batches. Divide by `comity_batches` for the mean batch size."
     )
     forwarded_batches: int = counter("Batches forwarded to a leader on another node.")
-    resent_batches: int = counter("Batches resent after a timeout or a leader change.")
+    resent_batches: int = counter("Batches resent after a timeout.")
     read_rounds: int = counter("ReadIndex requests sent to the leader.")
     local_reads: int = counter("Reads served without contacting another node.")
     connections: int = counter("Connections accepted.")

@@ -299,7 +299,7 @@ class Nemesis:
     def _slow_link(self, fault: Fault) -> Callable[[], None]:
         link = self.cluster.network.links[fault.nodes[0], fault.nodes[1]]
         link.slowdown_factor = fault.amount
-        return partial(setattr, link, "slow", 1)
+        return partial(setattr, link, "slowdown_factor", 1)
 
     def _freeze_links(self, fault: Fault) -> Callable[[], None]:
         """Cut both links between two nodes, leaving all others intact (a partial partition)."""
@@ -309,7 +309,7 @@ class Nemesis:
     def _slow_disk(self, fault: Fault) -> Callable[[], None]:
         disk = self.cluster.processes[fault.nodes[0]].disk
         disk.slowdown_factor = fault.amount
-        return partial(setattr, disk, "slow", 1)
+        return partial(setattr, disk, "slowdown_factor", 1)
 
     def _full_disk(self, fault: Fault) -> Callable[[], None]:
         process = self.cluster.processes[fault.nodes[0]]
