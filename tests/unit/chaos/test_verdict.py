@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -92,3 +94,10 @@ def test_check_that_exceeds_its_limits_is_unknown() -> None:
     judgement = check_run(Evidence(recorder.history(), {}), Limits(states=1))
     assert judgement.status is Status.UNKNOWN
     assert judgement.exit_status == 3
+
+
+@pytest.mark.parametrize("checks", ["levels", "keyspaces"])
+def test_undecided_check_of_a_level_or_keyspace_makes_the_run_undecided(checks):
+    verdict = check_run(Evidence(sound_history(), **SOUND))
+    undecided = {"causal": SimpleNamespace(models={"causal": Status.UNKNOWN})}
+    assert replace(verdict, **{checks: undecided}).status is Status.UNKNOWN

@@ -37,12 +37,12 @@ class Admin:
             administer=self.administer,
             authenticator=SimpleNamespace(
                 check_credentials=lambda *who: SimpleNamespace(
-                    rejection="", argon2_hashes=None, rights=Permissions(DEFAULT_USER_NAME, DEFAULT_USER)
+                    rejection="", argon2_hashes=None, permissions=Permissions(DEFAULT_USER_NAME, DEFAULT_USER)
                 ),
                 record_attempt=lambda *who, matched: None,
             ),
             clients=SimpleNamespace(
-                limits=SimpleNamespace(allows=lambda address: True),
+                rate_limiter=SimpleNamespace(allows=lambda address: True),
                 audit=SimpleNamespace(record=lambda *words, allowed=True: None),
             ),
         )

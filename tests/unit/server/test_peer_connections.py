@@ -59,9 +59,9 @@ class FakePeers:
         formats: Formats,
         invitation: str = "",
     ) -> str:
-        return self.rejection_reason or self.unreadable(peer, formats)
+        return self.rejection_reason or self.format_rejection(peer, formats)
 
-    def unreadable(self, peer: int, formats: Formats) -> str:
+    def format_rejection(self, peer: int, formats: Formats) -> str:
         return formats.unsupported_reason(self.format, "the cluster", f"node {peer}")
 
     def link_up(self, peer: int, formats: Formats) -> None:
@@ -70,10 +70,10 @@ class FakePeers:
     def link_down(self, peer: int, refused: bool) -> None:
         self.up.discard(peer)
 
-    def refused(self, peer: int, reason: str) -> None:
+    def on_handshake_rejected(self, peer: int, reason: str) -> None:
         self.rejections[peer] = reason
 
-    def frame(self, peer: int, messages: Sequence[Message]) -> None:
+    def on_frame(self, peer: int, messages: Sequence[Message]) -> None:
         self.received.append((peer, messages))
 
 
@@ -163,7 +163,7 @@ class RawPeer:
         self.reader, self.writer = await asyncio.open_connection(host, int(port))
         return self
 
-    async def frame(self) -> list[Message]:
+    async def on_frame(self) -> list[Message]:
         """Return the messages of the next frame, or an empty list if the connection is closed."""
         while data := await self.reader.read(1 << 16):
             if frames := self.parser.feed(data):
@@ -172,7 +172,7 @@ class RawPeer:
 
     async def greet(self, hello: Hello) -> Any:
         self.writer.write(encode_hello(hello))
-        return decode_challenge(await self.frame())
+        return decode_challenge(await self.on_frame())
 
 
 def hello_of(number: int, **fields: Any) -> Hello:

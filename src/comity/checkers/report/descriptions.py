@@ -72,6 +72,7 @@ ANOMALY_MEANINGS: Final = {
     "long-fork": "two writes were seen in opposite orders",
     "stale read": "a read returned an old value although a newer write must precede it",
     "thin-air read": "a read returned a value that no successful write produced",
+    "future read": "a read returned a value before its write was invoked",
     "causality cycle": "causal dependencies form a cycle",
     "conflicting arbitration": "no single order of the writes explains all reads",
     "no sequential order": "no valid order preserves the program order of every process",

@@ -33,7 +33,7 @@ class Machine:
     def link_lost(self, generation: int, peer: int, refused: bool) -> None:
         self.links.append(("refused" if refused else "lost", peer))
 
-    def introduced(self, generation: int, peer: int, incarnation: int, directory: str) -> None:
+    def on_handshake(self, generation: int, peer: int, incarnation: int, directory: str) -> None:
         self.links.append(("introduced", peer))
 
 

@@ -32,7 +32,7 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
         processes={1: node},
         retries={},
         new_connection=lambda _: 1,
-        new_process=lambda: next(numbers),
+        new_history_process=lambda: next(numbers),
         send_bytes=lambda *_: None,
         forget_connection=lambda _: None,
     )
