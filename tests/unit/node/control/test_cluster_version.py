@@ -67,11 +67,11 @@ def test_new_format_is_written_only_after_finalize_and_old_data_survives() -> No
     assert formats_on_disk(cluster) == {(SUPPORTED.newest, SUPPORTED.newest)}
     for node in cluster.hosts:
         assert cluster.call(node, ("MGET", "old", "new")) == b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n"
-    expected = "the cluster has format 8, and node 3 reads formats 1 to 7; start a newer version of comity"
+    expected = "the cluster has format 9, and node 3 reads formats 1 to 7; start a newer version of comity"
     assert cluster.hosts[1].peers.on_handshake(3, "", 99, "", BEFORE) == expected
     cluster.formats = BEFORE
     cluster.kill(3)
-    with pytest.raises(StateError, match=r"the log has format 8, and .* reads formats 1 to 7; start a newer"):
+    with pytest.raises(StateError, match=r"the log has format 9, and .* reads formats 1 to 7; start a newer"):
         cluster.start(3)
 
 
