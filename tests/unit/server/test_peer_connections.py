@@ -163,7 +163,7 @@ class RawPeer:
         self.reader, self.writer = await asyncio.open_connection(host, int(port))
         return self
 
-    async def on_frame(self) -> list[Message]:
+    async def frame(self) -> list[Message]:
         """Return the messages of the next frame, or an empty list if the connection is closed."""
         while data := await self.reader.read(1 << 16):
             if frames := self.parser.feed(data):

@@ -99,8 +99,8 @@ class Connection(msgspec.Struct, eq=False):
     output: list[bytes] = []
     """The replies to send at the end of this turn."""
     flush_scheduled: bool = False
-    """Whether the connection is on the list whose output `ClientManager.collect_output` hands to the I/O driver in
-    this turn.
+    """Whether `ClientManager.collect_output` will hand this connection's output to the I/O driver in this
+    turn.
     """
     deferred: bool = False
     """Whether dispatch is suspended, either until the next event-loop turn or while the next command waits
