@@ -172,7 +172,7 @@ class RawPeer:
 
     async def greet(self, hello: Hello) -> Any:
         self.writer.write(encode_hello(hello))
-        return decode_challenge(await self.on_frame())
+        return decode_challenge(await self.frame())
 
 
 def hello_of(number: int, **fields: Any) -> Hello:
