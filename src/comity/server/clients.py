@@ -156,6 +156,12 @@ class ClientPort:
         """Listen for Redis Cluster clients, and return the bound port. Call this after `listen`."""
         return self._listen(bind(address, "cluster", "--cluster-port"), clustered=True)
 
+    def listen_on_unix_socket(self, listener: socket.socket) -> None:
+        """Accept clients on a Unix socket that is already listening."""
+        self._listeners.append(
+            Listener([listener], self._new_client, self._free_slots, self.driver.log_event)
+        )
+
     def _listen(self, sockets: list[socket.socket], *, clustered: bool) -> int:
         tls = self.tls
         listener = Listener(

@@ -11,6 +11,7 @@ import atexit
 import contextlib
 import json
 import logging
+import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -24,11 +25,15 @@ from comity.keyspaces.catalogue import ACTIVE
 from comity.observe.messages import message_of, shown_fields
 from comity.server.clients import Loopback
 from comity.server.config import load
+from comity.server.embedded_socket import PrivateSocket, client_options
 from comity.server.embedded_txn import Argument, Command, ConflictError, Transaction
 from comity.server.errors import SettingsError, StartError
 from comity.server.node import Node
 
 if TYPE_CHECKING:
+    from redis import Redis
+    from redis.asyncio import Redis as AsyncRedis
+
     from comity.node import Host
 
 Result = TypeVar("Result")
@@ -161,6 +166,7 @@ class Embedded:
         self._close_requested: asyncio.Event | None = None
         self._ready: Future[None] = Future()
         self._shared_session = Session(self)
+        self._socket = PrivateSocket(lambda listener: self.call(self._serve_socket, listener))
         self._thread = threading.Thread(target=self._run, name="comity", daemon=True)
         self._thread.start()
         try:
@@ -263,6 +269,41 @@ class Embedded:
         """Set a key's TTL. Return False if the key does not exist."""
         return bool(self._shared_session.execute("PEXPIRE", key, milliseconds))
 
+    # -- redis-py
+
+    def redis(self, **options: Any) -> Redis:
+        """Return a new redis-py client for this store, with pipelines, blocking commands and pub/sub.
+
+        `options` are keywords of `redis.Redis`, such as `db` and `decode_responses`. The client connects
+        through a Unix socket that no other user can reach. Raises `ClosedError` if the store is closed.
+        """
+        from redis import Redis
+        from redis.retry import Retry
+
+        return Redis(**self._client_options(options, Retry))
+
+    def async_redis(self, **options: Any) -> AsyncRedis:
+        """The asyncio version of `redis`. It returns a `redis.asyncio.Redis`."""
+        from redis.asyncio import Redis
+        from redis.asyncio.retry import Retry
+
+        return Redis(**self._client_options(options, Retry))
+
+    def _client_options(self, given: Mapping[str, Any], retry_class: Any) -> dict[str, Any]:
+        from redis.backoff import NoBackoff
+
+        path = self._socket.open()
+        if self.over is not None:
+            raise self.over
+        assert self.node.driver is not None
+        limit = self.node.driver.clients.bounds.connections
+        return client_options(path, given, retry_class(NoBackoff(), 0), limit)
+
+    def _serve_socket(self, listener: socket.socket) -> None:
+        if self.over is None:
+            assert self.node.driver is not None
+            self.node.driver.clients.listen_on_unix_socket(listener)
+
     # -- keyspaces
 
     def create_keyspace(
@@ -353,6 +394,7 @@ class Embedded:
                 _LOG.exception("the embedded node failed")
         finally:
             self.over = self.over or _closed()
+            self._socket.close()
             # Fail commands that were queued after the loop's last iteration. Later ones find the loop closed.
             for future in list(self.outstanding):
                 if not future.done():

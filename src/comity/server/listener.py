@@ -159,8 +159,8 @@ class Listener:
 
     @property
     def port(self) -> int:
-        """The bound port number."""
-        return int(self.sockets[0].getsockname()[1])
+        """The bound port number; 0 for a Unix socket."""
+        return 0 if self.sockets[0].family == socket.AF_UNIX else int(self.sockets[0].getsockname()[1])
 
     def _listen(self) -> None:
         self._resume_timer = None
