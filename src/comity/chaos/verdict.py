@@ -109,7 +109,9 @@ class Evidence:
     unexpected: Counter[str] = field(default_factory=Counter)
     """Error replies that a correct server never sends."""
     crashes: Sequence[str] = ()
-    """Nodes that exited unexpectedly, with the end of their logs."""
+    """One message for each node that exited unexpectedly (with the end of its log), and for each process
+    failure during fault injection.
+    """
     missed: Sequence[str] = ()
     """Other problems, such as recovery or convergence timeouts."""
     faults: Sequence[tuple[int, int]] = ()

@@ -59,7 +59,7 @@ def is_chartered(protocol: AnyProtocol) -> bool:
 
 
 def default_replicas(protocol: AnyProtocol) -> int:
-    """Return the number of replicas needed to tolerate one fault: 4 for Byzantine protocols, otherwise 3."""
+    """Return the default number of replicas: 4 for Byzantine protocols, otherwise 3."""
     return 4 if is_chartered(protocol) else 3
 
 

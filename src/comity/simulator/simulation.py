@@ -60,6 +60,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     began_ms: int = 0
     """Virtual time at which the workload started. The times in a case are relative to it."""
     states: tuple[int, ...] = ()
+    """Hashes of the abstract cluster states that the run reached."""
     behaviours: tuple[str, ...] = ()
     """`states` and `behaviours` are filled in only if coverage was collected; see `coverage`."""
 

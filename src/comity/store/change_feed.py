@@ -43,8 +43,9 @@ class ChangeFeed:
         commands are included.
         """
         self.locked_keys: list[bytes] = []
-        """Keys that a cross-shard transaction prepared in this entry will write. Its client may get a reply
-        before they change on this replica.
+        """Keys to invalidate in client caches without a local write: those that a cross-shard transaction
+        prepared in this entry will write (its client may get a reply first), and those changed in an external
+        backend.
         """
         self.all_keys_changed = False
         """Whether any key may have changed, because of a FLUSHALL or because changes were missed."""

@@ -66,8 +66,9 @@ class CommandContext(WriteBackCache):
 
     Three counters bound the work of an entry (see `ReplicatedLimits`): the bytes left for read replies (at 0
     or below, reads are skipped), the bytes generated from small inputs, and the keys and elements scanned.
-    Every replica executes writes, but only some execute reads, so reads use the separate `read_counters`. The
-    exception is a read inside CLIENT ONCE, whose reply is replicated state.
+    Every replica executes writes, but only some execute reads. Reads therefore use their own copies of the
+    last two counters and of `random_counter`, kept in `read_counters`. The exception is a read inside
+    CLIENT ONCE, whose reply is replicated state.
     """
 
     __slots__ = (

@@ -170,7 +170,9 @@ async def _admin(rng: random.Random, inputs: int) -> None:
         return text_response(request.path)
 
     pending = type("Few", (), {"add": lambda *_: None, "remove": lambda *_: None})()
-    server = type("Server", (), {"handler": staticmethod(answer), "exchanges": set(), "pending": pending})()
+    server = type(
+        "Server", (), {"handler": staticmethod(answer), "exchanges": set(), "pending_connections": pending}
+    )()
     head = b"GET /status HTTP/1.1\r\nHost: a\r\nAuthorization: Basic YTpi\r\n\r\n"
     order = b'POST /members HTTP/1.1\r\nHost: a\r\nContent-Length: 19\r\n\r\n{"action": "remove"}'
     known = [head, order, head.replace(b"GET", b"HEAD")]

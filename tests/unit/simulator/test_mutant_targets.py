@@ -160,7 +160,7 @@ def test_mutants_assign_only_attributes_that_the_product_has():
 
 
 def literal_replacements(path):
-    """Yield the resolved (owner, name) pairs in the file's calls of `replaced` and `Mutant`."""
+    """Yield the resolved (owner, name) pairs in the file's calls of `patched_attributes` and `Mutant`."""
     tree = ast.parse(path.read_text())
     imports = {
         alias.asname or alias.name: (node.module, alias.name)
@@ -169,7 +169,7 @@ def literal_replacements(path):
         for alias in node.names
     }
     for call in ast.walk(tree):
-        if isinstance(call, ast.Call) and ast.unparse(call.func) in ("replaced", "Mutant"):
+        if isinstance(call, ast.Call) and ast.unparse(call.func) in ("patched_attributes", "Mutant"):
             for node in ast.walk(call):
                 match node:
                     case ast.Tuple([ast.Name(owner), ast.Constant(str(name)), _]) if owner in imports:

@@ -9,7 +9,7 @@ from comity.checkers.datatypes.base import REFUSED, DataType
 from comity.checkers.datatypes.register import NilRead
 from comity.checkers.history import Operation, Outcome, Table
 
-_INCREMENTS = frozenset({"add", "inc", "incr", "increment"})
+_INCREMENT_OPERATIONS = frozenset({"add", "inc", "incr", "increment"})
 _DECREMENTS = frozenset({"dec", "decr", "decrement", "sub"})
 
 
@@ -37,13 +37,13 @@ class Counter(DataType):
         value = 1 if operation.value is None else operation.value
         if isinstance(value, bool) or not isinstance(value, int | float):
             raise self.unsuitable(operation, f"{operation.f} takes a number")
-        return value if operation.f in _INCREMENTS else -value
+        return value if operation.f in _INCREMENT_OPERATIONS else -value
 
     def step(self, state: Any, operation: Operation) -> Any:
         known = operation.outcome is Outcome.OK
         if operation.f == "read":
             return state if not known or operation.result == state else REFUSED
-        if operation.f not in _INCREMENTS and operation.f not in _DECREMENTS:
+        if operation.f not in _INCREMENT_OPERATIONS and operation.f not in _DECREMENTS:
             raise self.unsuitable(operation, "a counter supports add, inc, dec and read")
         after = state + self._delta(operation)
         result = operation.result

@@ -97,8 +97,8 @@ class Controller:
     """When a group last began to add replicas."""
     _proposal_deadline_ns: int = 0
     _grace_until_ns: int = 0
-    """Until this time, a new controller keeps running even if the catalogue has nothing to manage, because a
-    first report may bring a node's location labels.
+    """The end of a new controller's grace period. Until then it runs even with nothing to manage, because a
+    node's first report may carry location labels to add to the catalogue.
     """
     _checked_members: Members | None = None
     """The cluster membership against which all groups were last checked. None forces a full check."""

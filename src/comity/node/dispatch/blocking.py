@@ -316,8 +316,8 @@ class BlockedClients:
                     self._retry(waiter)
 
     def _wake(self, wait_key: WaitKey, wait_class: bytes, count: int) -> None:
-        """Retry a key's waiters of one wait class in order: all that only read, or at most `count` that
-        consume data.
+        """Retry, in order, the clients blocked on a key for one data type and consumer group (`wait_class`):
+        every reader, but at most `count` clients that consume data.
         """
         for waiter in list(self._waiters_by_key.get(wait_key, {}).values()):
             if waiter.wait_class == wait_class and not waiter.in_flight:

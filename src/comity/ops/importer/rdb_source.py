@@ -101,11 +101,12 @@ class RdbImport:
         return [
             key
             for key, dump in self.sample
-            if key not in self.target.rejected and _content(client.dump(key)) != _content(dump)
+            if key not in self.target.rejected
+            and _canonical_value(client.dump(key)) != _canonical_value(dump)
         ]
 
 
-def _content(dump: bytes | None) -> object:
+def _canonical_value(dump: bytes | None) -> object:
     """Decode a DUMP payload into a form that does not depend on its encoding. Streams are compared only by
     type.
     """

@@ -2,8 +2,9 @@
 2).
 
 The receiver requests chunks in key hash order, one at a time. The sender is stateless, so a transfer survives
-a crash of either side and can switch senders. The complete state contains every write that all chunks cover
-(`start`). But a late chunk may reflect writes that an early one does not, so an effect may be missing its
+a crash of either side and can switch senders. Each chunk carries the sender's version vector, and the
+complete state contains every write up to the pointwise minimum of those vectors (`start`).
+But a late chunk may reflect writes that an early one does not, so an effect may be missing its
 cause. The replica is therefore not ready until deltas have brought its vector up to `horizon`, the upper
 bound of all chunks.
 """

@@ -11,10 +11,10 @@ SINGLE_REPLICA = "not applicable: the keyspace has only one replica"
 
 def promise(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
     """Return the guarantees of a primary-backup keyspace with these options and this many replicas."""
-    return _sync(options, replicas) if options.sync else _async(options, replicas)
+    return _sync_mode_guarantees(options, replicas) if options.sync else _async(options, replicas)
 
 
-def _sync(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
+def _sync_mode_guarantees(options: PrimaryBackupOptions, replicas: int) -> Guarantees:
     """Return the guarantees of sync mode, where every replica has a write before it is acknowledged."""
     alone = replicas == 1
     lease = options.reads == LEASE

@@ -60,8 +60,8 @@ class Hints:
             ),
             reverse=True,
         )
-        """(expiry in ms, target, key) of the hints found at startup, the earliest last. They are indexed in
-        storage order, which is unrelated to their expiry. Some may have been delivered or renewed since.
+        """(expiry in ms, target, key) of the hints found at startup, the earliest expiry last. `by_target`
+        has them in storage order instead. Some may have been delivered or renewed since.
         """
 
     def index(self, target: NodeId, key: bytes, hint: Hint) -> None:

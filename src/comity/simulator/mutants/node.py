@@ -63,7 +63,9 @@ def admit_again(self: BatchDedupTable, batch: Batch, index: int) -> OriginRow | 
 
 
 def admit_gaps(self: BatchDedupTable, batch: Batch, index: int) -> OriginRow | None:
-    """Admit a batch although its predecessor is missing, and the predecessor when it arrives later."""
+    """Admit a batch although its predecessor is missing, and also admit that predecessor when it arrives
+    late.
+    """
     row = _admit(self, batch, index)
     if row is None:
         return None

@@ -10,6 +10,7 @@ from comity.store.values.value import HASH, LIST, SET, Value
 
 _double = Struct("<d").pack
 HASH_BYTES = 8
+"""The length of the hash that precedes each field or member in a stored collection."""
 
 
 def length(size: int) -> bytes:

@@ -100,7 +100,7 @@ class Rows:
         self.dirty_bytes = self.flushing_bytes = self.hot_bytes = 0
 
     def load(self, number: int) -> Node:
-        """Return the node in row `number`, for reading only."""
+        """Return the B-tree node stored in row `number`. The caller must not modify it."""
         node = self.dirty.get(number) or self.flushing.get(number) or self.hot.get(number)
         if node is None:
             node = self.cold.get(number)

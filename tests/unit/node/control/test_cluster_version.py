@@ -61,17 +61,17 @@ def test_new_format_is_written_only_after_finalize_and_old_data_survives() -> No
         restart(cluster, node, formats)
         assert formats_on_disk(cluster) == {(BEFORE.newest, BEFORE.newest)}
     assert all(host.health()[0] for host in cluster.hosts.values())
-    assert finalize(cluster, 3) == finalize(cluster, 3) == b":8\r\n"
+    assert finalize(cluster, 3) == finalize(cluster, 3) == b":9\r\n"
     cluster.run(100)
     assert cluster.call(1, ("SET", "new", "2")) == b"+OK\r\n"
     assert formats_on_disk(cluster) == {(SUPPORTED.newest, SUPPORTED.newest)}
     for node in cluster.hosts:
         assert cluster.call(node, ("MGET", "old", "new")) == b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n"
-    expected = "the cluster has format 9, and node 3 reads formats 1 to 7; start a newer version of comity"
+    expected = "the cluster has format 9, and node 3 reads formats 1 to 8; start a newer version of comity"
     assert cluster.hosts[1].peers.on_handshake(3, "", 99, "", BEFORE) == expected
     cluster.formats = BEFORE
     cluster.kill(3)
-    with pytest.raises(StateError, match=r"the log has format 9, and .* reads formats 1 to 7; start a newer"):
+    with pytest.raises(StateError, match=r"the log has format 9, and .* reads formats 1 to 8; start a newer"):
         cluster.start(3)
 
 
@@ -80,13 +80,13 @@ def test_finalize_fails_while_a_member_is_old_or_unreachable() -> None:
     cluster.elect()
     for node in (1, 2):
         restart(cluster, node, SUPPORTED)
-    assert b"node 3 reads formats 1 to 7; upgrade it" in finalize(cluster, 1)
+    assert b"node 3 reads formats 1 to 8; upgrade it" in finalize(cluster, 1)
     restart(cluster, 3, SUPPORTED)
     cluster.kill(3)
     cluster.elect()
     assert b"node 3 is unreachable" in finalize(cluster, 1)
     cluster.hosts[1].peers.link_up(3, BEFORE)  # Node 3 was downgraded, and has not yet connected to node 1.
-    assert b"node 3 reads formats 1 to 7" in finalize(cluster, 1)
+    assert b"node 3 reads formats 1 to 8" in finalize(cluster, 1)
     assert cluster.hosts[1].metadata_group.catalogue.format == BEFORE.newest
 
 

@@ -791,7 +791,7 @@ def _configurations(*held: tuple[int, Members]) -> Callable[[RaftCore], None]:
         (1, _set("disk.hard_state_written", 99)),
         (1, _set("first_index", 99)),
         (1, _set("log.uncommitted_bytes", 7)),
-        (1, _set("rounds.confirmed", 99)),
+        (1, _set("rounds.confirmed_round", 99)),
         (1, _set("rounds.read_round", 99)),
         (1, _set("rounds.deadline_ns", NEVER)),
         (1, _set("read_index.inflight", [1])),

@@ -132,7 +132,7 @@ class Layout:
         below = [process for process in processes[first:] if process not in block]
         spans = {o.index: (o.process, *span(o, x, right)) for o in self.selection.operations}
 
-        def between(order: tuple[Process, ...]) -> tuple[float, list[int]]:
+        def crossing_cost(order: tuple[Process, ...]) -> tuple[float, list[int]]:
             row = {process: number for number, process in enumerate(order)}
             cost = 0.0
             for source, target in ends:
@@ -146,7 +146,7 @@ class Layout:
                         cost += 3 * (start < max(middle) and stop > min(middle))
             return cost, [processes.index(process) for process in order]
 
-        return [*above, *min(itertools.permutations(block), key=between), *below]
+        return [*above, *min(itertools.permutations(block), key=crossing_cost), *below]
 
     def _rows(self, process: Process) -> list[list[Operation]]:
         """Split a process's operations into rows. An indeterminate operation ends its row, because its bar
