@@ -77,6 +77,7 @@ from comity.node.storage.wal import WriteAheadLog
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.cross_shard import CrossShardExecutor
 from comity.node.txn.multi import MultiExec
+from comity.node.txn.node_commands import NestedNodeCommands
 from comity.node.txn.publisher import ScriptPublisher
 from comity.node.txn.read_only import ReadOnlyTxns
 from comity.node.txn.scripts import ScriptExecutor
@@ -196,16 +197,17 @@ class Components:
         read_only = ReadOnlyTxns(*common, self.coordinator)
         publisher = ScriptPublisher(self.admission.command_index, upcalls.local_reply)
         self.cross_shard = CrossShardExecutor(*common, self.coordinator, read_only, publisher.publish)
+        nested = NestedNodeCommands(*common, upcalls.local_reply)
         self.scripts = ScriptExecutor(
             *common,
             self.peers,
-            upcalls.local_reply,
+            nested.run_in_script,
             self.cross_shard,
             publisher,
             lambda: control.catalogue.libraries,
         )
         self.multi = MultiExec(
-            *common, upcalls.local_reply, self.scripts, self.coordinator, read_only, self.cross_shard
+            *common, upcalls.local_reply, self.scripts, self.coordinator, read_only, self.cross_shard, nested
         )
         self.pubsub = PubSub(*common, self.peers, upcalls.run_local)
 

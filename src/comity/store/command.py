@@ -64,7 +64,9 @@ class Command:
 
     When it is allowed:
 
-    - "in_multi", "in_script": the node answers it, but a transaction or a script may still contain it.
+    - "no_multi": a transaction may not contain it. Nor may it contain node commands of the group "comity".
+    - "in_script": the node answers it at once for a script. `command` sets this flag on every node command
+      that has neither "noscript" nor "publishes". Such a command must not reply later, and may run again.
     - "skips_multi": it runs at once during MULTI instead of being queued.
     - "in_subscribe": a RESP2 client may send it while subscribed.
     - "no_acl_lease": it is answered even if the node cannot confirm that its ACLs are current.
@@ -143,6 +145,8 @@ def command(
     if numkeys_at:
         key = (key[0] or numkeys_at + 1, -1, 1)
     name, _, syntax = usage.partition(" ")
+    if "connection" in flags.split() and {"noscript", "publishes"}.isdisjoint(flags.split()):
+        flags += " in_script"
     return Command(
         name=name.encode(),
         arity=arity,

@@ -242,7 +242,8 @@ def test_connection_state_commands_in_transaction_get_a_reply(cluster: AclCluste
     """A client sends CLIENT REPLY OFF or a slow login inside MULTI, or malformed reads with tracking on."""
     connection = cluster.login(1)
     cluster.ask(1, connection, "MULTI")
-    assert cluster.ask(1, connection, "AUTH", "app", "apppw").startswith(b"-ERR")
+    assert cluster.ask(1, connection, "AUTH", "app", "apppw") == b"+QUEUED\r\n"
+    assert cluster.ask(1, connection, "GET", "app:t").startswith(b"-ERR 'get' cannot follow 'auth'")
     assert cluster.ask(1, connection, "EXEC").startswith(b"-EXECABORT")
     cluster.ask(1, connection, "MULTI")
     cluster.ask(1, connection, "CLIENT", "REPLY", "OFF")

@@ -133,6 +133,12 @@ class Connection(msgspec.Struct, eq=False):
     """The size of the commands queued since MULTI, plus that of the watched keys."""
     multi_failed: bool = False
     """Whether a command was rejected since MULTI, so that EXEC must abort."""
+    multi_late_changes: set[bytes] = set()
+    """The names of the commands queued since MULTI that change the login or the function libraries."""
+    reply_filter: Callable[[ClientRequest, bytes], bytes | None] | None = None
+    """While EXEC is outstanding, an optional callback that receives each reply. It returns the reply for the
+    client, or None to withhold it.
+    """
     watches: dict[tuple[int, bytes], tuple[int, int]] = {}
     # Whether the connection will be closed once its outstanding commands are answered.
     closing: bool = False
@@ -247,6 +253,7 @@ class Connection(msgspec.Struct, eq=False):
         self.multi_commands = None
         self.multi_bytes = 0
         self.multi_failed = False
+        self.multi_late_changes.clear()
         self.watches.clear()
 
     def unwatch(self) -> None:

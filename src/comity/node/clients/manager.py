@@ -215,6 +215,10 @@ class ClientManager:
                 own_replies = finished
             connection = request.connection
             connection.outstanding -= request.count
+            if connection.reply_filter is not None:
+                if (filtered := connection.reply_filter(request, own_replies[0])) is None:
+                    continue
+                own_replies = [filtered, *own_replies[1:]]
             connection.answered_commands += request.count
             if (
                 failed or request.finish is not None or request.info.has_nested_replies

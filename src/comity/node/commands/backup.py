@@ -117,10 +117,8 @@ class BackupCommands(Commands):
             request = backup_messages.decode_request(args[1])
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             return resp.error("ERR syntax error: use COMITY.BACKUP without arguments, or run `comity backup`")
-        if connection.last_command == "exec" or not self.control.ready:
-            return resp.error(
-                "ERR COMITY.BACKUP is not allowed in a transaction or while the node is starting"
-            )
+        if not self.control.ready:
+            return resp.error("ERR COMITY.BACKUP is not allowed while the node is starting")
         if connection is not self._backup_connection and not isinstance(
             request, backup_messages.GetCatalogue
         ):

@@ -23,9 +23,6 @@ from comity.store.commands.arguments import integer
 MAX_PATTERNS = 100
 MAX_PATTERN_BYTES = 256
 """CONFIG GET ignores longer patterns: compiled patterns are cached, and setting names are short."""
-NOT_ALLOWED_IN_TRANSACTION = resp.error(
-    "ERR CONFIG SET is not allowed in a transaction, because it changes all nodes"
-)
 
 
 @dataclass(eq=False)
@@ -127,11 +124,7 @@ class ConfigCommands(Commands):
         if len(args) % 2:
             return resp.error("ERR wrong number of arguments for 'config|set' command")
         if len(args) == 4 and args[2].lower() == b"requirepass":
-            return (
-                NOT_ALLOWED_IN_TRANSACTION
-                if connection.last_command == "exec"
-                else self.set_default_password(connection, args[3])
-            )
+            return self.set_default_password(connection, args[3])
         return self._change_settings(connection, ALL_NODES, zip(args[2::2], args[3::2], strict=True))
 
     def _set_on(self, connection: Connection, args: list[bytes]) -> bytes | None:
@@ -162,8 +155,6 @@ class ConfigCommands(Commands):
         self, connection: Connection, node: int, pairs: Iterable[tuple[bytes, bytes | None]], undoes: int = 0
     ) -> bytes | None:
         """Validate the settings and store them in the catalogue: all of them, or none."""
-        if connection.last_command == "exec":
-            return NOT_ALLOWED_IN_TRANSACTION
         wanted: dict[str, str | None] = {}
         for word, value in pairs:
             try:

@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import cast
 
 from comity.formats import resp
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.admission import client_once_error, is_client_once
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.removals import transaction_only_removes
@@ -23,6 +24,13 @@ from comity.node.groups.local import LocalReplica
 from comity.node.runtime.errors import FORMAT_TOO_OLD, HELD, MOVED, OVERLOADED
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.cross_shard import CrossShardExecutor
+from comity.node.txn.node_commands import (
+    NestedNodeCommands,
+    QueuedCommands,
+    inline_loaded_scripts,
+    queueing_error,
+    runs_after_commit,
+)
 from comity.node.txn.read_only import ReadOnlyTxns
 from comity.node.txn.scripts import ScriptExecutor
 from comity.replica import LINEARIZABLE
@@ -56,8 +64,6 @@ ONCE_UNSUPPORTED = (
 )
 TOO_LARGE = b"-ERR transaction is too large: at most %d commands and %d bytes may be queued\r\n"
 
-QueuedCommands = list[tuple[CommandInfo, list[bytes]]]
-
 
 @dataclass(eq=False)
 class MultiExec(Commands):
@@ -73,6 +79,8 @@ class MultiExec(Commands):
     """Runs read-only transactions whose keys are in several groups."""
     cross_shard: CrossShardExecutor
     """Runs cross-shard transactions that contain a script, or a single command that spans groups."""
+    node_commands: NestedNodeCommands
+    """Runs a transaction's node commands after it has committed."""
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
@@ -102,9 +110,10 @@ class MultiExec(Commands):
             reply = resp.error("ERR WATCH inside MULTI is not allowed")
         elif "skips_multi" in info.command.flags:
             reply = self.run_local(connection, info, args)
-        elif info.kind == LOCAL and "in_multi" not in info.command.flags:
+        elif (info.kind == LOCAL or connection.multi_late_changes) and (
+            reply := queueing_error(connection, info, args)
+        ):
             connection.multi_failed = True
-            reply = resp.error("ERR Command not allowed inside a transaction")
         else:
             reply = self._queue(connection, info, args)
         if reply is not None:
@@ -148,8 +157,31 @@ class MultiExec(Commands):
         connection.discard_transaction()
         if failed:
             return ABORTED
-        if not commands and not watches:
-            return resp.array([])
+        self.node_commands.run_after_commit(connection, commands)
+        if watches or any(
+            queued.kind != LOCAL or self.admission.is_valid_client_once(queued, args)
+            for queued, args in commands
+        ):
+            reply = self._commit(connection, info, commands, watches, once)
+        else:  # No group takes part.
+            resolved = self._resolve_local_commands(connection, commands)
+            reply = self._too_large_error() if resolved is None else resp.array(cast("list[bytes]", resolved))
+        if reply is None or connection.reply_filter is None:
+            return reply
+        connection.add_outstanding(LOG, NO_GROUP)
+        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [[b"EXEC"]], self.context.now_ns)
+        self.clients.deliver([request], [reply])
+        return None
+
+    def _commit(
+        self,
+        connection: Connection,
+        info: CommandInfo,
+        commands: QueuedCommands,
+        watches: dict[tuple[int, bytes], tuple[int, int]],
+        once: Sequence[bytes],
+    ) -> bytes | None:
+        """Submit a transaction to its groups. Return the reply to EXEC, or None if it comes later."""
         group = self._owning_group(commands, watches)
         requeue = partial(self._requeue_exec, connection, commands, watches, once)
         if (once or group is self.router.multi_group_placeholder) and self.coordinator.is_enabled:
@@ -329,7 +361,8 @@ class MultiExec(Commands):
     def _resolve_local_commands(
         self, connection: Connection, commands: QueuedCommands
     ) -> list[list[bytes] | bytes] | None:
-        """Return the queued commands, with node-local and denied commands replaced by their replies.
+        """Return the queued commands, with node-local and denied commands replaced by their replies. The
+        commands that run after the commit get a placeholder.
 
         Return None if those replies exceed the transaction size limit.
         """
@@ -337,6 +370,9 @@ class MultiExec(Commands):
         bytes_left = self.context.bounds.transaction_bytes
         access = self.admission.access
         for info, args in commands:
+            if info.kind == LOCAL and runs_after_commit(info, args):
+                resolved.append(resp.OK)
+                continue
             if connection.needs_acl_check and (denied := access.denial(connection, info, args)) is not None:
                 # The ACL changed since queueing.
                 resolved.append(access.reject(connection, info, args, denied, "multi"))
@@ -349,6 +385,8 @@ class MultiExec(Commands):
             if bytes_left < 0:
                 return None
             resolved.append(reply)
+        if connection.reply_filter is not None:
+            inline_loaded_scripts(commands, resolved)
         return resolved
 
     def _owning_group(

@@ -26,7 +26,7 @@ _ACL_SUBCOMMANDS = (
          "Create or modify a user; the change applies on all nodes before the reply"),
     subcommand("ACL USERS", 2, _ADMIN_FLAGS, "6.0.0", "List the names of the users"),
     subcommand("ACL WHOAMI", 2, _COMMON_FLAGS, "6.0.0", "Return the name of this connection's user"),
-    subcommand("ACL HELP", 2, _COMMON_FLAGS, "6.0.0", "List the subcommands"),
+    subcommand("ACL HELP", 2, "loading stale", "6.0.0", "List the subcommands"),
 )
 _TOKEN_SUBCOMMANDS = (
     subcommand("COMITY.TOKEN ISSUE username seconds", 4, _ADMIN_FLAGS, "7.0.0",

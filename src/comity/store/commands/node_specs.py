@@ -67,7 +67,7 @@ _CLIENT_SUBCOMMANDS = (
     subcommand("CLIENT PAUSE timeout [WRITE|ALL]", -3, f"admin {_CONNECTION_FLAGS} dangerous", "3.0.0",
          "Suspend commands on keys at this node for a number of milliseconds"),
     subcommand("CLIENT UNPAUSE", 2, f"admin {_CONNECTION_FLAGS} dangerous", "6.2.0", "Resume paused clients"),
-    subcommand("CLIENT REPLY ON|OFF|SKIP", 3, _CONNECTION_FLAGS, "3.2.0",
+    subcommand("CLIENT REPLY ON|OFF|SKIP", 3, f"{_CONNECTION_FLAGS} no_multi", "3.2.0",
         "Turn replies to this connection on or off"),
     subcommand("CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] "
          "[NOLOOP]", -3, _CONNECTION_FLAGS, "6.0.0",
@@ -263,17 +263,17 @@ _PUBSUB_SUBCOMMANDS = (
 
 COMMANDS = (
     command(
-        "PING [message]", -1, "connection fast in_script in_multi in_subscribe no_acl_lease",
+        "PING [message]", -1, "connection fast in_subscribe no_acl_lease",
         ping, "connection", "1.0.0",
         "Return PONG, or the message", tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}",
     ),
     command(
-        "ECHO message", 2, "connection loading stale fast in_script in_multi no_acl_lease",
+        "ECHO message", 2, "connection loading stale fast no_acl_lease",
         echo, "connection", "1.0.0",
         "Return the message",
     ),
     command(
-        "TIME", 1, "connection loading stale fast in_script in_multi", node_only, "server", "2.6.0",
+        "TIME", 1, "connection loading stale fast", node_only, "server", "2.6.0",
         "Return this node's time, in seconds and microseconds", tips=_NONDETERMINISTIC_TIP,
     ),
     command(
@@ -281,7 +281,7 @@ COMMANDS = (
         node_only, "connection", "6.0.0", "Choose the protocol version",
     ),
     command(
-        "SELECT index", 2, "connection loading stale fast in_script in_multi", select, "connection", "1.0.0",
+        "SELECT index", 2, "connection loading stale fast", select, "connection", "1.0.0",
         "Select a database; only database 0 exists",
     ),
     command(
@@ -293,17 +293,17 @@ COMMANDS = (
         "Reset the connection to its initial state",
     ),
     command(
-        "COMMAND", -1, f"connection {_ALWAYS_AVAILABLE_FLAGS} in_multi", node_only, "server", "2.8.13",
+        "COMMAND", -1, f"connection {_ALWAYS_AVAILABLE_FLAGS}", node_only, "server", "2.8.13",
         "Describe all commands", complexity="O(N) in the number of commands",
         tips="nondeterministic_output_order", subcommands=_COMMAND_SUBCOMMANDS,
     ),
     command(
-        "CLIENT", -2, "connection in_multi", client, "connection", "2.4.0",
+        "CLIENT", -2, "connection", client, "connection", "2.4.0",
         "Manage client connections", complexity="depends on the subcommand",
         subcommands=_CLIENT_SUBCOMMANDS,
     ),
     command(
-        "CONFIG", -2, "connection in_multi", node_only, "server", "2.0.0",
+        "CONFIG", -2, "connection", node_only, "server", "2.0.0",
         "Read and change settings", complexity="depends on the subcommand", subcommands=_CONFIG_SUBCOMMANDS,
     ),
     command(
@@ -323,7 +323,7 @@ COMMANDS = (
         "Return the role, which is always master: every node accepts writes",
     ),
     command(
-        "SAVE", 1, "connection admin noscript dangerous", node_only, "server", "1.0.0",
+        "SAVE", 1, "connection admin noscript no_multi dangerous", node_only, "server", "1.0.0",
         "No effect: acknowledged writes are already persisted. For backups, use `comity backup`",
     ),
     command(
@@ -434,14 +434,14 @@ COMMANDS = (
         "Unsubscribe from the given shard channels, or from all", complexity="O(N) in the channels",
     ),
     command(
-        "PUBLISH channel message", 3, "connection pubsub loading stale fast publishes in_multi",
+        "PUBLISH channel message", 3, "connection pubsub loading stale fast publishes",
         node_only, "pubsub", "2.0.0",
         "Publish a message on all nodes, and return the number of receivers on this node",
         complexity="O(N+M), N subscribers and M patterns",
     ),
     command(
         "SPUBLISH channel message", 3,
-        "connection pubsub loading stale fast publishes in_multi shard_channels",
+        "connection pubsub loading stale fast publishes shard_channels",
         node_only, "pubsub", "7.0.0",
         "Publish a message to a shard channel, and return the number of receivers on this node",
         complexity="O(N) in the subscribers",
@@ -456,7 +456,7 @@ COMMANDS = (
         subcommands=_FUNCTION_SUBCOMMANDS,
     ),
     command(
-        "INFO [section]...", -1, f"connection {_ALWAYS_AVAILABLE_FLAGS} dangerous in_multi", node_only,
+        "INFO [section]...", -1, f"connection {_ALWAYS_AVAILABLE_FLAGS} dangerous", node_only,
         "server",
         "1.0.0", "Return information and statistics about this node",
         tips=f"{_NONDETERMINISTIC_TIP} {ALL_SHARDS_TIP} response_policy:special",

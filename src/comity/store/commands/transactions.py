@@ -135,7 +135,7 @@ COMMANDS = (
         access=METADATA_ACCESS, complexity="O(N) in the number of keys",
     ),
     command(
-        "UNWATCH", 1, f"{_TRANSACTION} in_multi", unwatch, "transactions", "2.2.0",
+        "UNWATCH", 1, _TRANSACTION, unwatch, "transactions", "2.2.0",
         "Stop watching all keys",
     ),
 )

@@ -43,7 +43,7 @@ _CROSSSLOT_ERROR = (
     b"-CROSSSLOT a command on all keys cannot be combined with keys of other keyspaces or shards: "
     b"send it separately\r\n"
 )
-_NOT_ALLOWED_IN_SCRIPT = b"-ERR This Redis command is not allowed from script\r\n"
+NOT_ALLOWED_IN_SCRIPT = b"-ERR This Redis command is not allowed from script\r\n"
 
 
 class _OverlayRows(Rows):
@@ -162,7 +162,7 @@ class Overlay(CommandContext):
             if command is None or not arity_fits(command, len(args)):
                 return execute_guarded(self, args)
         return (
-            _NOT_ALLOWED_IN_SCRIPT
+            NOT_ALLOWED_IN_SCRIPT
             if not _FORBIDDEN_FLAGS.isdisjoint(command.flags)
             else self._execute_and_record(args, command)
         )

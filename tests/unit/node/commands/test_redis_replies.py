@@ -81,9 +81,9 @@ def test_replies_to_local_commands_count_toward_the_transaction_limit() -> None:
     cluster = Cluster(1)
     cluster.elect()
     got = cluster.call(1, ("MULTI",), *[("COMMAND",)] * 2000, ("EXEC",))
-    assert got.endswith(
-        b"-ERR transaction is too large: at most 10000 commands and 16777216 bytes may be queued\r\n"
-    )
+    limit = cluster.bounds.transaction_bytes
+    assert got.endswith(b"not executed, because the transaction's replies exceed %d bytes\r\n" % limit)
+    assert len(got) < limit + (1 << 20)
 
 
 def test_wait_role_and_module_list_reply_like_a_redis_master() -> None:

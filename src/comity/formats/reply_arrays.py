@@ -1,0 +1,27 @@
+"""Splits an encoded RESP array into its encoded elements, without decoding them."""
+
+from __future__ import annotations
+
+_LENGTH_PREFIXED_TYPES = b"$=!"
+_VALUES_PER_ENTRY = {ord("*"): 1, ord("~"): 1, ord(">"): 1, ord("%"): 2}
+"""The number of values in each entry of an aggregate, by the aggregate's type byte."""
+
+
+def split_array(reply: bytes) -> list[bytes]:
+    """Return the elements of a well-formed array reply in RESP2 or RESP3."""
+    elements = []
+    start = position = reply.index(b"\r\n") + 2
+    missing_values = 1
+    while position < len(reply):
+        kind, line_end = reply[position], reply.index(b"\r\n", position)
+        end = line_end + 2
+        if kind in _LENGTH_PREFIXED_TYPES:
+            if (size := int(reply[position + 1 : line_end])) >= 0:
+                end += size + 2
+        elif kind in _VALUES_PER_ENTRY:
+            missing_values += _VALUES_PER_ENTRY[kind] * max(0, int(reply[position + 1 : line_end]))
+        position, missing_values = end, missing_values - 1
+        if not missing_values:
+            elements.append(reply[start:position])
+            start, missing_values = position, 1
+    return elements
