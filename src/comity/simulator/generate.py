@@ -119,7 +119,8 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
         )
         # These scenarios target races between consecutive turns, so keep the turns short.
         settings = msgspec.structs.replace(settings, loop_us=QUICK_TURNS_US)
-        case = msgspec.structs.replace(case, settings=settings, faults=faults)
+        delays = mutant.delays(faults) if mutant.delays else ()
+        case = msgspec.structs.replace(case, settings=settings, faults=faults, delays=delays)
     return msgspec.structs.replace(with_liars(case, bool(mutant.lies), mutant.lies), mutant=mutant.name)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from types import ModuleType
 from typing import Any
@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from comity.simulator.mutants.plans import Plan
+from comity.simulator.settings import Delay, Fault
 
 Replacement = tuple[type | ModuleType, str, Any]
 """A patch: (class or module, attribute name, temporary value)."""
@@ -33,6 +34,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """
     plan: Plan | None = None
     """The fault plan that exposes the bug, or None for the default random faults."""
+    delays: Callable[[Sequence[Fault]], tuple[Delay, ...]] | None = None
+    """Returns scripted message delays for the planned faults, for a race that random timing rarely hits."""
     nodes: int = 5
     duration_ms: int = 6_000
     per_second: int = 60

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 from comity.protocols.quorum import QuorumCore, Quorums
@@ -17,7 +17,7 @@ from comity.replica import KeyOperation, NodeId, SeededRng, View
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import BRIEF_PARTITIONS, MS, FaultSeries, World, bad_links, often, world
-from comity.simulator.settings import Fault, Settings
+from comity.simulator.settings import Delay, Fault, Settings
 
 mutant = partial(
     Mutant,
@@ -104,20 +104,37 @@ links.
 
 
 def _come_back_late(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
-    away, believing, other = stream.shuffled([1, 2, 3])
+    away, _, other = stream.shuffled([1, 2, 3])
     return (
-        Fault(at_ms=at_ms - 40, kind="slow-link", nodes=(away, believing), duration_ms=45, amount=15),
         Fault(at_ms=at_ms, kind="isolate", nodes=(away,), duration_ms=500),
         Fault(at_ms=at_ms + 495, kind="isolate", nodes=(other,), duration_ms=200),
     )
 
 
+def repeat_finished_rounds(faults: Sequence[Fault]) -> tuple[Delay, ...]:
+    """Return delays that deliver a node's last anti-entropy rounds again, after the node has been isolated.
+
+    `faults` are the pairs of `_come_back_late`. The duplicates go to the node that neither fault isolates.
+    """
+    return tuple(
+        Delay(
+            kind="duplicate",
+            node=away.nodes[0],
+            peers=tuple({1, 2, 3} - {*away.nodes, *other.nodes}),
+            message=message,
+            from_ms=away.at_ms - 80,
+            to_ms=away.at_ms - margin_ms,
+            until_ms=away.at_ms + late_ms,
+        )
+        for away, other in zip(faults[::2], faults[1::2], strict=True)
+        for message, margin_ms, late_ms in (("Compare", 20, 120), ("Agreed", 0, 125))
+    )
+
+
 late_anti_entropy = world(
     Settings(
-        latency_us=500,
-        jitter_us=1500,
-        duplicate=0.5,
-        reorder=0.5,
+        latency_us=200,
+        jitter_us=200,
         drift_ppm=0,
         options={
             "tombstone_grace_ns": 300 * MS,
@@ -131,8 +148,8 @@ late_anti_entropy = world(
     ),
     FaultSeries(850, 950, _come_back_late),
 )
-"""A scenario with frequent anti-entropy rounds and late duplicates. One node is partitioned while the others
-delete keys and collect the tombstones; when it returns, another is partitioned.
+"""A scenario with frequent anti-entropy rounds. One node is partitioned while the others delete keys and
+collect the tombstones; when it returns, another is partitioned.
 """
 
 
@@ -335,6 +352,7 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="a tombstone is collected only after all replicas have it (Dynamo 4.7)",
         replacements=((AntiEntropy, "nonce_matches", always(True)),),
         plan=late_anti_entropy,
+        delays=repeat_finished_rounds,
         trial="quorum-churned",
         duration_ms=5_000,
         per_second=300,
