@@ -163,7 +163,7 @@ class Deployment:
         """Whether any replica still stores a key whose value contains the marker, expired or not."""
         key, marker = f"{NAME}:{key}".encode(), marker.encode()
         for host in self.cluster.hosts.values():
-            group = host.router.route_key(key)
+            group = host.router.tables[0].route_key(key)
             if not isinstance(group, LocalReplica):
                 continue
             if group.has_log and any(place.endswith(key) for place, _ in group.machine.context.walk(0)):

@@ -74,7 +74,7 @@ def test_requests_before_malformed_one_are_executed(node: NodeProcess) -> None:
         (("SET", "a", "1", "NOSUCH"), "ERR syntax error"),
         (("SET", "a", "1", "EX", "0"), "ERR invalid expire time in 'set' command"),
         (("EXPIRE", "a", "x"), "ERR value is not an integer or out of range"),
-        (("SELECT", "1"), "ERR DB index is out of range"),
+        (("SELECT", "16"), "ERR DB index is out of range"),
         (("EXEC",), "ERR EXEC without MULTI"),
         (("HELLO", "4"), "NOPROTO unsupported protocol version"),
         (("COMITY.CONSISTENCY", "x"), "ERR unknown consistency level; use one of "),

@@ -134,7 +134,7 @@ async def _bootstrap(
         counts, total = dict.fromkeys(image.shard_maps, 0), sum(map(image.count_keys, image.shard_maps))
         for name in image.shard_maps:
             for keys, commands in _restore_batches(image, name):
-                await _load_batch(driver, driver.host.router.route_key(commands[0][1]), commands)
+                await _load_batch(driver, driver.host.router.tables[0].route_key(commands[0][1]), commands)
                 counts[name] += keys
                 advance(sum(counts.values()), total)
         await node.stop()

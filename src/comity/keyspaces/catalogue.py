@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from comity.formats.keyspace_names import is_database_keyspace, keyspace_of_group
 from comity.formats.versions import FIRST, WITH_SHARDS
 from comity.placement import RANGE, WHOLE, Layout, Machine, Shards
 from comity.replica import View
@@ -66,7 +67,7 @@ class GroupSpec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def keyspace(self) -> str:
         """The name of the keyspace that this group belongs to."""
-        return self.name.partition(":")[0]
+        return keyspace_of_group(self.name)
 
 
 class ShardRange(msgspec.Struct, frozen=True, array_like=True):
@@ -210,6 +211,8 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """
     directories: dict[int, str] = msgspec.field(name="directories", default={})
     """The name of the data directory of each node that is or was a member. Empty before format 8."""
+    databases: dict[int, str] = msgspec.field(name="databases", default={})
+    """The keyspace of each database that SWAPDB has given another one than its own. See `databases`."""
 
     def refers_to_group(self, number: int) -> bool:
         """Return True if a group definition, shard map or migration refers to this group ID."""
@@ -284,10 +287,13 @@ class CatalogueDecoder:
 
 
 def check_name(name: str) -> None:
-    """Raise `KeyspaceError` unless `name` is valid as a keyspace name, and so as a key prefix."""
+    """Raise `KeyspaceError` unless `name` is valid as a key prefix, or names a database's keyspace."""
+    if is_database_keyspace(name):
+        return
     if not name or ":" in name or not name.isprintable() or len(name) > MAX_NAME_LENGTH:
         raise KeyspaceError(
-            f"keyspace name {name!r} must be 1 to {MAX_NAME_LENGTH} printable characters without ':'"
+            f"keyspace name {name!r} must be 1 to {MAX_NAME_LENGTH} printable characters without ':', "
+            "or name a database, such as :db1"
         )
 
 

@@ -22,7 +22,8 @@ from typing import Any
 
 import msgspec
 
-from comity.formats.versions import REQUIRES_FINALIZE, WITH_ENGINES
+from comity.formats.keyspace_names import is_database_keyspace
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_DATABASES, WITH_ENGINES
 from comity.keyspaces.catalogue import (
     DEFAULT,
     ENGINE,
@@ -70,6 +71,8 @@ def with_desired_state(catalogue: Catalogue, name: str, wanted: DesiredState) ->
         check_name(name)
     if wanted.replication == ENGINE and catalogue.format < WITH_ENGINES:
         raise KeyspaceError(f"a keyspace with an external backend {REQUIRES_FINALIZE}")
+    if is_database_keyspace(name) and catalogue.format < WITH_DATABASES:
+        raise KeyspaceError(f"a database other than 0 {REQUIRES_FINALIZE}")
     # A keyspace dropped with KEEP counts, because its groups still exist. It can be created again and then
     # dropped fully.
     known = catalogue.shard_maps().keys() | catalogue.desired.keys()
@@ -133,7 +136,11 @@ def may_begin(catalogue: Catalogue, name: str) -> bool:
     on concurrent migrations has not been reached.
     """
     moves = catalogue.migrations
-    if name not in catalogue.desired or name in moves or len(moves) >= MAX_CONCURRENT_MIGRATIONS:
+    if name not in catalogue.desired or name in moves:
+        return False
+    if _is_new_database(catalogue, name):
+        return True
+    if len(moves) >= MAX_CONCURRENT_MIGRATIONS:
         return False
     # Migrating keys out of `default` and replacing the groups of `default` exclude each other.
     own = name in catalogue.shard_maps()
@@ -166,6 +173,8 @@ def begin(
     them, according to its desired state. Raises `KeyspaceError`.
     """
     wanted = catalogue.desired[name]
+    if _is_new_database(catalogue, name):
+        return _with_new_database(catalogue, name, wanted, members)
     before, part = source_shards_of(catalogue, name), wanted.part
     sources = before.groups if part is None else part.groups
     after = None
@@ -194,6 +203,25 @@ def begin(
             workers={source: driver for source, driver in workers.items() if source in sources},
             reason=reason,
         ),
+    )
+
+
+def _is_new_database(catalogue: Catalogue, name: str) -> bool:
+    return is_database_keyspace(name) and name not in catalogue.shard_maps()
+
+
+def _with_new_database(catalogue: Catalogue, name: str, wanted: DesiredState, members: Members) -> Catalogue:
+    """Create a database's keyspace in one step. It needs no migration, because no other keyspace can have its
+    keys.
+    """
+    catalogue = replace(catalogue, desired=_without(catalogue.desired, name))
+    if wanted.drop or wanted.part is not None:
+        return catalogue  # The change was meant for a keyspace that has been dropped since.
+    catalogue, groups = _with_target_groups(catalogue, name, wanted, members)
+    return replace(
+        with_allowed_nodes(catalogue, name, wanted.allowed_nodes),
+        shards={**catalogue.shards, name: initial_shards(wanted.partition, groups, wanted.starts)},
+        requested_shards={**catalogue.requested_shards, name: wanted.shards},
     )
 
 

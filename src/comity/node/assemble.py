@@ -45,6 +45,7 @@ from comity.node.commands.upgrade import UpgradeCommands
 from comity.node.commands.users import UserCommands
 from comity.node.control.clock import ClusterClock
 from comity.node.control.cluster_slots import SlotMap
+from comity.node.control.database_creation import DatabaseCreator
 from comity.node.control.join_tokens import JoinTokens
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
@@ -52,6 +53,7 @@ from comity.node.control.topology import NodeLocator
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.client_input import ClientInput
+from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.dispatcher import Dispatcher, Executors
 from comity.node.dispatch.local import Handler, LocalCommands
 from comity.node.dispatch.proxy_server import ProxyServer
@@ -191,6 +193,9 @@ class Components:
     def _build_executors(self, upcalls: _Upcalls) -> None:
         common, control = self._common_arguments, self.metadata_group
         self.scatter_gather = ScatterGather(*common, upcalls.dispatch)
+        self.databases = Databases(
+            *common, upcalls.create_database, upcalls.refresh_catalogue, self.scatter_gather
+        )
         self.blocked_clients = BlockedClients(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
         self.coordinator = TxnCoordinator(*common, control.was_dropped)
@@ -226,6 +231,12 @@ class Components:
             self.admission,
             hooks.cpu_time_ns,
             self.scripts.requeue_pending,
+        )
+        self.database_creator = DatabaseCreator(
+            control,
+            self.protocols,
+            self.reconciler.static_keyspaces.specs,
+            self.reconciler.controller.candidate_nodes,
         )
         local = LocalStatus(
             context,
@@ -268,7 +279,7 @@ class Components:
         for commands in (
             self.backup,
             self.multi,
-            ConnectionCommands(*common, config.version, self.authenticator),
+            ConnectionCommands(*common, config.version, self.authenticator, self.databases),
             users,
             self.client_commands,
             CachingCommands(*common, self.tracking),
@@ -318,6 +329,7 @@ class Components:
             cross_shard=self.cross_shard,
             can_commit_across_shards=lambda: self.coordinator.is_enabled,
             scatter_gather=self.scatter_gather,
+            databases=self.databases,
         )
         dispatcher = Dispatcher(self.admission, self.router, executors)
         self.client_input = ClientInput(self.context, self.clients, self.access, dispatcher)
@@ -377,6 +389,9 @@ class _Upcalls:
 
     def refresh_catalogue(self) -> None:
         self._node.reconciler.adopt_catalogue()
+
+    def create_database(self, database: int, done: Callable[[bytes], None]) -> None:
+        self._node.database_creator.create(database, done)
 
     def on_link_up(self, peer: NodeId) -> None:
         self._node.clock.on_peer_connected(peer)

@@ -102,7 +102,7 @@ def _keyspace_is_served(cluster: Cluster) -> bool:
     for process in cluster.processes.values():
         if process.host is None or not process.host.metadata_group.catalogue.has_keyspace(NAME):
             return False
-        group = process.host.router.owners.get(NAME.encode())
+        group = process.host.router.tables[0].owners.get(NAME.encode())
         if group is None or group.closed_reason:
             return False
     return True

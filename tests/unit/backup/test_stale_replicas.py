@@ -85,7 +85,7 @@ def test_recovery_point_is_incomplete_without_the_asynchronous_primary() -> None
 def test_writes_lost_in_an_asynchronous_failover_stay_out_of_the_backup(source: str) -> None:
     backup, primary = with_asynchronous_primary()
     cluster = backup.cluster
-    log = backup.taker._log_copies[cluster.hosts[primary].router.route_key(b"k:a").number]
+    log = backup.taker._log_copies[cluster.hosts[primary].router.tables[0].route_key(b"k:a").number]
     cluster.run(10_000 if source == "sample" else 0)
     backup.unreached = {1, 2, 3} - {primary}
     backup.once()

@@ -163,19 +163,19 @@ class AccessControl:
         if rights is None:
             return None if "no_auth" in info.command.flags else NOT_LOGGED_IN
         denied = rights.denial(info.command, args)
-        if denied is None and self.lease_expired and not self._allowed_without_lease(info, args):
+        if denied is None and self.lease_expired and not self._allowed_without_lease(connection, info, args):
             return LEASE_EXPIRED
         if denied is None and connection.on_cluster_port:
             return self.slot_redirection(connection, info, args)
         return denied
 
-    def _allowed_without_lease(self, info: CommandInfo, args: list[bytes]) -> bool:
+    def _allowed_without_lease(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
         """Return whether a command is allowed without an ACL lease: either the node answers it itself and its
         flags exempt it, or its keyspace stays available during a network partition.
         """
         if info.kind == LOCAL:
             return "no_auth" in info.command.flags or "no_acl_lease" in info.command.flags
-        group = self.router.route_command(info, args)
+        group = self.router.tables[connection.database].route_command(info, args)
         return group.number != NO_GROUP and group.guarantees.partition_available
 
     def reject(

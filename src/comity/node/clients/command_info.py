@@ -21,6 +21,7 @@ class CommandInfo:
 
     __slots__ = (
         "admission_class",
+        "all_databases",
         "all_shards",
         "calls",
         "command",
@@ -67,10 +68,18 @@ class CommandInfo:
         policies = [tip for tip in command.tips if tip.startswith("request_policy")]
         self.all_shards = bool(policies) and not command.first_key and self.kind != LOCAL
         """Whether the command names no key and applies to all shards, such as DBSIZE."""
+        self.all_databases = command.name == b"FLUSHALL"
+        """Whether the command applies to all databases, whichever one the client has selected."""
         self.admission_class = ADDS if self.kind == LOG and "denyoom" in command.flags else self.kind
         """Which of a group's `cached_rejections` applies to the command: `ADDS` for a write that may add
         data, otherwise the command's kind.
         """
+
+    def blocks_with(self, args: list[bytes]) -> bool:
+        """Return whether a command with the `blocking` flag may block with these arguments. XREAD, for
+        example, blocks only with BLOCK.
+        """
+        return self.command.timeout_at != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
 
 
 class CommandIndex:

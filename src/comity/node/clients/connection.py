@@ -108,6 +108,8 @@ class Connection(msgspec.Struct, eq=False):
     """
     protocol: int = 2
     """The RESP version, 2 or 3."""
+    database: int = 0
+    """The selected database. It changes only while no command is outstanding."""
     permissions: Permissions | None = None
     """The permissions of the authenticated user, or None before authentication."""
     certificate_user: bytes = b""

@@ -29,7 +29,7 @@ MAX_KEY_CHARACTERS = 200
 class HotKeys:
     """The hot and large keys among the commands of one node's clients."""
 
-    def __init__(self, context: NodeContext, key_size: Callable[[bytes], int]) -> None:
+    def __init__(self, context: NodeContext, key_size: Callable[[int, bytes], int]) -> None:
         self.key_size = key_size
         """Returns the approximate size of a key in bytes, or 0 if this node does not store the key."""
         self.context = context
@@ -59,7 +59,7 @@ class HotKeys:
             # the new key inherits the lowest count, so a frequent key is never missed.
             rarest = min(counts, key=counts.__getitem__)
             counts[key] = counts.pop(rarest) + 1
-        size = self.key_size(key)
+        size = self.key_size(request.connection.database, key)
         if size >= LARGE_KEY_BYTES:
             self.large_keys[key] = size, self.context.now_ns
             if len(self.large_keys) > MAX_REPORTED_KEYS:

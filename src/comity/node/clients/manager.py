@@ -38,7 +38,7 @@ class ClientManager:
         context: NodeContext,
         audit: AuditTrail,
         command_index: CommandIndex,
-        key_size: Callable[[bytes], int],
+        key_size: Callable[[int, bytes], int],
         on_tracked_reply: Callable[[Connection, list[list[bytes]], int], None],
     ) -> None:
         self.command_index = command_index

@@ -24,7 +24,7 @@ class TraceSampler:
         self,
         context: NodeContext,
         parked_since: Callable[[Connection], int],
-        key_size: Callable[[bytes], int],
+        key_size: Callable[[int, bytes], int],
     ) -> None:
         self.context = context
         self.tracer = context.tracer

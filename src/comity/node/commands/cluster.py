@@ -198,7 +198,7 @@ class ClusterCommands(Commands):
                 raise CommandError(b"ERR this node has too many keys to search by slot: use SCAN")
             for place, _ in context.walk_unexpired():
                 key = place[HASH_BYTES:]
-                if slot_of(key) == slot and self.router.route_key(key) is group:
+                if slot_of(key) == slot and self.router.tables[0].route_key(key) is group:
                     yield key
 
 

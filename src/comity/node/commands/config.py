@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 import msgspec
 
 from comity.formats import resp
-from comity.formats.versions import WITH_COLLECTIONS, WITH_SETTINGS_HISTORY
+from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_SETTINGS_HISTORY
 from comity.keyspaces.catalogue import KeyspaceError, Revision
 from comity.keyspaces.config_history import ALL_NODES, differing_settings, find_revision, with_revision
 from comity.node.clients.connection import Connection
@@ -80,13 +80,14 @@ class ConfigCommands(Commands):
             "appendfsync": "always",
             "cluster-enabled": "no",
             "daemonize": "no",
-            "databases": "1",
             "maxclients": str(bounds.connections),
             "proto-max-bulk-len": str(bounds.request_bytes),
             "requirepass": "",  # Never revealed.
         }
         for name in SETTINGS:
             found[name] = found[name.replace("listpack", "ziplist")] = settings.text(name)
+        if self.context.format < WITH_DATABASES:
+            found["databases"] = "1"
         found |= {name: value for name, value in settings.overrides.items() if ":" in name}
         values = msgspec.structs.asdict(bounds)
         return found | {f"comity-{name.replace('_', '-')}": str(value) for name, value in values.items()}

@@ -8,15 +8,11 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import Authenticator
 from comity.node.dispatch.admission import client_once_error
+from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands, Handler, printable
-from comity.store import replies
 from comity.store.commands.arguments import (
-    NOT_AN_INTEGER,
-    WRONG_DATABASE,
-    integer,
     syntax_error,
 )
-from comity.store.errors import CommandError
 
 REDIS_VERSION = b"7.4.0"
 """The Redis version that this server reports and imitates. Clients use it for feature detection."""
@@ -39,6 +35,7 @@ class ConnectionCommands(Commands):
 
     version: str
     authenticator: Authenticator
+    databases: Databases
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
@@ -71,13 +68,11 @@ class ConnectionCommands(Commands):
         return resp.array([resp.bulk(b"%d" % seconds), resp.bulk(b"%d" % (milliseconds * 1000))])
 
     def _select(self, connection: Connection, args: list[bytes]) -> bytes:
-        try:
-            index = integer(args[1])
-        except CommandError as error:
-            return replies.error(error.text)
-        if abs(index) >= 1 << 31:  # Redis parses the index as a C int.
-            return replies.error(NOT_AN_INTEGER)
-        return resp.OK if index == 0 else replies.error(WRONG_DATABASE)
+        index = self.databases.parse_index(connection, args[1])
+        if isinstance(index, bytes):
+            return index
+        connection.database = index
+        return resp.OK
 
     def _quit(self, connection: Connection, args: list[bytes]) -> None:
         self.clients.answer(connection, resp.OK)
@@ -88,7 +83,7 @@ class ConnectionCommands(Commands):
         for part in connection.close_callbacks:
             part(connection)
         connection.protocol, connection.suppressed_replies = 2, 0
-        connection.name = b""
+        connection.name, connection.database = b"", 0
         connection.level = ""
         connection.reads_replicas = False
         connection.session_tokens.clear()

@@ -97,7 +97,7 @@ class SessionCommands(Commands):
 
     def _siblings(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.SIBLINGS key: return the concurrent values of a key on the local replica."""
-        group = self.router.route_key(args[1])
+        group = self.router.tables[connection.database].route_key(args[1])
         if group.closed_reason:
             return resp.error(group.closed_reason)
         core: object = group.core if isinstance(group, LocalReplica) else None

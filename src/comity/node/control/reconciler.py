@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 from comity.keyspaces import catalogue as definition
+from comity.keyspaces import databases
 from comity.keyspaces.catalogue import ACTIVE, DEFAULT, Catalogue, GroupSpec, Migration
 from comity.keyspaces.config_history import effective_settings
 from comity.keyspaces.migrations import COPYING, FROZEN, METADATA_SHARDS
@@ -34,7 +35,7 @@ from comity.node.dispatch.admission import Admission
 from comity.node.groups.base import ActiveGroup, GroupHandle
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.peers import Peers
-from comity.node.groups.router import LOADING_ERROR
+from comity.node.groups.router import LOADING_ERROR, KeyOwners
 from comity.node.groups.sharded import ShardedKeyspace
 from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS, HostConfig
@@ -458,10 +459,24 @@ class CatalogueReconciler:
             if migration.stage == FROZEN and name not in shard_maps:
                 owners[name.encode()] = self.router.migrating_placeholder
         owners |= {group.name.encode(): group for group in self._static_groups}
-        default_owner = owners.pop(DEFAULT.encode())
+        by_database = {
+            database: owners.pop(name.encode()) for database, name in databases.existing(catalogue).items()
+        }
+        by_database.setdefault(0, self.router.migrating_placeholder)  # It was swapped with a dropped one.
+        keyspace_by_group = {
+            0: DEFAULT,
+            **{each.number: each.keyspace for each in catalogue.keyspaces.values()},
+        }
+        database_by_group = {
+            number: database
+            for number, name in keyspace_by_group.items()
+            if (database := databases.database_of(catalogue, name))
+        }
         self.router.migration_sources = {number for number, _ in _frozen_sources(catalogue)}
         self.factory.set_owners(
-            owners, default_owner, self.metadata.ready, self.static_keyspaces.missing_keyspaces
+            KeyOwners(by_database, owners, database_by_group),
+            self.metadata.ready,
+            self.static_keyspaces.missing_keyspaces,
         )
         arriving = {target for migration in catalogue.migrations.values() for target in migration.targets}
         for log in self.router.log_replicas():
@@ -476,7 +491,8 @@ class CatalogueReconciler:
         ]
         if len(set(groups)) == 1:
             return groups[0]
-        known = self.router.default_owner if name == DEFAULT else self.router.owners.get(name.encode())
+        table = self.router.tables[databases.database_of(self.metadata.catalogue, name)]
+        known = table.owners.get(name.encode(), table.default_owner)
         if isinstance(known, ShardedKeyspace) and known.parts == (shards, groups):
             return known
         for group in groups:
@@ -583,7 +599,12 @@ class CatalogueReconciler:
 
 def _routing_state(catalogue: Catalogue) -> object:
     """Return the parts of a catalogue that determine key routing, for comparison."""
-    return catalogue.shard_maps(), catalogue.dropped_with_keys, _frozen_sources(catalogue)
+    return (
+        catalogue.shard_maps(),
+        catalogue.dropped_with_keys,
+        _frozen_sources(catalogue),
+        catalogue.databases,
+    )
 
 
 def _groups_losing_keys(before: Catalogue, now: Catalogue) -> set[int]:

@@ -45,10 +45,13 @@ class Admission:
             info is None
             or info.may_block
             or info.runs_script
+            or info.all_databases
             or not info.min_args <= len(args) <= info.max_args
         ):
             return None
-        if info.kind == LOCAL and not self.is_valid_client_once(info, args):
+        if info.kind == LOCAL and (
+            not self.is_valid_client_once(info, args) or args[4].upper() == b"FLUSHALL"
+        ):
             return None
         if connection.needs_acl_check and self.access.denial(connection, info, args) is not None:
             return None

@@ -116,7 +116,7 @@ class BlockedClients:
         connection, info = waiter.request.connection, waiter.request.info
         if waiter.blocked:
             connection.outstanding -= 1  # Submitting counts the command as outstanding again.
-        group = self.router.route_command(info, waiter.args)
+        group = self.router.tables[connection.database].route_command(info, waiter.args)
         now_ns, size = self.context.now_ns, sum(map(len, args))
         request = ClientRequest(
             connection, group, info, info.kind, LINEARIZABLE, [args], now_ns, size, finish=finish
@@ -224,7 +224,7 @@ class BlockedClients:
         those keys.
         """
         request = waiter.request
-        group = self.router.route_command(request.info, waiter.args)
+        group = self.router.tables[request.connection.database].route_command(request.info, waiter.args)
         if waiter.keys and waiter.keys[0][0] != group.number:
             self._unregister(waiter)  # The keys have migrated to another group.
         self._groups[group.number] = group

@@ -14,6 +14,7 @@ from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, REMOVES, Co
 from comity.node.clients.connection import APPLIED, NO_GROUP, ClientRequest, Connection, Executor
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.admission import Admission, account_dequeued_bytes, unsupported_level_error
+from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.scatter_gather import ScatterGather, is_splittable
 from comity.node.groups.base import GroupHandle
@@ -49,6 +50,8 @@ class Executors:
     """Whether the cluster's format supports two-phase commit."""
     scatter_gather: ScatterGather
     """Splits a command or a pipeline into independent parts, one for each group."""
+    databases: Databases
+    """Runs FLUSHALL, and the reads of databases that do not exist."""
 
 
 class Dispatcher:
@@ -74,6 +77,7 @@ class Dispatcher:
         queue = connection.queue
         if self.command_index.format != self.context.format:
             self.command_index.set_format(self.context.format)
+        table, databases = self.router.tables[connection.database], self.executors.databases
         while queue:
             args = queue[0]
             info = self.command_index.by_spelling.get(args[0]) or self.command_index.find(args[0])
@@ -90,25 +94,33 @@ class Dispatcher:
                 where = "toplevel" if connection.multi_commands is None else "multi"
                 error = self.access.reject(connection, info, args, denied, where)
                 connection.multi_failed = connection.multi_commands is not None
+            elif not table.exists and databases.needs_database(connection, info, args):
+                error = databases.creation_rejection(connection.database) or HELD
+                if error is not HELD and connection.multi_commands is not None:
+                    connection.discard_transaction()
             elif connection.multi_commands is not None:
                 return self._dequeue_alone(connection, self.executors.multi, info)
             elif connection.subscriptions and connection.protocol == 2:
                 return self._dequeue_alone(connection, self.executors.subscribed, info)
             elif info.runs_script:
                 return self._dequeue_alone(connection, self.executors.scripts, info)
-            elif info.may_block and connection.proxied_group == NO_GROUP and may_block(info, args):
+            elif info.may_block and connection.proxied_group == NO_GROUP and info.blocks_with(args):
                 return self._dequeue_alone(connection, self.executors.blocking, info)
             elif info.kind == LOCAL and not self.admission.is_valid_client_once(info, args):
                 if connection.proxied_group == NO_GROUP:
                     return self._dequeue_alone(connection, self.executors.local, info)
                 error = MALFORMED_RELAY
+            elif (info.all_databases or info.kind == LOCAL) and databases.flushes_all(connection, info, args):
+                return self._dequeue_alone(connection, databases, info)
+            elif not table.exists:
+                return databases.dequeue_reads(connection, info)
             else:
                 # A pipeline that spans several groups can run in all of them in parallel.
-                if len(queue) > 1 and self.router.sole_owner is None and not connection.outstanding:
+                if len(queue) > 1 and table.sole_owner is None and not connection.outstanding:
                     request = self.executors.scatter_gather.parallel_request(connection)
                     if request is not None:
                         return request
-                group = self.router.sole_owner or self.owning_group(connection, info, args)
+                group = table.sole_owner or self.owning_group(connection, info, args)
                 if connection.outstanding and (
                     group.number != connection.group_id
                     or connection.original_command is not None
@@ -207,7 +219,8 @@ class Dispatcher:
             limit = 1  # At `maxmemory` or on a full disk, a rejected write must not join an accepted command.
         total = len(queue)
         alike = not (group.validates_commands or connection.needs_acl_check)
-        plain = self.router.sole_owner and alike and info.kind != LOCAL and not group.has_locks
+        sole_owner = self.router.tables[connection.database].sole_owner
+        plain = sole_owner and alike and info.kind != LOCAL and not group.has_locks
         if plain and MIN_FAST_PATH_COMMANDS <= total <= limit and _all_same_command(queue, info):
             commands[:] = queue
             queue.clear()
@@ -242,7 +255,8 @@ class Dispatcher:
         info = self.admission.batchable_command(connection, args)
         if info is None or (group.has_locks and group.is_blocked(args)):
             return None
-        return info if self.router.sole_owner or self.owning_group(connection, info, args) is group else None
+        sole_owner = self.router.tables[connection.database].sole_owner
+        return info if sole_owner or self.owning_group(connection, info, args) is group else None
 
     def _dequeue_covered_reads(self, connection: Connection) -> ClientRequest | None:
         """Dequeue the reads that need no ReadIndex round, usually because the write before them has just been
@@ -270,13 +284,16 @@ class Dispatcher:
         scatter-gather executor, or the router's placeholder for multi-group commands if the command must not
         be split.
         """
+        table = self.router.tables[connection.database]
         if info.kind == LOCAL:  # CLIENT ONCE is routed by the command that it wraps.
             inner = self.command_index.find(args[4])
             assert inner is not None
-            return self.router.route_command(inner, args[4:])
+            if inner.all_shards and connection.proxied_group != NO_GROUP:
+                return self.router.owner_by_schedule_key(connection.proxied_group)
+            return table.route_command(inner, args[4:])
         if info.all_shards and connection.proxied_group != NO_GROUP:
             return self.router.owner_by_schedule_key(connection.proxied_group)
-        group = self.router.route_command(info, args)
+        group = table.route_command(info, args)
         several = group is self.router.multi_group_placeholder
         # A leaderless shard replicates each key separately, so it also needs multi-key commands split.
         if group.is_leaderless_shard and len(args) > 2:
@@ -306,13 +323,6 @@ class Dispatcher:
                 connection.discard_transaction()
                 error = resp.error(f"EXECABORT Transaction discarded because of: {error[5:-2].decode()}")
         return error
-
-
-def may_block(info: CommandInfo, args: list[bytes]) -> bool:
-    """Return whether a command with the `blocking` flag may block with these arguments. XREAD, for example,
-    blocks only with BLOCK.
-    """
-    return info.command.timeout_at != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
 
 
 def _all_same_command(queue: Collection[list[bytes]], info: CommandInfo) -> bool:

@@ -106,7 +106,7 @@ class ProxyServer:
     def _create_connection(self, relayed: ProxiedRequest) -> Connection:
         number, relay = relayed.group_id, relayed.relay
         connection = Connection(-self.context.next_request_id(), "", self._unused_parser, self.context.now_ns)
-        connection.protocol = relay.protocol
+        connection.protocol, connection.database = relay.protocol, self.router.database_of(number)
         connection.level = relay.level
         connection.read_quorum, connection.write_quorum = relay.quorums
         if relay.token:

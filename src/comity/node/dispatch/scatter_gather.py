@@ -201,7 +201,7 @@ class ScatterGather(GroupHandle):
         info = self.admission.batchable_command(connection, args)
         if info is None or not info.first_key or info.kind != kind:
             return None
-        group = self.router.route_command(info, args)
+        group = self.router.tables[connection.database].route_command(info, args)
         if group.closed_reason or group.frozen or (connection.level or group.level) != LINEARIZABLE:
             return None
         return group
@@ -229,7 +229,7 @@ class ScatterGather(GroupHandle):
         name, keys = request.commands[0][0], keys_of(request.info.command, request.commands[0])
         found: dict[int, tuple[GroupHandle, list[int]]] = {}
         for position, key in enumerate(keys):
-            group = self.router.route_key(key)
+            group = self.router.tables[request.connection.database].route_key(key)
             found.setdefault(group.number, (group, []))[1].append(position)
         parts = []
         for group, positions in found.values():
@@ -245,15 +245,18 @@ class ScatterGather(GroupHandle):
         name, start, end, *options = request.commands[0]
         found = [
             self._sub_request(request, group, [[name, first, last, *options]], [])
-            for group, first, last in self.router.split_range(start, end)
+            for group, first, last in self.router.tables[request.connection.database].split_range(start, end)
         ]
         return found[::-1] if b"REV" in [word.upper() for word in options] else found
 
     def _split_by_shard(self, request: ClientRequest) -> list[SubRequest]:
         """Create one sub-request for each group that a keyless command covers."""
         parts = []
-        for group in self.router.groups_covered(request.info, request.commands[0]):
+        for group in self.router.tables[request.connection.database].groups_covered(
+            request.info, request.commands[0]
+        ):
             part = self._sub_request(request, group, [request.commands[0]], [])
+            part.connection.database = self.router.database_of(group.number)
             part.connection.proxied_group = group.key  # This part must not be rerouted to another group.
             parts.append(part)
         return parts
@@ -267,7 +270,7 @@ class ScatterGather(GroupHandle):
         )
         connection.is_subrequest = True
         connection.trace = client.trace
-        connection.protocol = client.protocol
+        connection.protocol, connection.database = client.protocol, client.database
         connection.permissions, connection.needs_acl_check = client.permissions, client.needs_acl_check
         connection.level = client.level
         connection.read_quorum, connection.write_quorum = client.read_quorum, client.write_quorum
@@ -362,7 +365,9 @@ class ScatterGather(GroupHandle):
         if not request.info.first_key:
             queried = [part.group for part in fan_out.parts]
             if MOVED in replies or queried != list(
-                self.router.groups_covered(request.info, request.commands[0])
+                self.router.tables[request.connection.database].groups_covered(
+                    request.info, request.commands[0]
+                )
             ):
                 # The set of groups changed meanwhile. It is safe to repeat the whole command.
                 self.clients.requeue_commands(request.connection, request.commands, hold=True)
@@ -458,7 +463,7 @@ def _scan_position(group: GroupHandle, key: bytes) -> int:
 
 
 def _owns(router: KeyRouter, group: GroupHandle, key: bytes) -> bool:
-    return router.route_key(key).number == group.number
+    return router.still_owns(group.number, key)
 
 
 def _bulk_end(data: bytes, start: int) -> int:

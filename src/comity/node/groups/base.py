@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces.options import LEVELS, AnyProtocol, has_managed_membership, is_log_replicated
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
@@ -75,7 +76,7 @@ class GroupHandle:
         replica, or the group ID plus `PROXY_KEY_BIT` for a proxy.
         """
         self.name = name
-        self.keyspace_name = name.partition(":")[0]
+        self.keyspace_name = keyspace_of_group(name)
         """The keyspace's name, for messages to users. `name` is the group's name, which can end with the
         group ID, as in `orders:24`.
         """

@@ -12,7 +12,6 @@ import msgspec
 from comity.keyspaces.catalogue import DEFAULT, FIRST_GROUP_ID, GroupSpec
 from comity.keyspaces.options import AnyProtocol, is_external
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.base import GroupHandle
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.keyed.replica import KeyedReplica
@@ -21,7 +20,7 @@ from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.peers import Peers
 from comity.node.groups.proxy import GroupProxy
-from comity.node.groups.router import KeyRouter
+from comity.node.groups.router import KeyOwners, KeyRouter
 from comity.node.groups.unsupported import UnsupportedProtocolGroup
 from comity.node.runtime.config import HostConfig, KeyspaceConfig
 from comity.node.runtime.context import NodeContext
@@ -112,7 +111,8 @@ class ReplicaFactory:
             context, self.clients, self.peers, self.jobs, number, first.name, protocol, core, machine
         )
         self.router.add_replica(log)
-        self.router.byzantine_replicas[first.name.encode()] = self.router.owners[first.name.encode()] = log
+        name = first.name.encode()
+        self.router.byzantine_replicas[name] = self.router.tables[0].owners[name] = log
         return log
 
     # -- from the catalogue
@@ -209,13 +209,11 @@ class ReplicaFactory:
             self._pin_wal()
             self.erase_dropped_groups(range(number, number + 1))
 
-    def set_owners(
-        self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
-    ) -> None:
+    def set_owners(self, owners: KeyOwners, ready: bool, missing: Collection[bytes]) -> None:
         """Pass new key owners to `KeyRouter.set_owners`. If they have changed, invalidate the client-side
         caches and make all queued reads take a ReadIndex round.
         """
-        if self.router.set_owners(places, rest, ready, missing):
+        if self.router.set_owners(owners, ready, missing):
             self.clients.reset_covered_reads()
             self.context.changes.invalidate_all()
 

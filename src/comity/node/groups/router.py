@@ -1,12 +1,12 @@
-"""Maps keys and commands to the groups that serve them: local replicas, or proxies to other nodes."""
+"""The groups that serve this node's clients: local replicas, or proxies to other nodes."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cached_property
+from typing import NamedTuple
 
 from comity.keyspaces.options import AnyProtocol
-from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.groups.base import (
     PROXY_KEY_BIT,
     ActiveGroup,
@@ -16,9 +16,8 @@ from comity.node.groups.base import (
     UnavailableGroup,
 )
 from comity.node.groups.local import ByzantineReplicaBase, LogReplicaBase, Replica
+from comity.node.groups.routing_table import Placeholders, RoutingTable, RoutingTables
 from comity.node.runtime.context import NodeContext
-from comity.store.command_table import keys_of
-from comity.store.scan import LISTING_COMMANDS, keyspace_of
 
 PLACEHOLDER_NUMBERS = (0xFFFF_FFFE, 0xFFFF_FFFD, 0xFFFF_FFFC)
 """Group numbers that no real group can have."""
@@ -29,8 +28,19 @@ CROSSSLOT_ERROR = (
 LOADING_ERROR = "LOADING this node has not loaded the list of keyspaces yet"
 
 
+class KeyOwners(NamedTuple):
+    """The owners of all keys. An owner is a group, or a sharded set of groups."""
+
+    databases: dict[int, GroupHandle]
+    """For each existing database, the owner of the keys that are in no named keyspace."""
+    named: dict[bytes, GroupHandle]
+    """The owner of each named keyspace. All are in database 0."""
+    database_by_group: dict[int, int]
+    """The database of each group that is not in database 0, by group number."""
+
+
 class KeyRouter:
-    """The registry of this node's groups, and the current owner of each key."""
+    """The registry of this node's groups, and the routing table of each database."""
 
     def __init__(self, context: NodeContext, protocol: AnyProtocol) -> None:
         """Create a router without groups. `protocol` is that of the metadata group."""
@@ -57,22 +67,24 @@ class KeyRouter:
         """
         self.by_name: dict[bytes, Replica | RemoteGroup] = {}
         """The replica or proxy that serves each group for this node's clients, by group name."""
-        self.owners: dict[bytes, GroupHandle] = {}
-        """The group, or the sharded set of groups, that owns the keys of each keyspace other than `default`,
-        by keyspace name.
-        """
         self.byzantine_replicas: dict[bytes, ByzantineReplicaBase] = {}
         """The local replicas of Byzantine keyspaces, by name. A signed charter defines each, and the metadata
         group has no authority over them.
         """
-        self.default_owner: GroupHandle = self.unknown_placeholder
-        """The owner of the `default` keyspace."""
-        self.sole_owner: GroupHandle | None = None
-        """The group that owns all keys, if there is just one. Routing then need not look at keys."""
         self.migration_sources: Collection[int] = ()
         """The groups that may still store keys that a migration has given to other groups."""
         self.ready = False
-        self._uncreated_keyspaces: Collection[bytes] = ()
+        self._placeholders = Placeholders(
+            self.unknown_placeholder, self.multi_group_placeholder, self.migrating_placeholder
+        )
+        self._settings = context.settings
+        self.tables = RoutingTables(self._new_table(self.migrating_placeholder, exists=False))
+        """The routing table of each database. A database that does not exist has one too."""
+        self.tables[0] = self._new_table(self.unknown_placeholder)
+        self._database_by_group: Mapping[int, int] = {}
+
+    def _new_table(self, owner: GroupHandle, exists: bool = True) -> RoutingTable:
+        return RoutingTable(self._placeholders, self.flushed_groups, owner, exists)
 
     @cached_property
     def default(self) -> LogReplicaBase:
@@ -89,21 +101,25 @@ class KeyRouter:
         self.replicas[group.number] = group
         self.by_name[group.name.encode()] = group
         if not group.number:
-            self.default_owner = self.default
+            self.tables[0].default_owner = self.default
 
-    def set_owners(
-        self, places: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
-    ) -> bool:
+    def set_owners(self, owners: KeyOwners, ready: bool, missing: Collection[bytes]) -> bool:
         """Update the owners of keys, and return whether they or `ready` have changed.
 
-        `places` has the owner of each named keyspace, and `rest` owns `default`. `ready` is true once the
-        catalogue is up to date. `missing` names the configured keyspaces that have not been created yet.
+        `ready` is true once the catalogue is up to date. `missing` names the configured keyspaces that have
+        not been created yet.
         """
-        same = (places, rest, ready) == (self.owners, self.default_owner, self.ready)
-        self.owners, self.default_owner = places, rest
-        self.ready, self._uncreated_keyspaces = ready, missing
-        whole = rest.shard_for(b"") is rest and not (places or missing or rest.frozen)
-        self.sole_owner = rest if ready and whole else None
+        before = {database: table.default_owner for database, table in self.tables.items()}
+        same = (owners.named, owners.databases, ready) == (self.tables[0].owners, before, self.ready)
+        self.ready, self._database_by_group = ready, owners.database_by_group
+        for database in before.keys() - owners.databases.keys():
+            del self.tables[database]
+        for database, owner in owners.databases.items():
+            table = self.tables.setdefault(database, self._new_table(owner))
+            if database:
+                table.set_owners({}, owner, ready, ())
+            else:
+                table.set_owners(owners.named, owner, ready, [name for name in missing if name[:1] != b":"])
         return not same
 
     def keep_only_byzantine(self) -> None:
@@ -141,99 +157,37 @@ class KeyRouter:
         """Return the handle that serves a group for this node's clients, or the `unknown` placeholder."""
         return self.proxies.get(number) or self.replicas.get(number) or self.unknown_placeholder
 
-    def route_key(self, key: bytes) -> GroupHandle:
-        """Return the group that owns a key.
+    def database_of(self, number: int) -> int:
+        """Return the database whose keys a group stores."""
+        return self._database_by_group.get(number, 0)
 
-        The text before the first colon selects the keyspace. If there is no such keyspace, the key is in
-        `default`.
-        """
-        name, colon, _ = key.partition(b":")
-        if colon:
-            found = self.owners.get(name)
-            if found is not None:
-                return found.shard_for(key)
-            if not self.ready or name in self._uncreated_keyspaces:
-                return self.unknown_placeholder
-        return self.default_owner.shard_for(key)
+    def still_owns(self, number: int, key: bytes) -> bool:
+        """Return whether a group owns a key of its database."""
+        return self.tables[self.database_of(number)].route_key(key).number == number
 
-    def route_command(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
-        """Return the group that owns all keys of a command, or a placeholder if there is no such group."""
-        if self.sole_owner is not None:
-            return self.sole_owner
-        if route.single_key:
-            # OBJECT HELP has no key, unlike the other subcommands of OBJECT.
-            return (
-                self.route_key(args[route.first_key])
-                if len(args) > route.first_key
-                else self.default_owner.shard_for(b"")
-            )
-        if not route.first_key:
-            return (
-                self.common_group(self.groups_covered(route, args))
-                if route.all_shards
-                else self.default_owner.shard_for(b"")
-            )
-        if route.is_range_command:
-            return self.common_group([group for group, _, _ in self.split_range(args[1], args[2])])
-        return self.common_group([self.route_key(key) for key in keys_of(route.command, args)])
-
-    def key_size(self, key: bytes) -> int:
+    def key_size(self, database: int, key: bytes) -> int:
         """Return the approximate size of a key in bytes, or 0 if this node does not store the key."""
-        return self.route_key(key).key_size(key)
-
-    def split_range(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
-        """Split a key range in the keyspace of `start` by owner, and return (group, start, end) for each
-        part.
-        """
-        name, colon, _ = start.partition(b":")
-        if colon and name not in self.owners and (not self.ready or name in self._uncreated_keyspaces):
-            return self.unknown_placeholder.split_range(start, end)
-        return (self.owners.get(name, self.default_owner) if colon else self.default_owner).split_range(
-            start, end
-        )
-
-    def route_in_transaction(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
-        """Return the group for a command inside a transaction. There, a command without keys, such as DBSIZE,
-        covers only the `default` keyspace, unless its pattern names another.
-        """
-        if route.all_shards and (route.name not in LISTING_COMMANDS or keyspace_of(args) is None):
-            return self.common_group(self.default_owner.groups)
-        return self.route_command(route, args)
-
-    def groups_covered(self, route: CommandInfo, args: list[bytes]) -> Sequence[GroupHandle]:
-        """Return the groups that a command without a key covers.
-
-        A listing whose pattern names a keyspace covers that keyspace. Other reads cover all keyspaces. Writes
-        such as FLUSHALL cover only `default`, because applications use them to empty a cache.
-        """
-        name = keyspace_of(args) if route.name in LISTING_COMMANDS else None
-        if name is None:
-            return self.groups() if route.kind == READ else self.default_owner.groups
-        if name not in self.owners and (not self.ready or name in self._uncreated_keyspaces):
-            return (self.unknown_placeholder,)
-        return self.owners.get(name, self.default_owner).groups
+        return self.tables[database].route_key(key).key_size(key)
 
     def groups(self) -> Sequence[GroupHandle]:
-        """Return all groups that own keys."""
-        if not self.ready:
-            return (self.unknown_placeholder,)
-        return [group for place in (self.default_owner, *self.owners.values()) for group in place.groups]
+        """Return all groups that own keys, in all databases."""
+        return [group for table in self.tables.values() for group in table.groups()]
+
+    def flushed_groups(self) -> Sequence[GroupHandle]:
+        """Return the groups that FLUSHALL empties: those of all databases, but those of named keyspaces only
+        if `flushall-keyspaces` is set. Byzantine keyspaces accept only signed commands, so they are left out.
+        """
+        owners = [table.default_owner for _, table in sorted(self.tables.items())]
+        if self._settings.text("flushall-keyspaces") == "yes":
+            named = self.tables[0].owners
+            owners += [owner for name, owner in named.items() if name not in self.byzantine_replicas]
+        return [group for owner in owners for group in owner.groups]
+
+    def common_group(self, found: Iterable[GroupHandle]) -> GroupHandle:
+        """Return the one group that all handles in `found` belong to. See `RoutingTable.common_group`."""
+        return self.tables[0].common_group(found)
 
     def owner_by_schedule_key(self, key: int) -> GroupHandle:
         """Return the group with this scheduling key if it still owns keys, else the `unknown` placeholder."""
         found = self.by_schedule_key(key)
         return found if found is not None and found in self.groups() else self.unknown_placeholder
-
-    def common_group(self, found: Iterable[GroupHandle]) -> GroupHandle:
-        """Return the one group that all handles in `found` belong to. If the placeholder for migrating keys
-        is among them, return that. Otherwise, if they differ, return the placeholder for multi-group
-        commands.
-
-        If `found` is empty, return the shard of `default` that owns the empty key.
-        """
-        different = {group.number: group for group in found}
-        if self.migrating_placeholder.number in different:
-            return self.migrating_placeholder
-        if len(different) > 1:
-            return self.multi_group_placeholder
-        return different.popitem()[1] if different else self.default_owner.shard_for(b"")

@@ -11,12 +11,13 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from comity.formats.versions import WITH_COLLECTIONS, WITH_SETTINGS_HISTORY
+from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_SETTINGS_HISTORY
 from comity.node.runtime.alert_rules import RULES, parse_silences
 from comity.security.redaction import redact_url
 from comity.store.commands import encodings
 
 MAX_VALUE_LENGTH = 256
+MAX_DATABASES = 1000
 UNITS = {"": 1, "b": 1, "k": 1000, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
 ALL_EVENT_CLASSES = "g$lshzxetd"
 """The keyspace event classes that `A` stands for in `notify-keyspace-events`."""
@@ -160,6 +161,18 @@ SETTINGS = {
         one_of(*EVICTION_POLICIES),
         "Eviction policy when `maxmemory` is reached.",
         per_keyspace=True,
+    ),
+    "databases": Setting(
+        "16",
+        integer_parser(1, MAX_DATABASES),
+        "Number of databases that SELECT accepts.",
+        since=WITH_DATABASES,
+    ),
+    "flushall-keyspaces": Setting(
+        "no",
+        one_of("yes", "no"),
+        "Whether FLUSHALL also empties named keyspaces. It always empties all numbered databases.",
+        since=WITH_DATABASES,
     ),
     "notify-keyspace-events": Setting(
         "", parse_event_classes, "Event classes that are published as keyspace notifications."

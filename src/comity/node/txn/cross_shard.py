@@ -110,7 +110,7 @@ class CrossShardExecutor(Commands):
             )
             return
         sets = [
-            (self.router.route_key(args[at]), [b"SET", args[at], args[at + 1]])
+            (self.router.tables[connection.database].route_key(args[at]), [b"SET", args[at], args[at + 1]])
             for at in range(1, len(args), 2)
         ]
         rejection = self.coordinator.execute(connection, info, sets, (), _reply_ok, requeue, adds=True)
@@ -121,7 +121,7 @@ class CrossShardExecutor(Commands):
         """Start a WATCH of keys in several groups. Return an error, or None if the reply comes later."""
         parts: dict[int, tuple[GroupHandle, list[bytes]]] = {}
         for key in dict.fromkeys(keys):
-            group = self.router.route_key(key)
+            group = self.router.tables[connection.database].route_key(key)
             parts.setdefault(group.number, (group, []))[1].append(key)
         rejection = self.coordinator.rejection([group for group, _ in parts.values()])
         if rejection is HELD:
@@ -191,7 +191,7 @@ class CrossShardExecutor(Commands):
     def _fetch(self, state: CrossShardRequest, keys: Iterable[bytes]) -> None:
         parts: dict[int, tuple[GroupHandle, list[bytes]]] = {}
         for key in keys:
-            group = self.router.route_key(key)
+            group = self.router.tables[state.request.connection.database].route_key(key)
             parts.setdefault(group.number, (group, []))[1].append(key)
         if self._reject_if_unavailable(state, [group for group, _ in parts.values()]):
             self._release(state)
@@ -303,7 +303,7 @@ class CrossShardExecutor(Commands):
         groups: dict[int, GroupHandle] = {}
         growing: list[GroupHandle] = []
         for key, read, commands in outcome:
-            group = self.router.route_key(key)
+            group = self.router.tables[state.request.connection.database].route_key(key)
             groups[group.number] = group
             part = parts.setdefault(group.number, TxnParticipant())
             part.watches.append(read)

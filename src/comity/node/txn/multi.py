@@ -123,7 +123,9 @@ class MultiExec(Commands):
         queued, bounds = connection.multi_commands, self.context.bounds
         assert queued is not None
         if info.admission_class == ADDS and (
-            rejection := self.router.route_in_transaction(info, args).oom_rejection()
+            rejection := self.router.tables[connection.database]
+            .route_in_transaction(info, args)
+            .oom_rejection()
         ):
             connection.multi_failed = True
             return rejection
@@ -182,7 +184,7 @@ class MultiExec(Commands):
         once: Sequence[bytes],
     ) -> bytes | None:
         """Submit a transaction to its groups. Return the reply to EXEC, or None if it comes later."""
-        group = self._owning_group(commands, watches)
+        group = self._owning_group(connection, commands, watches)
         requeue = partial(self._requeue_exec, connection, commands, watches, once)
         if (once or group is self.router.multi_group_placeholder) and self.coordinator.is_enabled:
             return self._execute_cross_shard(connection, info, commands, watches, requeue, b"\0".join(once))
@@ -197,7 +199,7 @@ class MultiExec(Commands):
             return None
         if rejection is not None:
             return rejection
-        if any(number != self.router.route_key(key).number for number, key in watches):
+        if any(not self.router.still_owns(number, key) for number, key in watches):
             # A watched key has migrated, so its versions are not comparable.
             return resp.null_array(connection.protocol)
         if (
@@ -228,8 +230,8 @@ class MultiExec(Commands):
         once: bytes,
     ) -> bytes | None:
         """Handle an EXEC that spans groups, sending each command to the group that owns its keys."""
-        router = self.router
-        if any(number != router.route_key(key).number for number, key in watches):
+        router, table = self.router, self.router.tables[connection.database]
+        if any(not router.still_owns(number, key) for number, key in watches):
             return resp.null_array(connection.protocol)
         resolved = self._resolve_local_commands(connection, commands)
         if resolved is None:
@@ -242,9 +244,9 @@ class MultiExec(Commands):
         parts: list[tuple[GroupHandle, list[bytes]] | bytes] = []
         for (queued, _), command in zip(commands, resolved, strict=True):
             group = (
-                router.default_owner
+                table.default_owner
                 if isinstance(command, bytes)
-                else router.route_in_transaction(queued, command)
+                else table.route_in_transaction(queued, command)
             )
             if group is router.multi_group_placeholder or queued.runs_script:
                 if once:
@@ -266,7 +268,10 @@ class MultiExec(Commands):
                 )
                 return None
             parts.append(command if isinstance(command, bytes) else (group, command))
-        routed_watches = [(router.route_key(watch[0]), watch) for watch in watched]
+        routed_watches = [
+            (router.tables[router.database_of(number)].route_key(key), watch)
+            for (number, key), watch in zip(watches, watched, strict=True)
+        ]
         if not routed_watches and all(isinstance(part, bytes) for part in parts):
             return resp.array([part for part in parts if isinstance(part, bytes)])
         reads = not once and all(queued.kind in (READ, LOCAL) for queued, _ in commands)
@@ -308,7 +313,8 @@ class MultiExec(Commands):
     def _watch(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle WATCH: record the keys' versions with a linearizable read."""
         keys, bounds = args[1:], self.context.bounds
-        group = self.router.common_group([self.router.route_key(key) for key in keys])
+        table = self.router.tables[connection.database]
+        group = table.common_group([table.route_key(key) for key in keys])
         several = group is self.router.multi_group_placeholder and self.coordinator.is_enabled
         rejection = None if several else self._rejection(group, write=False)
         if rejection is HELD:
@@ -390,19 +396,19 @@ class MultiExec(Commands):
         return resolved
 
     def _owning_group(
-        self, commands: QueuedCommands, watches: dict[tuple[int, bytes], tuple[int, int]]
+        self,
+        connection: Connection,
+        commands: QueuedCommands,
+        watches: dict[tuple[int, bytes], tuple[int, int]],
     ) -> GroupHandle:
         """Return the group that owns all keys of the transaction, or a placeholder handle from the router if
         the keys are in several groups.
         """
-        return self.router.common_group(
+        router, table = self.router, self.router.tables[connection.database]
+        return table.common_group(
             [
-                *(self.router.route_key(key) for _, key in watches),
-                *(
-                    self.router.route_in_transaction(info, args)
-                    for info, args in commands
-                    if info.kind != LOCAL
-                ),
+                *(router.tables[router.database_of(number)].route_key(key) for number, key in watches),
+                *(table.route_in_transaction(info, args) for info, args in commands if info.kind != LOCAL),
             ]
         )
 

@@ -118,7 +118,7 @@ class ScriptExecutor(Commands):
     def submit(self, request: ClientRequest) -> None:
         """Handle EVAL, EVALSHA, FCALL and their read-only variants."""
         connection, info, args = request.connection, request.info, request.commands[0]
-        group = self.router.route_command(info, args)
+        group = self.router.tables[connection.database].route_command(info, args)
         try:
             script_call = self._parse_call(args)
         except ScriptError as error:
@@ -193,7 +193,8 @@ class ScriptExecutor(Commands):
         limit = self.context.bounds.transaction_bytes
         oom_error = None if "allow-oom" in program.flags else group.oom_rejection()
 
-        only, access = self.router.sole_owner, self.admission.access
+        table = self.router.tables[connection.database]
+        only, access = table.sole_owner, self.admission.access
         guarded = connection.permissions is not None and not connection.permissions.unrestricted
 
         def call(words: list[bytes]) -> bytes:
@@ -227,7 +228,7 @@ class ScriptExecutor(Commands):
             if connection.tracking is not None:
                 connection.tracking.script_reads.update(keys_read(words))
             if only is None and group is not self.router.multi_group_placeholder:
-                of_key = self.router.route_key
+                of_key = table.route_key
                 if any(of_key(key) is not group for key in keys_of(command, words)):
                     return KEY_OUTSIDE_SHARD % group.keyspace_name.encode()
             return overlay.call(words, command)

@@ -176,7 +176,7 @@ class CollectionChecker:
         Each pop with an unknown outcome excuses one missing element. Raises `ViolationFound`.
         """
         for key, pushed in self._pushed.items():
-            having = [directory.route_key(key.encode()) for directory in directories]
+            having = [directory.tables[0].route_key(key.encode()) for directory in directories]
             served = next((each for each in having if isinstance(each, LogReplicaBase)), None)
             if served is None:
                 continue

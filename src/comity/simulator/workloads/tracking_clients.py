@@ -129,7 +129,7 @@ class TrackingClient(RespConnection):
         if host is None or not self.connection:
             return
         for key, cached in self.cache.items():
-            served = host.router.route_key(key.encode())
+            served = host.router.tables[0].route_key(key.encode())
             found = served.machine.context.get(key.encode()) if isinstance(served, LogReplicaBase) else None
             now = found.decode("utf-8", "surrogateescape") if found is not None else None
             if not isinstance(served, LogReplicaBase) or cached != now:

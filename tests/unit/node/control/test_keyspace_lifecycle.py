@@ -191,7 +191,7 @@ def test_node_that_missed_a_drop_and_recreate_serves_the_new_keyspace(
     cluster.run(3000)
     # The drop does not wait for the partitioned node.
     assert cluster.received(1, connection) == OK
-    assert b"k" not in cluster.hosts[1].router.owners
+    assert b"k" not in cluster.hosts[1].router.tables[0].owners
     cluster.cut.clear()
     cluster.run(7000)
     assert b"k" not in cluster.hosts[1].router.by_name

@@ -45,7 +45,7 @@ def test_a_shard_is_limited_to_its_share_where_the_other_shards_are_unknown():
 def test_a_shard_uses_free_memory_of_other_shards_until_they_need_it(mode):
     db = cache(mode, 2)
     directory = db.cluster.hosts[1].router
-    assert directory.route_key(b"vault:{a}") is not directory.route_key(b"vault:{b}")
+    assert directory.tables[0].route_key(b"vault:{a}") is not directory.tables[0].route_key(b"vault:{b}")
     fill(db, "{a}", 18)
     assert keys_after_eviction(db) == 18
     fill(db, "{b}", 8)

@@ -213,7 +213,7 @@ def test_static_keyspace_migrates_existing_keys() -> None:
     run_until_active(cluster, "carts")
     for node in (1, 2, 3):
         assert cluster.call(node, ("GET", "carts:1"), within_ms=500) == b"$10\r\nin default\r\n"
-    assert cluster.hosts[leader].router.route_key(b"carts:1").protocol.name == CARTS.replication
+    assert cluster.hosts[leader].router.tables[0].route_key(b"carts:1").protocol.name == CARTS.replication
 
 
 def test_new_leader_continues_the_creation() -> None:

@@ -171,7 +171,9 @@ def test_pipelined_writes_go_to_all_shards_in_parallel_and_reply_in_order() -> N
     cluster.send(
         2, connection, *rounds, ("GET", "o:1"), ("DEL", "o:1"), ("MULTI",), ("GET", "o:1"), ("EXEC",)
     )
-    busy = [group for group in cluster.hosts[2].router.owners[b"o"].groups if group.oldest_ns() != NEVER]
+    busy = [
+        group for group in cluster.hosts[2].router.tables[0].owners[b"o"].groups if group.oldest_ns() != NEVER
+    ]
     assert len(busy) == 4
     cluster.cut.clear()
     cluster.run(2000)
@@ -249,14 +251,16 @@ def test_no_key_is_lost_or_duplicated_during_resharding(kind: str) -> None:
 
 def test_unavailable_shard_fails_only_the_commands_that_touch_it() -> None:
     cluster = sharded("raft", replicas=1)
-    groups = cluster.hosts[1].router.owners[b"o"].groups
+    groups = cluster.hosts[1].router.tables[0].owners[b"o"].groups
     held = {node: host.router for node, host in cluster.hosts.items()}
     number = next(group.number for group in groups if group.number not in held[1].replicas)
     away = next(node for node in (2, 3) if number in held[node].replicas)
     cluster.kill(away)
     cluster.run(3000)
-    others = [key for key in keys() if held[1].route_key(key.encode()).number not in held[away].replicas]
-    lost = next(key for key in keys() if held[1].route_key(key.encode()).number == number)
+    others = [
+        key for key in keys() if held[1].tables[0].route_key(key.encode()).number not in held[away].replicas
+    ]
+    lost = next(key for key in keys() if held[1].tables[0].route_key(key.encode()).number == number)
 
     def reply(*args: str) -> bytes:
         return cluster.call(1, args, within_ms=12_000)

@@ -60,12 +60,14 @@ class Nodes(Cluster):
 
     def replica(self, node, mode=None):
         directory = self.hosts[node].router
-        group = directory.owners.get(b"k", directory.default_owner).groups[0]
+        group = directory.tables[0].owners.get(b"k", directory.tables[0].default_owner).groups[0]
         return group if group.keyed and mode in (None, group.protocol.name) else None
 
     def stored(self):
         """The number of cells, on all running nodes, that still hold the expiring payload."""
-        groups = [group for host in self.hosts.values() for group in host.router.owners[b"k"].groups]
+        groups = [
+            group for host in self.hosts.values() for group in host.router.tables[0].owners[b"k"].groups
+        ]
         cells = [cell for group in groups for _, _, cell in group.machine.peek_walk()]
         return sum(MARK.encode() in cell for cell in cells)
 

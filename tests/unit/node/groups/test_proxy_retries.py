@@ -60,7 +60,7 @@ def test_failed_proxied_commands_do_not_grow_the_deduplication_table() -> None:
     assert cluster.call(1, ("SET", "o:text", "x"), within_ms=1000) == b"+OK\r\n"
     for _ in range(50):
         assert cluster.call(1, ("LPUSH", "o:text", "y"), within_ms=1000).startswith(b"-WRONGTYPE")
-    group = cluster.hosts[3].router.route_key(b"o:text")
+    group = cluster.hosts[3].router.tables[0].route_key(b"o:text")
     assert isinstance(group, LogReplica)
     assert len(group.machine.context.clients) <= 2
 

@@ -29,7 +29,7 @@ def test_create_migrates_only_the_keys_with_the_keyspace_prefix(kind: str) -> No
     create = ("KEYSPACE", "CREATE", "session", "REPLICATION", kind)
     assert cluster.call(leader % 3 + 1, create, within_ms=2000) == OK
     cluster.run(1000)
-    assert cluster.hosts[leader].router.route_key(b"session:1").protocol.name == kind
+    assert cluster.hosts[leader].router.tables[0].route_key(b"session:1").protocol.name == kind
     for node in cluster.hosts:
         assert cluster.call(node, ("GET", keys[node]), within_ms=500).endswith(
             b"<%b>\r\n" % keys[node].encode()

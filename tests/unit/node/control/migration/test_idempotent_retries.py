@@ -70,7 +70,7 @@ def test_retries_of_commands_and_transactions_get_their_first_replies_after_each
     for step in [None, *steps]:
         if step:
             change(cluster, step)
-        if not cluster.hosts[1].router.route_key(b"k:0").has_log:
+        if not cluster.hosts[1].router.tables[0].route_key(b"k:0").has_log:
             assert call(cluster, next(iter(commands))).startswith(b"-ERR CLIENT is not supported")
             continue
         rounds += 1

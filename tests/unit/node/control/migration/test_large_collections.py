@@ -136,7 +136,7 @@ def test_cost_table_has_every_command_on_collections():
 def test_commands_stay_within_their_complexity_in_one_shard_and_across_two(size, rows_read):
     cluster = cluster_with_keyspace("SHARDS", 2)
     directory = cluster.hosts[1].router
-    assert directory.route_key(b"q:{a}") is not directory.route_key(b"q:{b}")
+    assert directory.tables[0].route_key(b"q:{a}") is not directory.tables[0].route_key(b"q:{b}")
     large = {name: f"q:{{a}}{name}" for name in "LSHZGX"}
     for key in large.values():
         cluster.fill(key, size)
@@ -216,7 +216,11 @@ def test_migration_of_busy_collections_sends_each_element_once(monkeypatch, node
     steps = migrate(cluster, "SHARDS", shards, writes=writes)
     busy_bytes, cluster.log_bytes = cluster.log_bytes, 0
     assert steps > 5
-    groups = [host.router.route_key(b"q:%c" % name) for host in cluster.hosts.values() for name in b"LSHZX"]
+    groups = [
+        host.router.tables[0].route_key(b"q:%c" % name)
+        for host in cluster.hosts.values()
+        for name in b"LSHZX"
+    ]
     assert (len({group.context.node for group in groups if isinstance(group, LocalReplica)}) > 1) == (
         nodes > 1
     )

@@ -33,7 +33,7 @@ def test_leaderless_source_polls_its_replicas_again_after_a_cancelled_freeze() -
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos"), within_ms=2000) == OK
     cluster.run(500)
     host = cluster.hosts[1]
-    group = host.router.route_key(b"k:1")
+    group = host.router.tables[0].route_key(b"k:1")
     assert isinstance(group, KeyedReplica)
     source = KeyedSource(group, b"k:", 7, host.reconciler.migration_workers.feeds, lambda _: None)
     source.freeze(5, ())
@@ -74,7 +74,7 @@ def test_dirty_keys_response_of_a_gossip_replica_carries_a_session_token() -> No
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", "gossip"), within_ms=2000) == OK
     cluster.run(1000)
     host = cluster.hosts[3]
-    number = host.router.route_key(b"k:1").number
+    number = host.router.tables[0].route_key(b"k:1").number
     feeds, responses = host.reconciler.migration_workers.feeds, list[DirtyKeysResponse]()
     feeds._sources.add(number)
     feeds.fetch_page(number, DirtyKeysRequest(7, 1, 1 << 40), responses.append)

@@ -1,0 +1,33 @@
+"""Numbered databases in the catalogue: which keyspace stores which database.
+
+Database 0 consists of `default` and the named keyspaces. Every other database is one keyspace, which is
+created on the first write. `Catalogue.databases` records only the assignments that SWAPDB has changed.
+"""
+
+from __future__ import annotations
+
+from comity.formats.keyspace_names import database_keyspace, is_database_keyspace, number_in_name
+from comity.keyspaces.catalogue import DEFAULT, Catalogue
+
+
+def keyspace_of(catalogue: Catalogue, database: int) -> str:
+    """Return the name of the keyspace that stores a database. It may not exist yet."""
+    return catalogue.databases.get(database) or database_keyspace(database)
+
+
+def database_of(catalogue: Catalogue, keyspace: str) -> int:
+    """Return the database that a keyspace belongs to. Named keyspaces belong to database 0."""
+    swapped = (database for database, name in catalogue.databases.items() if name == keyspace)
+    return next(swapped, number_in_name(keyspace))
+
+
+def exists(catalogue: Catalogue, database: int) -> bool:
+    """Return whether the keyspace of a database has been created."""
+    name = keyspace_of(catalogue, database)
+    return name == DEFAULT or name in catalogue.shard_maps()
+
+
+def existing(catalogue: Catalogue) -> dict[int, str]:
+    """Return the keyspace of each database that has been created, in the order of the databases."""
+    names = [DEFAULT, *filter(is_database_keyspace, catalogue.shard_maps())]
+    return dict(sorted((database_of(catalogue, name), name) for name in names))

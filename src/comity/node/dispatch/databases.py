@@ -1,0 +1,181 @@
+"""Numbered databases on the request path: their creation, reads of missing ones, and FLUSHALL.
+
+This node's catalogue may lack a database that another node has just created and written to. A command whose
+result depends on the absence of a database therefore first catches up with the metadata group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+from comity.formats import resp
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_DATABASES
+from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
+from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection, Executor
+from comity.node.dispatch.admission import account_dequeued_bytes, is_client_once
+from comity.node.dispatch.local import Commands
+from comity.node.groups.internal_requests import new_session
+from comity.node.runtime.errors import HELD
+from comity.replica import LINEARIZABLE
+from comity.store import replies
+from comity.store.commands.arguments import NOT_AN_INTEGER, WRONG_DATABASE, integer
+from comity.store.engines.memory import MemoryEngine
+from comity.store.errors import CommandError
+from comity.store.execution import execute_guarded
+from comity.store.state_machine import StateMachine
+
+NOT_IN_CLUSTER_MODE = b"-ERR SELECT is not allowed in cluster mode\r\n"
+NOT_FINALIZED = resp.error(f"ERR a database other than 0 {REQUIRES_FINALIZE}")
+
+DELETIONS = frozenset({"del", "unlink", "flushdb"})
+"""The writes that do not create a database, because they leave an empty one empty."""
+
+
+@dataclass(eq=False)
+class Databases(Commands):
+    """The executor of FLUSHALL and of reads in databases that do not exist. It also has databases created."""
+
+    create: Callable[[int, Callable[[bytes], None]], None]
+    """Starts to create a database, and calls back with the reply."""
+    refresh_catalogue: Callable[[], None]
+    scatter_gather: Executor
+    _creating: set[int] = field(default_factory=set)
+    _creation_errors: dict[int, bytes] = field(default_factory=dict)
+    """Why the last attempt to create each database failed, until a client has been told."""
+
+    def parse_index(self, connection: Connection, word: bytes) -> int | bytes:
+        """Return the database that an argument names, or the error reply if the client cannot use it."""
+        try:
+            index = integer(word)
+        except CommandError as error:
+            return replies.error(error.text)
+        if abs(index) >= 1 << 31:  # Redis parses the index as a C int.
+            return replies.error(NOT_AN_INTEGER)
+        if index and connection.on_cluster_port:
+            return NOT_IN_CLUSTER_MODE
+        if not 0 <= index < self.context.settings.number("databases"):
+            return replies.error(WRONG_DATABASE)
+        return NOT_FINALIZED if index and self.context.format < WITH_DATABASES else index
+
+    # -- creation
+
+    def ensure(self, database: int) -> bool:
+        """Return whether a database exists. If not, start to create it."""
+        return self.creation_rejection(database) is None
+
+    def creation_rejection(self, database: int) -> bytes | None:
+        """Return None if a database exists. Otherwise start to create it and return `HELD`, or return the
+        error that prevents its creation.
+        """
+        if self.router.tables[database].exists:
+            return None
+        if database in self._creating:
+            return HELD
+        error = self._creation_errors.pop(database, None) or self.admission.rejection(
+            self.router.default, write=True
+        )
+        if error is not None:
+            return error
+        self._creating.add(database)
+        self.create(database, partial(self._on_created, database))
+        return HELD
+
+    def _on_created(self, database: int, reply: bytes) -> None:
+        self._creating.discard(database)
+        if reply.startswith(b"-ERR "):  # After any other error, the parked client tries again.
+            self._creation_errors[database] = b"-ERR cannot create database %d: %b" % (database, reply[5:])
+
+    # -- choosing the commands
+
+    def needs_database(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
+        """Return whether a command can run only after the connection's database has been created."""
+        if connection.multi_commands is not None:
+            once = info.name == "client" and is_client_once(args) and args[-1].upper() == b"EXEC"
+            return (
+                (info.name == "exec" or once)
+                and not connection.multi_failed
+                and any(queued.kind != LOCAL for queued, _ in connection.multi_commands)
+            )
+        if connection.subscriptions and connection.protocol == 2:
+            return False
+        if info.kind == LOCAL:
+            return info.name == "watch" or (
+                self.admission.is_valid_client_once(info, args)
+                and not self.flushes_all(connection, info, args)
+            )
+        return not (info.all_databases or _leaves_empty(info, args))
+
+    def flushes_all(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
+        """Return whether a command is a client's FLUSHALL, also inside a well-formed CLIENT ONCE, in a
+        cluster that can have several databases.
+        """
+        return (
+            (info.all_databases or args[4].upper() == b"FLUSHALL")
+            and connection.proxied_group == NO_GROUP
+            and self.context.format >= WITH_DATABASES
+        )
+
+    def dequeue_reads(self, connection: Connection, info: CommandInfo) -> ClientRequest | None:
+        """Dequeue the leading commands that a missing database can answer, or return None until all earlier
+        commands are answered.
+        """
+        if connection.outstanding:
+            return None
+        queue, total = connection.queue, len(connection.queue)
+        commands = [queue.popleft()]
+        info.calls += 1
+        while queue and len(commands) < self.context.bounds.batch_commands:
+            following = self.admission.batchable_command(connection, queue[0])
+            if following is None or following.kind != READ:
+                break
+            following.calls += 1
+            commands.append(queue.popleft())
+        now_ns = self.context.now_ns
+        request = ClientRequest(connection, self, info, READ, "", commands, now_ns, count=len(commands))
+        account_dequeued_bytes(request, total)
+        return request
+
+    # -- execution
+
+    def submit(self, request: ClientRequest) -> None:
+        """Catch up with the metadata group, and then execute FLUSHALL or the reads of a missing database."""
+        request.connection.add_outstanding(LOG, NO_GROUP, request.count)
+        metadata = self.router.default
+        if (rejection := self.admission.rejection(metadata, write=False)) is not None:
+            self._on_caught_up(request, [rejection])
+            return
+        info, session = self.admission.command_index.by_name[b"WATCH"], new_session(self.context)
+        read = ClientRequest(
+            session, metadata, info, READ, LINEARIZABLE, [[b"WATCH", b""]], request.arrived_ns
+        )
+        read.finish = partial(self._on_caught_up, request)
+        metadata.submit(read)
+
+    def _on_caught_up(self, request: ClientRequest, answers: list[bytes]) -> None:
+        connection = request.connection
+        if answers[0][:1] == b"-" and answers[0] != HELD:
+            self.clients.deliver_error([request], answers[0])
+            return
+        self.refresh_catalogue()
+        if answers[0] == HELD:
+            self.clients.requeue_commands(connection, request.commands, hold=True)
+        elif request.mode == LOG:
+            connection.outstanding -= 1  # Submitting counts the command as outstanding again.
+            request.info = self.admission.command_index.by_name[b"FLUSHALL"]
+            self.scatter_gather.submit(request)
+        elif self.router.tables[connection.database].exists:
+            self.clients.requeue([request])
+        else:
+            empty = StateMachine(0, MemoryEngine()).context
+            empty.set_protocol(connection.protocol)
+            empty.now_ms = self.context.wall_ms
+            self.clients.deliver([request], [execute_guarded(empty, args) for args in request.commands])
+
+
+def _leaves_empty(info: CommandInfo, args: list[bytes]) -> bool:
+    """Return whether a data command neither writes to an empty database nor waits for a write."""
+    if info.runs_script or (info.may_block and info.blocks_with(args)):
+        return False
+    return info.name in DELETIONS or "write" not in info.command.flags

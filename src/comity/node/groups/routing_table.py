@@ -1,0 +1,156 @@
+"""Maps the keys and commands of one database to the groups that own them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from comity.node.clients.command_info import READ, CommandInfo
+from comity.node.groups.base import GroupHandle
+from comity.store.command_table import keys_of
+from comity.store.scan import LISTING_COMMANDS, keyspace_of
+
+
+class Placeholders(NamedTuple):
+    """The handles that stand in where no single group owns a command's keys. See `KeyRouter`."""
+
+    unknown: GroupHandle
+    multi_group: GroupHandle
+    migrating: GroupHandle
+
+
+class RoutingTable:
+    """The current owner of each key of one database."""
+
+    def __init__(
+        self,
+        placeholders: Placeholders,
+        flushed_groups: Callable[[], Sequence[GroupHandle]],
+        owner: GroupHandle,
+        exists: bool,
+    ) -> None:
+        self.unknown_placeholder, self.multi_group_placeholder, self.migrating_placeholder = placeholders
+        self._flushed_groups = flushed_groups
+        self.exists = exists
+        """Whether this node's catalogue has the database. If not, its keys wait like migrating ones."""
+        self.owners: dict[bytes, GroupHandle] = {}
+        """The group, or the sharded set of groups, that owns the keys of each named keyspace, by name. Only
+        database 0 has named keyspaces.
+        """
+        self.default_owner = owner
+        """The owner of the keys that are in no named keyspace."""
+        self.sole_owner: GroupHandle | None = None
+        """The group that owns all keys, if there is just one. Routing then need not look at keys."""
+        self.ready = not exists
+        self._uncreated_keyspaces: Collection[bytes] = ()
+
+    def set_owners(
+        self, named: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
+    ) -> None:
+        """Set the owner of each named keyspace, and that of all other keys. See `KeyRouter.set_owners`."""
+        self.owners, self.default_owner = named, rest
+        self.ready, self._uncreated_keyspaces = ready, missing
+        whole = rest.shard_for(b"") is rest and not (named or missing or rest.frozen)
+        self.sole_owner = rest if ready and whole else None
+
+    def route_key(self, key: bytes) -> GroupHandle:
+        """Return the group that owns a key.
+
+        The text before the first colon selects the keyspace. If there is no such keyspace, the key is in
+        `default`.
+        """
+        name, colon, _ = key.partition(b":")
+        if colon:
+            found = self.owners.get(name)
+            if found is not None:
+                return found.shard_for(key)
+            if not self.ready or name in self._uncreated_keyspaces:
+                return self.unknown_placeholder
+        return self.default_owner.shard_for(key)
+
+    def route_command(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
+        """Return the group that owns all keys of a command, or a placeholder if there is no such group."""
+        if self.sole_owner is not None:
+            return self.sole_owner
+        if route.single_key:
+            # OBJECT HELP has no key, unlike the other subcommands of OBJECT.
+            return (
+                self.route_key(args[route.first_key])
+                if len(args) > route.first_key
+                else self.default_owner.shard_for(b"")
+            )
+        if not route.first_key:
+            return (
+                self.common_group(self.groups_covered(route, args))
+                if route.all_shards
+                else self.default_owner.shard_for(b"")
+            )
+        if route.is_range_command:
+            return self.common_group([group for group, _, _ in self.split_range(args[1], args[2])])
+        return self.common_group([self.route_key(key) for key in keys_of(route.command, args)])
+
+    def split_range(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
+        """Split a key range in the keyspace of `start` by owner, and return (group, start, end) for each
+        part.
+        """
+        name, colon, _ = start.partition(b":")
+        if colon and name not in self.owners and (not self.ready or name in self._uncreated_keyspaces):
+            return self.unknown_placeholder.split_range(start, end)
+        return (self.owners.get(name, self.default_owner) if colon else self.default_owner).split_range(
+            start, end
+        )
+
+    def route_in_transaction(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
+        """Return the group for a command inside a transaction. There, a command without keys, such as DBSIZE,
+        covers only the `default` keyspace, unless its pattern names another.
+        """
+        if route.all_databases:
+            return self.common_group(self._flushed_groups())
+        if route.all_shards and (route.name not in LISTING_COMMANDS or keyspace_of(args) is None):
+            return self.common_group(self.default_owner.groups)
+        return self.route_command(route, args)
+
+    def groups_covered(self, route: CommandInfo, args: list[bytes]) -> Sequence[GroupHandle]:
+        """Return the groups that a command without a key covers.
+
+        A listing whose pattern names a keyspace covers that keyspace. Other reads cover all keyspaces. Writes
+        such as FLUSHDB spare named keyspaces, because applications use them to empty a cache.
+        """
+        if route.all_databases:
+            return self._flushed_groups()
+        name = keyspace_of(args) if route.name in LISTING_COMMANDS else None
+        if name is None:
+            return self.groups() if route.kind == READ else self.default_owner.groups
+        if name not in self.owners and (not self.ready or name in self._uncreated_keyspaces):
+            return (self.unknown_placeholder,)
+        return self.owners.get(name, self.default_owner).groups
+
+    def groups(self) -> Sequence[GroupHandle]:
+        """Return all groups that own keys of this database."""
+        if not self.ready:
+            return (self.unknown_placeholder,)
+        return [group for place in (self.default_owner, *self.owners.values()) for group in place.groups]
+
+    def common_group(self, found: Iterable[GroupHandle]) -> GroupHandle:
+        """Return the one group that all handles in `found` belong to. If the placeholder for migrating keys
+        is among them, return that. Otherwise, if they differ, return the placeholder for multi-group
+        commands.
+
+        If `found` is empty, return the shard of `default` that owns the empty key.
+        """
+        different = {group.number: group for group in found}
+        if self.migrating_placeholder.number in different:
+            return self.migrating_placeholder
+        if len(different) > 1:
+            return self.multi_group_placeholder
+        return different.popitem()[1] if different else self.default_owner.shard_for(b"")
+
+
+class RoutingTables(dict[int, RoutingTable]):
+    """The routing tables of the existing databases, by number. Any other number yields `missing_table`."""
+
+    def __init__(self, missing_table: RoutingTable) -> None:
+        self.missing_table = missing_table
+
+    def __missing__(self, database: int) -> RoutingTable:
+        return self.missing_table
