@@ -48,6 +48,7 @@ nav:
       - Scripts: developing/scripts.md
       - Blocking commands: developing/blocking-commands.md
       - Pub/Sub: developing/pubsub.md
+      - Clients and subscribers across nodes: developing/cluster-wide-views.md
       - Caching and eviction: developing/caching.md
       - Leases: developing/leases.md
   - Operating:

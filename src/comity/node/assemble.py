@@ -200,7 +200,10 @@ class Components:
         self.tracking = TrackingTable(self.context, self.clients, self.router)
         self.coordinator = TxnCoordinator(*common, control.was_dropped)
         read_only = ReadOnlyTxns(*common, self.coordinator)
-        publisher = ScriptPublisher(self.admission.command_index, upcalls.local_reply)
+        self.pubsub = PubSub(*common, self.peers, upcalls.run_local)
+        publisher = ScriptPublisher(
+            self.admission.command_index, upcalls.local_reply, self.pubsub.count_receivers
+        )
         self.cross_shard = CrossShardExecutor(*common, self.coordinator, read_only, publisher.publish)
         nested = NestedNodeCommands(*common, upcalls.local_reply)
         self.scripts = ScriptExecutor(
@@ -214,7 +217,6 @@ class Components:
         self.multi = MultiExec(
             *common, upcalls.local_reply, self.scripts, self.coordinator, read_only, self.cross_shard, nested
         )
-        self.pubsub = PubSub(*common, self.peers, upcalls.run_local)
 
     def _build_control_and_status(self, seed: int, hooks: DriverHooks) -> None:
         context, config, control, peers = self.context, self.config, self.metadata_group, self.peers
@@ -273,7 +275,7 @@ class Components:
         updates = CatalogueUpdates(*common, control)
         self.sentinel = SentinelCommands(*common, locator, self.slots, self.pubsub)
         self.authenticator = Authenticator(self.context, self.clients, self.admission, self.access, control)
-        self.client_commands = ClientCommands(*common, self.blocked_clients)
+        self.client_commands = ClientCommands(*common, self.blocked_clients, peers)
         users = UserCommands(*common, updates, self.authenticator)
         handlers: dict[str, Handler] = {}
         for commands in (
@@ -341,7 +343,7 @@ class Components:
 
         All other kinds are addressed to one group, see `PeerInput.on_frame`.
         """
-        keyspaces, clock = self.reconciler, self.clock
+        keyspaces, clock, queries = self.reconciler, self.clock, self.client_commands.queries
         return {
             messages.KIND_ALIVE: ignore,
             messages.KIND_NOT_A_MEMBER: decoding_handler(messages.NotAMember, self.peers.on_not_a_member),
@@ -355,6 +357,14 @@ class Components:
             ),
             messages.KIND_SCRIPT: decoding_handler(messages.Script, self.scripts.on_script),
             messages.KIND_PUBLICATION: decoding_handler(messages.Publication, self.pubsub.on_publication),
+            messages.KIND_SUBSCRIBER_UPDATE: decoding_handler(
+                messages.SubscriberUpdate, self.pubsub.remote.on_update
+            ),
+            messages.KIND_SUBSCRIBER_ACK: decoding_handler(messages.SubscriberAck, self.pubsub.feed.on_ack),
+            messages.KIND_CLIENT_QUERY: decoding_handler(messages.ClientQuery, queries.on_query),
+            messages.KIND_CLIENT_QUERY_RESULT: decoding_handler(
+                messages.ClientQueryResult, queries.on_result
+            ),
             messages.KIND_AUDIT: decoding_handler(messages.AuditHead, self.audit.on_peer_chain_head),
             messages.KIND_TIME: decoding_handler(messages.EventTime, self.context.events.on_time),
             messages.KIND_STATUS_REQUEST: decoding_handler(
@@ -395,6 +405,12 @@ class _Upcalls:
 
     def on_link_up(self, peer: NodeId) -> None:
         self._node.clock.on_peer_connected(peer)
+        self._node.pubsub.feed.on_link_up(peer)
+
+    def on_link_down(self, peer: NodeId) -> None:
+        self._node.pubsub.feed.on_link_down(peer)
+        self._node.pubsub.remote.on_link_down(peer)
+        self._node.client_commands.queries.on_link_down(peer)
 
     def on_members_changed(self) -> None:
         self._node.reconciler.on_members_changed()

@@ -73,7 +73,9 @@ class FakeHost:
     def on_data(self, connection: int, data: bytes) -> None:
         self.calls.append(("data", connection, data))
 
-    def on_connect(self, connection: int, address: str, certified: bytes, clustered: bool = False) -> None:
+    def on_connect(
+        self, connection: int, address: str, certified: bytes, clustered: bool = False, role: str = ""
+    ) -> None:
         self.calls.append(("connected", connection))
 
     def on_disconnect(self, connection: int) -> None:

@@ -28,6 +28,9 @@ APPLIED = "applied"
 the write, its local state is recent enough for them.
 """
 
+MASTER, REPLICA, SENTINEL = "master", "replica", "sentinel"
+"""The roles that a node reports on its client ports."""
+
 NO_GROUP = -1
 """A group ID that matches no replication group. While a command is outstanding under this ID, no other
 command is pipelined behind it.
@@ -57,9 +60,11 @@ class Tracking(msgspec.Struct, eq=False):
     """The CLIENT TRACKING options and state of one connection."""
 
     number: int
-    """The ID of the tracking connection."""
+    """The number of the tracking connection."""
     redirect: int = 0
-    """The ID of the connection that receives the invalidations, or 0 for the tracking connection itself."""
+    """The client ID that receives the invalidations, or 0 for the tracking connection itself."""
+    redirect_number: int = 0
+    """The connection number of that client."""
     prefixes: tuple[bytes, ...] = ()
     """The BCAST prefixes. The client is notified of all keys under them, whether it read them or not."""
     mode: str = ""
@@ -77,7 +82,7 @@ class Tracking(msgspec.Struct, eq=False):
 class Connection(msgspec.Struct, eq=False):
     """The state of one client connection."""
 
-    # The connection ID. It is negative for internal connections, which have no socket.
+    # Identifies the connection on this node. It is negative for internal connections, which have no socket.
     number: int
     address: str
     parser: RequestParser
@@ -120,6 +125,14 @@ class Connection(msgspec.Struct, eq=False):
     """Whether the client uses the Redis Cluster port, where commands for other nodes' slots are
     redirected.
     """
+    client_id: int = 0
+    """The ID that clients see, which is unique in the cluster. It is 0 for internal connections."""
+    role: str = MASTER
+    """The role that the node reports on the client's port: `MASTER`, `REPLICA` or `SENTINEL`."""
+    has_node_scope: bool = False
+    """Whether subscriber counts and CLIENT LIST, KILL and UNBLOCK cover only this node, see COMITY.SCOPE."""
+    runs_nested_command: bool = False
+    """Whether the running node command is part of a transaction or script, and so must reply at once."""
     reads_replicas: bool = False
     """Whether the client has sent READONLY, to read slots that other nodes own."""
     level: str = ""
@@ -214,7 +227,7 @@ class Connection(msgspec.Struct, eq=False):
     """The parent span that the client supplied for its next command."""
     on_output: Callable[[], None] | None = None
     """For an internal connection, the callback that consumes `output`. It is called at the end of each turn
-    in which the connection was answered.
+    in which the connection was answered. A client has one during `ClientManager.hold_output`.
     """
 
     def add_outstanding(self, mode: int, group_id: int, count: int = 1) -> None:

@@ -73,6 +73,12 @@ class ClientManager:
 
     # -- connections
 
+    def find(self, client_id: int) -> Connection | None:
+        """Return the connection with a client ID, or None if this node has none."""
+        return next(
+            (each for each in reversed(self.connections.values()) if each.client_id == client_id), None
+        )
+
     def remove(self, number: int) -> None:
         """Release everything that is held for a closed connection."""
         connection = self.connections.pop(number, None)
@@ -113,6 +119,26 @@ class ClientManager:
         """Suspend a connection until the next turn, when the I/O driver has reported any backpressure."""
         connection.deferred = True
         self._deferred[connection.number] = connection
+
+    def hold_output(self, connection: Connection) -> None:
+        """Send nothing to a client until `release_output`, and dispatch none of its commands after this turn.
+
+        Replies and pushes keep their order, and pipelined commands share the wait.
+        """
+
+        def suspend() -> None:
+            connection.deferred = True
+            self._deferred.pop(connection.number, None)
+
+        connection.on_output = suspend
+
+    def release_output(self, connection: Connection) -> None:
+        """End `hold_output`."""
+        connection.on_output = None
+        if not connection.closed:
+            connection.deferred = False
+            self._mark_resumable(connection)
+            self._schedule_flush(connection)
 
     def resume_reading(self, connection: Connection) -> None:
         """Tell the I/O driver, in the next turn, to read from a paused connection again."""

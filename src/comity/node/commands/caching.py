@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection, Tracking
+from comity.node.clients.ids import is_issued_by
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.tracking import TrackingTable
 from comity.store.commands.arguments import integer, syntax_error
@@ -16,6 +17,10 @@ MODES = {b"BCAST", b"OPTIN", b"OPTOUT", b"NOLOOP"}
 NOT_TRACKING = (
     b"ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode "
     b"enabled"
+)
+REDIRECT_TO_OTHER_NODE = (
+    b"ERR The client ID you want redirect to does not exist on this node; open both connections to the same "
+    b"node"
 )
 MODE_SWITCH_ERROR = (
     b"ERR You can't switch %b mode on/off before disabling tracking for this client, and then re-enabling it "
@@ -81,11 +86,22 @@ class CachingCommands(Commands):
                 raise CommandError(b"ERR A client can only redirect to a single other client")
             else:
                 tracking.redirect = integer(value)
-                if tracking.redirect not in self.clients.connections:
-                    raise CommandError(b"ERR The client ID you want redirect to does not exist")
+                tracking.redirect_number = self._redirect_target(tracking.redirect).number
         tracking.noloop = b"NOLOOP" in modes
         tracking.mode = next((mode.decode().lower() for mode in (b"OPTIN", b"OPTOUT") if mode in modes), "")
         return tracking, modes
+
+    def _redirect_target(self, identifier: int) -> Connection:
+        """Return the connection with a client ID. It must be local: a link to another node can lose
+        invalidations.
+        """
+        target = self.clients.find(identifier)
+        if target is not None:
+            return target
+        others = set(self.router.default.core.members.everyone()) - {self.context.node}
+        if any(is_issued_by(node, identifier) for node in others):
+            raise CommandError(REDIRECT_TO_OTHER_NODE)
+        raise CommandError(b"ERR The client ID you want redirect to does not exist")
 
 
 def _merge_prefixes(existing: tuple[bytes, ...], requested: tuple[bytes, ...]) -> tuple[bytes, ...]:

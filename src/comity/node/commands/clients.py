@@ -1,24 +1,26 @@
-"""Commands that manage this node's client connections: CLIENT LIST, KILL, PAUSE and others."""
+"""Commands that manage client connections: CLIENT LIST, KILL and UNBLOCK in the cluster, and PAUSE here."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from comity.formats import resp
+from comity.formats.versions import WITH_DATABASES
 from comity.node.clients.connection import Connection
+from comity.node.commands.client_filters import ClientFields, ClientFilter, parse_filter
+from comity.node.commands.client_queries import ClientQueries, Result
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands, Handler
+from comity.node.groups.peers import Peers
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
-from comity.store.commands.arguments import integer, integer_at_least, syntax_error
+from comity.store.commands.arguments import integer, syntax_error
 from comity.store.errors import CommandError
 
-CLIENT_TYPES = {b"NORMAL": "normal", b"PUBSUB": "pubsub", b"MASTER": "", b"REPLICA": "", b"SLAVE": ""}
-"""The client types of CLIENT LIST and CLIENT KILL. Redis's replication types match no connection."""
-
 UNBLOCKED = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"
-BAD_ID = b"ERR client-id should be greater than 0"
-MAXAGE_NOT_INTEGER = b"ERR maxage is not an integer or out of range"
-BAD_AGE = b"ERR maxage should be greater than 0"
+OTHER_NODE_IN_TRANSACTION = (
+    b"ERR a transaction cannot reach the clients of another node: nothing was done; send the command "
+    b"separately"
+)
 MAX_PAUSE_MS = 1 << 53
 
 
@@ -27,13 +29,15 @@ class ClientCommands(Commands):
     """The CLIENT subcommands that list, close, unblock and pause connections."""
 
     blocked_clients: BlockedClients
+    peers: Peers
 
     def __post_init__(self) -> None:
+        self.queries = ClientQueries(self.context, self.clients, self._execute_for_peer)
         self.handlers: dict[str, Handler] = {
             "client|list": self._list,
             "client|info": self._info,
-            "client|kill": self._kill,
-            "client|unblock": self._unblock,
+            "client|kill": self._kill_or_unblock,
+            "client|unblock": self._kill_or_unblock,
             "client|pause": self._pause,
             "client|unpause": self._unpause,
             "client|no-evict": _accept_and_ignore,
@@ -43,7 +47,11 @@ class ClientCommands(Commands):
     # -- listing
 
     def describe(self, connection: Connection) -> str:
-        """Return a connection's line in CLIENT LIST: Redis's fields in Redis's order, then comity's own."""
+        """Return a connection's line in CLIENT LIST."""
+        return _line(self._fields(connection))
+
+    def _fields(self, connection: Connection) -> ClientFields:
+        """Return a connection's fields in CLIENT LIST: Redis's in Redis's order, then comity's own."""
         now, channels = self.context.now_ns, [kind for kind, _ in connection.subscriptions]
         kinds = {kind: channels.count(kind) for kind in channels}
         tracking = connection.tracking
@@ -57,8 +65,8 @@ class ClientCommands(Commands):
             "B": tracking is not None and bool(tracking.prefixes),
             "O": connection.number in self.clients.monitor.monitors,
         }
-        fields = {
-            "id": connection.number,
+        return {
+            "id": connection.client_id,
             "addr": connection.address,
             "laddr": self.address,
             "fd": connection.number,
@@ -93,8 +101,8 @@ class ClientCommands(Commands):
             "tot-net-out": connection.sent_bytes,
             "tot-cmds": connection.answered_commands,
             "level": connection.level or "default",
+            "node": self.context.node,
         }
-        return " ".join(f"{name}={value}" for name, value in fields.items())
 
     @property
     def address(self) -> str:
@@ -102,26 +110,17 @@ class ClientCommands(Commands):
         known = {member.node: member.redis for member in self.router.default.known_members()}
         return known.get(self.context.node, "") or "?:0"
 
-    def _list(self, connection: Connection, args: list[bytes]) -> bytes:
+    def _list(self, connection: Connection, args: list[bytes]) -> bytes | None:
         connection.last_command = "client|list"
-        if len(args) > 3 and args[2].upper() == b"ID":
-            numbers = {integer_at_least(word, b"ERR Invalid client ID") for word in args[3:]}
-            chosen = [other for number, other in self.clients.connections.items() if number in numbers]
-        elif len(args) == 4 and args[2].upper() == b"TYPE":
-            chosen = self._connections_of_type(args[3])
-        elif len(args) == 2:
-            chosen = list(self.clients.connections.values())
-        else:
-            raise syntax_error()
-        lines = [self.describe(other) + "\n" for other in chosen]
-        return resp.verbatim("".join(lines).encode(), connection.protocol)
+        chosen = self._checked_filter(args)
+        peers = self._peers_to_ask(connection, chosen)
+        own = self._execute(args, chosen, connection)
 
-    def _connections_of_type(self, word: bytes) -> list[Connection]:
-        kind = CLIENT_TYPES.get(word.upper())
-        if kind is None:
-            raise CommandError(b"ERR Unknown client type '%b'" % word[:128])
-        wanted = {"normal": False, "pubsub": True}.get(kind)
-        return [other for other in self.clients.connections.values() if bool(other.subscriptions) is wanted]
+        def encode_reply(results: dict[int, Result], missing: list[int]) -> bytes:
+            by_node = sorted({**results, self.context.node: own}.items())
+            return resp.verbatim(b"".join([lines for _, (_, lines) in by_node]), connection.protocol)
+
+        return self.queries.ask(connection, args, peers, encode_reply, skips_late_peers=True)
 
     def _info(self, connection: Connection, args: list[bytes]) -> bytes:
         connection.last_command = "client|info"
@@ -129,59 +128,60 @@ class ClientCommands(Commands):
 
     # -- closing and unblocking
 
-    def _kill(self, connection: Connection, args: list[bytes]) -> bytes:
-        options = {b"ADDR": args[2], b"SKIPME": b"no"} if len(args) == 3 else {b"SKIPME": b"yes"}
-        if len(args) > 3:
-            if len(args) % 2:
-                raise syntax_error()
-            options |= {option.upper(): value for option, value in zip(args[2::2], args[3::2], strict=True)}
-        chosen = self._matching_connections(options)
-        if options[b"SKIPME"].lower() == b"yes":
-            chosen = [other for other in chosen if other is not connection]
-        for other in chosen:
-            self.blocked_clients.unblock(other.number, b"")
-            self.clients.close(other)
-        if len(args) > 3:
-            return resp.integer(len(chosen))
-        return resp.OK if chosen else resp.error("ERR No such client")
+    def _kill_or_unblock(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        chosen = self._checked_filter(args)
+        peers = self._peers_to_ask(connection, chosen)
+        own_count, _ = self._execute(args, chosen, connection)
+        if own_count and _is_kill_by_address(args):
+            return resp.OK
 
-    def _matching_connections(self, options: dict[bytes, bytes]) -> list[Connection]:
-        """Return the connections that match all filters of CLIENT KILL."""
-        chosen = list(self.clients.connections.values())
-        for option, value in options.items():
-            if option == b"ID":
-                number = integer_at_least(value, BAD_ID)
-                if not number:
-                    raise CommandError(BAD_ID)
-                chosen = [other for other in chosen if other.number == number]
-            elif option == b"TYPE":
-                of_type = self._connections_of_type(value)
-                chosen = [other for other in chosen if other in of_type]
-            elif option == b"USER":
-                if value not in self.admission.access.users:
-                    raise CommandError(b"ERR No such user '%b'" % value[:128])
-                chosen = [other for other in chosen if other.permissions and other.permissions.name == value]
-            elif option == b"ADDR":
-                chosen = [other for other in chosen if other.address.encode() == value]
-            elif option == b"LADDR":
-                chosen = chosen if self.address.encode() == value else []
-            elif option == b"MAXAGE":
-                seconds = _integer(value, MAXAGE_NOT_INTEGER)
-                if seconds <= 0:
-                    raise CommandError(BAD_AGE)
-                latest_ns = self.context.now_ns - seconds * SECOND_NS
-                chosen = [other for other in chosen if other.connected_ns <= latest_ns]
-            elif option != b"SKIPME" or value.lower() not in (b"yes", b"no"):
-                raise syntax_error()
+        def encode_reply(results: dict[int, Result], missing: list[int]) -> bytes:
+            return _count_reply(args, own_count + sum(count for count, _ in results.values()), missing)
+
+        return self.queries.ask(connection, args, peers, encode_reply)
+
+    # -- selecting clients
+
+    def _checked_filter(self, args: list[bytes]) -> ClientFilter:
+        chosen = _parse(args)
+        for user in chosen.users:
+            if user not in self.admission.access.users:
+                raise CommandError(b"ERR No such user '%b'" % user[:128])
         return chosen
 
-    def _unblock(self, connection: Connection, args: list[bytes]) -> bytes:
-        how = args[3].upper() if len(args) == 4 else b"TIMEOUT"
-        if how not in (b"TIMEOUT", b"ERROR") or len(args) > 4:
-            return resp.error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-        return resp.integer(
-            self.blocked_clients.unblock(integer(args[2]), UNBLOCKED if how == b"ERROR" else b"")
-        )
+    def _peers_to_ask(self, connection: Connection, chosen: ClientFilter) -> list[int]:
+        """Return the reachable peers within the connection's scope that can have matching clients."""
+        if connection.has_node_scope:
+            return []
+        peers = [peer for peer in self.peers.linked_with_format(WITH_DATABASES) if chosen.covers(peer)]
+        if not connection.runs_nested_command:
+            return peers
+        if peers and (chosen.ids is not None or chosen.node is not None):
+            raise CommandError(OTHER_NODE_IN_TRANSACTION)
+        return []
+
+    def _execute_for_peer(self, args: list[bytes]) -> Result:
+        return self._execute(args, _parse(args), None)
+
+    def _execute(self, args: list[bytes], chosen: ClientFilter, caller: Connection | None) -> Result:
+        """Run CLIENT LIST, KILL or UNBLOCK on this node's clients."""
+        skipped = caller if chosen.skips_caller else None
+        found = [
+            (connection, fields)
+            for connection in self.clients.connections.values()
+            if connection is not skipped and chosen.admits_id(connection.client_id)
+            if chosen.admits(fields := self._fields(connection))
+        ]
+        subcommand = args[1].upper()
+        if subcommand == b"LIST":
+            return len(found), "".join([_line(fields) + "\n" for _, fields in found]).encode()
+        if subcommand == b"UNBLOCK":
+            reply = UNBLOCKED if args[-1].upper() == b"ERROR" else b""
+            return sum([self.blocked_clients.unblock(each.number, reply) for each, _ in found]), b""
+        for connection, _ in found:
+            self.blocked_clients.unblock(connection.number, b"")
+            self.clients.close(connection)
+        return len(found), b""
 
     # -- pausing
 
@@ -198,6 +198,43 @@ class ClientCommands(Commands):
     def _unpause(self, connection: Connection, args: list[bytes]) -> bytes:
         self.clients.pause.end()
         return resp.OK
+
+
+def _line(fields: ClientFields) -> str:
+    return " ".join(f"{name}={value}" for name, value in fields.items())
+
+
+def _parse(args: list[bytes]) -> ClientFilter:
+    """Return the filter that selects the clients of CLIENT LIST, KILL or UNBLOCK."""
+    subcommand = args[1].upper()
+    if subcommand == b"LIST":
+        return parse_filter(args[2:], skips_caller=False)
+    if subcommand not in (b"KILL", b"UNBLOCK") or len(args) < 3:
+        raise syntax_error()
+    if subcommand == b"UNBLOCK":
+        if len(args) > 4 or (len(args) == 4 and args[3].upper() not in (b"TIMEOUT", b"ERROR")):
+            raise CommandError(b"ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+        return ClientFilter(skips_caller=False, ids={integer(args[2])})
+    if len(args) == 3:
+        return parse_filter([b"ADDR", args[2]], skips_caller=False)
+    return parse_filter(args[2:], skips_caller=True)
+
+
+def _is_kill_by_address(args: list[bytes]) -> bool:
+    """Return whether this is the old form of CLIENT KILL, whose only argument is an address."""
+    return len(args) == 3 and args[1].upper() == b"KILL"
+
+
+def _count_reply(args: list[bytes], count: int, missing: list[int]) -> bytes:
+    """Return the reply to CLIENT KILL or UNBLOCK. `missing` are the nodes that did not answer."""
+    if count and _is_kill_by_address(args):
+        return resp.OK
+    if missing:
+        return resp.error(
+            f"INDETERMINATE no answer from node {', '.join(map(str, missing))}: the command may or may not "
+            f"take effect there; it affected {count} clients on the other nodes"
+        )
+    return resp.error("ERR No such client") if _is_kill_by_address(args) else resp.integer(count)
 
 
 def _accept_and_ignore(connection: Connection, args: list[bytes]) -> bytes:

@@ -48,6 +48,7 @@ class ConnectionCommands(Commands):
             "hello": self._hello,
             "client|once": self._once,
             "client|reply": self._reply,
+            "comity.scope": _scope,
             "client|id": _id,
             "client|setname": _setname,
             "client|getname": _getname,
@@ -86,6 +87,7 @@ class ConnectionCommands(Commands):
         connection.name, connection.database = b"", 0
         connection.level = ""
         connection.reads_replicas = False
+        connection.has_node_scope = connection.on_cluster_port
         connection.session_tokens.clear()
         connection.read_quorum = connection.write_quorum = 0
         self.admission.access.on_connect(connection, connection.certificate_user)
@@ -137,7 +139,7 @@ class ConnectionCommands(Commands):
             (resp.bulk(b"server"), resp.bulk(b"redis")),
             (resp.bulk(b"version"), resp.bulk(REDIS_VERSION)),
             (resp.bulk(b"proto"), resp.integer(protocol)),
-            (resp.bulk(b"id"), resp.integer(connection.number)),
+            (resp.bulk(b"id"), resp.integer(connection.client_id)),
             (resp.bulk(b"mode"), resp.bulk(b"cluster" if connection.on_cluster_port else b"standalone")),
             # Every node accepts every command, so each is a master to a Redis client.
             (resp.bulk(b"role"), resp.bulk(b"master")),
@@ -167,8 +169,18 @@ class ConnectionCommands(Commands):
         return None
 
 
+def _scope(connection: Connection, args: list[bytes]) -> bytes:
+    """Handle COMITY.SCOPE [NODE|CLUSTER]: get or set whose clients and subscribers the connection sees."""
+    if len(args) == 1:
+        return resp.bulk(b"node" if connection.has_node_scope else b"cluster")
+    if len(args) > 2 or args[1].upper() not in (b"NODE", b"CLUSTER"):
+        raise syntax_error()
+    connection.has_node_scope = args[1].upper() == b"NODE"
+    return resp.OK
+
+
 def _id(connection: Connection, args: list[bytes]) -> bytes:
-    return resp.integer(connection.number)
+    return resp.integer(connection.client_id)
 
 
 def _setname(connection: Connection, args: list[bytes]) -> bytes:

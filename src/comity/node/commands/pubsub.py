@@ -2,6 +2,7 @@
 
 The publisher's node broadcasts each message, and every node delivers it to its current subscribers: at most
 once, and in order for each publisher. Messages are not stored, so a disconnected client or node misses them.
+Subscriber counts cover the cluster: each node keeps a copy of its peers' counts.
 """
 
 from __future__ import annotations
@@ -11,12 +12,19 @@ from dataclasses import dataclass, field
 
 from comity.formats import resp
 from comity.node.clients.connection import ClientRequest, Connection
-from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
+from comity.node.commands.remote_subscribers import (
+    CHANNEL,
+    PATTERN,
+    SHARD_CHANNEL,
+    RemoteSubscribers,
+    matches,
+)
+from comity.node.commands.subscription_feed import SubscriptionFeed
+from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.dynamic_config import ALL_EVENT_CLASSES
 from comity.node.runtime.timers import TimerId
-from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.notifications import events_of
 
@@ -48,6 +56,9 @@ class PubSub(Commands):
     _matchers: dict[bytes, Callable[[bytes], object | None]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        self._by_kind = {CHANNEL: self.channels, PATTERN: self.patterns, SHARD_CHANNEL: self.shard_channels}
+        self.feed = SubscriptionFeed(self.context, self.clients, self.peers, self._by_kind)
+        self.remote = RemoteSubscribers(self.context, self.peers)
         self.handlers: dict[str, Handler] = {
             "publish": self._publish,
             "spublish": self._publish,
@@ -55,9 +66,9 @@ class PubSub(Commands):
             "pubsub|shardchannels": self._channels,
             "pubsub|numsub": self._numsub,
             "pubsub|shardnumsub": self._numsub,
-            "pubsub|numpat": ignoring_arguments(lambda: resp.integer(len(self.patterns))),
+            "pubsub|numpat": lambda connection, _: resp.integer(len(self._names(connection, PATTERN))),
         }
-        for kind, subscribers in (("", self.channels), ("p", self.patterns), ("s", self.shard_channels)):
+        for kind, subscribers in self._by_kind.items():
             self.handlers[f"{kind}subscribe"] = self._subscribe_handler(kind, subscribers)
             self.handlers[f"{kind}unsubscribe"] = self._unsubscribe_handler(kind, subscribers)
         self.context.settings.watch(self._configure)
@@ -95,6 +106,7 @@ class PubSub(Commands):
                 subscribers.setdefault(channel, {})[connection.number] = connection
                 connection.subscriptions[kind, channel] = subscribers
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
+            self.feed.announce(connection, [(kind, channel) for channel in args[1:]])
             return self._send_confirmation(connection, b"".join(confirmations))
 
         return subscribe
@@ -103,9 +115,13 @@ class PubSub(Commands):
         def unsubscribe(connection: Connection, args: list[bytes]) -> bytes | None:
             subscribed = [channel for of, channel in connection.subscriptions if of == kind]
             count, confirmations = self._subscription_count(connection, subscribers), []
+            changed = [
+                (kind, name) for name in args[1:] or subscribed if (kind, name) in connection.subscriptions
+            ]
             for channel in args[1:] or subscribed:
                 count -= self._unsubscribe(connection, kind, subscribers, channel)
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
+            self.feed.announce(connection, changed)
             none = _encode_confirmation(connection, args[0], resp.null(connection.protocol), count)
             return self._send_confirmation(connection, b"".join(confirmations) or none)
 
@@ -143,13 +159,15 @@ class PubSub(Commands):
 
     def unsubscribe_all(self, connection: Connection) -> None:
         """Remove all subscriptions of a connection."""
-        for (kind, channel), subscribers in list(connection.subscriptions.items()):
+        subscriptions = dict(connection.subscriptions)
+        for (kind, channel), subscribers in subscriptions.items():
             self._unsubscribe(connection, kind, subscribers, channel)
+        self.feed.announce(connection, subscriptions)
 
     # -- messages
 
     def _publish(self, connection: Connection, args: list[bytes]) -> bytes:
-        """Broadcast a message to all nodes, and reply with the number of receivers on this node."""
+        """Broadcast a message to all nodes, and reply with the number of receivers."""
         if len(args[1]) > MAX_CHANNEL_BYTES:
             return CHANNEL_NAME_TOO_LONG
         sharded = args[0].upper() == b"SPUBLISH"
@@ -159,7 +177,17 @@ class PubSub(Commands):
         )
         for peer in self.peers.up:
             self.context.send(peer, 0, messages.KIND_PUBLICATION, publication)
-        return resp.integer(self.deliver(args[1], args[2], sharded, connection))
+        remote = 0 if connection.has_node_scope else self.remote.receivers(args[1], sharded)
+        return resp.integer(self.deliver(args[1], args[2], sharded, connection) + remote)
+
+    def count_receivers(self, connection: Connection, args: list[bytes]) -> int:
+        """Return the number of receivers that a PUBLISH or SPUBLISH command would have now."""
+        channel, sharded = args[1], args[0].upper() == b"SPUBLISH"
+        count = len((self.shard_channels if sharded else self.channels).get(channel, ()))
+        if not sharded:
+            patterns = self.patterns.items()
+            count += sum([len(found) for name, found in patterns if matches(self._matchers[name], channel)])
+        return count if connection.has_node_scope else count + self.remote.receivers(channel, sharded)
 
     def on_publication(self, peer: int, number: int, publication: messages.Publication) -> None:
         """Deliver a message that was published on another node."""
@@ -184,17 +212,11 @@ class PubSub(Commands):
         count = self._push(subscribers.get(channel, {}).values(), parts, publisher)
         if not sharded:
             for pattern, found in self.patterns.items():
-                if self._matches(pattern, channel):
+                if matches(self._matchers[pattern], channel):
                     count += self._push(
                         found.values(), [resp.bulk(b"pmessage"), resp.bulk(pattern), *parts[1:]], publisher
                     )
         return count
-
-    def _matches(self, pattern: bytes, channel: bytes) -> bool:
-        try:
-            return bool(self._matchers[pattern](channel))
-        except CommandError:  # The match exceeded its work limit.
-            return False
 
     def _push(
         self, connections: Collection[Connection], parts: list[bytes], publisher: Connection | None
@@ -225,23 +247,32 @@ class PubSub(Commands):
 
     # -- PUBSUB
 
-    def _subscribers_for(self, args: list[bytes]) -> Subscribers:
-        return self.shard_channels if args[1].upper().startswith(b"SHARD") else self.channels
+    def _names(self, connection: Connection, kind: str) -> Collection[bytes]:
+        """Return the channels or patterns that have subscribers within the connection's scope."""
+        local = self._by_kind[kind]
+        return local if connection.has_node_scope else dict.fromkeys([*local, *self.remote.names(kind)])
 
     def _channels(self, connection: Connection, args: list[bytes]) -> bytes:
-        matches, rights = matcher(args[2] if len(args) > 2 else b"*"), connection.permissions
+        wanted, rights = matcher(args[2] if len(args) > 2 else b"*"), connection.permissions
         return resp.array(
             [
                 resp.bulk(channel)
-                for channel in self._subscribers_for(args)
-                if matches(channel) and (rights is None or rights.allows_channel(channel, as_written=False))
+                for channel in self._names(connection, _kind_of(args))
+                if wanted(channel) and (rights is None or rights.allows_channel(channel, as_written=False))
             ]
         )
 
     def _numsub(self, connection: Connection, args: list[bytes]) -> bytes:
-        subscribed = self._subscribers_for(args)
-        pairs = [(resp.bulk(channel), resp.integer(len(subscribed.get(channel, {})))) for channel in args[2:]]
-        return resp.array([part for pair in pairs for part in pair])
+        kind, parts = _kind_of(args), []
+        for channel in args[2:]:
+            remote = 0 if connection.has_node_scope else self.remote.count(kind, channel)
+            parts += [resp.bulk(channel), resp.integer(len(self._by_kind[kind].get(channel, ())) + remote)]
+        return resp.array(parts)
+
+
+def _kind_of(args: list[bytes]) -> str:
+    """Return the kind of channels that a PUBSUB subcommand asks about."""
+    return SHARD_CHANNEL if args[1].upper().startswith(b"SHARD") else CHANNEL
 
 
 def _encode_confirmation(connection: Connection, name: bytes, channel: bytes, count: int) -> bytes:

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.auth.acl import AccessControl
-from comity.node.clients.connection import Connection
+from comity.node.clients.connection import MASTER, Connection
+from comity.node.clients.ids import client_id
 from comity.node.clients.manager import READ_BYTES_PER_TURN, UNCOUNTED_INPUT_BYTES, ClientManager
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.runtime.context import NodeContext
@@ -62,15 +63,21 @@ class ClientInput:
                 clients.audit.record_commands(request)
             request.executor.submit(request)
 
-    def on_connect(self, number: int, address: str, certified: bytes = b"", clustered: bool = False) -> None:
+    def on_connect(
+        self, number: int, address: str, certified: bytes = b"", clustered: bool = False, role: str = MASTER
+    ) -> None:
         """Accept a new connection, whose number the I/O driver never reuses.
 
         `certified` is the user named in the client's certificate. `clustered` is true on the cluster port.
+        `role` is the role that this node reports on the client's port.
         """
         bounds = self.clients.bounds
         parser = resp.RequestParser(bounds.request_bytes, bounds.request_arguments)
         now_ns = self.context.now_ns
         connection = Connection(number, address, parser, now_ns, now_ns, on_cluster_port=clustered)
+        connection.client_id = client_id(self.context.node, self.context.incarnation, number)
+        # Redis Cluster clients ask every node, and add up the results themselves.
+        connection.role, connection.has_node_scope = role, clustered
         metrics = self.context.metrics
         metrics.connections += 1
         self.clients.connections[number] = connection

@@ -172,7 +172,7 @@ class TrackingTable:
         connection = self.tracking_connections.get(tracking.number)
         if connection is None or connection.tracking is not tracking or keys == []:
             return
-        target = self.clients.connections.get(tracking.redirect or tracking.number)
+        target = self.clients.connections.get(tracking.redirect_number or tracking.number)
         if target is None or target.closing:
             if tracking.redirect:
                 tracking.redirect_broken = True

@@ -35,6 +35,9 @@ class PeerListener(Protocol):
     def on_link_up(self, peer: NodeId) -> None:
         """Handle a link to a peer that has come up."""
 
+    def on_link_down(self, peer: NodeId) -> None:
+        """Handle the loss of a link that was up."""
+
     def on_members_changed(self) -> None:
         """Handle a possible change of the metadata group's members."""
 
@@ -67,6 +70,8 @@ class Peers:
         """The range of cluster format versions that each node supports, for this node and each peer that has
         sent a handshake.
         """
+        self._link_formats: dict[int, Formats] = {}
+        """The formats that each peer announced on this node's latest connection to it."""
         self.links: dict[int, str] = {}
         """The address of each peer to which the I/O driver should keep a connection."""
         self.links_changed = False
@@ -133,8 +138,10 @@ class Peers:
         """Handle a new outgoing connection. `formats` updates the peer's supported cluster versions, which an
         upgrade may have changed since its last handshake.
         """
-        if formats is not None and peer in self.formats_by_node:
-            self.formats_by_node[peer] = formats
+        if formats is not None:
+            self._link_formats[peer] = formats
+            if peer in self.formats_by_node:
+                self.formats_by_node[peer] = formats
         if peer not in self.up:
             self.up.add(peer)
             self.connected_since_ns[peer] = self.context.now_ns
@@ -289,6 +296,7 @@ class Peers:
                 "peer lost", peer=peer, address=self.links.get(peer, ""), process_gone=refused
             )
             self._update_quorum()
+            self.listener.on_link_down(peer)
         for group in self.router.active_groups():
             group.on_peer_lost(peer, refused)
         if refused:
@@ -410,6 +418,17 @@ class Peers:
             self._removal_reported_at_index = index
 
     # -- queries
+
+    def linked_with_format(self, number: int) -> list[int]:
+        """Return the connected peers that understand the messages of a format, even before it is active."""
+        if self.context.format >= number:
+            return sorted(self.up)
+        known = self.formats_by_node | self._link_formats
+        return [peer for peer in sorted(self.up) if known.get(peer, UNANNOUNCED).newest >= number]
+
+    def incarnation_of(self, peer: NodeId) -> int:
+        """Return the incarnation in a peer's last handshake, or 0 if it has sent none."""
+        return self._handshakes.get(peer, (0, ""))[0]
 
     def drain_links(self) -> dict[int, str]:
         """Return the peers to stay connected to, and clear `links_changed`."""

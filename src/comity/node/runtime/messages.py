@@ -11,6 +11,7 @@ from comity.placement import UNLABELLED, Machine
 
 Natural = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 Word = Annotated[str, msgspec.Meta(max_length=1000)]
+SubscriptionKind = Annotated[str, msgspec.Meta(pattern=r"\A[ps]?\Z")]
 
 KIND_CORE = 0
 """A message of the group's replication protocol, opaque to this layer."""
@@ -62,6 +63,18 @@ body is empty.
 """
 KIND_CLOCK_REPLY = 33
 """The response to a request for a leaderless replica's time: a `ClockReply`."""
+KIND_SUBSCRIBER_UPDATE = 50
+"""The sender's subscriber counts: a `SubscriberUpdate`. Only for nodes that read format 9, like the next
+four.
+"""
+KIND_SUBSCRIBER_ACK = 51
+"""The response to a `SubscriberUpdate`: a `SubscriberAck`."""
+KIND_CLIENT_QUERY = 52
+"""A command on the receiver's clients: a `ClientQuery`."""
+KIND_CLIENT_QUERY_RESULT = 53
+"""The response to a `ClientQuery`: a `ClientQueryResult`."""
+KIND_SENTINEL_PORTS = 54
+"""The sender's ports for Sentinel clients: a `SentinelPorts`."""
 KIND_NOT_A_MEMBER = 6
 """A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
@@ -253,6 +266,51 @@ class Publication(msgspec.Struct, frozen=True, array_like=True):
     incarnation: int = 0
     number: int = 0
     """The sender's sequence number, for discarding duplicates."""
+
+
+class SubscriberUpdate(msgspec.Struct, frozen=True, array_like=True):
+    """The current number of the sender's subscribers for some channels and patterns."""
+
+    incarnation: Natural
+    # Consecutive for each receiver.
+    sequence: Natural
+    # Whether the receiver first discards all earlier counts.
+    replaces: bool
+    # The kind of subscription, the channel or pattern, and the count.
+    counts: list[tuple[SubscriptionKind, Annotated[bytes, msgspec.Meta(max_length=4096)], Natural]]
+
+
+class SubscriberAck(msgspec.Struct, frozen=True, array_like=True):
+    """The response to a `SubscriberUpdate`. An update is not `applied` if an earlier one is missing."""
+
+    incarnation: Natural
+    sequence: Natural
+    applied: bool
+
+
+class ClientQuery(msgspec.Struct, frozen=True, array_like=True):
+    """A CLIENT LIST, KILL or UNBLOCK command. The sender has checked its user's permissions."""
+
+    incarnation: Natural
+    number: Natural
+    args: Annotated[list[bytes], msgspec.Meta(min_length=2)]
+
+
+class ClientQueryResult(msgspec.Struct, frozen=True, array_like=True):
+    """The number of clients that a `ClientQuery` matched, and for CLIENT LIST their lines."""
+
+    incarnation: Natural
+    number: Natural
+    count: Natural
+    lines: bytes
+
+
+class SentinelPorts(msgspec.Struct, frozen=True, array_like=True):
+    """The ports on which the sender presents itself as a replica and as a sentinel, or 0 for none."""
+
+    incarnation: Natural
+    replica: Annotated[int, msgspec.Meta(ge=0, lt=1 << 16)] = 0
+    sentinel: Annotated[int, msgspec.Meta(ge=0, lt=1 << 16)] = 0
 
 
 class AuditHead(msgspec.Struct, frozen=True, array_like=True):
@@ -474,6 +532,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(Forward, NotLeader, NodeReport, Relay, Relayed, NotAMember, Publication, Script, AuditHead),
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),
+        *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts),
         *(
             DirtyKeysRequest,
             DirtyKeysResponse,

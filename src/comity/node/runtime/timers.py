@@ -17,6 +17,9 @@ class TimerId(IntEnum):
 
     CATALOGUE = auto()
     SENTINEL = auto()
+    SUBSCRIPTION_FEED = auto()
+    REMOTE_SUBSCRIBERS = auto()
+    CLIENT_QUERIES = auto()
     BLOCKED_CLIENTS = auto()
     CLIENT_PAUSE = auto()
     IDLE_CLIENTS = auto()

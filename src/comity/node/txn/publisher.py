@@ -13,8 +13,13 @@ class ScriptPublisher:
     """The executor of PUBLISH and SPUBLISH for scripts, on one shard or across shards."""
 
     def __init__(
-        self, routes: CommandIndex, run_local: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
+        self,
+        routes: CommandIndex,
+        run_local: Callable[[Connection, CommandInfo, list[bytes]], bytes | None],
+        count_receivers: Callable[[Connection, list[bytes]], int],
     ) -> None:
+        self.count_receivers = count_receivers
+        """Returns the number of receivers that a client's PUBLISH or SPUBLISH command would have now."""
         self._command_index = routes
         self._run_local = run_local
         # The node is the sender: the script's client may have disconnected by now.

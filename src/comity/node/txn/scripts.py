@@ -219,8 +219,8 @@ class ScriptExecutor(Commands):
                 if overlay.written_bytes > limit:
                     return WRITES_TOO_MUCH % limit
                 if name in PUBLISH_COMMANDS:
-                    overlay.effects.append(words)
-                    return b":0\r\n"  # Sent only after the commit, so the number of receivers is unknown.
+                    overlay.effects.append(words)  # The message is sent after the commit.
+                    return resp.integer(self.publisher.count_receivers(connection, words))
                 if read_only:
                     return b"-ERR Write commands are not allowed from read-only scripts.\r\n"
                 if oom_error is not None and "denyoom" in command.flags:

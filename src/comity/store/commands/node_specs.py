@@ -51,6 +51,11 @@ _NO_AUTH_FLAGS = f"{_CONNECTION_FLAGS} fast no_auth allow_busy"
 _ALWAYS_AVAILABLE_FLAGS = "loading stale"
 _NONDETERMINISTIC_TIP = "nondeterministic_output"
 
+_CLIENT_FILTERS = (
+    "ID client-id...|TYPE type|USER username|ADDR addr|LADDR addr|IP ip|NAME name|LIB-NAME name|"
+    "LIB-VER version|DB db|FLAGS flags|CAPA capa|NODE node|MAXAGE maxage|IDLE idle|SKIPME yes/no"
+)
+
 _CLIENT_SUBCOMMANDS = (
     subcommand("CLIENT ID", 2, _CONNECTION_FLAGS, "5.0.0", "Return the ID of this connection"),
     subcommand("CLIENT GETNAME", 2, _CONNECTION_FLAGS, "2.6.9", "Return the name of this connection"),
@@ -59,8 +64,8 @@ _CLIENT_SUBCOMMANDS = (
          "Set the LIB-NAME or LIB-VER of this connection"),
     subcommand("CLIENT INFO", 2, _CONNECTION_FLAGS, "6.2.0", "Describe this connection",
         _NONDETERMINISTIC_TIP),
-    subcommand("CLIENT LIST [TYPE NORMAL|MASTER|REPLICA|PUBSUB] [ID client-id...]", -2,
-         f"admin {_CONNECTION_FLAGS} dangerous", "2.4.0", "List the connections to this node",
+    subcommand(f"CLIENT LIST [{_CLIENT_FILTERS}]...", -2,
+         f"admin {_CONNECTION_FLAGS} dangerous", "2.4.0", "List the connections to all nodes",
          _NONDETERMINISTIC_TIP),
     subcommand("CLIENT NO-EVICT ON|OFF", 3, f"admin {_CONNECTION_FLAGS} dangerous", "7.0.0",
          "No effect: comity does not evict clients"),
@@ -82,9 +87,8 @@ _CLIENT_SUBCOMMANDS = (
         "No effect: reads always count for eviction"),
     subcommand("CLIENT ONCE client-id sequence command [argument]...", -5, _CONNECTION_FLAGS, "7.0.0",
          "Execute a command exactly once, even if it is retried within a day"),
-    subcommand("CLIENT KILL {ip:port|{{ID client-id|TYPE type|USER username|ADDR addr|LADDR addr|"
-         "MAXAGE maxage|SKIPME yes/no}...}}", -3,
-         f"admin {_CONNECTION_FLAGS} dangerous", "2.4.0", "Close connections"),
+    subcommand("CLIENT KILL {ip:port|{{" + _CLIENT_FILTERS + "}...}}", -3,
+         f"admin {_CONNECTION_FLAGS} dangerous", "2.4.0", "Close connections on any node"),
     subcommand("CLIENT UNBLOCK client-id [TIMEOUT|ERROR]", -3, f"admin {_CONNECTION_FLAGS} dangerous",
         "5.0.0",
          "Unblock a client that is waiting in a blocking command"),
@@ -249,15 +253,15 @@ _SCRIPT_SUBCOMMANDS = (
 _SUBSCRIPTION_FLAGS = "connection pubsub noscript loading stale"
 _PUBSUB_SUBCOMMANDS = (
     subcommand("PUBSUB CHANNELS [pattern]", -2, "pubsub loading stale", "2.8.0",
-         "List the channels that have subscribers on this node"),
+         "List the channels that have subscribers"),
     subcommand("PUBSUB NUMSUB [channel...]", -2, "pubsub loading stale", "2.8.0",
-         "Count the subscribers of channels on this node"),
+         "Count the subscribers of channels"),
     subcommand("PUBSUB NUMPAT", 2, "pubsub loading stale", "2.8.0",
-         "Count the patterns that have subscribers on this node"),
+         "Count the patterns that have subscribers"),
     subcommand("PUBSUB SHARDCHANNELS [pattern]", -2, "pubsub loading stale", "7.0.0",
-         "List the shard channels that have subscribers on this node"),
+         "List the shard channels that have subscribers"),
     subcommand("PUBSUB SHARDNUMSUB [channel...]", -2, "pubsub loading stale", "7.0.0",
-         "Count the subscribers of shard channels on this node"),
+         "Count the subscribers of shard channels"),
     subcommand("PUBSUB HELP", 2, "loading stale", "6.2.0", "List the subcommands"),
 )
 
@@ -436,14 +440,14 @@ COMMANDS = (
     command(
         "PUBLISH channel message", 3, "connection pubsub loading stale fast publishes",
         node_only, "pubsub", "2.0.0",
-        "Publish a message on all nodes, and return the number of receivers on this node",
+        "Publish a message on all nodes, and return the number of receivers",
         complexity="O(N+M), N subscribers and M patterns",
     ),
     command(
         "SPUBLISH channel message", 3,
         "connection pubsub loading stale fast publishes shard_channels",
         node_only, "pubsub", "7.0.0",
-        "Publish a message to a shard channel, and return the number of receivers on this node",
+        "Publish a message to a shard channel, and return the number of receivers",
         complexity="O(N) in the subscribers",
     ),
     command(
@@ -511,6 +515,10 @@ COMMANDS = (
         "7.0.0",
         "Propose to reset the time of this node's led logs that are ahead; return their count",
         complexity="O(N) in the number of keys that expire within the given seconds",
+    ),
+    command(
+        "COMITY.SCOPE [NODE|CLUSTER]", -1, f"{_CONNECTION_FLAGS} fast", node_only, "comity", "7.0.0",
+        "Get or set whether subscriber counts and CLIENT LIST, KILL and UNBLOCK cover this node or all",
     ),
     command(
         "COMITY.ROUTES", 1, f"{_CONNECTION_FLAGS} fast", node_only, "comity", "7.0.0",

@@ -31,11 +31,12 @@ def test_messages_reach_every_node_in_order(cluster: Cluster) -> None:
     publisher = cluster.connect(2)
     cluster.send(2, publisher, *(("PUBLISH", "news", number) for number in range(5)))
     cluster.run(5)
-    assert cluster.received(2, publisher) == b":1\r\n" * 5
+    assert cluster.received(2, publisher) == b":3\r\n" * 5
     expected = b"".join(encode(("message", "news", number)) for number in range(5))
     assert [cluster.received(node, client) for node, client in clients.items()] == [expected] * 3
     for node, client in clients.items():
         cluster.hosts[node].client_input.on_disconnect(client)
+        cluster.turn(node)
     assert cluster.call(2, ("PUBLISH", "news", "x")) == b":0\r\n"
     assert cluster.call(2, ("PUBSUB", "CHANNELS")) == b"*0\r\n"
 
@@ -81,7 +82,7 @@ def test_a_message_published_in_a_transaction_is_sent(cluster: Cluster) -> None:
 def test_message_published_by_a_script_is_delivered(cluster: Cluster) -> None:
     client = subscribe(cluster, 3, "SUBSCRIBE", "s")
     text = "redis.call('SET', 'k', 1) return redis.call('PUBLISH', 's', 'x')"
-    assert cluster.call(2, ("EVAL", text, 0)) == b":0\r\n"
+    assert cluster.call(2, ("EVAL", text, 0)) == b":1\r\n"
     cluster.run(5)
     assert cluster.received(3, client) == encode(("message", "s", "x"))
 
@@ -90,7 +91,7 @@ def test_oversized_pattern_or_channel_name_is_rejected(cluster: Cluster) -> None
     assert cluster.call(1, ("PSUBSCRIBE", "*" * 5000)).startswith(b"-ERR")
     assert cluster.call(1, ("PUBSUB", "CHANNELS", "*" * 5000)).startswith(b"-ERR a pattern can have at most")
     subscribe(cluster, 1, "PSUBSCRIBE", "*[ab][ab]" * 200 + "*")
-    assert cluster.call(2, ("PUBLISH", "a" * 4096, "x")) == b":0\r\n"
+    assert cluster.call(2, ("PUBLISH", "a" * 4096, "x")) == b":1\r\n"
     assert cluster.call(2, ("PUBLISH", "a" * 5000, "x")).startswith(b"-ERR a channel name")
 
 

@@ -1,0 +1,125 @@
+"""Runs CLIENT LIST, KILL and UNBLOCK on other nodes, and collects their results within a deadline."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+from comity.node.clients.command_info import LOG
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.manager import ClientManager
+from comity.node.runtime import messages
+from comity.node.runtime.config import SECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
+from comity.replica import NEVER
+from comity.store.errors import CommandError
+
+TIMEOUT_NS = SECOND_NS
+
+Result = tuple[int, bytes]
+"""The number of matching clients on one node, and for CLIENT LIST their lines."""
+ReplyEncoder = Callable[[dict[int, Result], list[int]], bytes]
+"""Builds the client's reply from the result of each peer, and the peers that did not answer."""
+
+
+@dataclass(eq=False)
+class PendingQuery:
+    """A command that waits for the results of peers."""
+
+    request: ClientRequest
+    encode_reply: ReplyEncoder
+    asked: Collection[int]
+    awaited: set[int]
+    deadline_ns: int
+    results: dict[int, Result] = field(default_factory=dict)
+
+
+@dataclass(eq=False)
+class ClientQueries:
+    """Both ends of the exchange: asks peers, and answers them."""
+
+    context: NodeContext
+    clients: ClientManager
+    execute: Callable[[list[bytes]], Result]
+    """Runs a peer's command on this node's clients."""
+    _pending: dict[int, PendingQuery] = field(default_factory=dict)
+    _late_peers: set[int] = field(default_factory=set)
+    """The peers that have not answered since they missed a deadline."""
+    _last_received: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """The incarnation and number of each peer's last query. A duplicate must not close further clients."""
+
+    def __post_init__(self) -> None:
+        self._timer = self.context.timers.register(TimerId.CLIENT_QUERIES, self._on_timer)
+
+    def ask(
+        self,
+        connection: Connection,
+        args: list[bytes],
+        peers: Collection[int],
+        encode_reply: ReplyEncoder,
+        *,
+        skips_late_peers: bool = False,
+    ) -> bytes | None:
+        """Send a command to `peers`. Return the reply if no peer is awaited, or else deliver it later."""
+        context = self.context
+        number = context.next_request_id()
+        query = messages.encode(messages.ClientQuery(context.incarnation, number, args))
+        for peer in peers:
+            context.send(peer, 0, messages.KIND_CLIENT_QUERY, query)
+        awaited = set(peers) - self._late_peers if skips_late_peers else set(peers)
+        if not awaited:
+            return encode_reply({}, list(peers))
+        connection.add_outstanding(LOG, NO_GROUP)
+        info = self.clients.command_index.by_name[b"CLIENT"]
+        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], context.now_ns)
+        self._pending[number] = PendingQuery(
+            request, encode_reply, peers, awaited, context.now_ns + TIMEOUT_NS
+        )
+        self._timer.advance(context.now_ns + TIMEOUT_NS)
+        return None
+
+    def on_query(self, peer: int, number: int, query: messages.ClientQuery) -> None:
+        """Run a peer's command, and send it the result."""
+        if (query.incarnation, query.number) <= self._last_received.get(peer, (0, 0)):
+            return
+        self._last_received[peer] = query.incarnation, query.number
+        try:
+            count, lines = self.execute(query.args)
+        except CommandError:  # The sender has checked the command, so it runs another version.
+            self.context.metrics.peer_messages_refused += 1
+            return
+        result = messages.ClientQueryResult(query.incarnation, query.number, count, lines)
+        self.context.send(peer, 0, messages.KIND_CLIENT_QUERY_RESULT, messages.encode(result))
+
+    def on_result(self, peer: int, number: int, result: messages.ClientQueryResult) -> None:
+        """Record a peer's result."""
+        self._late_peers.discard(peer)
+        pending = self._pending.get(result.number)
+        if pending is not None and result.incarnation == self.context.incarnation and peer in pending.asked:
+            pending.results[peer] = result.count, result.lines
+            self._stop_awaiting(result.number, peer)
+
+    def on_link_down(self, peer: int) -> None:
+        """Stop waiting for a peer. It starts with a clean record when it returns."""
+        self._late_peers.discard(peer)
+        for number in list(self._pending):
+            self._stop_awaiting(number, peer)
+
+    def _stop_awaiting(self, number: int, peer: int) -> None:
+        awaited = self._pending[number].awaited
+        awaited.discard(peer)
+        if not awaited:
+            self._reply(number)
+
+    def _reply(self, number: int) -> None:
+        pending = self._pending.pop(number)
+        missing = [peer for peer in pending.asked if peer not in pending.results]
+        self.clients.deliver([pending.request], [pending.encode_reply(pending.results, missing)])
+
+    def _on_timer(self) -> None:
+        for number, pending in list(self._pending.items()):
+            if pending.deadline_ns <= self.context.now_ns:
+                self._late_peers |= pending.awaited
+                self._reply(number)
+        self._timer.set(min((pending.deadline_ns for pending in self._pending.values()), default=NEVER))

@@ -1,0 +1,118 @@
+"""A copy of the other nodes' subscriber counts, from which PUBLISH and PUBSUB answer at once.
+
+`comity.node.commands.subscription_feed` is the sending side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from comity.node.groups.peers import Peers
+from comity.node.runtime import messages
+from comity.node.runtime.config import SECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
+from comity.replica import NEVER
+from comity.store.errors import CommandError
+from comity.store.glob import matcher
+
+CHANNEL, PATTERN, SHARD_CHANNEL = KINDS = "", "p", "s"
+"""The kinds of subscriptions, named by the prefix of their SUBSCRIBE command."""
+
+EXPIRY_NS = 5 * SECOND_NS
+"""The subscribers of a node that has sent no update for this long are no longer counted."""
+
+Matcher = Callable[[bytes], object | None]
+
+
+def matches(pattern: Matcher, channel: bytes) -> bool:
+    """Return whether a channel matches a compiled pattern. A match that exceeds its work limit fails."""
+    try:
+        return bool(pattern(channel))
+    except CommandError:
+        return False
+
+
+@dataclass(eq=False)
+class SubscriberCounts:
+    """The subscriber counts of one peer, as of its update `sequence`."""
+
+    incarnation: int
+    sequence: int = 0
+    expires_ns: int = 0
+    by_kind: dict[str, dict[bytes, int]] = field(default_factory=lambda: {kind: {} for kind in KINDS})
+    matchers: dict[bytes, Matcher] = field(default_factory=dict)
+
+    def set(self, kind: str, name: bytes, count: int) -> None:
+        """Record the number of subscribers of a channel or pattern."""
+        if count:
+            self.by_kind[kind][name] = count
+            if kind == PATTERN and name not in self.matchers:
+                self.matchers[name] = matcher(name)
+        elif self.by_kind[kind].pop(name, 0) and kind == PATTERN:
+            del self.matchers[name]
+
+
+@dataclass(eq=False)
+class RemoteSubscribers:
+    """The subscriber counts of all peers. Only peers that a published message would be sent to count."""
+
+    context: NodeContext
+    peers: Peers
+    _by_peer: dict[int, SubscriberCounts] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._timer = self.context.timers.register(TimerId.REMOTE_SUBSCRIBERS, self._expire)
+
+    def receivers(self, channel: bytes, sharded: bool) -> int:
+        """Return how often the other nodes deliver a message that is published on a channel."""
+        total = 0
+        for counts in self._reachable():
+            total += counts.by_kind[SHARD_CHANNEL if sharded else CHANNEL].get(channel, 0)
+            if not sharded:
+                for pattern, compiled in counts.matchers.items():
+                    if matches(compiled, channel):
+                        total += counts.by_kind[PATTERN][pattern]
+        return total
+
+    def count(self, kind: str, name: bytes) -> int:
+        """Return the number of subscribers of a channel or pattern on the other nodes."""
+        return sum([counts.by_kind[kind].get(name, 0) for counts in self._reachable()])
+
+    def names(self, kind: str) -> list[bytes]:
+        """Return the channels or patterns with subscribers on other nodes, once for each such node."""
+        return [name for counts in self._reachable() for name in counts.by_kind[kind]]
+
+    def _reachable(self) -> list[SubscriberCounts]:
+        return [counts for peer, counts in self._by_peer.items() if peer in self.peers.up]
+
+    def on_update(self, peer: int, number: int, update: messages.SubscriberUpdate) -> None:
+        """Apply and acknowledge a peer's update, or report that an earlier one is missing."""
+        counts = self._by_peer.get(peer)
+        position = update.incarnation, update.sequence
+        if counts is not None and position <= (counts.incarnation, counts.sequence):
+            return
+        if update.replaces:
+            counts = self._by_peer[peer] = SubscriberCounts(update.incarnation)
+        elif counts is None or position != (counts.incarnation, counts.sequence + 1):
+            self._acknowledge(peer, update, applied=False)
+            return
+        for kind, name, count in update.counts:
+            counts.set(kind, name, count)
+        counts.sequence, counts.expires_ns = update.sequence, self.context.now_ns + EXPIRY_NS
+        self._timer.advance(counts.expires_ns)
+        self._acknowledge(peer, update, applied=True)
+
+    def _acknowledge(self, peer: int, update: messages.SubscriberUpdate, *, applied: bool) -> None:
+        ack = messages.SubscriberAck(update.incarnation, update.sequence, applied)
+        self.context.send(peer, 0, messages.KIND_SUBSCRIBER_ACK, messages.encode(ack))
+
+    def on_link_down(self, peer: int) -> None:
+        """Forget a peer's subscribers, because it may come back without them."""
+        self._by_peer.pop(peer, None)
+
+    def _expire(self) -> None:
+        now_ns = self.context.now_ns
+        self._by_peer = {peer: each for peer, each in self._by_peer.items() if each.expires_ns > now_ns}
+        self._timer.set(min((each.expires_ns for each in self._by_peer.values()), default=NEVER))
