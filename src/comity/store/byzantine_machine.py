@@ -62,6 +62,7 @@ class ByzantineStateMachine(StateMachine):
         super()._load()
         self._context.execute = _execute_within
         self._context.format = WITH_ENGINES  # Blocks name no format, and no catalogue finalizes one for them.
+        self._context.has_fixed_format = True
 
     def apply_block(self, index: int, term: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
         """Apply a committed block of batches, like `apply`, and return their answers in order.

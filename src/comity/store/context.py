@@ -7,7 +7,7 @@ from typing import Any
 
 from xxhash import xxh3_64_intdigest
 
-from comity.formats.versions import SUPPORTED
+from comity.formats.versions import SUPPORTED, WITH_DATABASES
 from comity.store.client_sessions import SessionTable
 from comity.store.engines import Engine
 from comity.store.errors import CommandError
@@ -85,6 +85,7 @@ class CommandContext(WriteBackCache):
         "format",
         "frozen_version",
         "generated_bytes",
+        "has_fixed_format",
         "index",
         "inside_client_once",
         "keys",
@@ -127,6 +128,8 @@ class CommandContext(WriteBackCache):
         self.index = 0
         self.format = SUPPORTED.newest
         """The cluster format version of the log entry being applied; see `Proposal.format`."""
+        self.has_fixed_format = False
+        """Whether `format` never advances, as in a Byzantine group."""
         self.expired_key_count = self.evicted_key_count = 0
         """The numbers of keys expired and evicted since this replica started."""
         self.random_counter = 0
@@ -153,6 +156,13 @@ class CommandContext(WriteBackCache):
         self.flush_all: Callable[[], None]
         self.speculate: Callable[[CommandContext, Sequence[list[bytes] | bytes], int, int], Any]
         """Runs commands without applying them; see `scripts.overlay.speculate`."""
+
+    @property
+    def short_cursors(self) -> bool:
+        """Whether the SCAN family uses short cursors. CLIENT ONCE stores its replies, so a group with a fixed
+        format keeps the long ones there.
+        """
+        return self.format >= WITH_DATABASES or (self.has_fixed_format and not self.inside_client_once)
 
     def set_protocol(self, protocol: int) -> None:
         """Set the RESP version of subsequent replies."""

@@ -65,6 +65,10 @@ tag, such as `{7}:a` and `{7}:b`, are in the same shard when the keyspace is par
 
 - `KEYS`, `SCAN` and `RANDOMKEY` order keys by hash. A `SCAN` cursor is a position in that order, so it never
   expires and works on any node. `RANDOMKEY` returns the first key after a random position.
+- The cursors of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN` are below 2^46, so they are exact as JavaScript and Lua
+  numbers. During a rolling upgrade from format 8 or earlier, they have 64 bits until it is finalized.
+- `SCAN 0` without `COUNT` examines 128 keys, so it returns a small database in one call. `HSCAN`, `SSCAN` and
+  `ZSCAN` return a collection of up to 512 elements and 80 kB in one call, whatever the `COUNT`.
 - `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` cover all keyspaces, but not as one snapshot.
 - A pattern that starts with a keyspace name and a colon, such as `carts:*`, queries only that keyspace. Use
   the same pattern for every `SCAN` of an iteration.

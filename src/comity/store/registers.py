@@ -16,6 +16,7 @@ from struct import Struct
 import msgspec
 
 from comity.formats.resp import OK, bulk
+from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS
 from comity.store.client_sessions import SessionTable
 from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
@@ -125,7 +126,8 @@ class _NullCreatedKeys(CreatedKeys):
 class Registers:
     """Implements `replica.RegisterSemantics` with the Redis commands. Not thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, cluster_format: Callable[[], int] = lambda: SUPPORTED.newest) -> None:
+        self._cluster_format = cluster_format
         limits, engine = ReplicatedLimits(), MemoryEngine()
         self._context = CommandContext(
             engine, b"", 0, SessionTable(limits, ExpiredSessions(engine, b"", limits))
@@ -154,6 +156,8 @@ class Registers:
         changed_ms, before = _decode_register(value, context.rows)
         context.now_ms = max(now_ms, changed_ms)
         context.index = 1
+        # No command is replayed here, so only the changes of format 9 and later wait for the upgrade.
+        context.format = max(self._cluster_format(), WITH_ENTRY_FORMATS)
         context.reset_work_counters()
         context.set_protocol(protocol)
         context.dirty = {key: before}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from comity.formats.versions import SUPPORTED
 from comity.store.command_table import INTERNAL, find
 from comity.store.crdt import CrdtSemantics
 from comity.store.crdt import Payload as LatticePayload
@@ -50,13 +51,13 @@ class Semantics:
     CRDTs.
 
     `kind` is "register" or "lattice" (CRDT). The matching `Registers` or `CrdtSemantics` object is passed to
-    the protocol core.
+    the protocol core. `cluster_format` returns the active cluster format version.
     """
 
-    def __init__(self, kind: str) -> None:
+    def __init__(self, kind: str, cluster_format: Callable[[], int] = lambda: SUPPORTED.newest) -> None:
         self.kind = kind
         self.implementation: Registers | CrdtSemantics = (
-            Registers() if kind == "register" else CrdtSemantics()
+            Registers(cluster_format) if kind == "register" else CrdtSemantics(cluster_format)
         )
         register = kind == "register"
         self.first_deadline: Callable[[bytes], int] = (

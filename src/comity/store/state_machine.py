@@ -7,12 +7,19 @@ flushes, restarts and snapshots change where the state is stored, never its cont
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import FIRST, SUPPORTED, WITH_ENGINES, WITH_SHARDS, WITH_TRANSACTIONS
+from comity.formats.versions import (
+    FIRST,
+    SUPPORTED,
+    WITH_DATABASES,
+    WITH_ENGINES,
+    WITH_SHARDS,
+    WITH_TRANSACTIONS,
+)
 from comity.store import layout
 from comity.store.access_tracker import AccessTracker
 from comity.store.batch_dedup import BatchDedupTable
@@ -64,7 +71,8 @@ class StateMachine:
 
     Only batches from the (node, incarnation) in `answers_for` get replies and have their reads executed; None
     means all batches. Unexpected exceptions in commands are counted, and the last one is kept as text.
-    `ordered` enables the index of keys in byte order.
+    `ordered` enables the index of keys in byte order. `cluster_format` returns the active cluster format
+    version, which reads and scripts follow even if the group has logged nothing since the upgrade.
     """
 
     def __init__(
@@ -75,7 +83,9 @@ class StateMachine:
         answers_for: tuple[int, int] | None = None,
         changes: ChangeFeed = UNWATCHED,
         ordered: bool = False,
+        cluster_format: Callable[[], int] = lambda: FIRST,
     ) -> None:
+        self._cluster_format = cluster_format
         self.group = group
         self.changes = changes
         self.ordered = ordered
@@ -334,7 +344,16 @@ class StateMachine:
     @property
     def context(self) -> CommandContext:
         """The applied state, for reading and for speculative execution on an overlay."""
+        if self._context.format < WITH_DATABASES:
+            self._adopt_cluster_format()
         return self._context
+
+    def _adopt_cluster_format(self) -> None:
+        """Run commands in the active format until the next entry, which names its own. Call only between
+        entries.
+        """
+        if self._cluster_format() >= WITH_DATABASES:
+            self._context.format = self._cluster_format()
 
     @property
     def catalogue(self) -> tuple[int, bytes]:
@@ -379,6 +398,8 @@ class StateMachine:
         index seed random choices; by default, each call uses a new value.
         """
         context = self._context
+        if context.format < WITH_DATABASES:
+            self._adopt_cluster_format()
         context.set_protocol(protocol)
         if draw is None:
             self._read_counter = draw = self._read_counter + 1

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 
@@ -20,6 +21,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from comity.formats import resp
+from comity.formats.versions import WITH_DATABASES
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import LEVELS, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
@@ -42,6 +44,8 @@ from comity.store.command import (
 )
 from comity.store.command_table import keys_of
 from comity.store.commands.ranges import cursor_after, range_options
+from comity.store.cursors import parse_cursor, position_argument
+from comity.store.errors import CommandError
 from comity.store.keyed_store import CLIENT
 
 LOOKAHEAD_COMMANDS = 16
@@ -251,11 +255,15 @@ class ScatterGather(GroupHandle):
 
     def _split_by_shard(self, request: ClientRequest) -> list[SubRequest]:
         """Create one sub-request for each group that a keyless command covers."""
-        parts = []
+        parts, args = [], request.commands[0]
+        if request.info.name == "scan":
+            with suppress(CommandError):  # Each group reports an invalid cursor.
+                cursor = parse_cursor(args[1], self.context.format >= WITH_DATABASES)
+                args = [args[0], position_argument(cursor.position), *args[2:]]
         for group in self.router.tables[request.connection.database].groups_covered(
             request.info, request.commands[0]
         ):
-            part = self._sub_request(request, group, [request.commands[0]], [])
+            part = self._sub_request(request, group, [args], [])
             part.connection.database = self.router.database_of(group.number)
             part.connection.proxied_group = group.key  # This part must not be rerouted to another group.
             parts.append(part)
@@ -421,7 +429,7 @@ def _merge_key_lists(fan_out: FanOut, router: KeyRouter) -> bytes:
 def _merge_scan_pages(fan_out: FanOut, router: KeyRouter) -> bytes:
     """Merge SCAN pages. The next cursor is the lowest unfinished cursor, and keys beyond it are dropped.
 
-    A cursor is a position in hash order, so every group can resume from the same one.
+    Each group answers with a position in hash order, so every group can resume from the same one.
     """
     listed = []
     for part in fan_out.parts:
@@ -436,7 +444,10 @@ def _merge_scan_pages(fan_out: FanOut, router: KeyRouter) -> bytes:
         if (not cursor or _scan_position(group, _bulk_payload(item)) < cursor)
         and _owns(router, group, _bulk_payload(item))
     ]
-    return resp.array([resp.bulk(b"%d" % cursor), resp.array(found)])
+    requested = parse_cursor(
+        fan_out.request.commands[0][1], fan_out.parts[0].group.context.format >= WITH_DATABASES
+    )
+    return resp.array([resp.bulk(requested.encode_next(cursor)), resp.array(found)])
 
 
 def _merge_ranges(fan_out: FanOut, router: KeyRouter) -> bytes:

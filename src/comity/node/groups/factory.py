@@ -257,7 +257,9 @@ class ReplicaFactory:
         answers_for = (context.node, context.incarnation)
         dormant = self.config.charters_only  # Ignore the stored data, which may be what makes the node fail.
         engine = MemoryEngine() if dormant else self.engine
-        machine = StateMachine(number, engine, self.limits, answers_for, context.changes, ordered)
+        machine = StateMachine(
+            number, engine, self.limits, answers_for, context.changes, ordered, lambda: context.format
+        )
         machine.format_1_until = self.wal.format_1_until(number)
         recovered = Recovered(
             records=() if dormant else self.wal.take_recovered(number),
@@ -279,7 +281,7 @@ class ReplicaFactory:
     ) -> KeyedReplica:
         machine = KeyedStore(number, self.engine, self.limits)
         machine.restore((record.index, record.data) for record in self.wal.take_recovered(number))
-        semantics = Semantics(protocol.semantics)
+        semantics = Semantics(protocol.semantics, lambda: self.context.format)
         settings = msgspec.convert(options, protocol.options)
         core = protocol.build(surroundings, settings, machine, semantics.implementation)
         parts = self.context, self.clients, self.jobs, number, surroundings.group

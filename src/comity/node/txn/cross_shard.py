@@ -184,7 +184,7 @@ class CrossShardExecutor(Commands):
     def _start(self, state: CrossShardRequest) -> None:
         self._attempt_counter += 1
         seed = self.context.incarnation << 40 | self.context.node << 32 | self._attempt_counter
-        state.fetched, state.error = FetchedKeys(self.context.wall_ms, seed), b""
+        state.fetched, state.error = FetchedKeys(self.context.wall_ms, seed, self.context.format), b""
         state.catalogue_version = self.context.catalogue_version
         self._fetch(state, state.keys)
 

@@ -25,6 +25,7 @@ from comity.store.command import (
 )
 from comity.store.commands.arguments import NO_SUCH_KEY, WRONG_DATABASE, integer, syntax_error
 from comity.store.context import CommandContext
+from comity.store.cursors import Cursor, bucket_start, parse_cursor
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.layout import HASH_BYTES
@@ -32,7 +33,8 @@ from comity.store.replies import ONE, ZERO, bulk
 from comity.store.values.node import ENTRY_BYTES
 
 SCAN_COUNT = 10
-CURSOR_MAX = (1 << 64) - 1
+FIRST_SCAN_COUNT = 128
+"""The default COUNT of an iteration's first call, which therefore returns all of a small database."""
 
 
 def delete(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -143,19 +145,19 @@ def encode_keys_within_limit(keys: Iterable[bytes], room: int) -> list[bytes]:
 
 
 class ScanOptions(msgspec.Struct, frozen=True, gc=False):
-    """The parsed arguments of SCAN. `position` is the cursor, a key hash."""
+    """The parsed arguments of SCAN."""
 
-    position: int
+    cursor: Cursor
     pattern: bytes
     type_name: bytes
     """The TYPE filter, or empty for all types."""
     count: int
 
 
-def scan_options(args: Sequence[bytes]) -> ScanOptions:
+def scan_options(args: Sequence[bytes], short_cursors: bool = True) -> ScanOptions:
     """Parse the arguments of SCAN, or raise `CommandError`."""
-    position = scan_cursor(args[1])
-    pattern, type_name, count = b"*", b"", SCAN_COUNT
+    cursor = parse_cursor(args[1], short_cursors)
+    pattern, type_name, count = b"*", b"", SCAN_COUNT if cursor.position else FIRST_SCAN_COUNT
     for option_at in range(2, len(args), 2):
         option = args[option_at].upper()
         if option_at + 1 == len(args) or option not in (b"MATCH", b"COUNT", b"TYPE"):
@@ -169,43 +171,33 @@ def scan_options(args: Sequence[bytes]) -> ScanOptions:
             count = integer(value)
             if count < 1:
                 raise syntax_error()
-    return ScanOptions(position, pattern, type_name, count)
+    return ScanOptions(cursor, pattern, type_name, count)
 
 
 def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SCAN: return the next cursor and some keys from the given cursor on.
 
     A cursor is a position in hash order, so it never goes stale, and every key that exists throughout the
-    iteration is returned. Keys with the same hash are returned together.
+    iteration is returned. The keys of a bucket are returned together.
     """
-    options = scan_options(args)
+    options = scan_options(args, ctx.short_cursors)
     type_name, count = options.type_name, options.count
     ctx.charge_local_visits(min(count, ctx.keys))
     matches = matcher(options.pattern)
     found: list[bytes] = []
-    following = 0
-    last_hash = b""
+    following = last_bucket = 0
     left = ctx.limits.answer_bytes
-    for seen, (place, cell) in enumerate(ctx.walk(options.position)):
-        if (seen >= count or left <= 0) and place[:HASH_BYTES] != last_hash:
-            following = int.from_bytes(place[:HASH_BYTES], "big")
+    for seen, (place, cell) in enumerate(ctx.walk(options.cursor.position)):
+        bucket = bucket_start(int.from_bytes(place[:HASH_BYTES], "big"))
+        if (seen >= count or left <= 0) and bucket != last_bucket:
+            following = bucket
             break
-        last_hash = place[:HASH_BYTES]
+        last_bucket = bucket
         key = place[HASH_BYTES:]
         left -= len(key)
         if not 0 < cell[2] <= ctx.now_ms and type_name in (b"", type_of(cell[0])) and matches(key):
             found.append(bulk(key))
-    return array([bulk(b"%d" % following), array(found)])
-
-
-def scan_cursor(text: bytes) -> int:
-    # Parse like C's strtoul: a sign is allowed, and an empty string is 0.
-    digits = text[1:] if text[:1] in (b"+", b"-") else text
-    if not text:
-        return 0
-    if digits.isdigit() and len(digits) <= 20 and int(digits) <= CURSOR_MAX:
-        return int(text) & CURSOR_MAX
-    raise CommandError(b"ERR invalid cursor")
+    return array([bulk(options.cursor.encode_next(following)), array(found)])
 
 
 def dbsize(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from comity.formats.resp import OK
+from comity.formats.versions import SUPPORTED
 from comity.store.crdt import cell, cells
 from comity.store.crdt.changes import Changes
 from comity.store.crdt.commands import CrdtContext, rejection
@@ -41,7 +42,8 @@ class CrdtSemantics:
     as long as their clocks differ.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, cluster_format: Callable[[], int] = lambda: SUPPORTED.newest) -> None:
+        self._cluster_format = cluster_format
         self._cache: dict[bytes, cells.Cells] = {}
         """A cache of recently decoded states, which must not be modified."""
         self.made_deadline = False
@@ -82,7 +84,7 @@ class CrdtSemantics:
 
     def _run(self, changes: Changes, payload: Payload, held_bytes: int, *, writable: bool) -> bytes:
         protocol, commands = payload
-        key = CrdtContext(changes, protocol, held_bytes, writable=writable)
+        key = CrdtContext(changes, protocol, held_bytes, self._cluster_format(), writable=writable)
         reply = key.run(commands[0]) if len(commands) == 1 else b"".join([key.run(args) for args in commands])
         if key.made_deadline:
             self.made_deadline = True

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS
 from comity.store.client_sessions import SessionTable
 from comity.store.commands.excerpts import Fetched
 from comity.store.commands.migration import copy_commands
@@ -52,11 +53,12 @@ class FetchedKeys(CommandContext):
 
     has_all_keys = False
 
-    def __init__(self, now_ms: int, draw: int) -> None:
+    def __init__(self, now_ms: int, draw: int, cluster_format: int = SUPPORTED.newest) -> None:
         limits, engine = ReplicatedLimits(), MemoryEngine()
         super().__init__(
             engine, b"", _CACHE_BYTES, SessionTable(limits, ExpiredSessions(engine, b"", limits))
         )
+        self.format = max(cluster_format, WITH_ENTRY_FORMATS)
         self.now_ms = now_ms
         self.index = draw
         """Stands in for the log index, so that random choices differ between runs."""

@@ -93,6 +93,7 @@ class Overlay(CommandContext):
         self.now_ms = below.now_ms
         self.index = below.index + 1
         self.format = below.format
+        self.has_fixed_format = below.has_fixed_format
         self.keys = below.keys
         self.execute = execute_nested
         self.flush_all = self._flush_all

@@ -9,8 +9,8 @@ from itertools import islice
 from xxhash import xxh3_64_digest
 
 from comity.store.commands.arguments import integer, integer_at_least, syntax_error
-from comity.store.commands.keys import scan_cursor
 from comity.store.context import CommandContext
+from comity.store.cursors import bucket_start, parse_cursor
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.replies import bulk
@@ -24,6 +24,12 @@ LOOKUPS_PER_VISIT = 8
 
 MAX_MATCHED_BYTES = 1 << 18
 """An HSCAN, SSCAN or ZSCAN call with a pattern returns after scanning about this many bytes of elements."""
+
+SMALL_COLLECTION_ELEMENTS = 512
+SMALL_COLLECTION_BYTES = 80 << 10
+"""The first HSCAN, SSCAN or ZSCAN call returns all of a collection within these two limits, whatever its
+COUNT. They cover every collection that Redis, with its default settings, returns in one call.
+"""
 
 MAX_RANDOM_COUNT = 100_000
 """The most random members that a command returns for a negative count, which allows repetitions."""
@@ -117,13 +123,13 @@ def as_single_chunk(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
 
 def scan_elements(
     ctx: CommandContext, args: list[bytes], tree: Tree | UnexpiredFields | None
-) -> tuple[int, list[tuple[bytes, object]], bool]:
+) -> tuple[bytes, list[tuple[bytes, object]], bool]:
     """Run HSCAN, SSCAN or ZSCAN and return (next cursor, (member, value) pairs, whether to reply with
     values).
 
-    Members with the same hash are returned together.
+    The members of a bucket (see `comity.store.cursors`) are returned together.
     """
-    position = scan_cursor(args[2])
+    cursor = parse_cursor(args[2], ctx.short_cursors)
     pattern, count, valued = b"*", 10, True
     options = iter(args[3:])
     for option in options:
@@ -141,25 +147,37 @@ def scan_elements(
             if count < 1:
                 raise syntax_error()
     if tree is None:
-        return 0, [], valued
+        return b"0", [], valued
+    if cursor.is_short and not cursor.position and count < len(tree) and _is_small(tree):
+        count = len(tree)
     ctx.charge_visits(min(count, len(tree)))
-    start = tree.rank(position.to_bytes(HASH_BYTES, "big"))
+    start = tree.rank(cursor.position.to_bytes(HASH_BYTES, "big"))
     matches = matcher(pattern)
     found: list[tuple[bytes, object]] = []
-    last, left, seen = b"", ctx.limits.answer_bytes, 0
+    last, left, seen = -1, ctx.limits.answer_bytes, 0
     if pattern != b"*":
         left = min(left, MAX_MATCHED_BYTES)  # Pattern matching can be slow.
     for keys, values in tree.spans(start):
         for at, key in enumerate(keys):
-            if (seen >= count or left <= 0) and key[:HASH_BYTES] != last:
-                return int.from_bytes(key[:HASH_BYTES], "big"), found, valued
+            position = int.from_bytes(key[:HASH_BYTES], "big")
+            if cursor.is_short:
+                position = bucket_start(position)
+            if (seen >= count or left <= 0) and position != last:
+                return cursor.encode_next(position), found, valued
             seen += 1
-            last = key[:HASH_BYTES]
+            last = position
             value = values[at] if values else None
             left -= len(key) + (len(value) if value.__class__ is bytes else 0)
             if matches(key[HASH_BYTES:]):
                 found.append((key[HASH_BYTES:], value))
-    return 0, found, valued
+    return b"0", found, valued
+
+
+def _is_small(tree: Tree | UnexpiredFields) -> bool:
+    if len(tree) > SMALL_COLLECTION_ELEMENTS:
+        return False
+    parts = (part for keys, values in tree.spans() for part in (*keys, *(values or ())))
+    return sum(len(part) for part in parts if isinstance(part, bytes)) <= SMALL_COLLECTION_BYTES
 
 
 def random_positions(ctx: CommandContext, tree: Tree | UnexpiredFields, count: int) -> list[int]:

@@ -209,7 +209,7 @@ def hscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     encoded = [
         bulk(each) for pair in found for each in (pair if valued else pair[:1]) if isinstance(each, bytes)
     ]
-    return array([bulk(b"%d" % following), array(encoded)])
+    return array([bulk(following), array(encoded)])
 
 
 # fmt: off

@@ -260,7 +260,7 @@ def parse_limit_option(options: list[bytes]) -> int:
 def sscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SSCAN: iterate over the members of a set."""
     following, found, _ = scan_elements(ctx, args, _tree(ctx, args[1]))
-    return array([bulk(b"%d" % following), array([bulk(member) for member, _ in found])])
+    return array([bulk(following), array([bulk(member) for member, _ in found])])
 
 
 # fmt: off

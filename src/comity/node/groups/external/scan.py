@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from comity.formats import resp
+from comity.formats.versions import WITH_DATABASES
 from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED
@@ -12,6 +13,7 @@ from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, F
 from comity.protocols.engine.core import EngineCore
 from comity.store import replies
 from comity.store.commands.keys import scan_options
+from comity.store.cursors import Cursor, bucket_start
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.registers import type_of
@@ -38,8 +40,9 @@ class ExternalScan:
         self.rows_left = {"dbsize": MAX_EXACT_COUNT, "randomkey": 10}.get(self.name, HASH_SPACE_SIZE)
         """The number of rows that may still be examined."""
         self.type_name = b""
+        self.cursor = Cursor(0, context.format >= WITH_DATABASES)
         self.encoded_keys: list[bytes] = []
-        self.matched_keys = self.reply_bytes = self.start_hash = self.last_hash = 0
+        self.matched_keys = self.reply_bytes = self.start_hash = self.last_bucket = 0
 
     def begin(self) -> None:
         """Parse the command and request the first page."""
@@ -47,8 +50,9 @@ class ExternalScan:
         pattern = args[1] if self.name == "keys" else b"*"
         try:
             if self.name == "scan":
-                options = scan_options(args)
-                self.start_hash, self.rows_left = options.position, min(options.count, PAGE_ROWS)
+                options = scan_options(args, self.cursor.is_short)
+                self.cursor = options.cursor
+                self.start_hash, self.rows_left = options.cursor.position, min(options.count, PAGE_ROWS)
                 pattern, self.type_name = options.pattern, options.type_name
             elif self.name == "randomkey":
                 self.start_hash = self.context.next_request_id() * GOLDEN_RATIO_STEP % HASH_SPACE_SIZE
@@ -83,14 +87,17 @@ class ExternalScan:
         another page was requested.
         """
         for row in rows:
-            place, key = int.from_bytes(row.place[1:PLACE_BYTES], "big"), row.place[PLACE_BYTES:]
+            bucket, key = (
+                bucket_start(int.from_bytes(row.place[1:PLACE_BYTES], "big")),
+                row.place[PLACE_BYTES:],
+            )
             if (
                 self.rows_left <= 0
-                and place != self.last_hash
+                and bucket != self.last_bucket
                 and (self.matched_keys or self.name != "randomkey")
             ):
-                return self._build_reply(place)
-            self.rows_left, self.last_hash = self.rows_left - 1, place
+                return self._build_reply(bucket)
+            self.rows_left, self.last_bucket = self.rows_left - 1, bucket
             lives = not self.core.expired(row)
             if lives and self.type_name in (b"", type_of(row.value or b"")) and self.matches(key):
                 self.matched_keys += 1
@@ -118,4 +125,6 @@ class ExternalScan:
         if self.name == "randomkey":
             return self.encoded_keys[0] if self.encoded_keys else resp.null(self.request.connection.protocol)
         keys = resp.array(self.encoded_keys)
-        return keys if self.name == "keys" else resp.array([resp.bulk(b"%d" % following), keys])
+        return (
+            keys if self.name == "keys" else resp.array([resp.bulk(self.cursor.encode_next(following)), keys])
+        )

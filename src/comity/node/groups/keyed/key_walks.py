@@ -7,6 +7,7 @@ from comity.node.clients.connection import ClientRequest
 from comity.node.groups.keyed.pages import END_POSITION, PAGE_RECORDS
 from comity.node.runtime.messages import ListedKey, PageReply
 from comity.store.commands.keys import scan_options
+from comity.store.cursors import Cursor
 from comity.store.glob import matcher
 from comity.store.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT, MAX_REPLY_BYTES
 
@@ -20,7 +21,8 @@ class KeyWalk:
     The constructor raises `CommandError` for invalid arguments.
     """
 
-    def __init__(self, request: ClientRequest, number: int) -> None:
+    def __init__(self, request: ClientRequest, number: int, short_cursors: bool = True) -> None:
+        self._cursor = Cursor(0, short_cursors)
         self.client_request = request
         self.name = request.info.name
         self.position = 0
@@ -49,8 +51,9 @@ class KeyWalk:
         if self.name == "keys":
             self.pattern = args[1]
         elif self.name == "scan":
-            options = scan_options(args)
-            self.position, self.records_per_page = options.position, min(options.count, PAGE_RECORDS)
+            options = scan_options(args, self._cursor.is_short)
+            self._cursor = options.cursor
+            self.position, self.records_per_page = options.cursor.position, min(options.count, PAGE_RECORDS)
             self.pattern, self.type_name = options.pattern, options.type_name
             self._scan_count = options.count
         elif self.name == "randomkey":
@@ -83,7 +86,9 @@ class KeyWalk:
             self._scan_count -= self.records_per_page
             if following != END_POSITION and self._scan_count > 0 and self._bytes < MAX_REPLY_BYTES // 2:
                 return None
-            return resp.array([resp.bulk(b"%d" % following), resp.array(self._encoded_keys)])
+            return resp.array(
+                [resp.bulk(self._cursor.encode_next(following)), resp.array(self._encoded_keys)]
+            )
         if self._bytes > MAX_REPLY_BYTES:
             return resp.error(f"ERR the reply would exceed {MAX_REPLY_BYTES} bytes; use SCAN")
         return resp.array(self._encoded_keys) if following == END_POSITION else None

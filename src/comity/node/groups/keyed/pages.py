@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from comity.node.runtime.messages import ListedKey, PageReply, PageRequest
+from comity.store.cursors import bucket_start
 from comity.store.glob import matcher
 from comity.store.keyed_store import CLIENT, KeyedStore
 
@@ -21,7 +22,7 @@ Describe = Callable[[int, bytes, bytes], ListedKey]
 def read_page(cells: KeyedStore, request: PageRequest, describe: Describe) -> PageReply:
     """Return a page of the matching keys from `request.position` on, including tombstones.
 
-    Keys with the same hash are never split across pages. Raises `CommandError` for a bad pattern.
+    A page ends only between cursor buckets. Raises `CommandError` for a bad pattern.
     """
     matches, limit = matcher(request.pattern), max(min(request.count, PAGE_RECORDS), 1)
     keys: list[ListedKey] = []
@@ -29,9 +30,9 @@ def read_page(cells: KeyedStore, request: PageRequest, describe: Describe) -> Pa
     last = -1
     for visited, (place, name, cell) in enumerate(cells.peek_walk(request.position)):
         full = visited >= limit or key_bytes >= PAGE_KEY_BYTES or cell_bytes >= PAGE_RECORD_BYTES
-        if full and place != last:
-            return PageReply(request.incarnation, request.number, keys, place)
-        last, cell_bytes = place, cell_bytes + len(cell)
+        if full and bucket_start(place) != last:
+            return PageReply(request.incarnation, request.number, keys, bucket_start(place))
+        last, cell_bytes = bucket_start(place), cell_bytes + len(cell)
         if name[:1] == CLIENT and matches(name[1:]):
             keys.append(describe(place, name[1:], cell))
             key_bytes += len(name)

@@ -247,7 +247,7 @@ def zscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     parts = []
     for member, score in found:
         parts += [bulk(member), bulk(format_double(score))] if valued else [bulk(member)]  # type: ignore[arg-type]
-    return array([bulk(b"%d" % following), array(parts)])
+    return array([bulk(following), array(parts)])
 
 
 # fmt: off
