@@ -42,6 +42,7 @@ nav:
   - Developing:
       - Clients and failover: developing/clients-and-failover.md
       - Redis Cluster clients: developing/cluster-clients.md
+      - Numbered databases: developing/databases.md
       - Frameworks: developing/frameworks.md
       - Python client: developing/python-client.md
       - Embedded mode: developing/embedded.md

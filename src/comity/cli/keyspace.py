@@ -29,7 +29,10 @@ PROGRESS_INTERVAL_S = 10.0
 app = typer.Typer(add_completion=False, help="Create, list, describe, alter or drop keyspaces.")
 
 NewName = Annotated[
-    str, typer.Argument(help="Keyspace name. The keyspace holds the keys that start with 'NAME:'.")
+    str,
+    typer.Argument(
+        help="Keyspace name. The keyspace holds the keys that start with 'NAME:'. ':db1' is database 1."
+    ),
 ]
 Replicas = Annotated[int, typer.Option(min=0, help="Number of replicas of each key.", show_default=False)]
 Partition = Annotated[
@@ -127,6 +130,7 @@ def alter(
     \b
     Example:
       comity keyspace alter orders --shards 16 --wait
+      comity keyspace alter :db1 --replication primary-backup
     """
     words = _keyspace_args(replication, consistency, replicas, partition, shards, nodes, option)
     if not words:

@@ -12,6 +12,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Keyspace, Url, complete_from, seconds_of
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.observe.log import LEVELS
 from comity.observe.messages import message_of, shown_fields
 from comity.ops.node_status import NoNodeReachableError, query_members
@@ -86,7 +87,7 @@ def _keyspace_names(url: str) -> set[str]:
         fail("logs", str(error), 2)
     except NoNodeReachableError as error:
         fail("logs", str(error), 1)
-    return found | {name.partition(":")[0] for name in found}
+    return found | {keyspace_of_group(name) for name in found}
 
 
 def _fetch_events(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:

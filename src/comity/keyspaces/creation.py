@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from comity.formats.keyspace_names import is_database_keyspace
 from comity.keyspaces import catalogue, migrations
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, DesiredState, GroupSpec, KeyspaceError
 from comity.keyspaces.options import (
@@ -114,9 +115,12 @@ def creation_edit(
             or name in catalogue.desired
             or name in catalogue.migrations
         ):
-            raise KeyspaceError(
-                f"there is a keyspace {name!r} already; choose another name, or drop it first"
+            remedy = (
+                "use KEYSPACE ALTER"
+                if is_database_keyspace(name)
+                else "choose another name, or drop it first"
             )
+            raise KeyspaceError(f"there is a keyspace {name!r} already; {remedy}")
         return begin_if_ready(migrations.with_desired_state(catalogue, name, wanted), name, nodes, leader)
 
     return edit
@@ -140,6 +144,7 @@ def check(protocols: Mapping[str, AnyProtocol], spec: KeyspaceSpec) -> None:
         raise KeyspaceError(f"unknown consistency level {spec.level!r}; choose one of: {', '.join(LEVELS)}")
     if spec.replicas < 0:
         raise KeyspaceError(f"the number of replicas must be 1 or more, not {spec.replicas}")
+    checked_partition(protocol, spec.partition, spec.shards)
     first_error: KeyspaceError | None = None
     # Try three replicas first, so that the error that is reported is the one for the usual size.
     for replicas in (spec.replicas,) if spec.replicas else (3, *CANDIDATE_REPLICA_COUNTS):

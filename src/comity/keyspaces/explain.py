@@ -373,6 +373,6 @@ def _command_lines(explained: Mapping[str, Any]) -> list[str]:
             lines += _wrapped(f"{label}: {' '.join(group['names'])}: {group['reason']}", "  ")
     note = (
         "MGET, EXISTS, TOUCH, DEL and UNLINK are not atomic across shards or keyspaces: each key has the "
-        "guarantees of its own keyspace. FLUSHALL empties only the 'default' keyspace."
+        "guarantees of its own keyspace. By default, FLUSHALL spares named keyspaces."
     )
     return [*lines, *_wrapped(note, "  ")]

@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
+from comity.keyspaces.databases import database_of
 from comity.placement import HASH, SLOTS, Shards, initial_shards
 
 
@@ -24,12 +25,13 @@ class SlotRange(NamedTuple):
 def primary_shard_map(catalogue: Catalogue) -> Shards | None:
     """Return the shard map that the slot map follows, or None if no keyspace has several hash shards.
 
-    `default` is preferred, and then the first such keyspace by name.
+    `default` is preferred, and then the first such keyspace by name. The cluster port serves only database 0.
     """
     placed = catalogue.shard_maps()
     for name in sorted(placed, key=lambda name: (name != DEFAULT, name)):
         shards = placed[name]
-        if shards.partition == HASH and len(shards.groups) > 1 and catalogue.has_keyspace(name):
+        served = catalogue.has_keyspace(name) and database_of(catalogue, name) == 0
+        if served and shards.partition == HASH and len(shards.groups) > 1:
             return shards
     return None
 

@@ -6,13 +6,15 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import NamedTuple
 
+from comity.formats.keyspace_names import is_database_keyspace
+from comity.security.databases import denied_database
 from comity.security.names import name_of
 from comity.security.users import READ_WRITE, READS, WRITES, Selector, User
 from comity.store.command import Command
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
 from comity.store.glob import matcher
 
-COMMAND, KEY, CHANNEL = "command", "key", "channel"
+DATABASE, COMMAND, KEY, CHANNEL = "database", "command", "key", "channel"
 """The kinds of denial, from least to most specific."""
 
 _SUBSCRIBE_COMMANDS = {b"SUBSCRIBE": False, b"SSUBSCRIBE": False, b"PSUBSCRIBE": True}
@@ -28,8 +30,8 @@ _BITFIELD_WRITES = frozenset({b"SET", b"INCRBY"})
 
 
 class Denial(NamedTuple):
-    """The reason why an ACL check failed. `missing` is the kind of permission that the user lacks: `COMMAND`,
-    `KEY` or `CHANNEL`.
+    """The reason why an ACL check failed. `missing` is the kind of permission that the user lacks:
+    `DATABASE`, `COMMAND`, `KEY` or `CHANNEL`.
     """
 
     missing: str
@@ -49,6 +51,7 @@ class _CompiledSelector:
     def __init__(self, selector: Selector) -> None:
         self.allowed_commands = selector.allowed_commands()
         self.allowed_first_arguments = selector.allowed_first_arguments()
+        self.databases = selector.databases
         self.all_keys = selector.all_keys
         self.all_channels = selector.all_channels
         self.channels = selector.channels
@@ -58,8 +61,14 @@ class _CompiledSelector:
             (may, matcher(pattern)) for may, pattern in selector.keys
         ]
 
-    def denial(self, command: Command, name: str, args: list[bytes], touched: KeyAccesses) -> Denial | None:
-        """Return why this selector denies a command, or None if it allows it."""
+    def denial(
+        self, command: Command, name: str, args: list[bytes], touched: KeyAccesses, database: int
+    ) -> Denial | None:
+        """Return why this selector denies a command in the selected `database`, or None if it allows it."""
+        if self.databases is not None and (
+            denied := denied_database(self.databases, command, args, database)
+        ):
+            return Denial(DATABASE, denied, "NOPERM No permissions to access database")
         if name not in self.allowed_commands and "no_auth" not in command.flags:
             argument = args[1].decode("latin-1").lower() if len(args) > 1 else ""
             if f"{name}|{argument}" not in self.allowed_first_arguments:
@@ -86,7 +95,7 @@ class _CompiledSelector:
         if name in _ALL_KEY_COMMANDS and not self._allows_all_keys(_ALL_KEY_COMMANDS[name]):
             return Denial(KEY, b"*")
         if name == b"KEYSPACE" and len(args) > 2 and args[1].upper() == b"DROP":
-            dropped = args[2] + b":*"
+            dropped = b"*" if is_database_keyspace(args[2].decode("latin-1")) else args[2] + b":*"
             return None if self._covers_pattern(dropped, WRITES) else Denial(KEY, dropped)
         if name in _LISTS_KEYS and not self._covers_pattern(_pattern_of(args)):
             return Denial(
@@ -152,28 +161,29 @@ class Permissions:
         self.user = user
         self._selectors = [_CompiledSelector(selector) for selector in (user.root, *user.selectors)]
         root = user.root
-        self.unrestricted = root.everything and not root.commands and root.all_keys and root.all_channels
+        all_data = root.all_keys and root.all_channels and root.databases is None
+        self.unrestricted = root.everything and not root.commands and all_data
         """Whether the user may do everything, so that checks can be skipped."""
         self._always_allowed: set[bytes] = set()
         """A cache of the commands that the user may run with any arguments."""
         self._allowed_prefixes: dict[bytes, tuple[bytes, ...]] = {}
         """A cache of the key prefixes for which each single-key command is allowed."""
 
-    def denial(self, command: Command, args: list[bytes]) -> Denial | None:
-        """Return why the user may not run a command, or None if it is allowed."""
+    def denial(self, command: Command, args: list[bytes], database: int = 0) -> Denial | None:
+        """Return why the user may not run a command in the selected `database`, or None if it is allowed."""
         name = command.name
         if name in self._always_allowed:
             return None
         prefixes = self._allowed_prefixes.get(name)
         if prefixes is not None and args[1].startswith(prefixes):
             return None
-        return self._evaluate(command, args)
+        return self._evaluate(command, args, database)
 
-    def _evaluate(self, command: Command, args: list[bytes]) -> Denial | None:
+    def _evaluate(self, command: Command, args: list[bytes], database: int) -> Denial | None:
         inner = nested_command(args)
         entry = find(inner[0]) if inner and not nested_command(inner) else None
         if entry is not None and arity_fits(entry, len(inner)):
-            denied = self.denial(entry, inner)
+            denied = self.denial(entry, inner, database)
             if denied is not None:
                 return denied
         name = name_of(command, args)
@@ -182,7 +192,7 @@ class Permissions:
         touched = key_accesses_of(command, args)
         worst: Denial | None = None
         for scope in self._selectors:
-            denied = scope.denial(command, name, args, touched)
+            denied = scope.denial(command, name, args, touched, database)
             if denied is None:
                 self._cache_decision(command, scope)
                 return None
@@ -196,7 +206,7 @@ class Permissions:
         """
         whole = command.name.decode().lower() in scope.allowed_commands and not command.subcommands
         # These two commands wrap another command, which must be checked every time.
-        if not whole or command.name in (b"CLIENT", b"COMITY.AT"):
+        if not whole or command.name in (b"CLIENT", b"COMITY.AT") or scope.databases is not None:
             return
         if scope.all_keys and scope.all_channels:
             self._always_allowed.add(command.name)
@@ -222,7 +232,7 @@ class Permissions:
 def _denial_rank(denied: Denial, args: list[bytes]) -> tuple[int, int]:
     """Rank a denial. Of several selectors' denials, the one that passed the most checks is reported."""
     place = args.index(denied.name) if denied.name in args else 0
-    return (COMMAND, KEY, CHANNEL).index(denied.missing), place
+    return (DATABASE, COMMAND, KEY, CHANNEL).index(denied.missing), place
 
 
 def key_accesses_of(command: Command, args: list[bytes]) -> KeyAccesses:

@@ -44,7 +44,7 @@ lacks them, name only that command.
 
 
 class Selector(msgspec.Struct, frozen=True, kw_only=True):
-    """A set of permissions for commands, keys and channels."""
+    """A set of permissions for commands, keys, channels and databases."""
 
     everything: bool = False
     """Whether all commands are allowed before `commands` is applied."""
@@ -55,6 +55,8 @@ class Selector(msgspec.Struct, frozen=True, kw_only=True):
     """Key permissions, as (access bits, glob pattern) pairs."""
     all_channels: bool = False
     channels: tuple[bytes, ...] = ()
+    databases: tuple[int, ...] | None = None
+    """The databases that may be accessed, in ascending order, or None for all."""
 
     def allowed_commands(self) -> frozenset[str]:
         """Return the names of the commands that are allowed with any arguments."""
@@ -194,6 +196,8 @@ def _apply_selector_rule(selector: Selector, rule: bytes) -> Selector:
     word = _ALIASES.get(rule.lower(), rule.lower())
     if word in _SELECTOR_FLAG_RULES:
         return replace(selector, **_SELECTOR_FLAG_RULES[word])
+    if word.startswith(b"db="):
+        return replace(selector, databases=_parse_databases(word[3:]))
     if rule[:1] in b"~%" and rule:
         return _with_key_rule(selector, rule)
     if rule[:1] == b"&":
@@ -219,12 +223,24 @@ _SELECTOR_FLAG_RULES: dict[bytes, dict[str, object]] = {
     b"resetkeys": {"all_keys": False, "keys": ()},
     b"allchannels": {"all_channels": True, "channels": ()},
     b"resetchannels": {"all_channels": False, "channels": ()},
+    b"alldbs": {"databases": None},
+    b"resetdbs": {"databases": ()},
     b"allcommands": {"everything": True, "commands": ()},
     b"nocommands": {"everything": False, "commands": ()},
 }
 
 
 _ALIASES = {b"~*": b"allkeys", b"&*": b"allchannels", b"+@all": b"allcommands", b"-@all": b"nocommands"}
+
+
+def _parse_databases(text: bytes) -> tuple[int, ...]:
+    """Parse the comma-separated database numbers of a `db=` rule."""
+    words = text.split(b",")
+    if len(words) > MAX_RULES or not all(word.removeprefix(b"-").isdigit() for word in words):
+        raise RuleError(SYNTAX_ERROR)
+    if any(len(word) > 10 or not 0 <= int(word) < 1 << 31 for word in words):
+        raise RuleError("The provided database ID is out of range")
+    return tuple(sorted(set(map(int, words))))
 
 
 def _with_key_rule(selector: Selector, rule: bytes) -> Selector:
@@ -278,6 +294,7 @@ def redact_rule(rule: bytes) -> bytes:
     word = rule.lower()
     plain = (
         rule[:1] in b"~%&+-"
+        or word.startswith(b"db=")
         or word in _USER_FLAG_RULES
         or word in _SELECTOR_FLAG_RULES
         or word in (b"reset", b"clearselectors")
@@ -320,7 +337,21 @@ def _format_selector(selector: Selector) -> bytes:
     channels = channels_of(selector)
     if not selector.all_channels:
         channels = b" ".join([b"resetchannels", channels]).rstrip()
-    return b" ".join([part for part in (keys_of(selector), channels, commands_of(selector)) if part])
+    # `alldbs` is left out, because releases without databases must be able to read the rules.
+    databases = b"" if selector.databases is None else databases_of(selector) or b"resetdbs"
+    return b" ".join(
+        [part for part in (keys_of(selector), channels, databases, commands_of(selector)) if part]
+    )
+
+
+def databases_of(selector: Selector) -> bytes:
+    """Format the rule of a selector that is restricted to some databases."""
+    return b"db=" + b",".join([b"%d" % each for each in selector.databases]) if selector.databases else b""
+
+
+def restricts_databases(user: User) -> bool:
+    """Return whether any of a user's selectors is restricted to some databases."""
+    return any(selector.databases is not None for selector in (user.root, *user.selectors))
 
 
 def commands_of(selector: Selector) -> bytes:

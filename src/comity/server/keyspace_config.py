@@ -11,7 +11,7 @@ from comity.keyspaces.creation import KeyspaceSpec, check
 from comity.server.errors import SettingsError
 
 FLAG_SYNTAX = "NAME=REPLICATION or NAME=REPLICATION:CONSISTENCY, such as carts=gossip:causal"
-FIELDS = ("replication", "consistency", "replicas", "options")
+FIELDS = ("replication", "consistency", "replicas", "shards", "options")
 
 
 def parse_keyspace_tables(value: object, source: str) -> dict[str, dict[str, Any]]:
@@ -58,6 +58,9 @@ def _table(name: str, table: object, source: str) -> dict[str, Any]:
     replicas = table.get("replicas", 1)
     if not isinstance(replicas, int) or isinstance(replicas, bool) or replicas < 1:
         raise SettingsError(f"{where}: replicas is {replicas!r}; it must be a number of nodes, 1 or more")
+    shards = table.get("shards", 1)
+    if not isinstance(shards, int) or isinstance(shards, bool) or shards < 1:
+        raise SettingsError(f"{where}: shards is {shards!r}; it must be a number, 1 or more")
     options = table.get("options", {})
     if not isinstance(options, Mapping):
         raise SettingsError(f"{where}: options is {options!r}; it must be a table of the protocol's options")
@@ -81,6 +84,7 @@ def keyspace_spec(name: str, table: Mapping[str, Any], sources: Sequence[str]) -
         replication=table.get("replication", "raft").lower(),
         level=table.get("consistency", "").lower(),
         replicas=table.get("replicas", 0),
+        shards=table.get("shards", 0),
         options={
             option.lower().replace("-", "_"): str(value).lower() if isinstance(value, bool) else str(value)
             for option, value in table.get("options", {}).items()

@@ -25,6 +25,7 @@ class ChangeFeed:
         "current_command_changes",
         "enabled",
         "entry_command_count",
+        "group",
         "listeners",
         "locked_keys",
         "published_entry_count",
@@ -34,6 +35,8 @@ class ChangeFeed:
         self.enabled = False
         """Whether there are listeners. Changes are collected only while this is true."""
         self.listeners: list[Callable[[], None]] = []
+        self.group = 0
+        """The group whose changes are being published."""
         self.entry_command_count = 0
         """The number of commands in the current entry, from all nodes, or 0 between entries."""
         self.published_entry_count = 0
@@ -71,11 +74,12 @@ class ChangeFeed:
             self.changes_by_command.append((args, self.current_command_changes))
             self.current_command_changes = {}
 
-    def publish(self) -> None:
-        """Notify listeners of the current entry's changes, and reset. Call after the entry's replies were
-        delivered.
+    def publish(self, group: int = 0) -> None:
+        """Notify listeners of the changes by the current entry of `group`, and reset. Call after the entry's
+        replies were delivered.
         """
         if self.changes_by_command or self.locked_keys or self.all_keys_changed:
+            self.group = group
             for listener in self.listeners:
                 listener()
             self.changes_by_command, self.locked_keys = [], []

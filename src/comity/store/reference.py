@@ -111,7 +111,7 @@ Keys are read at the connection's consistency level, and the shards are not read
   starting two seconds after they expire by the clocks of a majority of the replicas. `gossip` waits until
   every replica is reachable, and `quorum` keeps a tombstone for `tombstone_grace_ns`. Reclaiming needs
   cluster format version 8 and pauses during a migration.
-- `FLUSHALL` and `FLUSHDB` empty only the `default` keyspace. Use `KEYSPACE DROP name DELETE` for the others.
+- `FLUSHDB` spares named keyspaces, and so does `FLUSHALL` unless `flushall-keyspaces` is `yes`.
 
 ### Size limits
 
@@ -126,7 +126,6 @@ Keys are read at the connection's consistency level, and the shards are not read
 
 ### Other differences
 
-- Only database 0 exists, for both `SELECT` and `COPY ... DB`.
 - `SAVE`, `BGSAVE` and `BGREWRITEAOF` return Redis's usual replies, but write no file. See
   [Backup](../operating/backup.md).
 - In a transaction, commands without keys apply to `default`, which must then have only one shard.

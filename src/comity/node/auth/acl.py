@@ -162,7 +162,7 @@ class AccessControl:
         rights = connection.permissions
         if rights is None:
             return None if "no_auth" in info.command.flags else NOT_LOGGED_IN
-        denied = rights.denial(info.command, args)
+        denied = rights.denial(info.command, args, connection.database)
         if denied is None and self.lease_expired and not self._allowed_without_lease(connection, info, args):
             return LEASE_EXPIRED
         if denied is None and connection.on_cluster_port:
@@ -201,7 +201,7 @@ class AccessControl:
         rights = connection.permissions
         if rights is None or rights.unrestricted:
             return None
-        denied = rights.denial(command, words)
+        denied = rights.denial(command, words, connection.database)
         if denied is None:
             return None
         name = denied.name if denied.missing != COMMAND else name_of(command, words).encode()

@@ -17,7 +17,7 @@ MERGE_SEARCH_DEPTH = 10
 """The number of recent entries that are searched for an identical denial."""
 MAX_NAME_BYTES = 256
 AUTH = "auth"
-DENIAL_REASONS = (AUTH, "command", "key", "channel")
+DENIAL_REASONS = (AUTH, "command", "key", "channel", "database")
 SLOT, READY_REPLY = "slot", "told"
 """Values of `Denial.missing` that occur only on the Redis Cluster port. They are not permission failures and
 are not logged. The first means that another node owns the hash slot, the second that `Denial.name` holds the
@@ -30,7 +30,7 @@ class Entry(msgspec.Struct, eq=False):
 
     number: int
     reason: str
-    """auth, command, key or channel."""
+    """auth, command, key, channel or database."""
     context: str
     """toplevel, multi or lua."""
     name: bytes

@@ -69,15 +69,24 @@ class Monitor:
 
     def broadcast(self, request: ClientRequest) -> None:
         """Send a request's commands to all monitors, unless they are administrative."""
+        connection = request.connection
         if "admin" not in request.info.command.flags:
             for words in request.commands:
-                self.broadcast_command(request.connection.address, _as_client_sent(request, words))
+                self.broadcast_command(
+                    connection.database, connection.address, _as_client_sent(request, words)
+                )
 
-    def broadcast_command(self, address: str, words: list[bytes]) -> None:
+    def broadcast_command(self, database: int, address: str, words: list[bytes]) -> None:
         """Send one command to all monitors."""
         seconds, milliseconds = divmod(self.context.wall_ms, 1000)
         line = b" ".join(map(_quoted, _redacted(words)))
-        message = b"+%d.%06d [0 %b] %b\r\n" % (seconds, milliseconds * 1000, address.encode(), line)
+        message = b"+%d.%06d [%d %b] %b\r\n" % (
+            seconds,
+            milliseconds * 1000,
+            database,
+            address.encode(),
+            line,
+        )
         for connection in list(self.monitors.values()):
             self.push(connection, message)
 

@@ -74,7 +74,7 @@ class ClientCommands(Commands):
             "age": (now - connection.connected_ns) // SECOND_NS,
             "idle": (now - connection.last_input_ns) // SECOND_NS,
             "flags": "".join(flag for flag, given in flags.items() if given) or "N",
-            "db": 0,
+            "db": connection.database,
             "sub": kinds.get("", 0),
             "psub": kinds.get("p", 0),
             "ssub": kinds.get("s", 0),

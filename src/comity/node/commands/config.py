@@ -9,7 +9,9 @@ from fnmatch import fnmatchcase
 import msgspec
 
 from comity.formats import resp
+from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_SETTINGS_HISTORY
+from comity.keyspaces import databases
 from comity.keyspaces.catalogue import KeyspaceError, Revision
 from comity.keyspaces.config_history import ALL_NODES, differing_settings, find_revision, with_revision
 from comity.node.clients.connection import Connection
@@ -180,11 +182,18 @@ class ConfigCommands(Commands):
 
     def _check_scope(self, name: str, node: int, text: str | None) -> None:
         """Raise `SettingError` if the setting names an unknown keyspace or node, or is set for one node but
-        allows no per-node override.
+        allows no per-node override, or would hide an existing database.
         """
         keyspace, colon, _ = name.rpartition(":")
         catalogue = self.updates.control.catalogue
         known = catalogue.has_keyspace(keyspace) or keyspace.encode() in self.router.by_name
+        # A database can be configured before its first write.
+        known = known or (is_database_keyspace(keyspace) and self.context.format >= WITH_DATABASES)
+        if name == "databases" and (last := max(databases.existing(catalogue))) >= int(
+            text or SETTINGS[name].default
+        ):
+            stored_in = databases.keyspace_of(catalogue, last)
+            raise SettingError(f"database {last} exists; first run KEYSPACE DROP {stored_in} DELETE")
         if colon and not known and name not in catalogue.settings:
             raise SettingError(f"there is no keyspace {keyspace[:64]!r}")
         if node == ALL_NODES:

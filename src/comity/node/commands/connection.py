@@ -8,8 +8,9 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import Authenticator
 from comity.node.dispatch.admission import client_once_error
-from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.databases import NOT_FINALIZED, Databases
 from comity.node.dispatch.local import Commands, Handler, printable
+from comity.node.runtime.errors import HELD
 from comity.store.commands.arguments import (
     syntax_error,
 )
@@ -70,6 +71,8 @@ class ConnectionCommands(Commands):
 
     def _select(self, connection: Connection, args: list[bytes]) -> bytes:
         index = self.databases.parse_index(connection, args[1])
+        if index is NOT_FINALIZED and not self.router.ready and connection.last_command == "select":
+            return HELD  # A starting node may not have applied the upgrade yet.
         if isinstance(index, bytes):
             return index
         connection.database = index

@@ -14,6 +14,7 @@ from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import SECOND_NS, HostConfig
+from comity.node.status.key_counts import keyspace_fields
 from comity.node.storage.health import DiskHealth
 from comity.node.txn.scripts import ScriptExecutor
 
@@ -27,6 +28,8 @@ CLUSTER_PORT_FIELDS: dict[str, Fields] = {
     "cluster": {"cluster_enabled": 1},
 }
 """The fields that differ for clients on the cluster port, by section."""
+
+DENIAL_FIELD_SUFFIXES = {"command": "cmd", "database": "db"}
 
 
 @dataclass(eq=False)
@@ -150,7 +153,7 @@ class InfoCommand(Commands):
             "tracking_total_prefixes": len(self.tracking.prefixes()),
             "total_error_replies": sum(metrics.errors.values()),
             **{
-                f"acl_access_denied_{reason if reason != 'command' else 'cmd'}": count
+                f"acl_access_denied_{DENIAL_FIELD_SUFFIXES.get(reason, reason)}": count
                 for reason, count in self.admission.access.acl_log.counts.items()
             },
         }
@@ -192,9 +195,7 @@ class InfoCommand(Commands):
         return {f"errorstat_{prefix}": f"count={count}" for prefix, count in sorted(errors.items())}
 
     def _keyspace(self) -> Fields:
-        stats = self.router.default.machine.stats()
-        keys = stats["keys"]
-        return {"db0": f"keys={keys},expires={stats['expires']},avg_ttl=0"} if keys else {}
+        return keyspace_fields(self.router)
 
     def _comity(self) -> Fields:
         machine = self.router.default.machine

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from comity.formats import resp
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import explain as spelled
 from comity.keyspaces import migrations
@@ -127,7 +128,7 @@ class KeyspaceInfo:
         fields["decisions"] = [
             {"at_ms": at_ms, "reason": reason}
             for at_ms, reason in catalogue.decisions
-            if reason.partition(":")[0] == name
+            if keyspace_of_group(reason) == name
         ]
         known = [keys for keys, _ in counts.values() if keys is not None]
         fields["keys"] = sum(known) if len(known) == len(counts) else None

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import msgspec
 
 from comity.formats import resp
+from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import WITH_SHARDS
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import migrations
@@ -52,6 +53,7 @@ HELP = (
     "       [PARTITION hash|range] [SHARDS <count>] [NODES <node-id>,...|any]",
     "       [URL <external-backend>] [OPTION <name> <value>]...",
     "    Create a keyspace for the keys that start with '<name>:'.",
+    "    The keyspace ':db1' stores database 1, and so on.",
     "LIST",
     "    List the keyspaces: name, replication mode, consistency level, state.",
     "INFO <name>",
@@ -240,6 +242,8 @@ class KeyspaceCommands(Commands):
     def _alter(self, connection: Connection, args: list[bytes]) -> bytes | None:
         name = parse_name(args)
         words, options = parse_options(args)
+        if is_database_keyspace(name) and not self.metadata.catalogue.has_keyspace(name):
+            return self._create(connection, args)  # To its clients, an unused database exists already.
         before = self._desired_state(name)
         replication = words.get("REPLICATION", before.replication)
         protocol = find_catalogue_protocol(self.protocols, replication)
@@ -421,6 +425,10 @@ class KeyspaceCommands(Commands):
                 f"KEYSPACE DROP {name} DELETE"
             )
         is_kept = word == "KEEP"
+        if is_kept and is_database_keyspace(name):
+            raise KeyspaceError(
+                f"the keys of a database cannot move to 'default'; use KEYSPACE DROP {name} DELETE, or MOVE"
+            )
         if (
             is_kept
             and is_log_replicated(find_protocol(self.protocols, before.replication))

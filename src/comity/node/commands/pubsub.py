@@ -233,13 +233,14 @@ class PubSub(Commands):
         """Send keyspace notifications for the locally applied writes to this node's subscribers."""
         chosen = self.context.settings.text("notify-keyspace-events")
         wanted = set(chosen) | set(ALL_EVENT_CLASSES if "A" in chosen else "")
+        database = self.router.database_of(self.context.changes.group)
         for args, touched in self.context.changes.changes_by_command:
             for kind, event, key in events_of(args, touched):
                 if kind in wanted:
                     if "K" in wanted:
-                        self.deliver(b"__keyspace@0__:%b" % key, event.encode(), sharded=False)
+                        self.deliver(b"__keyspace@%d__:%b" % (database, key), event.encode(), sharded=False)
                     if "E" in wanted:
-                        self.deliver(b"__keyevent@0__:%b" % event.encode(), key, sharded=False)
+                        self.deliver(b"__keyevent@%d__:%b" % (database, event.encode()), key, sharded=False)
 
     def _configure(self) -> None:
         chosen = set(self.context.settings.text("notify-keyspace-events"))

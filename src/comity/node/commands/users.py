@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from comity.formats import resp
-from comity.formats.versions import WITH_COLLECTIONS
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_COLLECTIONS, WITH_DATABASES
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_join_tokens, with_tokens, with_users
 from comity.keyspaces.creation import Edit
 from comity.node.auth.acl import DEFAULT_USER_NAME
@@ -18,7 +18,7 @@ from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.control.join_tokens import hash_token
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.security import tokens, users
-from comity.security.rights import COMMAND, Denial
+from comity.security.rights import COMMAND, DATABASE, Denial
 from comity.security.users import DEFAULT_USER, RuleError, Selector, User
 from comity.store import replies
 from comity.store.categories import CATEGORIES
@@ -132,7 +132,7 @@ class UserCommands(Commands):
             return resp.error(f"ERR Command '{printable(inner[0])}' not found")
         if not info.min_args <= len(inner) <= info.max_args:
             return resp.error(f"ERR wrong number of arguments for '{info.name}' command")
-        denied = found.denial(info.command, inner)
+        denied = found.denial(info.command, inner, connection.database)
         return resp.OK if denied is None else resp.bulk(_denial_message(args[2], denied))
 
     def _cat(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -180,6 +180,8 @@ class UserCommands(Commands):
             return replies.error(f"ERR {error}".encode("utf-8", "replace"))
         if len(found) > MAX_USERS or sum(map(len, found.values())) > MAX_TOTAL_RULE_BYTES:
             return resp.error(f"ERR the limit is {MAX_USERS} users and {MAX_TOTAL_RULE_BYTES} bytes of rules")
+        if self.context.format < WITH_DATABASES and users.restricts_databases(users.read(found[name])):
+            return resp.error(f"ERR a rule on databases {REQUIRES_FINALIZE}")
         if not _has_admin(found):
             return NO_ADMIN_LEFT
         return self._change_users(
@@ -333,17 +335,22 @@ def _has_admin(found: dict[bytes, bytes]) -> bool:
 
 
 def _selector_fields(selector: Selector) -> list[tuple[bytes, bytes]]:
-    return [
+    fields = [
         (resp.bulk(b"commands"), resp.bulk(users.commands_of(selector))),
         (resp.bulk(b"keys"), resp.bulk(users.keys_of(selector))),
         (resp.bulk(b"channels"), resp.bulk(users.channels_of(selector))),
     ]
+    if selector.databases is not None:
+        fields.append((resp.bulk(b"databases"), resp.bulk(users.databases_of(selector))))
+    return fields
 
 
 def _denial_message(name: bytes, denied: Denial) -> bytes:
     """Return the ACL DRYRUN message for a denial, naming the command, key or channel."""
     if denied.missing == COMMAND:
         return b"User %b has no permissions to run the '%b' command" % (name, denied.name)
+    if denied.missing == DATABASE:
+        return b"User %b has no permissions to access database %b" % (name, denied.name)
     return b"User %b has no permissions to access the '%b' %b" % (name, denied.name, denied.missing.encode())
 
 

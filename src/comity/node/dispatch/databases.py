@@ -28,6 +28,10 @@ from comity.store.state_machine import StateMachine
 
 NOT_IN_CLUSTER_MODE = b"-ERR SELECT is not allowed in cluster mode\r\n"
 NOT_FINALIZED = resp.error(f"ERR a database other than 0 {REQUIRES_FINALIZE}")
+FLUSHALL_UNSUPPORTED = (
+    b"-ERR FLUSHALL is not supported in keyspace '%b' (%b): nothing was done; use FLUSHDB in the other "
+    b"databases, and DEL or KEYSPACE DROP for this keyspace\r\n"
+)
 
 DELETIONS = frozenset({"del", "unlink", "flushdb"})
 """The writes that do not create a database, because they leave an empty one empty."""
@@ -162,9 +166,7 @@ class Databases(Commands):
         if answers[0] == HELD:
             self.clients.requeue_commands(connection, request.commands, hold=True)
         elif request.mode == LOG:
-            connection.outstanding -= 1  # Submitting counts the command as outstanding again.
-            request.info = self.admission.command_index.by_name[b"FLUSHALL"]
-            self.scatter_gather.submit(request)
+            self._flush_all(request)
         elif self.router.tables[connection.database].exists:
             self.clients.requeue([request])
         else:
@@ -172,6 +174,17 @@ class Databases(Commands):
             empty.set_protocol(connection.protocol)
             empty.now_ms = self.context.wall_ms
             self.clients.deliver([request], [execute_guarded(empty, args) for args in request.commands])
+
+    def _flush_all(self, request: ClientRequest) -> None:
+        """Send FLUSHALL to every group that it covers, or to none if one of them cannot execute it."""
+        for group in self.router.flushed_groups():
+            if not group.has_log:
+                names = group.keyspace_name.encode(), group.protocol.name.encode()
+                self.clients.deliver([request], [FLUSHALL_UNSUPPORTED % names])
+                return
+        request.connection.outstanding -= 1  # Submitting counts the command as outstanding again.
+        request.info = self.admission.command_index.by_name[b"FLUSHALL"]
+        self.scatter_gather.submit(request)
 
 
 def _leaves_empty(info: CommandInfo, args: list[bytes]) -> bool:

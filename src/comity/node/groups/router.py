@@ -183,6 +183,10 @@ class KeyRouter:
             owners += [owner for name, owner in named.items() if name not in self.byzantine_replicas]
         return [group for owner in owners for group in owner.groups]
 
+    def flushall_exceeds(self, database: int) -> bool:
+        """Return whether FLUSHALL empties more groups than FLUSHDB does in this database."""
+        return not set(self.flushed_groups()) <= set(self.tables[database].default_owner.groups)
+
     def common_group(self, found: Iterable[GroupHandle]) -> GroupHandle:
         """Return the one group that all handles in `found` belong to. See `RoutingTable.common_group`."""
         return self.tables[0].common_group(found)

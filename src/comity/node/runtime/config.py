@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.creation import KeyspaceSpec
 from comity.placement import UNLABELLED, Machine
@@ -157,7 +158,8 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
         names += [spec.name for spec in self.wanted]
         if len(set(names)) != len(names):
             raise ConfigError(f"duplicate keyspace name in: {', '.join(sorted(names))}")
-        for name in names:
+        databases = {spec.name for spec in self.wanted if is_database_keyspace(spec.name)}
+        for name in [name for name in names if name not in databases]:
             if not name or ":" in name or not name.isprintable() or len(name) > 64:
                 raise ConfigError(f"keyspace name {name!r} must be 1 to 64 printable characters without ':'")
         nodes = [member.node for member in self.members]

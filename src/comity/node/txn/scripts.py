@@ -48,6 +48,7 @@ SCRIPT_CONTENTION_ERROR = (
     b"-TRYAGAIN the script kept conflicting with concurrent writes to its keys: nothing was done; "
     b"try again\r\n"
 )
+FLUSHALL_UNSUPPORTED = b"-ERR a script cannot run FLUSHALL across databases or keyspaces; use FLUSHDB\r\n"
 KEY_OUTSIDE_SHARD = (
     b"-CROSSSLOT the script accessed an undeclared key outside its shard of keyspace '%b': pass the "
     b"key in KEYS\r\n"
@@ -199,7 +200,7 @@ class ScriptExecutor(Commands):
 
         def call(words: list[bytes]) -> bytes:
             if self.clients.monitor.monitors:
-                self.clients.monitor.broadcast_command("lua", words)
+                self.clients.monitor.broadcast_command(connection.database, "lua", words)
             command = find(words[0])
             if command is None:
                 return UNKNOWN_COMMAND
@@ -212,6 +213,8 @@ class ScriptExecutor(Commands):
                 return (
                     self.run_local(connection, self.admission.command_index.by_name[name], words) or resp.OK
                 )
+            if name == b"FLUSHALL" and self.router.flushall_exceeds(connection.database):
+                return FLUSHALL_UNSUPPORTED
             if name in WAIT_REPLIES:
                 return WAIT_REPLIES[name]
             if "write" in command.flags or name in PUBLISH_COMMANDS:
@@ -240,7 +243,7 @@ class ScriptExecutor(Commands):
             return (
                 not guarded
                 or connection.permissions is None
-                or connection.permissions.denial(command, words) is None
+                or connection.permissions.denial(command, words, connection.database) is None
             )
 
         overlay.set_protocol(2)

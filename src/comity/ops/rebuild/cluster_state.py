@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces.options import guarantees_of, is_chartered, one_replica_suffices
 from comity.ops.keyspace_status import KeyspaceStatus
 from comity.ops.node_status import NodeStatus
@@ -60,7 +61,7 @@ class ClusterState:
         for name, replication, nodes in self._replica_sets():
             if not set(nodes) & set(leaving):
                 continue
-            protocol, keyspace = PROTOCOLS.get(replication, RAFT), name.partition(":")[0]
+            protocol, keyspace = PROTOCOLS.get(replication, RAFT), keyspace_of_group(name)
             chosen = options[keyspace] if current.get(keyspace) == protocol.name else {}
             promise = guarantees_of(protocol, chosen, len(nodes))
             copies = (promise.holders if promise is not None else 0) or len(nodes)
@@ -101,7 +102,7 @@ class ClusterState:
         for name, group in self.leader.keyspaces.items():
             if (
                 not is_chartered(PROTOCOLS.get(group["protocol"], RAFT))
-                and name.partition(":")[0] not in deleted
+                and keyspace_of_group(name) not in deleted
             ):
                 members = group.get("members", {})
                 yield name, group["protocol"], group.get("nodes") or members.get("voters", ())
@@ -163,7 +164,7 @@ class ClusterState:
     def unfinished_keyspaces(self) -> list[str]:
         """Return the keyspaces that still have a replica on a former member, or are still moving replicas."""
         members = self.leader.addresses.keys()
-        names = {name.partition(":")[0] for name, _, nodes in self._replica_sets() if set(nodes) - members}
+        names = {keyspace_of_group(name) for name, _, nodes in self._replica_sets() if set(nodes) - members}
         for each in self.keyspaces:
             view = each.info.get("view", {})
             coming = set(each.info.get("nodes", ())).difference(view.get("nodes", ()))

@@ -276,12 +276,12 @@ COMMANDS = (
     ),
     command(
         "FLUSHALL [ASYNC|SYNC]", -1, "write dangerous removes", flushall, "server", "1.0.0",
-        "Delete all keys of the default keyspace; space is reclaimed in the background",
+        "Empty all databases, but by default no named keyspace; space is reclaimed in the background",
         tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}",
     ),
     command(
         "FLUSHDB [ASYNC|SYNC]", -1, "write dangerous removes", flushall, "server", "1.0.0",
-        "Same as FLUSHALL, because there is only one database", tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}",
+        "Like FLUSHALL, for the selected database only", tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}",
     ),
 )
 # fmt: on

@@ -286,7 +286,7 @@ COMMANDS = (
     ),
     command(
         "SELECT index", 2, "connection loading stale fast", select, "connection", "1.0.0",
-        "Select a database; only database 0 exists",
+        "Select a database",
     ),
     command(
         "QUIT", -1, f"{_NO_AUTH_FLAGS} skips_multi in_subscribe",

@@ -2,57 +2,10 @@
 
 from __future__ import annotations
 
-import hiredis
 import pytest
-from tests.support.memory_cluster import Cluster
+from tests.support.memory_client import OK, Client, started
 
-OK = b"OK"
-
-
-def parse_all(data):
-    reader = hiredis.Reader(notEnoughData=...)
-    reader.feed(data)
-    found = []
-    while (reply := reader.gets()) is not ...:
-        found.append(str(reply) if isinstance(reply, hiredis.ReplyError) else reply)
-    return found
-
-
-class Client:
-    """One connection. Error replies are returned as text."""
-
-    def __init__(self, cluster, node=1, database=0, clustered=False):
-        self.cluster, self.node = cluster, node
-        self.connection = cluster.connect(node, clustered)
-        if database:
-            assert self(f"SELECT {database}") == OK
-
-    def send(self, *commands):
-        self.cluster.send(self.node, self.connection, *[tuple(command.split()) for command in commands])
-
-    def receive(self, count=1, within_ms=4000):
-        found = []
-        for _ in range(within_ms // 2):
-            self.cluster.run(2)
-            found += parse_all(self.cluster.received(self.node, self.connection))
-            if len(found) >= count:
-                break
-        return found
-
-    def pipeline(self, *commands, within_ms=4000):
-        self.send(*commands)
-        return self.receive(len(commands), within_ms)
-
-    def __call__(self, command, within_ms=4000):
-        (reply,) = self.pipeline(command, within_ms=within_ms)
-        return reply
-
-
-def started(nodes=3):
-    cluster = Cluster(nodes)
-    cluster.leader = cluster.elect()
-    cluster.run(100)
-    return cluster
+from comity.formats.versions import Formats
 
 
 def databases_of(cluster, node=1):
@@ -125,3 +78,109 @@ def test_watch_concerns_the_database_in_which_it_was_sent(written, result):
     assert client.pipeline("WATCH k", "SELECT 0") == [OK, OK]
     assert Client(cluster, 1, written)("SET k changed") == OK
     assert client.pipeline("MULTI", "SET other 1", "EXEC")[2] == result
+
+
+@pytest.mark.parametrize(("command", "reply"), [("GET k", b"new"), ("DEL k", 1), ("FLUSHALL", OK)])
+def test_node_that_has_not_heard_of_a_database_does_not_treat_it_as_empty(command, reply):
+    cluster = started()
+    leader = cluster.elect()
+    behind = leader % 3 + 1
+    writer, late = Client(cluster, leader, 1), Client(cluster, behind, 1)
+    cluster.cut |= {(node, behind) for node in cluster.hosts}
+    assert writer("SET k new") == OK
+    assert databases_of(cluster, behind) == [0]
+    late.send(command)
+    assert late.receive(within_ms=50) == []
+    cluster.cut.clear()
+    assert late.receive() == [reply]
+    assert writer("EXISTS k") == (command == "GET k")
+
+
+def test_first_writes_on_all_nodes_at_once_create_each_database_once():
+    cluster = started()
+    clients = [Client(cluster, node, database) for node in (1, 2, 3) for database in (1, 2)]
+    for client in clients:
+        client.send("INCR k")
+    assert sorted(client.receive()[0] for client in clients) == [1, 1, 2, 2, 3, 3]
+
+
+def test_databases_survive_a_restart_of_all_nodes():
+    cluster = started()
+    assert Client(cluster, 1, 7)("SET k seven") == OK
+    for node in (1, 2, 3):
+        cluster.kill(node)
+    for node in (1, 2, 3):
+        cluster.start(node)
+    cluster.elect()
+    cluster.run(1000)
+    assert (Client(cluster, 2, 7)("GET k"), Client(cluster, 2)("GET k")) == (b"seven", None)
+
+
+def test_before_finalize_only_database_0_exists():
+    client = Client(started(1, formats=Formats(1, 8)))
+    assert client.pipeline("SELECT 0", "CONFIG GET databases", "FLUSHALL") == [OK, [b"databases", b"1"], OK]
+    for command in ("SELECT 1", "KEYSPACE CREATE :db1", "ACL SETUSER cache db=1", "CONFIG SET databases 4"):
+        assert "comity upgrade finalize" in client(command)
+
+
+def test_flushall_in_a_transaction_or_script_is_rejected_if_it_would_miss_a_database():
+    client = Client(started(1), database=1)
+    assert client("SET k v") == OK
+    assert client.pipeline("MULTI", "FLUSHALL", "EXEC")[2].startswith("CROSSSLOT")
+    assert "FLUSHALL" in client("EVAL return(redis.call('flushall')) 0")
+    assert client.pipeline("DBSIZE", "MULTI", "FLUSHDB", "EXEC", "DBSIZE") == [1, OK, b"QUEUED", [OK], 0]
+
+
+def test_notifications_monitor_and_info_name_the_database():
+    cluster = started()
+    client, subscriber, monitor = Client(cluster, 1, 3), Client(cluster, 2), Client(cluster, 1)
+    assert client("CONFIG SET notify-keyspace-events KEA") == monitor("MONITOR") == OK
+    subscriber("PSUBSCRIBE __key*")
+    assert client("SET k v EX 100") == OK
+    channels = [message[2] for message in subscriber.receive(4)]
+    assert channels[:2] == [b"__keyspace@3__:k", b"__keyevent@3__:set"]
+    assert b" [3 " in monitor.receive()[0]
+    assert b" db=3 " in client("CLIENT INFO")
+    assert client("INFO keyspace").split()[2:] == [b"db3:keys=1,expires=1,avg_ttl=0"]
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_tracked_key_is_invalidated_by_a_write_to_its_database(exists):
+    cluster = started()
+    reader, writer = Client(cluster, 1, 1), Client(cluster, 2, 1)
+    if exists:
+        assert writer("SET other v") == OK
+    reader.pipeline("HELLO 3", "CLIENT TRACKING on")
+    reader.send("GET k")
+    cluster.run(20)
+    assert writer("SET k v") == OK
+    assert reader.receive(2)[:2] == [None, [b"invalidate", [b"k"]]]
+
+
+def test_acl_rules_restrict_a_user_to_some_databases():
+    cluster = started(1)
+    admin, user = Client(cluster), Client(cluster)
+    assert admin("ACL SETUSER cache on nopass +@all ~* db=2,1 (db=3 +select +get ~*)") == OK
+    assert b"resetchannels db=1,2 +@all (~* resetchannels db=3 " in admin("ACL LIST")[0]
+    assert admin("ACL DRYRUN cache SELECT 4") == b"User cache has no permissions to access database 4"
+    denied = "NOPERM No permissions to access database"
+    assert user.pipeline("AUTH cache x", "PING", "SELECT 1", "SET k v", "GET k") == [
+        OK,
+        b"PONG",
+        OK,
+        OK,
+        b"v",
+    ]
+    for command in (
+        "SELECT 0",
+        "FLUSHALL",
+        "COPY k l DB 0",
+        "CLIENT ONCE me 1 FLUSHALL",
+        "KEYSPACE DROP :db3 DELETE",
+    ):
+        assert user(command) == denied
+    assert user.pipeline("SELECT 3", "GET k") == [OK, None]
+    assert user("SET k v").startswith("NOPERM")
+    assert user.pipeline("RESET", "AUTH cache x", "GET k", "DBSIZE", "WATCH k")[2:] == [denied] * 3
+    for rule in ("db=", "db=x", "db=1,,2", "db=-1", "db=99999999999"):
+        assert admin(f"ACL SETUSER cache {rule}").startswith("ERR Error in ACL SETUSER modifier")

@@ -14,6 +14,7 @@ from functools import partial
 import msgspec
 
 from comity.formats import resp
+from comity.formats.keyspace_names import key_prefix
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, Migration
 from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
@@ -372,10 +373,9 @@ class MigrationWorker:
         upgraded, logged = self.context.format >= WITH_ENTRY_FORMATS, self.source.group.has_log
         if self.session_export is None:
             crosses = self.source.prefix or not logged or targets == [metadata.number]
-            prefix = (
-                f"{self.keyspace_name}:" if upgraded and crosses and self.keyspace_name != DEFAULT else ""
+            self.session_export = ClientExport(
+                key_prefix(self.keyspace_name) if upgraded and crosses else b""
             )
-            self.session_export = ClientExport(prefix.encode())
         if logged:
             yield from self.source.export_sessions(self.session_export)
         elif upgraded:
@@ -555,9 +555,7 @@ class MigrationWorkers:
         """Create the `MigrationSource` that reads keys from a local replica. If its group also stores other
         keyspaces, only the keys with this keyspace's prefix are read.
         """
-        prefix = (
-            f"{name}:".encode() if group.number in migration.retained_sources and name != DEFAULT else b""
-        )
+        prefix = key_prefix(name) if group.number in migration.retained_sources else b""
         if group.has_log:
             return LogSource(group, prefix, on_ready)
         if isinstance(group, ExternalGroup):

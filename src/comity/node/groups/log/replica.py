@@ -239,7 +239,7 @@ class LogReplica(LogReplicaBase):
             if entry.kind == EntryKind.COMMAND:
                 self.apply_entry(entry)
                 if changes.enabled:
-                    changes.publish()
+                    changes.publish(self.number)
                 size += (
                     machine.generated_bytes
                     + machine.visited_bytes

@@ -1,0 +1,26 @@
+"""The Keyspace section of INFO: the number of keys in each database."""
+
+from __future__ import annotations
+
+from comity.node.groups.local import LocalReplica, LogReplicaBase
+from comity.node.groups.router import KeyRouter
+
+SAMPLED_KEYS = 1000
+"""The number of stored values per database beyond which leaderless replicas extrapolate their key count."""
+
+
+def keyspace_fields(router: KeyRouter) -> dict[str, object]:
+    """Return a field such as `db1` for each database that has keys in this node's replicas.
+
+    Leaderless replicas keep no count of keys with a TTL, so `expires` leaves those out.
+    """
+    fields: dict[str, object] = {}
+    for database, table in sorted(router.tables.items()):
+        owners = (table.default_owner, *table.owners.values())
+        replicas = [group for owner in owners for group in owner.groups if isinstance(group, LocalReplica)]
+        keys = sum(replica.count_keys(max(10, SAMPLED_KEYS // len(replicas)))[0] or 0 for replica in replicas)
+        logs = [replica for replica in replicas if isinstance(replica, LogReplicaBase)]
+        expires = sum(log.machine.stats()["expires"] for log in logs)
+        if keys:
+            fields[f"db{database}"] = f"keys={keys},expires={expires},avg_ttl=0"
+    return fields

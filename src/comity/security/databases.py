@@ -1,0 +1,37 @@
+"""Which numbered databases a command accesses, for the ACL rules `db=`, `alldbs` and `resetdbs`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from comity.store.command import Command
+
+_ALL_DATABASE_COMMANDS = frozenset({b"FLUSHALL", b"COMITY.BACKUP"})
+_INDEX_ARGUMENTS = {b"SELECT": slice(1, 2), b"SWAPDB": slice(1, 3), b"MOVE": slice(2, 3)}
+"""The arguments of each command that are database numbers."""
+_MAX_INDEX_DIGITS = 10
+
+
+def denied_database(
+    allowed: Collection[int], command: Command, args: list[bytes], selected: int
+) -> bytes | None:
+    """Return None if a command accesses only `allowed` databases. Otherwise return the argument that names
+    another database, or else the command's name.
+    """
+    for word in _index_arguments(command, args):
+        # Any other argument is rejected by the command itself.
+        if word.isdigit() and len(word) <= _MAX_INDEX_DIGITS and int(word) not in allowed:
+            return word
+    drops_keyspace = command.name == b"KEYSPACE" and len(args) > 2 and args[1].upper() == b"DROP"
+    if command.name in _ALL_DATABASE_COMMANDS or drops_keyspace:
+        return command.name.lower()
+    accesses_keys = command.first_key > 0 or "connection" not in command.flags
+    if command.name in (b"SELECT", b"SWAPDB") or "pubsub" in command.flags or not accesses_keys:
+        return None
+    return None if selected in allowed else command.name.lower()
+
+
+def _index_arguments(command: Command, args: list[bytes]) -> list[bytes]:
+    if command.name == b"COPY":
+        return [args[at + 1] for at in range(3, len(args) - 1) if args[at].upper() == b"DB"]
+    return args[_INDEX_ARGUMENTS.get(command.name, slice(0))]

@@ -1,0 +1,54 @@
+"""A client of the in-memory cluster that keeps its connection, and so its selected database."""
+
+from __future__ import annotations
+
+import hiredis
+from tests.support.memory_cluster import Cluster
+
+OK = b"OK"
+
+
+def parse_all(data):
+    reader = hiredis.Reader(notEnoughData=...)
+    reader.feed(data)
+    found = []
+    while (reply := reader.gets()) is not ...:
+        found.append(str(reply) if isinstance(reply, hiredis.ReplyError) else reply)
+    return found
+
+
+class Client:
+    """One connection. Error replies are returned as text."""
+
+    def __init__(self, cluster, node=1, database=0, clustered=False):
+        self.cluster, self.node = cluster, node
+        self.connection = cluster.connect(node, clustered)
+        if database:
+            assert self(f"SELECT {database}") == OK
+
+    def send(self, *commands):
+        self.cluster.send(self.node, self.connection, *[tuple(command.split()) for command in commands])
+
+    def receive(self, count=1, within_ms=4000):
+        found = []
+        for _ in range(within_ms // 2):
+            self.cluster.run(2)
+            found += parse_all(self.cluster.received(self.node, self.connection))
+            if len(found) >= count:
+                break
+        return found
+
+    def pipeline(self, *commands, within_ms=4000):
+        self.send(*commands)
+        return self.receive(len(commands), within_ms)
+
+    def __call__(self, command, within_ms=4000):
+        (reply,) = self.pipeline(command, within_ms=within_ms)
+        return reply
+
+
+def started(nodes=3, **options):
+    cluster = Cluster(nodes, **options)
+    cluster.elect()
+    cluster.run(100)
+    return cluster
