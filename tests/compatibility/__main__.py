@@ -101,13 +101,11 @@ def run(valkey: Path, unit: str, port: int, skips: Path) -> Unit:
 
 
 def settle(port: int) -> None:
-    """Reset settings that the previous unit may have changed, and allow the one-second scripts of
-    some tests.
-    """
+    """Reset settings that the previous unit may have changed."""
     client = redis.Redis(port=port)
     for _ in range(100):
         try:
-            client.config_set("comity-script-milliseconds", 3000, "maxmemory", 0)
+            client.config_set("busy-reply-threshold", 5000, "maxmemory", 0)
             client.config_set("maxmemory-policy", "noeviction", "acllog-max-len", 128)
             return
         except redis.ResponseError:  # The cluster format is not finalized yet.

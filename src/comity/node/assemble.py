@@ -78,10 +78,12 @@ from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.cross_shard import CrossShardExecutor
+from comity.node.txn.long_scripts import LongScripts
 from comity.node.txn.multi import MultiExec
 from comity.node.txn.node_commands import NestedNodeCommands
 from comity.node.txn.publisher import ScriptPublisher
 from comity.node.txn.read_only import ReadOnlyTxns
+from comity.node.txn.script_statuses import ScriptStatuses
 from comity.node.txn.scripts import ScriptExecutor
 from comity.replica import (
     NodeId,
@@ -204,7 +206,11 @@ class Components:
         publisher = ScriptPublisher(
             self.admission.command_index, upcalls.local_reply, self.pubsub.count_receivers
         )
-        self.cross_shard = CrossShardExecutor(*common, self.coordinator, read_only, publisher.publish)
+        statuses = ScriptStatuses(self.context, self.clients, self.router, self.peers)
+        self.long_scripts = LongScripts(self.context, self.peers, statuses)
+        self.cross_shard = CrossShardExecutor(
+            *common, self.coordinator, read_only, publisher.publish, self.long_scripts
+        )
         nested = NestedNodeCommands(*common, upcalls.local_reply)
         self.scripts = ScriptExecutor(
             *common,
@@ -213,6 +219,7 @@ class Components:
             self.cross_shard,
             publisher,
             lambda: control.catalogue.libraries,
+            self.long_scripts,
         )
         self.multi = MultiExec(
             *common, upcalls.local_reply, self.scripts, self.coordinator, read_only, self.cross_shard, nested
@@ -356,6 +363,10 @@ class Components:
                 messages.DirtyKeysResponse, keyspaces.migration_workers.on_dirty_keys
             ),
             messages.KIND_SCRIPT: decoding_handler(messages.Script, self.scripts.on_script),
+            messages.KIND_SCRIPT_STATUS: decoding_handler(
+                messages.ScriptStatus, self.long_scripts.statuses.on_status
+            ),
+            messages.KIND_SCRIPT_KILL: decoding_handler(messages.ScriptKill, self.long_scripts.on_kill),
             messages.KIND_PUBLICATION: decoding_handler(messages.Publication, self.pubsub.on_publication),
             messages.KIND_SUBSCRIBER_UPDATE: decoding_handler(
                 messages.SubscriberUpdate, self.pubsub.remote.on_update

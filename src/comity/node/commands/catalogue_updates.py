@@ -80,7 +80,9 @@ class CatalogueUpdates:
 
         If the metadata group admits no writes now, return the error instead.
         """
-        rejection = self.admission.rejection(self.router.default, write=True, removes=removes)
+        rejection = self.admission.rejection_ignoring_scripts(
+            self.router.default, write=True, removes=removes
+        )
         if rejection is not None:
             return rejection
         connection.add_outstanding(LOG, NO_GROUP)

@@ -17,7 +17,13 @@ from comity.keyspaces.config_history import ALL_NODES, differing_settings, find_
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
-from comity.node.runtime.dynamic_config import SETTINGS, SettingError, parse_setting, setting_of
+from comity.node.runtime.dynamic_config import (
+    SETTING_ALIASES,
+    SETTINGS,
+    SettingError,
+    parse_setting,
+    setting_of,
+)
 from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.store.commands import encodings
 from comity.store.commands.arguments import integer
@@ -90,6 +96,7 @@ class ConfigCommands(Commands):
             found[name] = found[name.replace("listpack", "ziplist")] = settings.text(name)
         if self.context.format < WITH_DATABASES:
             found["databases"] = "1"
+        found |= {alias: found[name] for alias, name in SETTING_ALIASES.items()}
         found |= {name: value for name, value in settings.overrides.items() if ":" in name}
         values = msgspec.structs.asdict(bounds)
         return found | {f"comity-{name.replace('_', '-')}": str(value) for name, value in values.items()}

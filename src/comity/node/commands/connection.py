@@ -59,6 +59,10 @@ class ConnectionCommands(Commands):
     def _ping(self, connection: Connection, args: list[bytes]) -> bytes:
         if len(args) > 2:
             return resp.error("ERR wrong number of arguments for 'ping' command")
+        if self.context.script_rejections and connection.last_command == "ping":
+            for group in self.router.tables[connection.database].default_owner.groups:
+                if busy := self.context.script_rejections.get(group.number, (None,))[0]:
+                    return busy
         return resp.bulk(args[1]) if len(args) == 2 else b"+PONG\r\n"
 
     def _echo(self, connection: Connection, args: list[bytes]) -> bytes:

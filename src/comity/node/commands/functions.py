@@ -11,7 +11,8 @@ from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_libraries
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
-from comity.node.txn.scripts import NOT_BUSY, ScriptExecutor
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.txn.scripts import ScriptExecutor
 from comity.store import replies
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
@@ -45,7 +46,7 @@ class FunctionCommands(Commands):
             "function|dump": self._dump,
             "function|restore": self._restore,
             "function|stats": self._stats,
-            "function|kill": ignoring_arguments(lambda: NOT_BUSY),
+            "function|kill": ignoring_arguments(lambda: self.scripts.long_scripts.kill(is_function=True)),
         }
 
     # -- loading and deleting
@@ -199,6 +200,15 @@ class FunctionCommands(Commands):
         ]
         engines = resp.mapping([(resp.bulk(ENGINE.encode()), resp.mapping(counts, protocol))], protocol)
         running = resp.null(protocol)
+        for script in self.scripts.long_scripts.running:
+            if script.is_function and script.lua is not None and script.lua.program is not None:
+                duration_ms = (self.context.now_ns - script.start_ns) // MILLISECOND_NS
+                fields = [
+                    (resp.bulk(b"name"), resp.bulk(script.lua.program.name)),
+                    (resp.bulk(b"command"), resp.array([resp.bulk(word) for word in script.command])),
+                    (resp.bulk(b"duration_ms"), resp.integer(duration_ms)),
+                ]
+                running = resp.mapping(fields, protocol)
         pairs = [(resp.bulk(b"running_script"), running), (resp.bulk(b"engines"), engines)]
         return resp.mapping(pairs, protocol)
 

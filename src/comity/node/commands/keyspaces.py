@@ -129,7 +129,7 @@ class KeyspaceCommands(Commands):
     def _catch_up_and_retry(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Catch up with the metadata group through a linearizable read, then run the command again."""
         default = self.router.default
-        rejection = self.updates.admission.rejection(default, write=False)
+        rejection = self.updates.admission.rejection_ignoring_scripts(default, write=False)
         if rejection is not None:
             return rejection
 

@@ -99,7 +99,7 @@ class StaticKeyspaces:
                 return
             self._retry_ns = self.context.now_ns + RETRY_NS
             self._names_to_create = [name.decode() for name in self.missing_keyspaces]
-        if self.admission.rejection(self.metadata.router.default, write=True) is not None:
+        if self.admission.rejection_ignoring_scripts(self.metadata.router.default, write=True) is not None:
             self._names_to_create.clear()
             return
         name = self._names_to_create.pop(0)

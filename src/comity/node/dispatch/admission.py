@@ -66,7 +66,17 @@ class Admission:
             self.refresh_rejections(group)
         return group.cached_rejections[(REMOVES if removes else LOG) if write else READ]
 
-    def refresh_rejections(self, group: GroupHandle) -> None:
+    def rejection_ignoring_scripts(
+        self, group: GroupHandle, write: bool, removes: bool = False
+    ) -> bytes | None:
+        """Like `rejection`, for requests that a script does not delay, such as changes of the catalogue."""
+        if group.number not in self.context.script_rejections:
+            return self.rejection(group, write, removes)
+        self.refresh_rejections(group, ignores_scripts=True)
+        group.admission_epoch = STALE_EPOCH
+        return group.cached_rejections[(REMOVES if removes else LOG) if write else READ]
+
+    def refresh_rejections(self, group: GroupHandle, ignores_scripts: bool = False) -> None:
         """Recompute the error, if any, with which a group rejects each class of command
         (`cached_rejections`), so that admitting a command needs only a tuple lookup.
         """
@@ -94,6 +104,9 @@ class Admission:
             removal = write if self.disk.wal_blocked_reason else removal
         if self.clients.audit.write_error and self.clients.audit.rejects_commands:
             write = read = removal = AUDIT_UNAVAILABLE
+        if context.script_rejections and group.number in context.script_rejections and not ignores_scripts:
+            read_error, write_error = context.script_rejections[group.number]
+            read, write, removal = read or read_error, write or write_error, removal or write_error
         adds = write or group.oom_rejection()
         # Indexed by LOCAL, LOG, READ, ADDS, REMOVES. LOCAL stands for CLIENT ONCE, which may add data.
         group.cached_rejections = (adds, write, read, adds, removal)

@@ -289,6 +289,9 @@ class RemoteGroup(ActiveGroup):
     failure prevents that.
     """
 
+    def extend_script_deadlines(self, peer: int) -> None:
+        """Restart the deadlines of the scripts that were proxied to a peer that is running a long script."""
+
     @abc.abstractmethod
     def retire(self) -> None:
         """Stop clients from pipelining commands behind this proxy's requests in flight, because a local

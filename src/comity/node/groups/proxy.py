@@ -252,6 +252,12 @@ class GroupProxy(RemoteGroup):
         while self.oldest_ns() <= limit_ns:
             self._fail(next(iter(self.requests)))
 
+    def extend_script_deadlines(self, peer: int) -> None:
+        for inflight in self.requests.values():
+            if inflight.target == peer and inflight.client_request.info.runs_script:
+                inflight.client_request.arrived_ns = self.context.now_ns
+        self._sort_requests()
+
     def retire(self) -> None:
         for inflight in self.requests.values():
             inflight.client_request.connection.group_id = NO_GROUP

@@ -84,6 +84,8 @@ class NodeContext:
         """The IDs of the groups led by this node that have voted in a two-phase commit and are still waiting
         for its outcome, as an ordered set.
         """
+        self.script_rejections: dict[int, tuple[bytes | None, bytes]] = {}
+        """The errors for (reads, writes) in each group where a script delays commands, by group ID."""
         self.lock_contended = False
         """Whether a client of this node has run into a key locked by a transaction."""
         self.locks_released = False

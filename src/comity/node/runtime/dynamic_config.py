@@ -289,9 +289,16 @@ SETTINGS = {
         "0", integer_parser(0, 1 << 31), "Idle timeout for clients in seconds; 0 disables it.", per_node=True
     ),
     "comity-script-milliseconds": Setting(
-        "500",
-        integer_parser(1, 60_000),
-        "Time limit of a script in milliseconds. A running script blocks its node.",
+        "300000",
+        integer_parser(1, 86_400_000),
+        "CPU time in milliseconds after which a script is aborted without effect.",
+        per_node=True,
+    ),
+    "busy-reply-threshold": Setting(
+        "5000",
+        integer_parser(),
+        "Milliseconds after which a running script makes its shard reply `BUSY`; 0 means never. Also named "
+        "`lua-time-limit`.",
         per_node=True,
     ),
     "tracking-table-max-keys": Setting(
@@ -311,6 +318,9 @@ SETTINGS = {
         for name, value in encodings.IGNORED_SETTINGS.items()
     },
 }
+
+SETTING_ALIASES = {"lua-time-limit": "busy-reply-threshold"}
+"""The current name of each setting that Redis has renamed."""
 
 
 class DynamicConfig:
@@ -356,6 +366,7 @@ def parse_setting(name: str, text: str | None) -> tuple[str, str | None]:
     """
     keyspace, colon, plain = name.rpartition(":")
     plain = plain.lower().replace("ziplist", "listpack")
+    plain = SETTING_ALIASES.get(plain, plain)
     setting = SETTINGS.get(plain)
     if setting is None or (colon and not setting.per_keyspace):
         raise SettingError("")

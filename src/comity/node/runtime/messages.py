@@ -29,6 +29,10 @@ KIND_ALIVE = 7
 """An empty heartbeat. Any other message also counts as a heartbeat."""
 KIND_SCRIPT = 9
 """A script to add to the receiver's script cache: a `Script`."""
+KIND_SCRIPT_STATUS = 70
+"""`ScriptStatus`. Since cluster format 9."""
+KIND_SCRIPT_KILL = 71
+"""`ScriptKill`. Since cluster format 9."""
 KIND_PUBLICATION = 8
 """A Pub/Sub message: a `Publication`."""
 KIND_AUDIT = 10
@@ -255,6 +259,24 @@ class Script(msgspec.Struct, frozen=True, array_like=True):
     """The source of a script, which clients can then call on the receiver by its SHA-1."""
 
     text: bytes
+
+
+class ScriptStatus(msgspec.Struct, frozen=True, array_like=True):
+    """The state of the sender's scripts in one group. It lapses unless it is repeated."""
+
+    holds_writes: bool = False
+    """Whether the receiver should hold back its clients' writes to the group."""
+    is_running: bool = False
+    """Whether a long script is running."""
+    is_function: bool = False
+    is_busy: bool = False
+    """Whether that script has passed `busy-reply-threshold`."""
+
+
+class ScriptKill(msgspec.Struct, frozen=True, array_like=True):
+    """A request to abort the receiver's long scripts, or its long functions."""
+
+    is_function: bool
 
 
 class Publication(msgspec.Struct, frozen=True, array_like=True):
@@ -530,6 +552,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
     kind: msgspec.msgpack.Decoder(kind)
     for kind in (
         *(Forward, NotLeader, NodeReport, Relay, Relayed, NotAMember, Publication, Script, AuditHead),
+        *(ScriptStatus, ScriptKill),
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),
         *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts),

@@ -28,6 +28,8 @@ class TimerId(IntEnum):
     LOGINS = auto()
     AUDIT = auto()
     TRANSACTIONS = auto()
+    LONG_SCRIPTS = auto()
+    SCRIPT_STATUSES = auto()
     ALERTS = auto()
     CLOCK = auto()
     BACKUP = auto()

@@ -26,18 +26,21 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.coordinator import CONTENTION_ERROR, TxnCoordinator
+from comity.node.txn.long_scripts import LongScript, LongScripts
 from comity.node.txn.model import Txn, TxnParticipant
 from comity.node.txn.read_only import ReadOnlyTxns
 from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of, names_with_flag
 from comity.store.commands import excerpts, migration, two_phase
 from comity.store.scripts.effects import Read
-from comity.store.scripts.fetched_keys import FetchedKeys, run_on_fetched_keys
-from comity.store.scripts.overlay import Overlay
+from comity.store.scripts.fetched_keys import FetchedKeys, Outcome, run_on_fetched_keys
+from comity.store.scripts.overlay import OUTGROWN, Overlay
 
 PUBLISH_COMMANDS = names_with_flag("publishes")
 MAX_FETCH_ROUNDS = 100
 """The maximum number of rounds in which one request may fetch undeclared keys."""
+MAX_LONG_RETRIES = 5
+"""The number of conflicts after which the request deadline also applies to a long script."""
 TOO_MANY_FETCH_ROUNDS = (
     b"-ERR the command accesses too many undeclared keys in other keyspaces or shards: nothing was "
     b"done; pass the keys as arguments\r\n"
@@ -71,6 +74,8 @@ class CrossShardRequest(msgspec.Struct, eq=False):
     """The error that a fetch ended with, or empty."""
     catalogue_version: int = 0
     """The catalogue version with which the keys were routed to groups."""
+    is_long: bool = False
+    """Whether the request contains a script that has to run in slices."""
 
 
 def _reply_ok(_: list[bytes]) -> bytes:
@@ -85,6 +90,7 @@ class CrossShardExecutor(Commands):
     read_only: ReadOnlyTxns
     publish: Callable[[list[bytes]], None]
     """Runs a PUBLISH or SPUBLISH command that a script issued, after the script has committed."""
+    long_scripts: LongScripts
     _attempt_counter: int = 0
     _fetched_bytes: int = 0
     """The total size of the fetched data that requests still hold, for backpressure."""
@@ -279,14 +285,47 @@ class CrossShardExecutor(Commands):
             return
         # A key may have migrated to a group with its own version numbers.
         if self.context.catalogue_version != state.catalogue_version:
-            self._fetched_bytes -= state.fetched_bytes
-            state.fetched_bytes = state.fetch_rounds = 0
-            self._start(state)
+            self._fetch_again(state)
             return
         if any(fetched.version(key) != tuple(version) for key, *version in state.watches):
             self.clients.deliver([request], [resp.null_array(request.connection.protocol)])
             return
-        overlay, reply, outcome = run_on_fetched_keys(fetched, state.execute, request.connection.protocol)
+        run = partial(run_on_fetched_keys, fetched, state.execute, request.connection.protocol)
+        if not state.is_long:
+            overlay, reply, outcome = run()
+            if overlay.abort_reason != OUTGROWN or fetched.keys_to_fetch():
+                self._conclude(state, overlay, reply, outcome)
+                return
+        state.is_long = True
+        state.pending_fetches += 1  # Keeps the fetched keys until the script ends.
+        results: list[tuple[Overlay, bytes, Outcome]] = []
+        on_finished = partial(self._on_long_script_finished, state, results)
+        self.long_scripts.start(LongScript(None, lambda: results.append(run()), on_finished))
+
+    def _fetch_again(self, state: CrossShardRequest) -> None:
+        self._fetched_bytes -= state.fetched_bytes
+        state.fetched_bytes = state.fetch_rounds = 0
+        self._start(state)
+
+    def _on_long_script_finished(
+        self, state: CrossShardRequest, results: list[tuple[Overlay, bytes, Outcome]], interruption: bytes
+    ) -> None:
+        state.pending_fetches -= 1
+        if state.retry_count < MAX_LONG_RETRIES:
+            state.request.arrived_ns = self.context.now_ns  # The run does not count against the deadline.
+        if interruption:
+            self.clients.deliver([state.request], [interruption])
+        elif self.context.catalogue_version != state.catalogue_version:
+            self._fetch_again(state)
+        else:
+            self._conclude(state, *results[0])
+        if not state.pending_fetches:
+            self._release(state)
+
+    def _conclude(self, state: CrossShardRequest, overlay: Overlay, reply: bytes, outcome: Outcome) -> None:
+        """Act on the result of an execution, as `_speculate` describes."""
+        fetched, request = state.fetched, state.request
+        assert fetched is not None
         if missing := fetched.keys_to_fetch():
             state.fetch_rounds += bool(
                 fetched.missing_keys

@@ -4,11 +4,13 @@ A script runs on one node only, speculatively, on an overlay (a private write bu
 applied state. Its read set, with versions, and its writes are replicated. If a key that it read has changed
 by then, none of the writes is applied and the script runs again. Scripts that arrive while others are in
 flight run as a batch, each seeing the writes of the earlier ones, so that many scripts on one key still make
-progress.
+progress. So do the scripts of one pipeline. A script that takes long runs again in slices (`long_scripts`),
+and one that keeps conflicting holds back the other writes to its group (`script_statuses`).
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -16,6 +18,7 @@ from functools import partial
 from typing import NamedTuple
 
 from comity.formats import resp
+from comity.formats.versions import WITH_DATABASES
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
@@ -25,19 +28,22 @@ from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
+from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.cross_shard import PUBLISH_COMMANDS, CrossShardExecutor
 from comity.node.txn.functions import FunctionLibraries
+from comity.node.txn.long_scripts import LongScript, LongScripts, new_interpreter
 from comity.node.txn.publisher import ScriptPublisher
+from comity.node.txn.script_pipeline import peek_script, return_script, take_script
 from comity.node.txn.speculation import ConflictSet, SpeculationQueue, SpeculativeRequest, merge_overlapping
 from comity.replica import LINEARIZABLE
 from comity.store import replies
 from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
-from comity.store.scripts.effects import Read, encode_effects
-from comity.store.scripts.lua import Lua, Program, ScriptError, flags_of, sha_of
-from comity.store.scripts.overlay import Overlay
+from comity.store.scripts.effects import Read, encode_effects, ignoring_deletions
+from comity.store.scripts.lua import Program, ScriptError, flags_of, sha_of
+from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
 
 NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
 LEADERLESS_UNSUPPORTED = (
@@ -60,7 +66,12 @@ WAIT_REPLIES = {b"WAIT": b":0\r\n", b"WAITAOF": b"*2\r\n:0\r\n:0\r\n"}
 UNKNOWN_COMMAND = b"-ERR Unknown command called from script\r\n"
 WRONG_ARITY = b"-ERR Wrong number of args calling command from script\r\n"
 WRITES_TOO_MUCH = b"-ERR a script can write at most %d bytes; split the work into several calls\r\n"
-NOT_BUSY = b"-NOTBUSY No scripts in execution right now.\r\n"
+MAX_BATCH_WORK = 3_000_000
+"""The work after which no further script joins a batch; see `LuaLimits.slice_work`."""
+MIN_ATTEMPTS = 6
+"""The number of attempts that a script gets even if the request deadline has passed."""
+HOLD_DELAY_NS = 20 * MILLISECOND_NS
+"""How long a long script waits after it has asked for a hold, so that the writes in flight are applied."""
 MAX_SCRIPT_BYTES = 1 << 20
 SCRIPT_CACHE_BYTES = 64 << 20
 """The capacity of the script cache. The oldest scripts are evicted first."""
@@ -87,6 +98,7 @@ class ScriptExecutor(Commands):
     publisher: ScriptPublisher
     library_sources: Callable[[], Mapping[str, bytes]]
     """Returns the source code of the cluster's function libraries, by name."""
+    long_scripts: LongScripts
     programs: dict[bytes, Program] = field(default_factory=dict)
     """The script cache, by SHA-1."""
     _cached_bytes: int = 0
@@ -96,18 +108,19 @@ class ScriptExecutor(Commands):
     """The requests that are waiting or in flight, by group number."""
     _dirty_groups: dict[int, None] = field(default_factory=dict)
     """The groups whose queues may have a runnable request, as an ordered set."""
+    _work: int = 0
+    """The total work of all scripts so far; see `LuaLimits.slice_work`."""
 
     def __post_init__(self) -> None:
-        self.lua = Lua(
-            lambda level, text: self.context.log_event("script says", level=level, text=text),
-            lambda: (self.context.wall_ms * 31 + self.context.node) & 0x7FFFFFFF,
-        )
+        self.lua = new_interpreter(self.context)
+        self._statuses = self.long_scripts.statuses
+        self._statuses.watch(self._schedule)
         self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)
         self.handlers: dict[str, Handler] = {
             "script|load": self._load,
             "script|exists": self._exists,
             "script|flush": self._flush,
-            "script|kill": ignoring_arguments(lambda: NOT_BUSY),
+            "script|kill": ignoring_arguments(lambda: self.long_scripts.kill(is_function=False)),
         }
         self.context.settings.watch(self._configure)
 
@@ -152,7 +165,11 @@ class ScriptExecutor(Commands):
 
     def rejection(self, group: GroupHandle) -> bytes | None:
         """Return the error if the group cannot run scripts now, or None if it can."""
-        rejection = self.admission.rejection(group, write=True)
+        rejection = self.admission.rejection_ignoring_scripts(group, write=True)
+        if rejection is None and (errors := self.context.script_rejections.get(group.number)):
+            rejection = (
+                None if errors[1] is HELD else errors[1]
+            )  # During a hold, scripts wait in their queue.
         return (
             rejection
             if rejection is not None or group.has_log
@@ -247,10 +264,16 @@ class ScriptExecutor(Commands):
             )
 
         overlay.set_protocol(2)
-        self.lua.is_permitted = is_permitted
-        reply = self.lua.run(program, keys, words, call, overlay.set_protocol, connection.protocol)
-        if self.lua.aborted:
-            overlay.abort_reason = reply
+        long_script = self.long_scripts.current
+        lua = self.lua if long_script is None or long_script.lua is None else long_script.lua
+        lua.is_permitted = is_permitted
+        end_slice = (lambda: OUTGROWN) if long_script is None else long_script.end_slice
+        reply = lua.run(program, keys, words, call, overlay.set_protocol, connection.protocol, end_slice)
+        self._work += lua.work
+        if lua.exceeded_size_limit and long_script is None:
+            overlay.abort_reason = OUTGROWN
+        elif lua.aborted:
+            overlay.abort_reason = overlay.abort_reason or reply
         return reply
 
     # -- speculative execution
@@ -311,6 +334,8 @@ class ScriptExecutor(Commands):
         """
         if isinstance(given, bytes):
             return given
+        if overlay.abort_reason:
+            return overlay.abort_reason
         if not self.admission.command_index.by_name[given[0].upper()].runs_script:
             overlay.set_protocol(connection.protocol)
             if connection.tracking is not None:
@@ -330,6 +355,8 @@ class ScriptExecutor(Commands):
             queue.deferred.clear()
             queue.incoming.clear()
             self._requeue(items)
+            self.long_scripts.interrupt(number, HELD)
+            self._schedule(number)
 
     def _requeue(self, items: list[SpeculativeRequest]) -> None:
         self._pending_bytes -= sum([item.request.size for item in items])
@@ -352,7 +379,8 @@ class ScriptExecutor(Commands):
                 continue
             group = self.router.serving_handle(number)
             rejection = self.rejection(group) if isinstance(group, LocalReplica) else MOVED
-            while items := queue.pop_runnable():
+            waits = rejection is None and (queue.long_request is not None or self._statuses.must_wait(number))
+            while not waits and (items := queue.pop_runnable()):
                 if rejection is HELD:
                     self._requeue(items)
                     continue
@@ -366,7 +394,9 @@ class ScriptExecutor(Commands):
                     assert isinstance(group, LogReplicaBase)  # Any other group was rejected above.
                     self._speculate(group, queue, live)
                     break
-            if not (queue.incoming or queue.in_flight):
+            if self._statuses.holds_writes(number) and not queue.has_starving_request:
+                self._statuses.update(number, holds_writes=False)
+            if not (queue.incoming or queue.in_flight or queue.long_request):
                 del self._queues[number]
 
     def _speculate(
@@ -375,6 +405,12 @@ class ScriptExecutor(Commands):
         """Execute requests in order on one overlay above the replica's state, and propose their writes with
         the versions of the keys that they read.
         """
+        if items[0].is_long:
+            queue.incoming.extendleft(reversed(items[1:]))
+            self._start_long_script(group, queue, items[0])
+            return
+        if any(item.is_starving for item in items):
+            self._statuses.update(group.number, holds_writes=True)
         below = group.machine.context
         below.prefetch(
             [element for item in items for element in item.footprint if isinstance(element, bytes)]
@@ -382,50 +418,145 @@ class ScriptExecutor(Commands):
         overlay = Overlay(below)
         # Normally the batch is one log command. After a conflict, split it by keys, so that a retried request
         # cannot keep aborting unrelated ones.
-        split = any(item.is_retry for item in items)
-        combined, total = ConflictSet(), 0
+        split = any(item.conflicts for item in items)
+        combined, size, position = ConflictSet(), 0, 0
         by_key: dict[object, ConflictSet] = {None: combined}
-        for position, item in enumerate(items):
-            if overlay.abort_reason or total > self.context.bounds.transaction_bytes:
-                # Run the rest on a new overlay: this one has an aborted script's writes, or fills a log
-                # entry.
-                queue.incoming.extendleft(reversed(items[position:]))
+        max_size, max_work = self.context.bounds.batch_bytes, self._work + MAX_BATCH_WORK
+        waiting = deque(items)
+        # The first scripts of all connections go first, so that one pipeline cannot fill the batch.
+        pipelines: deque[SpeculativeRequest] = deque()
+        # An overlay that holds the writes of an aborted script is unusable.
+        while not overlay.abort_reason and size <= max_size and self._work <= max_work:
+            if waiting:
+                if waiting[0].is_long:
+                    break
+                item = waiting.popleft()
+            elif not pipelines:
                 break
+            elif (following := self._take_pipelined(group, pipelines.pop())) is not None:
+                item = following
+            else:
+                continue
             _execute_on_overlay(item, overlay)
-            total += overlay.written_bytes
-            footprint = {*overlay.touched_keys, *item.footprint, item.request.connection.number}
+            if overlay.abort_reason == OUTGROWN:
+                if item.is_pipelined:
+                    self._requeue([item])
+                else:
+                    item.is_long, item.footprint = True, frozenset()
+                    waiting.appendleft(item)
+                break
+            connection = item.request.connection
+            size += overlay.written_bytes + len(item.reply) + item.request.size * item.is_pipelined
+            footprint = {*overlay.touched_keys, *item.footprint, connection.number}
             conflict_set = (
-                merge_overlapping(by_key, footprint if item.is_retry else {*footprint, None})
+                merge_overlapping(by_key, footprint if item.conflicts else {*footprint, None})
                 if split
                 else combined
             )
             conflict_set.add(position, item, overlay.effects, footprint)
+            position += 1
+            # A retry stays small, because its repetition is the likeliest to be wasted.
+            if connection.queue and item.request.info.runs_script and not item.conflicts:
+                pipelines.append(item)
+        if waiting:
+            queue.incoming.extendleft(reversed(waiting))
+            self._schedule(group.number)
         for conflict_set in {
             id(conflict_set): conflict_set for conflict_set in by_key.values() if conflict_set.items
         }.values():
-            queue.on_proposed(conflict_set)
-            reads = self._read_set(overlay, conflict_set)
-            effects = [
-                command
-                for position in sorted(conflict_set.effects)
-                for command in conflict_set.effects[position]
-            ]
-            data: list[list[bytes]] = []
-            for words in effects:
+            self._propose(group, queue, overlay, conflict_set)
+
+    def _take_pipelined(self, group: LogReplicaBase, before: SpeculativeRequest) -> SpeculativeRequest | None:
+        """Dequeue the script that follows `before` on its connection, if it can join the same batch."""
+        connection = before.request.connection
+        info = peek_script(self.admission, connection)
+        if info is None or connection.outstanding >= self.context.bounds.batch_commands:
+            return None
+        args = connection.queue[0]
+        table = self.router.tables[connection.database]
+        if table.route_command(info, args) is not group or group.oom_rejection() is not None:
+            return None
+        try:
+            script_call = self._parse_call(args)
+        except ScriptError:
+            return None
+        size = sum(map(len, args))
+        take_script(connection, info, size)
+        self._pending_bytes += size
+        return SpeculativeRequest(
+            self._new_request(connection, group, info, size),
+            partial(self._evaluate, group, connection, script_call),
+            frozenset(script_call.keys),
+            partial(return_script, connection, info, size, args),
+            is_pipelined=True,
+        )
+
+    def _start_long_script(
+        self, group: LogReplicaBase, queue: SpeculationQueue, item: SpeculativeRequest
+    ) -> None:
+        """Run a request in slices, while the replica keeps applying its log."""
+        number, start_ns = group.number, self.context.now_ns
+        if item.is_starving:
+            self._statuses.update(number, holds_writes=True)
+            start_ns += HOLD_DELAY_NS
+        overlay: Overlay | None = None
+
+        def check() -> bytes:
+            nonlocal overlay
+            below = group.machine.context
+            if self.router.serving_handle(number) is not group or group.closed_reason:
+                return HELD
+            overlay = overlay or Overlay(below)
+            if overlay.underlying is not below or group.installing_snapshot:
+                return STALE
+            if below.index >= overlay.index:
+                overlay.expect_changes()
+            return STALE if overlay.abort_reason == STALE else b""
+
+        def execute() -> None:
+            if overlay is not None and not script.interruption:
+                _execute_on_overlay(item, overlay)
+
+        def on_finished(interruption: bytes) -> None:
+            queue.long_request = None
+            self._schedule(number)
+            if interruption == HELD:
+                self._requeue([item])
+            elif interruption not in (b"", STALE):
+                self._answer([item], [interruption])
+            elif interruption or overlay is None or overlay.abort_reason == STALE:
+                self._retry(queue, [item])
+            else:
+                conflict_set = ConflictSet()
+                footprint = {*overlay.touched_keys, item.request.connection.number}
+                conflict_set.add(0, item, overlay.effects, footprint)
+                self._propose(group, queue, overlay, conflict_set)
+
+        queue.long_request = item
+        command = item.request.connection.original_command or ()
+        script = LongScript(number, execute, on_finished, check, start_ns, command)
+        self.long_scripts.start(script)
+
+    def _propose(
+        self, group: LogReplicaBase, queue: SpeculationQueue, overlay: Overlay, conflict_set: ConflictSet
+    ) -> None:
+        """Submit the reads and writes of a set of executed requests to the log."""
+        queue.on_proposed(conflict_set)
+        data: list[list[bytes]] = []
+        for position in sorted(conflict_set.effects):
+            for words in conflict_set.effects[position]:
                 publishes = words[0].upper() in PUBLISH_COMMANDS
                 (conflict_set.publications if publishes else data).append(words)
-            command = encode_effects(reads, data, overlay.now_ms)
-            submit(group, [command], partial(self._on_applied, group.number, conflict_set))
+        command = encode_effects(self._read_set(overlay, conflict_set), data, overlay.now_ms)
+        submit(group, [command], partial(self._on_applied, group.number, conflict_set))
 
     def _read_set(self, overlay: Overlay, conflict_set: ConflictSet) -> list[Read]:
         """Return the keys, with versions, that a set of requests has watched or read. The requests' writes
         are applied only if none of these keys has changed.
         """
         watches = [watch for item in conflict_set.items.values() for watch in item.watches]
-        return [
-            *watches,
-            *(overlay.reads[key] for key in sorted(overlay.reads.keys() & conflict_set.footprint)),
-        ]
+        reads = [overlay.reads[key] for key in sorted(overlay.reads.keys() & conflict_set.footprint)]
+        return [*watches, *(map(ignoring_deletions, reads) if overlay.format >= WITH_DATABASES else reads)]
 
     def _on_applied(self, number: int, conflict_set: ConflictSet, results: list[bytes]) -> None:
         """Handle the log's result for a set of speculatively executed requests: reply to their clients,
@@ -446,14 +577,19 @@ class ScriptExecutor(Commands):
             for words in conflict_set.publications:
                 self.publisher.publish(words)
         else:
-            late = self.context.now_ns - self.context.bounds.request_deadline_ns
-            timed_out = [item for item in items if item.request.arrived_ns <= late]
-            self._answer(timed_out, [SCRIPT_CONTENTION_ERROR] * len(timed_out))
-            retries = [item for item in items if item.request.arrived_ns > late]
-            for item in retries:
-                item.is_retry, item.footprint = True, frozenset()  # It may access undeclared keys.
-            queue.incoming.extendleft(reversed(retries))
+            self._retry(queue, items)
         self._schedule(number)
+
+    def _retry(self, queue: SpeculationQueue, items: list[SpeculativeRequest]) -> None:
+        """Queue requests again after a conflict, and reject those that have run out of attempts and time."""
+        self._requeue([item for item in items if item.is_pipelined])
+        late = self.context.now_ns - self.context.bounds.request_deadline_ns
+        for item in reversed([item for item in items if not item.is_pipelined]):
+            item.conflicts, item.footprint = item.conflicts + 1, frozenset()  # It may access undeclared keys.
+            if item.conflicts >= MIN_ATTEMPTS and item.request.arrived_ns <= late:
+                self._answer([item], [SCRIPT_CONTENTION_ERROR])
+            else:
+                queue.incoming.appendleft(item)
 
     def _answer(self, items: list[SpeculativeRequest], results: list[bytes]) -> None:
         self._pending_bytes -= sum([item.request.size for item in items])

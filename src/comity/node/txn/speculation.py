@@ -19,6 +19,10 @@ OverlayFunction = Callable[[Overlay], bytes]
 """Executes a request on an overlay, which buffers its writes, and returns the reply to the client."""
 
 MAX_BATCH_REQUESTS = 256
+CONFLICTS_BEFORE_HOLD = 3
+"""The number of conflicts after which a short script holds back the other writes to its group. A long script
+does so after the first.
+"""
 
 
 class SpeculativeRequest(msgspec.Struct, eq=False):
@@ -36,8 +40,17 @@ class SpeculativeRequest(msgspec.Struct, eq=False):
     """Puts the command back in the client's queue, to be routed again after its keys have migrated."""
     watches: tuple[Read, ...] = ()
     reply: bytes = b""
-    is_retry: bool = False
-    """True if an earlier attempt failed with a version conflict."""
+    conflicts: int = 0
+    """The number of earlier attempts that failed with a version conflict."""
+    is_long: bool = False
+    """Whether the request has to run in slices; see `long_scripts`."""
+    is_pipelined: bool = False
+    """Whether the request was taken from its connection's queue behind another; see `script_pipeline`."""
+
+    @property
+    def is_starving(self) -> bool:
+        """Whether the next attempt should hold back the other writes to the group."""
+        return self.conflicts >= (1 if self.is_long else CONFLICTS_BEFORE_HOLD)
 
 
 class ConflictSet(msgspec.Struct, eq=False):
@@ -91,6 +104,15 @@ class SpeculationQueue(msgspec.Struct, eq=False):
     """
     blocked: bool = False
     """True while a deferred request may access any key, so that no later request may overtake it."""
+    long_request: SpeculativeRequest | None = None
+    """The long script that is running. All other requests wait for it."""
+
+    @property
+    def has_starving_request(self) -> bool:
+        """Whether any unanswered request needs the group's other writes held back."""
+        proposed = [item for each in self.in_flight.values() for item in each.items.values()]
+        items = (self.long_request, *proposed, *self.deferred, *self.incoming)
+        return any(item is not None and item.is_starving for item in items)
 
     def pop_runnable(self) -> list[SpeculativeRequest]:
         """Remove and return the next batch of runnable requests in arrival order, deferring those that

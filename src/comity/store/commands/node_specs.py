@@ -149,7 +149,7 @@ _FUNCTION_SUBCOMMANDS = (
          "7.0.0", "Restore libraries from a FUNCTION DUMP of comity or Redis"),
     subcommand("FUNCTION STATS", 2, "noscript allow_busy", "7.0.0", "Count the libraries and functions"),
     subcommand("FUNCTION KILL", 2, "noscript allow_busy", "7.0.0",
-         "Always returns NOTBUSY: functions are aborted at their time limit"),
+         "Abort the running functions and discard their writes"),
     subcommand("FUNCTION HELP", 2, _ALWAYS_AVAILABLE_FLAGS, "7.0.0", "List the subcommands"),
 )
 
@@ -247,7 +247,7 @@ _SCRIPT_SUBCOMMANDS = (
                "Check whether scripts are in the script cache"),
     subcommand("SCRIPT FLUSH [ASYNC|SYNC]", -2, "noscript", "2.6.0", "Clear the script cache of this node"),
     subcommand("SCRIPT KILL", 2, "noscript allow_busy", "2.6.0",
-         "Always returns NOTBUSY: scripts are aborted at their time limit"),
+         "Abort the running scripts and discard their writes"),
     subcommand("SCRIPT HELP", 2, "loading stale", "5.0.0", "List the subcommands"),
 )
 _SUBSCRIPTION_FLAGS = "connection pubsub noscript loading stale"

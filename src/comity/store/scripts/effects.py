@@ -11,6 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.formats.resp import OK
+from comity.formats.versions import WITH_DATABASES
 from comity.store.command import command
 from comity.store.commands.arguments import integer
 from comity.store.context import CommandContext
@@ -19,6 +20,11 @@ from comity.store.errors import CommandError
 Read = tuple[bytes, int, int]
 """A key that was read, for validation at commit: (key, version, log index of the last deletion in its hash
 bucket).
+"""
+
+ANY_DELETION = -1
+"""In place of a `Read`'s last deletion: the key only has to be missing, whatever happened to it in between.
+Since cluster format 9.
 """
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -39,6 +45,22 @@ def decode_effects(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
         return [], []
 
 
+def ignoring_deletions(read: Read) -> Read:
+    """Return a read that deletions do not invalidate if its key was missing. Unlike WATCH, a script depends
+    only on the values that it saw.
+    """
+    return read if read[1] else (read[0], 0, ANY_DELETION)
+
+
+def is_current(ctx: CommandContext, read: Read, tried_ms: int) -> bool:
+    """Return whether a key is still as a speculative run at the log time `tried_ms` saw it."""
+    key, version, deleted = read
+    if deleted != ANY_DELETION:
+        return ctx.unchanged(key, version, deleted)
+    cell = ctx.dirty.get(key) or ctx.load(key)
+    return cell[0] is None or 0 < cell[2] <= tried_ms
+
+
 def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.EFFECTS reads commands time: apply the writes, or reply null if a key that was read
     has changed.
@@ -49,7 +71,11 @@ def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
     except msgspec.MsgspecError:
         raise CommandError(b"ERR malformed effects") from None
     ctx.prefetch([read[0] for read in reads])
-    if not all(ctx.unchanged(*read) for read in reads):
+    if ctx.format >= WITH_DATABASES:
+        current = all(is_current(ctx, read, tried_ms) for read in reads)
+    else:
+        current = all(ctx.unchanged(*read) for read in reads)
+    if not current:
         return ctx.null_array
     execute_as_of(ctx, commands, tried_ms)
     return OK

@@ -1,4 +1,4 @@
-"""The sandboxed Lua interpreter. Each node has one, which runs scripts one at a time."""
+"""The sandboxed Lua interpreter. It runs scripts one at a time."""
 
 from __future__ import annotations
 
@@ -18,16 +18,31 @@ from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.scripts import lua_libs
 from comity.store.scripts.libraries import Function
 
-MEMORY_BYTES = 64 << 20
-"""The memory that a script may hold when it calls into Python, and when it ends."""
-HARD_LIMIT_BYTES = 4 * MEMORY_BYTES
-"""The hard memory limit between those checks. Allocations made from Python must never reach it, or Lua would
-abort the process.
+
+class LuaLimits(NamedTuple):
+    """The limits of one interpreter."""
+
+    memory_bytes: int
+    """The memory that a script may hold when it calls into Python, and when it ends."""
+    hard_limit_bytes: int
+    """The hard memory limit between those checks. Allocations made from Python must never reach it, or Lua
+    would abort the process.
+    """
+    reply_bytes: int
+    """The size limit of a command reply passed to a script. As Lua tables it takes several times more."""
+    reply_lines: int
+    """The line limit of a command reply passed to a script, since each element becomes a Lua object."""
+    slice_work: int
+    """The work after which a slice ends, in instructions. A command counts as 1,000."""
+    slice_seconds: float
+    """The CPU time after which a slice ends."""
+
+
+SHORT_SCRIPT_LIMITS = LuaLimits(64 << 20, 256 << 20, 16 << 20, 200_000, 3_000_000, 0.1)
+"""The limits of a script that runs without interruption. Its one slice normally ends by work and not by time,
+which keeps simulations deterministic.
 """
-REPLY_BYTES = 16 << 20
-"""The size limit of a command reply passed to a script. As Lua tables it takes several times more."""
-REPLY_LINES = 200_000
-"""The line limit of a command reply passed to a script, since each element becomes a Lua object."""
+LONG_SCRIPT_LIMITS = LuaLimits(256 << 20, 768 << 20, 128 << 20, 2_000_000, 1_000_000, 0.005)
 INSTRUCTIONS_PER_MS = 100_000
 """The instruction budget per millisecond of time limit. Counting instructions makes aborts nearly
 deterministic.
@@ -38,10 +53,8 @@ LOAD_TIMEOUT_MS, RELOAD_TIMEOUT_MS = 20, 500
 LIBRARY_BYTES, LIBRARIES_BYTES = 4 << 20, 32 << 20
 """The memory limits of one loaded library and of all libraries together."""
 FLAGS = frozenset({"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"})
-TOO_LARGE = (
-    b"ERR the script exceeded its memory limit of %d bytes and was aborted: nothing was done" % MEMORY_BYTES
-)
-MAX_RESULT_BYTES = 64 << 20
+TOO_LARGE = b"ERR the script exceeded its memory limit and was aborted: nothing was done"
+MAX_RESULT_BYTES = 128 << 20
 COMPILED_BYTES = 4 << 20
 """The limit on the total source size of cached compiled scripts."""
 MAX_VARARGS = 100
@@ -52,12 +65,14 @@ ELEMENT_OVERHEAD_BYTES = 16
 Call = Callable[[list[bytes]], bytes]
 """Executes a command and returns its encoded reply."""
 
-_OUT_OF_MEMORY = b"-ERR the script exceeded its memory limit and was aborted: nothing was done\r\n"
+_OUT_OF_MEMORY = replies.error(TOO_LARGE)
 _TOO_LONG = b"-ERR the script ran for too long"
 _MODULES = pkgutil.get_data(__package__, "modules.lua")
 _PRELUDE = pkgutil.get_data(__package__, "prelude.lua")
 _LINE = re.compile(rb"^(?:\[string \")?user_(?:script|function)(?:\"\])?:(\d+):")
 _NO_COMMAND = b"ERR Please specify at least one argument for this redis.call() call"
+_INTEGER_REPLY = ord(":")
+_REPLY_TOO_LONG = b"ERR this reply is too long for a script: it has more than %d bytes"
 _BAD_ARGUMENTS = b"ERR Command arguments must be strings or integers"
 
 
@@ -118,7 +133,21 @@ class LoadedLibrary(NamedTuple):
 class Lua:
     """Compiles and runs Lua scripts and function libraries, with time and memory limits."""
 
-    def __init__(self, log: Callable[[int, str], None], seed: Callable[[], int] = lambda: 0) -> None:
+    def __init__(
+        self,
+        log: Callable[[int, str], None],
+        seed: Callable[[], int] = lambda: 0,
+        limits: LuaLimits = SHORT_SCRIPT_LIMITS,
+    ) -> None:
+        self._limits = limits
+        self._end_slice: Callable[[], bytes] = _continue_script
+        self._interruption = b""
+        self.program: Program | None = None
+        """The script that is running, or that ran last."""
+        self.work = 0
+        """The work of the last script; see `LuaLimits.slice_work`."""
+        self.exceeded_size_limit = False
+        """Whether the last script exceeded the limit on its memory, or on the reply of a command."""
         self._log = log
         self._seed = seed
         self._call: Call = _reject_call
@@ -138,6 +167,9 @@ class Lua:
         self._compiled_bytes = 0
         self._runtime: Any = None
         """The Lua runtime, created on first use."""
+        self._compile: Any = None
+        self._run: Any = None
+        self._library: Any = None
 
     def _restart(self) -> None:
         """Start a fresh runtime, discarding all compiled scripts and loaded libraries."""
@@ -150,7 +182,7 @@ class Lua:
             register_builtins=False,
             attribute_filter=_deny_attribute_access,
             unpack_returned_tuples=True,
-            max_memory=HARD_LIMIT_BYTES,
+            max_memory=self._limits.hard_limit_bytes,
         )
         table = runtime.table_from
         given = {
@@ -164,12 +196,16 @@ class Lua:
         self._compile, self._run, self._library = runtime.execute(
             _PRELUDE,
             runtime.compile(_MODULES),
+            self._command_callback(),
             self._guarded_call(),
             _guarded(sha_of),
             _guarded(lambda level, text: self._log(int(level), text.decode("utf-8", "replace"))),
             table(given),
             INSTRUCTIONS_PER_MS,
-            MEMORY_BYTES >> 10,
+            self._limits.memory_bytes >> 10,
+            _guarded(self._on_slice_ended),
+            self._limits.slice_work,
+            self._limits.slice_seconds,
         )
 
     @property
@@ -179,7 +215,9 @@ class Lua:
 
     def reset(self) -> None:
         """Discard the runtime with all its compiled scripts and libraries."""
-        self._runtime = None
+        self._runtime = self._compile = self._run = self._library = None
+        self._scripts.clear()
+        self._libraries.clear()
 
     def _module(self, held: dict[bytes, Callable[..., Any]]) -> Any:
         functions = {name: _guarded(function) for name, function in held.items()}
@@ -264,19 +302,27 @@ class Lua:
         call: Call,
         set_protocol: Callable[[int], None],
         protocol: int,
+        end_slice: Callable[[], bytes],
     ) -> bytes:
         """Run a script or function and return its reply in RESP version `protocol`.
 
         `call` executes the script's commands, and `set_protocol` is called for `redis.setresp`.
+        `end_slice` is called after each slice, and returns the error reply that aborts the script, or b"".
         """
         self._call, self._set_protocol, self._protocol, self.aborted = call, set_protocol, 2, False
+        self.program, self.work, self.exceeded_size_limit, self._interruption = program, 0, False, b""
         try:
             script, place = self._load_program(program)
+            self._end_slice = end_slice
             if len(keys) + len(arguments) <= MAX_VARARGS:
-                ok, found = self._run(script, place, self.timeout_ms, len(keys), *keys, *arguments)
+                ok, found, work = self._run(script, place, self.timeout_ms, len(keys), *keys, *arguments)
             else:
                 table = self._runtime.table_from
-                ok, found = self._run(script, place, self.timeout_ms, -1, table(keys), table(arguments))
+                ok, found, work = self._run(script, place, self.timeout_ms, -1, table(keys), table(arguments))
+            self.work = int(work)
+            if self._interruption:  # Even if the script has caught the error in a coroutine.
+                self.aborted = True
+                return self._interruption
             if ok:
                 self._reply_bytes_left = MAX_RESULT_BYTES
                 return self._encode_result(found, protocol)
@@ -285,16 +331,21 @@ class Lua:
             error = self._error_reply(found, program.name)
             self.aborted = error.startswith((_OUT_OF_MEMORY, _TOO_LONG))
             if error == _OUT_OF_MEMORY:
+                self.exceeded_size_limit = True
                 self._restart()
             return error
         except ScriptError as error:
             return replies.error(error.text)
         except Exception:  # noqa: BLE001  # A fresh runtime leaves the next script unaffected by the failure.
             self._restart()
-            self.aborted = True
-            return replies.error(TOO_LARGE)
+            self.aborted, self.exceeded_size_limit = True, not self._interruption
+            return self._interruption or _OUT_OF_MEMORY
         finally:
-            self._call = _reject_call
+            self._call, self._end_slice = _reject_call, _continue_script
+
+    def _on_slice_ended(self) -> bytes | None:
+        self._interruption = self._interruption or self._end_slice()
+        return self._interruption[1:-2] or None
 
     def _error_reply(self, found: Any, sha: bytes) -> bytes:
         """Return the error reply for a failed script, with the source line if known."""
@@ -329,40 +380,56 @@ class Lua:
 
         return call
 
-    def _on_call(self, is_command: bool | None, *lua_args: Any) -> Any:
-        if is_command is None:
+    def _on_call(self, kind: bool | None, *lua_args: Any) -> Any:
+        """Handle `redis.acl_check_cmd` if `kind` is None, and otherwise `redis.setresp`."""
+        if kind is None:
             return self.is_permitted(
                 [word if word.__class__ is bytes else _format_number(word) or b"" for word in lua_args]
             )
-        if not is_command:
-            self._protocol = int(lua_args[0])
-            self._set_protocol(self._protocol)
-            return None
-        if not lua_args:
-            return self._error(_NO_COMMAND)
-        first = lua_args[0]
-        # Long argument lists arrive as a table.
-        if first.__class__ is not bytes and lua51.lua_type(first) == "table":
-            lua_args = tuple([first[at] for at in range(1, len(first) + 1)])
-        args = [word if word.__class__ is bytes else _format_number(word) for word in lua_args]
-        if None in args:
-            return self._error(_BAD_ARGUMENTS)
-        reply = self._call(args)
-        if len(reply) > REPLY_BYTES:
-            return self._error(
-                b"ERR this reply is too long for a script: it has more than %d bytes" % REPLY_BYTES
-            )
+        self._protocol = int(lua_args[0])
+        self._set_protocol(self._protocol)
+        return None
+
+    def _command_callback(self) -> Callable[..., Any]:
+        """Return the function behind `redis.call`. It returns a Lua value, or (text, True) for a status, or
+        (text, False) for an error. Like `_guarded_call`, it raises no exception.
+        """
+        max_bytes = self._limits.reply_bytes
+
+        def command(unpacked: bool | None, *words: Any) -> Any:
+            try:
+                if not unpacked:  # Long argument lists arrive as a table.
+                    words = tuple([words[0][at] for at in range(1, len(words[0]) + 1)])
+                args = [*words]
+                for word in words:
+                    if word.__class__ is not bytes:
+                        args = [each if each.__class__ is bytes else _format_number(each) for each in words]
+                        if None in args:
+                            return _BAD_ARGUMENTS, False
+                        break
+                if not args:
+                    return _NO_COMMAND, False
+                reply = self._call(args)
+                if reply[0] == _INTEGER_REPLY:
+                    return int(reply[1:-2])
+                if len(reply) > max_bytes:
+                    self.exceeded_size_limit = True
+                    return _REPLY_TOO_LONG % max_bytes, False
+                return self._convert_reply(reply)
+            except Exception:  # noqa: BLE001
+                return b"ERR the command called from the script failed", False
+
+        return command
+
+    def _convert_reply(self, reply: bytes) -> Any:
         kind = reply[:1]
-        if kind == b":":
-            return int(reply[1:-2])
         if kind == b"$":
             return False if reply[1:2] == b"-" else reply[reply.index(b"\n") + 1 : -2]
-        if kind == b"+":
-            return self._runtime.table_from({b"ok": reply[1:-2]})
-        if kind == b"-":
-            return self._error(reply[1:-2])
-        if reply.count(b"\r\n") > REPLY_LINES:
-            return self._error(b"ERR this reply has too many elements for a script")
+        if kind in b"+-":
+            return reply[1:-2], kind == b"+"
+        if reply.count(b"\r\n") > self._limits.reply_lines:
+            self.exceeded_size_limit = True
+            return b"ERR this reply has too many elements for a script", False
         self._reader.feed(reply)
         return self._to_lua(self._reader.gets())
 
@@ -375,7 +442,7 @@ class Lua:
         if value is None:
             return None if self._protocol == 3 else False
         if isinstance(value, list):
-            return table([self._to_lua(each) for each in value])
+            return table([each if each.__class__ is bytes else self._to_lua(each) for each in value])
         if isinstance(value, dict):
             pairs = {self._to_lua(key): self._to_lua(each) for key, each in value.items()}
             return table({b"map": table(pairs)})
@@ -438,6 +505,10 @@ def _format_number(held: Any) -> Any:
 
 def _reject_call(args: list[bytes]) -> bytes:
     return b"-ERR no script is running\r\n"
+
+
+def _continue_script() -> bytes:
+    return b""
 
 
 def _ignore_protocol_change(protocol: int) -> None:

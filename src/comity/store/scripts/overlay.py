@@ -6,7 +6,7 @@ The overlay records the version of each key read, and the write commands execute
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from typing import NamedTuple, cast
 
@@ -21,7 +21,7 @@ from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute_guarded, execute_nested
 from comity.store.layout import ABSENT, Cell
-from comity.store.scripts.effects import Read
+from comity.store.scripts.effects import Read, ignoring_deletions, is_current
 from comity.store.values.node import Node
 from comity.store.values.rows import SHARED_EPOCH, Rows, ValueRows
 from comity.store.values.tree import Tree
@@ -36,6 +36,11 @@ changed.
 
 READS_UNDECLARED_KEYS = frozenset({b"SORT", b"SORT_RO"})
 """Commands that may read keys that they do not name."""
+
+STALE = b"-TRYAGAIN a key that the script had read has changed\r\n"
+"""The `Overlay.abort_reason` of a run that has to be repeated."""
+OUTGROWN = b"-TRYAGAIN the script is too long to run without interruption\r\n"
+"""The `Overlay.abort_reason` of a run that has to be repeated as a long script."""
 
 _FORBIDDEN_FLAGS = frozenset({"connection", "noscript", "internal"})
 """The flags of commands that scripts may not call."""
@@ -68,14 +73,15 @@ class _OverlayRows(Rows):
 
 
 class Overlay(CommandContext):
-    """A copy-on-write command context. No log entry may be applied to the underlying state while it is in
-    use.
+    """A copy-on-write command context. If log entries are applied to the underlying state while it is in
+    use, `expect_changes` must be called before the next command.
 
     `reads` holds the version of each key read since it was last cleared, and `effects` the write commands
     executed.
     """
 
     __slots__ = (
+        "_revalidates",
         "abort_reason",
         "all_keys_deleted",
         "effects",
@@ -109,12 +115,28 @@ class Overlay(CommandContext):
         """The reason why the overlay is unusable because it holds partial writes of an aborted script, or
         empty if it is usable.
         """
+        self._revalidates = False
         self.reset_work_counters()
+
+    def expect_changes(self) -> None:
+        """From now on, check before each command that its keys have not changed since they were first read.
+        The overlay shares B-tree nodes with the underlying state, so it cannot use a changed collection.
+        """
+        self._revalidates = True
+
+    def are_reads_current(self, keys: Iterable[bytes]) -> bool:
+        """Return whether those of the keys that were read are unchanged in the underlying state."""
+        below, reads = self.underlying, self.reads
+        return all(
+            is_current(below, ignoring_deletions(reads[key]), self.now_ms) for key in keys if key in reads
+        )
 
     def _read_through(self, key: bytes) -> Cell:
         below = self.underlying
         self.reads[key] = (key, *below.version(key))
         cell = below.dirty.get(key) or below.load(key)
+        if self._revalidates and self.now_ms < cell[2] <= below.now_ms:
+            self.abort_reason = STALE  # The key has expired since the run began.
         if self.all_keys_deleted or cell[0] is None:
             return ABSENT
         return cell if cell[0].__class__ is bytes else (self.copy_on_write(cell[0]), cell[1], cell[2])
@@ -182,10 +204,13 @@ class Overlay(CommandContext):
     def _execute_and_record(self, args: list[bytes], command: Command) -> bytes:
         if not (self.underlying.has_all_keys or command.first_key):
             return _CROSSSLOT_ERROR
+        keys = () if command.name in READS_UNDECLARED_KEYS else keys_of(command, args)
+        if self._revalidates and (self.abort_reason or not self.are_reads_current(keys or self.reads)):
+            self.abort_reason = self.abort_reason or STALE
+            return self.abort_reason
         self.reply_budget = self.reply_bytes_left
         writes = "write" in command.flags
         reply = execute_guarded(self, args, command.apply if writes else None)
-        keys = () if command.name in READS_UNDECLARED_KEYS else keys_of(command, args)
         self.touched_keys.update(keys or (*self.reads, *self.dirty))
         if writes and reply[:1] != b"-":
             if command.name in _NONDETERMINISTIC:

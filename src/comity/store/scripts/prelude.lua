@@ -1,5 +1,5 @@
 -- The script sandbox. Takes Python callbacks, and returns functions that compile and run scripts and load libraries.
-local modules, call, sha1hex, log, numbers, instructions, kilobytes = ...
+local modules, command, call, sha1hex, log, numbers, instructions, kilobytes, end_slice, slice_work, slice_seconds = ...
 local error, type, pairs, ipairs, select, tostring, tonumber = error, type, pairs, ipairs, select, tostring, tonumber
 local pcall, unpack, setmetatable, getmetatable, setfenv, loadstring = pcall, unpack, setmetatable, getmetatable, setfenv, loadstring
 local sethook, getinfo = debug.sethook, debug.getinfo
@@ -24,6 +24,8 @@ local STEP = 1000
 local seconds, most  -- The CPU time and instruction limits. Time is needed too: one instruction on long or colliding strings can be slow.
 local clock = os.clock
 local spent, began = 0, nil  -- The clock starts at the first check, because reading it costs more than a short script.
+local TOO_LONG = "ERR the script ran for too long and was aborted: nothing was done"
+local verdict  -- The error with which `over` aborts the script.
 local run
 local function over()
   if getinfo(2, "f").func == run then  -- The script has ended.
@@ -31,24 +33,39 @@ local function over()
     return
   end
   sethook(over, "", 1)
-  error({err = "ERR the script ran for too long and was aborted: nothing was done"}, 0)
+  error({err = verdict}, 0)
+end
+-- Work is counted in instructions, and a call into Python counts as CALL_WORK of them. After each slice of work
+-- or time, `end_slice` may suspend the script, or return an error that aborts it.
+local CALL_WORK = 1000
+local calls, second, time = 0, 0, os.time  -- os.time is cheap enough to call for every command.
+local slice_began, work_before_slice
+local function timely()  -- Call before an operation that may be slow.
+  local now = clock()
+  if not began then began, slice_began = now, now end
+  if spent >= most or now - began > seconds then over() end
+  local work = spent + calls * CALL_WORK
+  if work - work_before_slice >= slice_work or now - slice_began > slice_seconds then
+    local problem = end_slice()
+    if problem then
+      verdict = problem
+      over()
+    end
+    slice_began, work_before_slice = clock(), work
+    began = began + slice_began - now  -- The time for which the script was suspended does not count.
+  end
 end
 local collectgarbage = collectgarbage
 local MORE, FEW = 8 * 1024, 20  -- After growing by MORE kilobytes, check every FEW instructions, since each may be slow.
 local large, step
 local function count()
-  spent, began = spent + step, began or clock()
-  if spent >= most or clock() - began > seconds then over()
-  elseif step > FEW and collectgarbage("count") > large then
+  spent = spent + step
+  timely()
+  if step > FEW and collectgarbage("count") > large then
     step = FEW
     sethook(count, "", FEW)
   end
 end
-local function timely()  -- Call before an operation that may be slow.
-  began = began or clock()
-  if clock() - began > seconds then over() end
-end
-local calls, second, time = 0, 0, os.time  -- os.time is cheap enough to call for every command.
 
 -- Memory limit: an allocation failure in a Python callback would abort the node. So the soft limit is enforced
 -- whenever a script calls or returns to Python; in between, it may use several times more.
@@ -60,10 +77,10 @@ local function roomy()
   end
   return true
 end
-local MOST_GIVEN = 16 * 1024 * 1024
+local MOST_GIVEN = kilobytes * 512
 local function cross(...)
   calls = calls + 1
-  if calls % 16 == 0 or time() ~= second then
+  if calls % 8 == 0 or time() ~= second then
     second = time()
     timely()
   end
@@ -81,8 +98,8 @@ local function cross(...)
     end
   end
   if size > 65536 then timely() end
-  if size > MOST_GIVEN then error({err = "ERR this is too much for one call"}, 0) end
-  if collectgarbage("count") > kilobytes and not roomy() then
+  if size > MOST_GIVEN or collectgarbage("count") > kilobytes and not roomy() then
+    verdict = TOO_LARGE.err
     sethook(over, "", 1)
     error(TOO_LARGE, 0)
   end
@@ -158,28 +175,33 @@ local function module_of(held)
 end
 
 -- redis
-local function given(is_command, ...)
-  cross(...)
-  local found
-  if select("#", ...) > 100 then found = call(is_command, {...}) else found = call(is_command, ...) end
-  if type(found) == "table" and found.err then
-    for level = 2, 6 do  -- Find the nearest script frame that is not a tail call.
-      local info = getinfo(level, "Sl")
-      if info and (info.source == "@user_script" or info.source == "@user_function") and info.currentline > 0 then
-        found.source, found.line = info.source, info.currentline
-        break
-      end
+local function failure(text)
+  local found = {err = text}
+  for level = 2, 6 do  -- Find the nearest script frame that is not a tail call.
+    local info = getinfo(level, "Sl")
+    if info and (info.source == "@user_script" or info.source == "@user_function") and info.currentline > 0 then
+      found.source, found.line = info.source, info.currentline
+      break
     end
   end
   return found
 end
-local redis = {
-  call = function(...)
-    local found = given(true, ...)
-    if type(found) == "table" and found.err then error(found, 0) end
+-- `command` returns a value, or the text of a status and true, or the text of an error and false.
+local function caller(raises)
+  return function(...)
+    cross(...)
+    local found, is_status
+    if select("#", ...) > 100 then found, is_status = command(nil, {...}) else found, is_status = command(true, ...) end
+    if is_status == nil then return found end
+    if is_status then return {ok = found} end
+    found = failure(found)
+    if raises then error(found, 0) end
     return found
-  end,
-  pcall = function(...) return (given(true, ...)) end,
+  end
+end
+local redis = {
+  call = caller(true),
+  pcall = caller(false),
   error_reply = function(text)
     if type(text) ~= "string" then error("wrong number or type of arguments", 2) end
     return {err = sub(text, 1, 1) == "-" and sub(text, 2) or find(text, "^[%u%d_]+ ") and text or "ERR " .. text}
@@ -340,7 +362,7 @@ function run(script, place, milliseconds, named, ...)
   env = place or setmetatable({KEYS = keys, ARGV = arguments}, GLOBALS)
   if not place then setfenv(script, env) end
   defaults()
-  calls, second = 0, time()
+  calls, second, work_before_slice, verdict = 0, time(), 0, TOO_LONG
   large, step = collectgarbage("count") + MORE, STEP
   spent, began, seconds = 0, nil, milliseconds / 1000
   most = instructions * milliseconds
@@ -356,7 +378,9 @@ function run(script, place, milliseconds, named, ...)
     ok, found = false, TOO_LARGE
     collectgarbage()
   end
-  return ok, found
+  local work = spent + calls * CALL_WORK
+  if began and clock() - began > slice_seconds / 4 then work = work + slice_work end  -- Its steps were slow.
+  return ok, found, work
 end
 
 -- Function libraries. While loading, a library sees a restricted environment and can register functions. Once

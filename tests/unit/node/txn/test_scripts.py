@@ -16,7 +16,9 @@ return redis.call('INCRBY', KEYS[2], ARGV[1])
 
 @pytest.fixture(scope="module")
 def cluster() -> Cluster:
-    return settled_cluster(Cluster(3))
+    cluster = settled_cluster(Cluster(3))
+    assert cluster.call(1, ("CONFIG", "SET", "comity-script-milliseconds", 200)) == b"+OK\r\n"
+    return cluster
 
 
 @pytest.fixture(autouse=True)
@@ -25,7 +27,7 @@ def _empty(cluster: Cluster) -> None:
 
 
 def evaluate(cluster: Cluster, text: str, *rest: str | int, node: int = 1) -> bytes:
-    return cluster.call(node, ("EVAL", text, *(rest or (0,))))
+    return cluster.call(node, ("EVAL", text, *(rest or (0,))), within_ms=500)
 
 
 def test_script_reads_its_own_writes_and_is_replicated(cluster: Cluster) -> None:
@@ -269,7 +271,7 @@ def test_killed_script_has_no_effect_and_script_writes_are_limited(
     for client, text in zip(clients, (*texts, texts[1]), strict=True):
         cluster.hosts[1].client_input.on_data(client, encode(("EVAL", text, 0)))
     cluster.turn(1)
-    cluster.run(50)
+    cluster.run(200)
     assert [cluster.received(1, client)[:4] for client in clients] == [b"-ERR", b":0\r\n", b":0\r\n"]
     text = "local s = string.rep('x', 5e6) for n = 1, 100 do redis.call('SET', 'k' .. n, s) end"
     assert evaluate(cluster, text).startswith(b"-ERR a script can write at most")

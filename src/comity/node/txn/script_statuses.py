@@ -1,0 +1,140 @@
+"""What the scripts of each node ask of the others: to hold back a group's writes, and to wait for a reply.
+
+A script that keeps conflicting with other writes asks all nodes to stop admitting writes to its group. Safety
+does not depend on that hold, because the log still validates the script's reads. A status is a lease, so the
+hold of a node that has failed ends by itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from comity.formats.versions import WITH_DATABASES
+from comity.node.clients.manager import ClientManager
+from comity.node.groups.peers import Peers
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime import messages
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import HELD
+from comity.node.runtime.messages import ScriptStatus
+from comity.node.runtime.timers import TimerId
+from comity.replica import NEVER
+
+RENEWAL_NS = 250 * MILLISECOND_NS
+LEASE_NS = 1500 * MILLISECOND_NS
+IDLE = ScriptStatus()
+
+
+def busy_error(is_function: bool) -> bytes:
+    """Return the error for the commands that a script or function delays past `busy-reply-threshold`."""
+    command = b"FUNCTION" if is_function else b"SCRIPT"
+    return b"-BUSY comity is busy running a script. You can wait, or call %b KILL.\r\n" % command
+
+
+@dataclass(eq=False)
+class ScriptStatuses:
+    """The script status of each node in each group. It maintains `NodeContext.script_rejections`."""
+
+    context: NodeContext
+    clients: ClientManager
+    router: KeyRouter
+    peers: Peers
+    _own: dict[int, ScriptStatus] = field(default_factory=dict)
+    """This node's statuses that are not idle, by group number."""
+    _remote: dict[tuple[int, int], tuple[ScriptStatus, int]] = field(default_factory=dict)
+    """The peers' statuses that are not idle, each with the end of its lease, by (group number, peer)."""
+    _watchers: list[Callable[[int], None]] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self._timer = self.context.timers.register(TimerId.SCRIPT_STATUSES, self._on_timer)
+
+    def watch(self, changed: Callable[[int], None]) -> None:
+        """Call `changed` with a group's number whenever a status in that group changes."""
+        self._watchers.append(changed)
+
+    def holds_writes(self, number: int) -> bool:
+        """Return whether this node holds back the writes of a group."""
+        return self._own.get(number, IDLE).holds_writes
+
+    def must_wait(self, number: int) -> bool:
+        """Return whether this node's scripts must wait for a peer's hold. Of two nodes that have asked for a
+        hold at the same time, the one with the lower ID goes first.
+        """
+        return any(
+            group == number
+            and status.holds_writes
+            and (peer < self.context.node or not self.holds_writes(number))
+            for (group, peer), (status, _) in self._remote.items()
+        )
+
+    def peers_running(self, is_function: bool) -> list[int]:
+        """Return the peers that run a long function, or a long script."""
+        return sorted(
+            {
+                peer
+                for (_, peer), (status, _) in self._remote.items()
+                if status.is_running and status.is_function == is_function
+            }
+        )
+
+    def update(self, number: int, **changes: bool) -> None:
+        """Change fields of this node's status in a group, and tell the peers."""
+        before = self._own.get(number, IDLE)
+        status = replace(before, **changes)
+        if status == before:
+            return
+        if status == IDLE:
+            del self._own[number]
+        else:
+            self._own[number] = status
+        self._announce(number, status)
+        self._on_changed(number)
+
+    def on_status(self, peer: int, number: int, status: ScriptStatus) -> None:
+        """Record a peer's status in a group, or renew its lease."""
+        before, _ = self._remote.pop((number, peer), (IDLE, 0))
+        if status != IDLE:
+            self._remote[number, peer] = status, self.context.now_ns + LEASE_NS
+        if (proxy := self.router.proxies.get(number)) is not None and (
+            status.is_running or before.is_running
+        ):
+            proxy.extend_script_deadlines(peer)
+        if status != before:
+            self._on_changed(number)
+
+    def _announce(self, number: int, status: ScriptStatus) -> None:
+        if self.context.format >= WITH_DATABASES:
+            payload = messages.encode(status)
+            for peer in sorted(self.peers.up):
+                self.context.send(peer, number, messages.KIND_SCRIPT_STATUS, payload)
+
+    def _on_changed(self, number: int) -> None:
+        """Recompute the errors with which a group rejects reads and writes, and wake those who wait."""
+        context, own = self.context, self._own.get(number, IDLE)
+        statuses = [own, *(status for (group, _), (status, _) in self._remote.items() if group == number)]
+        holds = [status for status in statuses if status.holds_writes]
+        read = write = busy_error(own.is_function) if own.is_busy else None
+        if holds and write is None:
+            write = next((busy_error(status.is_function) for status in holds if status.is_busy), HELD)
+        if write is None:
+            context.script_rejections.pop(number, None)
+        else:
+            context.script_rejections[number] = read, write
+        context.admission_epoch += 1
+        self._timer.advance(context.now_ns + RENEWAL_NS)
+        self.clients.parked.retry_all()
+        for changed in self._watchers:
+            changed(number)
+
+    def _on_timer(self) -> None:
+        now_ns = self.context.now_ns
+        for number, status in self._own.items():
+            self._announce(number, status)
+        for key in [key for key, (_, until_ns) in self._remote.items() if until_ns <= now_ns]:
+            del self._remote[key]
+            self._on_changed(key[0])
+        self._timer.set(now_ns + RENEWAL_NS if self._own or self._remote else NEVER)

@@ -1,0 +1,88 @@
+"""The scripts of a pipeline, and of several connections, share log entries and keep their order."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_cluster import Cluster, encode
+from tests.support.settled_cluster import settled_cluster
+
+from comity.formats.versions import WITH_DATABASES
+from comity.store.batches import encode_batch, encode_proposal
+from comity.store.engines.memory import MemoryEngine
+from comity.store.scripts.effects import ANY_DELETION, encode_effects
+from comity.store.state_machine import StateMachine
+
+INCREMENT = ("EVAL", "return redis.call('INCR', KEYS[1])", 1, "n")
+
+
+@pytest.fixture
+def cluster():
+    return settled_cluster(Cluster(3))
+
+
+def integers(numbers):
+    return b"".join(b":%d\r\n" % number for number in numbers)
+
+
+@pytest.mark.parametrize("node", [1, 2, 3])
+def test_pipelined_scripts_share_one_log_entry(cluster, node):
+    machine = cluster.hosts[node].default.machine
+    before = machine.applied
+    assert cluster.call(node, *[INCREMENT] * 200) == integers(range(1, 201))
+    assert machine.applied == before + 1
+
+
+def test_scripts_of_many_connections_on_one_key_share_one_log_entry(cluster):
+    host, clients = cluster.hosts[2], [cluster.connect(2) for _ in range(64)]
+    before = host.default.machine.applied
+    for client in clients:
+        host.client_input.on_data(client, encode(INCREMENT))
+    cluster.turn(2)
+    cluster.run(10)
+    assert b"".join(cluster.received(2, client) for client in clients) == integers(range(1, 65))
+    assert host.default.machine.applied == before + 1
+
+
+def test_pipeline_keeps_its_order_around_errors_commands_and_a_long_script(cluster):
+    long = ("EVAL", "local n = redis.call('INCR', 'n') for _ = 1, 4e6 do end return n", 0)
+    missing = ("EVALSHA", "0" * 40, 0)
+    client = cluster.connect(1)
+    cluster.send(
+        1, client, INCREMENT, INCREMENT, missing, INCREMENT, ("INCR", "n"), INCREMENT, long, INCREMENT
+    )
+    cluster.run(200)
+    error = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
+    assert cluster.received(1, client) == integers([1, 2]) + error + integers(range(3, 8))
+
+
+def test_conflicting_pipelines_on_all_nodes_run_each_script_once_and_in_order(cluster):
+    clients = [(node, cluster.connect(node)) for node in (1, 2, 3) for _ in range(2)]
+    for node, client in clients:
+        cluster.hosts[node].client_input.on_data(client, encode(INCREMENT) * 50)
+        cluster.hosts[node].scripts.tick()  # All run on the same state, so all but one conflict.
+    for node in (1, 2, 3):
+        cluster.turn(node)
+    cluster.run(200)
+    results = [[int(line[1:]) for line in cluster.received(*client).split()] for client in clients]
+    assert all(numbers == sorted(numbers) for numbers in results)
+    assert sorted(number for numbers in results for number in numbers) == list(range(1, 301))
+
+
+def test_pipelined_script_is_checked_against_the_acl(cluster):
+    assert cluster.call(1, ("ACL", "SETUSER", "app", "on", ">pw", "~n", "+@all")) == b"+OK\r\n"
+    client = cluster.connect(1)
+    cluster.send(1, client, ("AUTH", "app", "pw"), INCREMENT, ("EVAL", "return 7", 1, "secret"), INCREMENT)
+    cluster.run(200)
+    replies = cluster.received(1, client).split(b"\r\n")
+    assert [reply[:7] for reply in replies] == [b"+OK", b":1", b"-NOPERM", b":2", b""]
+
+
+@pytest.mark.parametrize(
+    ("version", "reply"), [(WITH_DATABASES - 1, b"*-1\r\n"), (WITH_DATABASES, b"+OK\r\n")]
+)
+def test_read_of_a_missing_key_ignores_deletions_only_in_the_new_format(version, reply):
+    effects = encode_effects([(b"k", 0, ANY_DELETION)], [[b"SET", b"k", b"new"]], 1)
+    commands = [[b"SET", b"k", b"old"], [b"DEL", b"k"], effects, effects]
+    entry = encode_proposal(1, [encode_batch(1, 1, 1, 0, 2, commands)], version)
+    (answer,) = StateMachine(1, MemoryEngine()).apply(1, 1, entry)
+    assert answer.replies[2:] == [reply, b"*-1\r\n"]
