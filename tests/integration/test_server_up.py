@@ -121,6 +121,11 @@ def test_up_starts_cluster_with_status_and_metrics_and_stops_cleanly(cluster: Up
     assert line.startswith(f"ready redis={redis} ")
     client = RespConnection(base + 1)
     assert client("APPEND", "k", "v") == 1  # The consistency probe never sends APPEND, so its count is exact.
+    until("two replicas are named", lambda: len(client("SENTINEL", "REPLICAS", "mymaster")) == 2)
+    for row in client("SENTINEL", "REPLICAS", "mymaster"):
+        replica = RespConnection(int(row[5]))
+        assert (replica("ROLE")[0], replica("GET", "k")) == (b"slave", b"v")
+        replica.close()
     client.close()
 
     code, table = status(cluster)

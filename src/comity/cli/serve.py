@@ -98,6 +98,16 @@ def serve(
         int | None,
         typer.Option(help="Port for Redis Cluster clients, on the host of --redis; 0 disables it."),
     ] = None,
+    replica_port: Annotated[
+        int | None,
+        typer.Option(
+            help="Port on which Sentinel clients see a replica; 0 disables it, -1 picks a free port."
+        ),
+    ] = None,
+    sentinel_port: Annotated[
+        int | None,
+        typer.Option(help="Port on which the node reports that it is a sentinel; 0 disables it."),
+    ] = None,
     joining: Annotated[
         bool | None,
         typer.Option(

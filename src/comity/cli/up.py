@@ -61,6 +61,13 @@ def up(
             "--cluster-ports", help="Also listen for Redis Cluster clients, 300 above each Redis port."
         ),
     ] = False,
+    sentinel_ports: Annotated[
+        bool,
+        typer.Option(
+            "--sentinel-ports",
+            help="Also listen as a replica 400 above each Redis port, and as a sentinel 500 above it.",
+        ),
+    ] = False,
     watch: Annotated[
         bool,
         typer.Option(
@@ -108,6 +115,8 @@ def up(
         shared += ["--config", config]
     if insecure:
         shared += ["--insecure"]
+    if not sentinel_ports and _needs_free_replica_port(config, host):
+        shared += ["--replica-port", "-1"]
     numbers = _nodes_to_start(data, engine, nodes)
     if byzantine and not (data / "charters" / f"{byzantine}.charter").exists():
         _create_charter(data / "charters", byzantine, numbers, host, base_port)
@@ -119,11 +128,33 @@ def up(
     # Never restart a memory-engine node: it has lost its votes, and could vote twice in a term.
     again = restart and engine != "memory"
     local = LocalCluster(
-        host, base_port, data, shared, again, stop_with_parent, secrets, cluster_ports, watch=watch
+        host,
+        base_port,
+        data,
+        shared,
+        again,
+        stop_with_parent,
+        secrets,
+        cluster_ports,
+        watch=watch,
+        sentinel_ports=sentinel_ports,
     )
     code = local.run(numbers)
     # After Ctrl-C, do not make `make` report an error because a node died earlier.
     raise typer.Exit(0 if stop_with_parent and local.signalled else code)
+
+
+def _needs_free_replica_port(config: str | None, host: str) -> bool:
+    """Return whether the nodes should open a replica port that the system chooses.
+
+    Unlike a fixed port, it cannot collide with another local cluster. A firewall could block it, so it is
+    used only on a loopback address, and only if the settings name no replica port.
+    """
+    from comity.server.config import is_externally_reachable, load
+
+    if is_externally_reachable(f"{host}:0") or "COMITY_REPLICA_PORT" in os.environ:
+        return False
+    return not ((config or "COMITY_CONFIG" in os.environ) and load(config, {}).replica_port)
 
 
 def _detach(context: typer.Context, data: Path) -> int:

@@ -35,6 +35,7 @@ from comity.node.commands.info import InfoCommand
 from comity.node.commands.keyspaces import KeyspaceCommands
 from comity.node.commands.node import NodeCommands
 from comity.node.commands.pubsub import PubSub
+from comity.node.commands.roles import PortRoles
 from comity.node.commands.routes import RouteCommands
 from comity.node.commands.sentinel import SentinelCommands
 from comity.node.commands.server import ServerCommands
@@ -49,6 +50,7 @@ from comity.node.control.database_creation import DatabaseCreator
 from comity.node.control.join_tokens import JoinTokens
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
+from comity.node.control.sentinel_ports import SentinelPortDirectory
 from comity.node.control.topology import NodeLocator
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.blocking import BlockedClients
@@ -152,6 +154,7 @@ class Components:
             context, config, router, self.jobs, self.scheduler, join_tokens.rejection_reason, upcalls
         )
         self.clock = ClusterClock(context, self.peers)
+        self.sentinel_ports = SentinelPortDirectory(context, self.peers)
         self.slots = SlotMap(context, config, self.metadata_group, self.peers)
 
     def _build_clients(self, upcalls: _Upcalls) -> None:
@@ -280,7 +283,8 @@ class Components:
         common, config, control, peers = self._common_arguments, self.config, self.metadata_group, self.peers
         locator = NodeLocator(self.context, self.router, peers, control)
         updates = CatalogueUpdates(*common, control)
-        self.sentinel = SentinelCommands(*common, locator, self.slots, self.pubsub)
+        self.sentinel = SentinelCommands(*common, locator, self.slots, self.pubsub, self.sentinel_ports)
+        roles = PortRoles(locator, self.sentinel)
         self.authenticator = Authenticator(self.context, self.clients, self.admission, self.access, control)
         self.client_commands = ClientCommands(*common, self.blocked_clients, peers)
         users = UserCommands(*common, updates, self.authenticator)
@@ -313,10 +317,11 @@ class Components:
                 self.pubsub,
                 self.scripts,
                 self.health,
+                roles,
             ),
             NodeCommands(*common, self.status, self.cluster_status),
             TraceCommands(*common, self.trace_collector),
-            ServerCommands(*common, peers),
+            ServerCommands(*common, peers, roles),
             ClusterCommands(*common, self.slots),
             self.sentinel,
             RouteCommands(*common, locator),
@@ -376,6 +381,9 @@ class Components:
             messages.KIND_CLIENT_QUERY_RESULT: decoding_handler(
                 messages.ClientQueryResult, queries.on_result
             ),
+            messages.KIND_SENTINEL_PORTS: decoding_handler(
+                messages.SentinelPorts, self.sentinel_ports.on_ports
+            ),
             messages.KIND_AUDIT: decoding_handler(messages.AuditHead, self.audit.on_peer_chain_head),
             messages.KIND_TIME: decoding_handler(messages.EventTime, self.context.events.on_time),
             messages.KIND_STATUS_REQUEST: decoding_handler(
@@ -417,6 +425,7 @@ class _Upcalls:
     def on_link_up(self, peer: NodeId) -> None:
         self._node.clock.on_peer_connected(peer)
         self._node.pubsub.feed.on_link_up(peer)
+        self._node.sentinel_ports.on_link_up(peer)
 
     def on_link_down(self, peer: NodeId) -> None:
         self._node.pubsub.feed.on_link_down(peer)

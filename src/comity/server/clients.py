@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import cast
 
+from comity.node.clients.connection import MASTER
 from comity.server.host_loop import HostLoop
 from comity.server.listener import Listener, bind
 from comity.server.peer_client import keep_alive
@@ -33,11 +34,13 @@ STALLED_AFTER_S = 1.0
 class Client(asyncio.Protocol):
     """The asyncio protocol of one client connection."""
 
-    def __init__(self, port: ClientPort, number: int, clustered: bool) -> None:
+    def __init__(self, port: ClientPort, number: int, clustered: bool, role: str = MASTER) -> None:
         self.port = port
         self.number = number
         self.on_cluster_port = clustered
         """Whether the client connected to the Redis Cluster port."""
+        self.role = role
+        """The role that the node reports on the client's port."""
         self.transport: asyncio.Transport | None = None
         self.written_bytes = 0
         """The total reply bytes passed to the transport."""
@@ -162,11 +165,15 @@ class ClientPort:
             Listener([listener], self._new_client, self._free_slots, self.driver.log_event)
         )
 
-    def _listen(self, sockets: list[socket.socket], *, clustered: bool) -> int:
+    def listen_in_role(self, address: str, role: str) -> int:
+        """Listen on the replica or the sentinel port, and return the bound port. Call this after `listen`."""
+        return self._listen(bind(address, role, f"--{role}-port"), clustered=False, role=role)
+
+    def _listen(self, sockets: list[socket.socket], *, clustered: bool, role: str = MASTER) -> int:
         tls = self.tls
         listener = Listener(
             sockets,
-            partial(self._new_client, clustered),
+            partial(self._new_client, clustered, role),
             self._free_slots,
             self.driver.log_event,
             (lambda: tls.client_port_context) if tls is not None else None,
@@ -185,10 +192,10 @@ class ClientPort:
     def _free_slots(self) -> int:
         return self.bounds.connections + MAX_OVER_LIMIT_CLIENTS - len(self.clients)
 
-    def _new_client(self, clustered: bool = False) -> Client:
+    def _new_client(self, clustered: bool = False, role: str = MASTER) -> Client:
         number = self._next_connection_id
         self._next_connection_id += 1
-        return Client(self, number, clustered)
+        return Client(self, number, clustered, role)
 
     def loopback(self, receive: Callable[[bytes], None], user: bytes = b"") -> Loopback:
         """Create an in-process client, already authenticated as `user` if that is given.
@@ -213,7 +220,12 @@ class ClientPort:
         name = f"{address[0]}:{address[1]}" if address else ""
         user = self.tls.certificate_user(client.transport) if self.tls is not None else b""
         self.driver.deliver(
-            self.driver.host.client_input.on_connect, client.number, name, user, client.on_cluster_port
+            self.driver.host.client_input.on_connect,
+            client.number,
+            name,
+            user,
+            client.on_cluster_port,
+            client.role,
         )
 
     def on_disconnect(self, client: Client | Loopback) -> None:

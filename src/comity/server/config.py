@@ -28,6 +28,8 @@ from comity.server.replacement import read_replacement
 from comity.server.tls import CLUSTER_KEY_FILE, USERS_FILE
 
 ENGINES = ("rocksdb", "memory")
+ANY_PORT = -1
+"""The value of `replica_port` that lets the system choose a free port. Clients learn it from a sentinel."""
 ENV_PREFIX = "COMITY_"
 CLI_ONLY_VARIABLES = frozenset({"COMITY_CONFIG", "COMITY_URL", "COMITY_CA", "COMITY_AUTHORITY"})
 """Environment variables that configure the command line rather than a node."""
@@ -82,6 +84,10 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     labels: str = ""
     # The port for Redis Cluster clients, on the host of `redis`; 0 for none.
     cluster_port: int = 0
+    # The port on which this node is a replica to Sentinel clients; 0 for none, or `ANY_PORT`.
+    replica_port: int = 0
+    # The port on which this node reports that it is a sentinel; 0 for none.
+    sentinel_port: int = 0
     # The directory with the charters of Byzantine keyspaces and this node's signing key.
     charters: str = ""
     # Serve only the Byzantine keyspaces.
@@ -431,8 +437,9 @@ def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
                 f"admin_hosts: {host!r} is not a host name; write a name such as comity.example.org, "
                 "without a scheme, a port or a wildcard"
             )
-    if not 0 <= settings.cluster_port < 1 << 16:
-        raise SettingsError(f"cluster_port is {settings.cluster_port}; it must be 0 to 65535")
+    for name, lowest in (("cluster_port", 0), ("replica_port", ANY_PORT), ("sentinel_port", 0)):
+        if not lowest <= getattr(settings, name) < 1 << 16:
+            raise SettingsError(f"{name} is {getattr(settings, name)}; it must be {lowest} to 65535")
     _parse_labels(settings.labels)
     if settings.charters_only and not settings.charters:
         raise SettingsError("charters_only requires charters", "pass their directory with --charters")

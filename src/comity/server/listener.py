@@ -104,7 +104,8 @@ def bind(address: str, what: str, option: str) -> list[socket.socket]:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
                 listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            listener.bind(place)
+            # With port 0, all addresses share the port that the first one got.
+            listener.bind((place[0], sockets[0].getsockname()[1], *place[2:]) if sockets else place)
             listener.listen(BACKLOG)
             listener.setblocking(False)
             sockets.append(listener)

@@ -16,6 +16,7 @@ import msgspec
 
 from comity.formats.errors import CorruptLog, TruncatedLog
 from comity.node import DriverHooks, Host, HostConfig, WriteAheadLog
+from comity.node.clients.connection import REPLICA, SENTINEL
 from comity.protocols.plugins import with_outside
 from comity.replica import ReplicaError, UnusableRecord
 from comity.security.ciphers import Cipher
@@ -24,7 +25,7 @@ from comity.server.ballast import BallastFile
 from comity.server.bootstrap_wait import hold_until_members_are_known
 from comity.server.certificates import NODE, Identity
 from comity.server.cluster_key import ClusterKeyFile
-from comity.server.config import ServerConfig
+from comity.server.config import ANY_PORT, ServerConfig
 from comity.server.datadir import Bootstrap, DataDirectory, read_bootstrap
 from comity.server.driver import AsyncioDriver
 from comity.server.encryption import DataKeys, is_encrypted, load_master_key
@@ -143,6 +144,10 @@ class Node:
             self.redis_port = driver.clients.listen(settings.redis, self._tls)
             if settings.cluster_address:
                 self.cluster_port = driver.clients.listen_on_cluster_port(settings.cluster_address)
+            host.sentinel_ports.set_own_ports(
+                self._listen_in_role(REPLICA, settings.replica_port),
+                self._listen_in_role(SENTINEL, settings.sentinel_port),
+            )
             if settings.admin:
                 self._admin_sockets = bind(settings.admin, "admin", "--admin")
         self._bootstrap_wait = hold_until_members_are_known(host)
@@ -152,6 +157,12 @@ class Node:
         if self._keys is not None:
             self._key_watcher = asyncio.get_running_loop().create_task(self._keys.watch(self.log_event))
         return driver
+
+    def _listen_in_role(self, role: str, port: int) -> int:
+        """Open the replica or the sentinel port and return its number, or return 0 if it is disabled."""
+        assert self.driver is not None
+        address = f"{self.settings.redis.rpartition(':')[0]}:{0 if port == ANY_PORT else port}"
+        return self.driver.clients.listen_in_role(address, role) if port else 0
 
     def _send_alert(self, urls: str, body: bytes, done: Callable[[bool], None]) -> None:
         """Send an alert notification, unless this node is embedded and so has no notifier."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.node.clients.connection import Connection
+from comity.node.clients.connection import REPLICA, SENTINEL, Connection
 from comity.node.commands.authentication import Authenticator
 from comity.node.dispatch.admission import client_once_error
 from comity.node.dispatch.databases import NOT_FINALIZED, Databases
@@ -142,14 +142,17 @@ class ConnectionCommands(Commands):
         connection.protocol = protocol
         connection.name = name
         leads = self.router.default.core.leader == self.context.node
+        mode = b"cluster" if connection.on_cluster_port else b"standalone"
+        if connection.role == SENTINEL:
+            mode = b"sentinel"
         pairs = [
             (resp.bulk(b"server"), resp.bulk(b"redis")),
             (resp.bulk(b"version"), resp.bulk(REDIS_VERSION)),
             (resp.bulk(b"proto"), resp.integer(protocol)),
             (resp.bulk(b"id"), resp.integer(connection.client_id)),
-            (resp.bulk(b"mode"), resp.bulk(b"cluster" if connection.on_cluster_port else b"standalone")),
-            # Every node accepts every command, so each is a master to a Redis client.
-            (resp.bulk(b"role"), resp.bulk(b"master")),
+            (resp.bulk(b"mode"), resp.bulk(mode)),
+            # Every node accepts every command, so each is a master, except on its replica port.
+            (resp.bulk(b"role"), resp.bulk(b"replica" if connection.role == REPLICA else b"master")),
             (resp.bulk(b"modules"), resp.array([])),
             (resp.bulk(b"comity"), resp.bulk(self.version.encode())),
             (resp.bulk(b"comity-role"), resp.bulk(b"leader" if leads else b"follower")),

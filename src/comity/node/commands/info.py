@@ -9,6 +9,7 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.commands.connection import REDIS_VERSION
 from comity.node.commands.pubsub import PubSub
+from comity.node.commands.roles import PortRoles
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.tracking import TrackingTable
@@ -44,6 +45,7 @@ class InfoCommand(Commands):
     pubsub: PubSub
     scripts: ScriptExecutor
     health: Callable[[], tuple[bool, str]]
+    roles: PortRoles
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"info": self._info}
@@ -69,7 +71,7 @@ class InfoCommand(Commands):
             wanted = set(self.sections)
         elif "default" in requested:
             wanted |= self.sections.keys() - NON_DEFAULT_SECTIONS
-        different = CLUSTER_PORT_FIELDS if connection.on_cluster_port else {}
+        different = CLUSTER_PORT_FIELDS if connection.on_cluster_port else self.roles.info_fields(connection)
         parts = [
             format_section(section, {**fields(), **different.get(section, {})})
             for section, fields in self.sections.items()

@@ -1,7 +1,8 @@
 """SENTINEL: node discovery and failover notifications for Redis Sentinel clients.
 
 Every node acts as a sentinel on its ordinary port. A Sentinel "master" is a keyspace, and its address is that
-of the keyspace's leader. Any live node would work, but the leader needs the fewest messages.
+of the keyspace's leader. Any live node would work, but the leader needs the fewest messages. Replicas and
+other sentinels are named by the ports on which they report that role, see `SentinelPortDirectory`.
 """
 
 from __future__ import annotations
@@ -9,9 +10,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from comity.formats import resp
-from comity.node.clients.connection import Connection
+from comity.keyspaces.catalogue import DEFAULT
+from comity.node.clients.connection import REPLICA, SENTINEL, Connection
 from comity.node.commands.pubsub import PubSub
 from comity.node.control.cluster_slots import SlotMap
+from comity.node.control.sentinel_ports import SentinelPortDirectory
 from comity.node.control.topology import HostPort, NodeLocator
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.runtime.config import MILLISECOND_NS
@@ -19,6 +22,8 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.errors import CommandError
 
+USUAL_MASTER_NAME = "mymaster"
+"""Another name for `default`, unless a keyspace has this name."""
 SWITCH_MASTER_CHANNEL = b"+switch-master"
 POLL_INTERVAL_NS = 50 * MILLISECOND_NS
 """The interval between checks for leader changes, while a client subscribes to them."""
@@ -34,17 +39,16 @@ class SentinelCommands(Commands):
     locator: NodeLocator
     slots: SlotMap
     pubsub: PubSub
+    ports: SentinelPortDirectory
     _polled_ns: int = 0
     _leader_addresses: dict[str, HostPort] = field(default_factory=dict)
-    """The address of each keyspace's leader at the last poll."""
+    """The address of each master at the last poll."""
 
     def __post_init__(self) -> None:
         self.context.timers.register_computed(TimerId.SENTINEL, self.on_timer, self._deadline_ns)
         self.handlers: dict[str, Handler] = {
             "sentinel|get-master-addr-by-name": self._address,
-            "sentinel|master": lambda connection, args: self._master(
-                self._keyspace_name(args[2]), connection
-            ),
+            "sentinel|master": lambda connection, args: self._master(self._master_name(args[2]), connection),
             "sentinel|masters": self._masters,
             "sentinel|replicas": self._replicas,
             "sentinel|slaves": self._replicas,
@@ -55,58 +59,111 @@ class SentinelCommands(Commands):
             ),
         }
 
-    def _keyspace_name(self, name: bytes) -> str:
-        """Decode a master name and return it. Raises `CommandError` if no keyspace has that name."""
+    # -- names and addresses
+
+    def master_names(self) -> list[str]:
+        """Return the names of all masters, with `default` first."""
+        return list(dict.fromkeys([*self.locator.keyspace_names(), USUAL_MASTER_NAME]))
+
+    def _is_master_name(self, name: str) -> bool:
+        return name == USUAL_MASTER_NAME or self.locator.has_keyspace(name)
+
+    def _master_name(self, name: bytes) -> str:
+        """Decode a master name and return it. Raises `CommandError` if no master has that name."""
         found = name.decode("utf-8", "replace")
-        if not self.locator.has_keyspace(found):
+        if not self._is_master_name(found):
             raise CommandError(b"ERR No such master with that name")
         return found
+
+    def _nodes(self, name: str) -> list[int]:
+        """Return the nodes of a master's keyspace, with the leader first."""
+        return self.locator.replica_nodes(name if self.locator.has_keyspace(name) else DEFAULT)
+
+    def _master_address(self, name: str) -> HostPort:
+        return self.locator.address_of(self._nodes(name)[0])
+
+    def _addresses_in_role(self, nodes: list[int], role: str) -> dict[int, HostPort]:
+        """Return the address at which each node reports a role, omitting the nodes that have none."""
+        return {
+            node: (self.locator.address_of(node)[0], str(port))
+            for node in nodes
+            if (port := self.ports.port_of(node, role))
+        }
+
+    def _replica_addresses(self, name: str, connection: Connection) -> dict[int, HostPort]:
+        """Return the address of each replica of a master.
+
+        If no node of a keyspace has a replica port, its own name lists the ordinary ports, as it always has:
+        clients that check no role rely on that.
+        """
+        nodes = self._nodes(name)
+        found = self._addresses_in_role(nodes, REPLICA)
+        if not found and connection.role != SENTINEL and self.locator.has_keyspace(name):
+            return {node: self.locator.address_of(node) for node in nodes[1:]}
+        found.pop(nodes[0], None)
+        return found
+
+    def _sentinel_addresses(self, connection: Connection) -> dict[int, HostPort]:
+        """Return the address of each other sentinel, on the kind of port that the client uses."""
+        others = [node for node in self.locator.voters() if node != self.context.node]
+        if connection.role == SENTINEL:
+            return self._addresses_in_role(others, SENTINEL)
+        return {node: self.locator.address_of(node) for node in others}
 
     # -- queries
 
     def _address(self, connection: Connection, args: list[bytes]) -> bytes:
         name = args[2].decode("utf-8", "replace")
-        if not self.locator.has_keyspace(name):
+        if not self._is_master_name(name):
             return resp.null_array(connection.protocol)
-        return resp.array(
-            [
-                resp.bulk(part.encode())
-                for part in self.locator.address_of(self.locator.replica_nodes(name)[0])
-            ]
-        )
+        return resp.array([resp.bulk(part.encode()) for part in self._master_address(name)])
 
     def _masters(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.array([self._master(name, connection) for name in self.locator.keyspace_names()])
+        return resp.array([self._master(name, connection) for name in self.master_names()])
 
     def _master(self, name: str, connection: Connection) -> bytes:
-        replicas, members = self.locator.replica_nodes(name), self.locator.voters()
         more: dict[str, object] = {
             "config-epoch": self.context.catalogue_version,
-            "num-slaves": len(replicas) - 1,
-            "num-other-sentinels": len(members) - 1,
-            "quorum": len(members) // 2 + 1,
+            "num-slaves": len(self._replica_addresses(name, connection)),
+            "num-other-sentinels": len(self._sentinel_addresses(connection)),
+            "quorum": len(self.locator.voters()) // 2 + 1,
             "failover-timeout": DOWN_AFTER_MS,
             "parallel-syncs": 1,
         }
-        return self._describe_instance(name, replicas[0], "master", connection, more)
+        leader = self._nodes(name)[0]
+        return self._describe_instance(name, leader, self._master_address(name), "master", connection, more)
 
     def _replicas(self, connection: Connection, args: list[bytes]) -> bytes:
-        first, *others = self.locator.replica_nodes(self._keyspace_name(args[2]))
-        host, port = self.locator.address_of(first)
+        name = self._master_name(args[2])
+        host, port = self._master_address(name)
         more = {"master-link-status": "ok", "master-host": host, "master-port": port, "slave-priority": 100}
-        rows = [self._describe_instance("", node, "slave", connection, more) for node in others]
-        return resp.array(rows)
+        return resp.array(
+            [
+                self._describe_instance("", node, address, "slave", connection, more)
+                for node, address in self._replica_addresses(name, connection).items()
+            ]
+        )
 
     def _sentinels(self, connection: Connection, args: list[bytes]) -> bytes:
-        self._keyspace_name(args[2])
-        others = [node for node in self.locator.voters() if node != self.context.node]
-        return resp.array([self._describe_instance("", node, "sentinel", connection, {}) for node in others])
+        self._master_name(args[2])
+        return resp.array(
+            [
+                self._describe_instance("", node, address, "sentinel", connection, {})
+                for node, address in self._sentinel_addresses(connection).items()
+            ]
+        )
 
     def _describe_instance(
-        self, name: str, node: int, flags: str, connection: Connection, more: dict[str, object]
+        self,
+        name: str,
+        node: int,
+        address: HostPort,
+        flags: str,
+        connection: Connection,
+        more: dict[str, object],
     ) -> bytes:
         """Describe a node in Redis Sentinel's format, with the fields that clients use."""
-        host, port = self.locator.address_of(node)
+        host, port = address
         up = self.locator.is_up(node)
         fields: dict[str, object] = {
             "name": name or f"{host}:{port}",
@@ -120,13 +177,14 @@ class SentinelCommands(Commands):
             "last-ok-ping-reply": 0,
             "last-ping-reply": 0,
             "down-after-milliseconds": DOWN_AFTER_MS,
+            **({} if flags == "sentinel" else {"role-reported": flags}),
             **more,
         }
         pairs = [(resp.bulk(key.encode()), resp.bulk(str(value).encode())) for key, value in fields.items()]
         return resp.mapping(pairs, connection.protocol)
 
     def _check_quorum(self, connection: Connection, args: list[bytes]) -> bytes:
-        self._keyspace_name(args[2])
+        self._master_name(args[2])
         members = self.locator.voters()
         usable = sum(map(self.locator.is_up, members))
         if usable <= len(members) // 2:
@@ -149,10 +207,7 @@ class SentinelCommands(Commands):
         """Publish `+switch-master` for each keyspace whose leader has changed since the last poll."""
         self._polled_ns = self.context.now_ns
         before = self._leader_addresses
-        self._leader_addresses = {
-            name: self.locator.address_of(self.locator.replica_nodes(name)[0])
-            for name in self.locator.keyspace_names()
-        }
+        self._leader_addresses = {name: self._master_address(name) for name in self.master_names()}
         for name, address in self._leader_addresses.items():
             if (previous := before.get(name, address)) != address:
                 self.pubsub.deliver(SWITCH_MASTER_CHANNEL, " ".join((name, *previous, *address)).encode())

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
+from comity.node.commands.roles import PortRoles
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.groups.peers import Peers
 from comity.store.commands.arguments import integer
@@ -17,6 +18,7 @@ class ServerCommands(Commands):
     """Compatibility handlers that reply as a Redis master would, because every node accepts every command."""
 
     peers: Peers
+    roles: PortRoles
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
@@ -31,6 +33,8 @@ class ServerCommands(Commands):
         }
 
     def _role(self, connection: Connection, args: list[bytes]) -> bytes:
+        if (reply := self.roles.role_reply(connection)) is not None:
+            return reply
         applied = self.router.default.machine.applied
         others = []
         for node, found in self.peers.addresses().items():

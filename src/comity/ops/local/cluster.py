@@ -31,6 +31,7 @@ MEMBERSHIP_CHECK_S = 5.0
 """The interval between checks for nodes that were removed from the cluster."""
 DEFAULT_BASE_PORT = 7001
 CLUSTER_PORT = ("cluster", 300)
+SENTINEL_PORTS = (("replica", 400), ("sentinel", 500))
 USAGE_EXIT_CODE = 2
 """The exit code of a node with invalid settings. Such a node is not restarted."""
 
@@ -55,8 +56,13 @@ class LocalCluster:
         clustered: bool = False,
         *,
         watch: bool = False,
+        sentinel_ports: bool = False,
     ) -> None:
-        self.ports = (*PORTS, CLUSTER_PORT) if clustered else PORTS
+        self._optional_ports = [
+            *([CLUSTER_PORT] if clustered else ()),
+            *(SENTINEL_PORTS if sentinel_ports else ()),
+        ]
+        self.ports = (*PORTS, *self._optional_ports)
         """The name of each port of a node, and its offset from the Redis port."""
         self.secrets = secrets
         """The PKI directory (see `server.pki_dir`), or None without TLS."""
@@ -85,9 +91,7 @@ class LocalCluster:
         return self.signalled or self.parent.gone
 
     def address(self, node: int, offset: int = 0) -> str:
-        """Return a node's HOST:PORT. The port offset is 0 for Redis, 100 for peers, 200 for admin and 300 for
-        Redis Cluster clients.
-        """
+        """Return a node's HOST:PORT. `offset` is one of those in `ports`."""
         return f"{self.host}:{self.base_port + offset + node - 1}"
 
     def run(self, numbers: Sequence[int]) -> int:
@@ -143,8 +147,8 @@ class LocalCluster:
         command += ["--redis", self.address(node), "--peer", self.address(node, 100)]
         if self.secrets is not None:
             command += ["--secrets", str(self.secrets / f"node-{self.node_ids.get(node, node)}")]
-        if CLUSTER_PORT in self.ports:
-            command += ["--cluster-port", self.address(node, CLUSTER_PORT[1]).rpartition(":")[2]]
+        for name, offset in self._optional_ports:
+            command += [f"--{name}-port", self.address(node, offset).rpartition(":")[2]]
         return [*command, "--admin", self.address(node, 200), *self.serve_options]
 
     # -- startup checks

@@ -34,7 +34,7 @@ def test_every_node_reports_the_leader_as_master(cluster: Cluster) -> None:
         masters = call(cluster, node, "SENTINEL", "MASTERS")
         assert isinstance(masters, list)
         by_name = {master["name"]: master for master in map(fields, masters)}
-        assert by_name.keys() == {"default", "k"}
+        assert by_name.keys() == {"default", "k", "mymaster"}
         assert by_name["default"]["runid"] == call(cluster, leader, "SENTINEL", "MYID")
         assert (by_name["default"]["flags"], by_name["default"]["num-slaves"]) == ("master", "2")
         assert by_name["k"]["num-slaves"] == "1"

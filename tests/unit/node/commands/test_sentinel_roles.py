@@ -1,0 +1,113 @@
+"""Each address that a sentinel names reports the role that clients check."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from tests.support.memory_clients import MemoryClient
+from tests.support.memory_cluster import Cluster
+from tests.support.settled_cluster import settled_cluster
+
+from comity.formats.versions import SUPPORTED
+from comity.node.clients.connection import REPLICA, SENTINEL
+from comity.replica import Member
+
+
+class AddressedCluster(Cluster):
+    """A cluster whose node N has the ordinary port 7000 + N."""
+
+    def configured(self, config):
+        members = tuple(Member(each.node, each.peer, f"host:{7000 + each.node}") for each in self.members)
+        return msgspec.structs.replace(config, members=members)
+
+
+@pytest.fixture
+def cluster():
+    return settled_cluster(AddressedCluster(3))
+
+
+def open_ports(cluster, nodes):
+    for node in nodes:
+        host = cluster.hosts[node]
+        host.sentinel_ports.set_own_ports(7400 + node, 7500 + node)
+        for peer in cluster.hosts.keys() - {node}:
+            host.peers.link_up(peer)
+        cluster.turn(node)
+
+
+def ports(client, command):
+    return {int(row[row.index("port") + 1]) for row in client.call(f"SENTINEL {command}")}
+
+
+def test_sentinel_names_the_ports_that_report_each_role(cluster):
+    open_ports(cluster, cluster.hosts)
+    leader = cluster.elect()
+    followers = cluster.hosts.keys() - {leader}
+    for node in cluster.hosts:
+        ordinary, sentinel = MemoryClient(cluster, node), MemoryClient(cluster, node, role=SENTINEL)
+        for client in (ordinary, sentinel):
+            for name in ("default", "mymaster"):
+                assert client.call(f"SENTINEL get-master-addr-by-name {name}") == ["host", str(7000 + leader)]
+                assert ports(client, f"REPLICAS {name}") == {7400 + each for each in followers}
+        others = cluster.hosts.keys() - {node}
+        assert ports(ordinary, "SENTINELS mymaster") == {7000 + each for each in others}
+        assert ports(sentinel, "SENTINELS mymaster") == {7500 + each for each in others}
+
+
+def test_role_info_and_hello_agree_on_each_port(cluster):
+    leader = cluster.elect()
+    node = leader % 3 + 1
+    ordinary = MemoryClient(cluster, node)
+    assert ordinary.call("ROLE")[0] == "master"
+    assert {"role:master", "redis_mode:standalone"} <= set(ordinary.call("INFO").split())
+    replica = MemoryClient(cluster, node, role=REPLICA)
+    replica.call("RESET")
+    assert replica.call("ROLE")[:4] == ["slave", "host", 7000 + leader, "connected"]
+    expected = {
+        "role:slave",
+        f"master_port:{7000 + leader}",
+        "master_link_status:up",
+        "redis_mode:standalone",
+    }
+    assert expected <= set(replica.call("INFO").split())
+    assert replica.call("HELLO 3")["role"] == "replica"
+    sentinel = MemoryClient(cluster, node, role=SENTINEL)
+    assert sentinel.call("ROLE") == ["sentinel", ["default", "mymaster"]]
+    assert "redis_mode:sentinel" in sentinel.call("INFO server").split()
+    assert sentinel.call("HELLO 3")["mode"] == "sentinel"
+
+
+def test_without_replica_ports_only_a_keyspace_name_lists_the_ordinary_ports(cluster):
+    followers = cluster.hosts.keys() - {cluster.elect()}
+    client = MemoryClient(cluster, 1)
+    assert ports(client, "SLAVES default") == {7000 + each for each in followers}
+    assert ports(client, "SLAVES mymaster") == set()
+    assert ports(MemoryClient(cluster, 1, role=SENTINEL), "SLAVES default") == set()
+
+
+def test_node_without_a_replica_port_is_omitted_also_after_a_restart(cluster):
+    leader = cluster.elect()
+    follower = leader % 3 + 1
+    open_ports(cluster, (leader, follower))
+    client = MemoryClient(cluster, leader)
+    assert ports(client, "REPLICAS default") == {7400 + follower}
+    assert cluster.hosts[leader].peers.on_handshake(follower, "", 2, "", SUPPORTED) == ""
+    assert ports(client, "REPLICAS default") == set()
+
+
+def test_failover_is_announced_under_both_names(cluster):
+    leader = cluster.elect()
+    listener = MemoryClient(cluster, leader % 3 + 1)
+    listener.call("SUBSCRIBE +switch-master")
+    cluster.run(100)
+    cluster.kill(leader)
+    cluster.run(100)
+    announced = [message.split()[:3] for _, _, message in listener.replies()[:2]]
+    assert announced == [[name, "host", str(7000 + leader)] for name in ("default", "mymaster")]
+
+
+def test_keyspace_named_mymaster_takes_the_name(cluster):
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "mymaster", "REPLICAS", 2), within_ms=3000) == b"+OK\r\n"
+    client = MemoryClient(cluster, 1)
+    assert len(client.call("SENTINEL MASTERS")) == 2
+    assert len(ports(client, "REPLICAS mymaster")) == 1
