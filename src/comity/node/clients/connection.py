@@ -131,8 +131,6 @@ class Connection(msgspec.Struct, eq=False):
     """The role that the node reports on the client's port: `MASTER`, `REPLICA` or `SENTINEL`."""
     has_node_scope: bool = False
     """Whether subscriber counts and CLIENT LIST, KILL and UNBLOCK cover only this node, see COMITY.SCOPE."""
-    runs_nested_command: bool = False
-    """Whether the running node command is part of a transaction or script, and so must reply at once."""
     reads_replicas: bool = False
     """Whether the client has sent READONLY, to read slots that other nodes own."""
     level: str = ""

@@ -17,10 +17,6 @@ from comity.store.commands.arguments import integer, syntax_error
 from comity.store.errors import CommandError
 
 UNBLOCKED = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"
-OTHER_NODE_IN_TRANSACTION = (
-    b"ERR a transaction cannot reach the clients of another node: nothing was done; send the command "
-    b"separately"
-)
 MAX_PAUSE_MS = 1 << 53
 
 
@@ -153,12 +149,7 @@ class ClientCommands(Commands):
         """Return the reachable peers within the connection's scope that can have matching clients."""
         if connection.has_node_scope:
             return []
-        peers = [peer for peer in self.peers.linked_with_format(WITH_DATABASES) if chosen.covers(peer)]
-        if not connection.runs_nested_command:
-            return peers
-        if peers and (chosen.ids is not None or chosen.node is not None):
-            raise CommandError(OTHER_NODE_IN_TRANSACTION)
-        return []
+        return [peer for peer in self.peers.linked_with_format(WITH_DATABASES) if chosen.covers(peer)]
 
     def _execute_for_peer(self, args: list[bytes]) -> Result:
         return self._execute(args, _parse(args), None)

@@ -49,7 +49,7 @@ class LocalCommands:
             reply = self.clients.audit.record_admin_command(
                 request.connection, request.info, request.commands[0]
             )
-        reply = reply or self._run(request.connection, request.info, request.commands[0])
+        reply = reply or self.reply(request.connection, request.info, request.commands[0])
         if reply is HELD:
             # The command needs a group that is frozen for a migration. Retry it later, like a data command.
             self.clients.parked.requeue_and_park(request.connection, request.commands[0])
@@ -60,14 +60,6 @@ class LocalCommands:
                 self.clients.monitor.record_latency(request, 0)
 
     def reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
-        """Run a command of a transaction or script, and return its reply."""
-        connection.runs_nested_command = True
-        try:
-            return self._run(connection, info, args)
-        finally:
-            connection.runs_nested_command = False
-
-    def _run(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
         """Run a command's handler and return its reply, or None if the handler delivers the reply itself."""
         try:
             handler = self.handlers.get(info.name) or self._subcommand(info.command, args)

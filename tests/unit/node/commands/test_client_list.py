@@ -68,7 +68,8 @@ FILTERS = {
     "LADDR nowhere:1": "",
     "LIB-NAME lib": "b",
     "FLAGS P": "c",
-    "DB 0": "abc",
+    "DB 0": "ac",
+    "DB 1": "b",
     "NODE 3": "c",
     "MAXAGE 1": "abc",
     "MAXAGE 100": "",
@@ -83,7 +84,7 @@ def test_list_and_kill_apply_each_filter_on_all_nodes(cluster):
     ids = {name: each.call("CLIENT ID") for name, each in clients.items()}
     clients["c"].call("SUBSCRIBE news")
     cluster.run(1000)
-    clients["b"].send("AUTH worker any", "CLIENT SETINFO LIB-NAME lib")
+    clients["b"].send("AUTH worker any", "CLIENT SETINFO LIB-NAME lib", "SELECT 1")
     for number in list(cluster.hosts[1].clients.connections.keys() - {clients["a"].number}):
         cluster.hosts[1].client_input.on_disconnect(number)
     operator = MemoryClient(cluster, 1)
@@ -157,14 +158,14 @@ def test_hung_node_delays_one_list_and_makes_a_kill_indeterminate(cluster):
     assert clients["b"].connection.closing
 
 
-def test_transaction_covers_its_own_node_and_rejects_an_id_of_another(cluster):
+def test_transaction_lists_and_kills_the_clients_of_other_nodes(cluster):
     clients = named_clients(cluster)
-    clients["a"].send("MULTI", "CLIENT LIST", f"CLIENT KILL ID {clients['b'].call('CLIENT ID')}", "EXEC")
+    kill = f"CLIENT KILL ID {clients['b'].call('CLIENT ID')}"
+    clients["a"].send("MULTI", "CLIENT LIST", "INCR n", kill, "EXEC", "PING")
     cluster.run(20)
-    lines, error = clients["a"].replies()[-1]
-    assert len(lines.splitlines()) == 1
-    assert "another node" in str(error)
-    assert not clients["b"].connection.closing
+    *_, (lines, incremented, killed), pong = clients["a"].replies()
+    assert (len(lines.splitlines()), incremented, killed, pong) == (3, 1, 1, "PONG")
+    assert clients["b"].connection.closing
 
 
 def test_tracking_redirects_to_a_client_id_of_the_same_node_only(cluster):
