@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from secrets import token_hex
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -14,6 +14,9 @@ from comity.cli.options import Config, ConfiguredKeyspaces, Engine, ProtocolSour
 from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE_EXIT_CODE, LocalCluster, print_status
 from comity.ops.local.data_dir import DISK_KEY, LOG, current_node_id, node_directories, supervisor_pid
 from comity.ops.login import Login, use
+
+if TYPE_CHECKING:
+    from comity.server.config import ServerConfig
 
 
 def up(
@@ -103,7 +106,7 @@ def up(
         raise typer.Exit(_detach(context, data))
     if engine == "memory":
         print_status("the memory engine loses all data when a node stops")
-    _validate_settings(config, keyspaces, keyspace, protocol)
+    settings = _validate_settings(config, keyspaces, keyspace, protocol)
     shared = ["--engine", engine]
     if keyspaces:
         shared += ["--keyspaces", keyspaces]
@@ -115,7 +118,7 @@ def up(
         shared += ["--config", config]
     if insecure:
         shared += ["--insecure"]
-    if not sentinel_ports and _needs_free_replica_port(config, host):
+    if not sentinel_ports and _needs_free_replica_port(settings, host):
         shared += ["--replica-port", "-1"]
     numbers = _nodes_to_start(data, engine, nodes)
     if byzantine and not (data / "charters" / f"{byzantine}.charter").exists():
@@ -144,17 +147,17 @@ def up(
     raise typer.Exit(0 if stop_with_parent and local.signalled else code)
 
 
-def _needs_free_replica_port(config: str | None, host: str) -> bool:
+def _needs_free_replica_port(settings: ServerConfig | None, host: str) -> bool:
     """Return whether the nodes should open a replica port that the system chooses.
 
     Unlike a fixed port, it cannot collide with another local cluster. A firewall could block it, so it is
     used only on a loopback address, and only if the settings name no replica port.
     """
-    from comity.server.config import is_externally_reachable, load
+    from comity.server.config import is_externally_reachable
 
     if is_externally_reachable(f"{host}:0") or "COMITY_REPLICA_PORT" in os.environ:
         return False
-    return not ((config or "COMITY_CONFIG" in os.environ) and load(config, {}).replica_port)
+    return settings is None or not settings.replica_port
 
 
 def _detach(context: typer.Context, data: Path) -> int:
@@ -232,12 +235,15 @@ def _prepare_tls_secrets(data: Path, numbers: list[int], host: str) -> Path:
 
 def _validate_settings(
     config: str | None, keyspaces: str | None, keyspace: list[str] | None, protocol: list[str] | None
-) -> None:
-    """Validate the settings before starting, so that an error is reported once rather than by every node."""
+) -> ServerConfig | None:
+    """Validate the settings before starting, so that an error is reported once rather than by every node.
+
+    Return them, or None if none are given.
+    """
     if not (
         config or keyspaces or keyspace or protocol or any(name.startswith("COMITY_") for name in os.environ)
     ):
-        return
+        return None
     from comity.protocols.plugins import with_outside
     from comity.server.config import load
     from comity.server.errors import SettingsError
@@ -254,6 +260,7 @@ def _validate_settings(
     except SettingsError as error:
         print_status(str(error).replace(" from the command line", ""))
         raise typer.Exit(USAGE_EXIT_CODE) from None
+    return settings
 
 
 def _nodes_to_start(data: Path, engine: str, wanted: int | None) -> list[int]:
