@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import groupby, islice
 from typing import Any
 
 import redis
@@ -35,9 +35,9 @@ WRITING = {"hash": "HSET", "set": "SADD", "zset": "ZADD"}
 RAW = {"NEVER_DECODE": True}
 
 
-def connect(address: str) -> Any:
+def connect(address: str, database: int = 0) -> Any:
     host, _, port = address.rpartition(":")
-    client = redis.Redis(host=host, port=int(port), protocol=2)
+    client = redis.Redis(host=host, port=int(port), db=database, protocol=2)
     for name in ("HGETALL", "SMEMBERS", "ZRANGE"):
         client.response_callbacks.pop(name, None)  # Return the raw lists.
     return client
@@ -51,14 +51,17 @@ def text(data: bytes) -> str:
 def save(address: str) -> Iterator[dict[str, Any]]:
     """Yield one record per keyspace, then one per key."""
     node = connect(address)
-    addresses = json.loads(node.execute_command("COMITY.STATUS"))["addresses"].values()
+    status = json.loads(node.execute_command("COMITY.STATUS"))
+    addresses, databases = status["addresses"].values(), status.get("databases", {})
     everyone = [connect(found["redis"]) for found in addresses]
-    keyspaces = {row[0].decode(): row[1].decode() for row in node.execute_command("KEYSPACE", "LIST")}
-    for name in keyspaces:
-        if name != "default":
+    listed = {row[0].decode(): row[1].decode() for row in node.execute_command("KEYSPACE", "LIST")}
+    keyspaces = {name: replication for name, replication in listed.items() if name not in databases}
+    for name in listed:
+        if name != "default" and databases.get(name) != 0:
             found = json.loads(node.execute_command("KEYSPACE", "INFO", name))
             wanted = ("replication", "level", "replicas", "options")
-            yield {"keyspace": name, **{field: found[field] for field in wanted}}
+            saved_as = f":db{databases[name]}" if name in databases else name
+            yield {"keyspace": saved_as, **{field: found[field] for field in wanted}}
     # The pattern * covers all keyspaces. Skip the keys of named keyspaces, which are scanned below.
     mine = (key for key in node.scan_iter("*", count=AT_ONCE) if name_of(key) not in keyspaces)
     yield from records(node, mine)
@@ -73,6 +76,12 @@ def save(address: str) -> Iterator[dict[str, Any]]:
             yield from records(
                 node, {key for each in sources for key in each.scan_iter(pattern, count=AT_ONCE)}
             )
+    for name, database in databases.items():
+        if database:
+            places = [found["redis"] for found in addresses] if listed[name] in KEY_BY_KEY else [address]
+            keys = {key for place in places for key in connect(place, database).scan_iter(count=AT_ONCE)}
+            for record in records(connect(address, database), keys):
+                yield {**record, "database": database}
 
 
 def name_of(key: bytes) -> str | None:
@@ -108,14 +117,16 @@ def load(address: str, lines: Iterable[str]) -> int:
     present = {row[0].decode() for row in node.execute_command("KEYSPACE", "LIST")}
     entries = (json.loads(line) for line in lines)
     count = 0
-    while some := list(islice(entries, AT_ONCE)):
-        with node.pipeline(transaction=False) as pipe:
-            for entry in some:
+    for database, in_database in groupby(entries, lambda entry: entry.get("database", 0)):
+        with connect(address, database) as client, client.pipeline(transaction=False) as pipe:
+            for entry in in_database:
                 if "key" in entry:
                     write(pipe, entry)
                     count += 1
                 elif entry["keyspace"] not in present:
                     create(node, entry)
+                if len(pipe) >= AT_ONCE:
+                    pipe.execute()
             pipe.execute()
     return count
 

@@ -56,9 +56,11 @@ class GrowingCluster(Cluster):
 class Client:
     """One connection. Commands are shell-quoted text in which `@` stands for the keyspace's prefix."""
 
-    def __init__(self, cluster, node):
+    def __init__(self, cluster, node, database=0):
         self.cluster, self.node = cluster, node
         self.connection = cluster.connect(node)
+        if database:
+            assert self(f"SELECT {database}") == "OK"
 
     def send(self, *commands):
         texts = [command.replace("@", f"{NAME}:") for command in commands]
@@ -101,17 +103,21 @@ def _decoded(reply):
 
 
 class Deployment:
-    """The cluster of one scenario. Commands go to `node`, which a state transition may change."""
+    """The cluster of one scenario. Commands go to `node`, which a state transition may change.
 
-    def __init__(self, mode, shards):
-        self.node = 1
+    In a `database` other than 0, the keyspace under test is that database, and the prefix is ordinary text.
+    """
+
+    def __init__(self, mode, shards, database=0):
+        self.node, self.database = 1, database
+        self.keyspace = f":db{database}" if database else NAME
         self.cluster = ByzantineCluster(open_=True) if mode == "byzantine" else GrowingCluster(3)
         self.wait_until_ready()
         if mode != "byzantine":
-            self.change(f"CREATE {NAME} {definition(mode, shards)} REPLICAS 3")
+            self.change(f"CREATE {self.keyspace} {definition(mode, shards)} REPLICAS 3")
 
     def connect(self, node=None):
-        return Client(self.cluster, node or self.node)
+        return Client(self.cluster, node or self.node, self.database)
 
     def __call__(self, command):
         return self.connect()(command)
@@ -129,7 +135,7 @@ class Deployment:
 
     def expect(self, command, expected):
         """Check a read. Only a keyspace that is not linearizable may return a stale value first."""
-        if self.json(f"KEYSPACE INFO {NAME}")["level"] != "linearizable":
+        if self.json(f"KEYSPACE INFO {self.keyspace}")["level"] != "linearizable":
             self.wait(lambda: self(command) == expected, f"{command} returns {expected!r}")
         else:
             assert (reply := self(command)) == expected, f"{command} returned {reply!r}, not {expected!r}"
@@ -142,7 +148,7 @@ class Deployment:
 
     def change(self, words):
         """Run a KEYSPACE command and wait until its migration has ended on every node."""
-        assert self(f"KEYSPACE {words}") == "OK"
+        assert Client(self.cluster, self.node)(f"KEYSPACE {words}") == "OK"
 
         def settled(control):
             catalogue = control.catalogue
@@ -151,19 +157,19 @@ class Deployment:
                 for each in catalogue.keyspaces.values()
             )
             busy = catalogue.desired or catalogue.migrations or moving
-            return catalogue.has_keyspace(NAME) and not busy
+            return catalogue.has_keyspace(self.keyspace) and not busy
 
         self.wait(
             lambda: all(settled(host.metadata_group) for host in self.cluster.hosts.values()), words, 60_000
         )
-        assert "trouble" not in self.json(f"KEYSPACE INFO {NAME}")
+        assert "trouble" not in self.json(f"KEYSPACE INFO {self.keyspace}")
         self.wait_until_ready()
 
     def stores(self, key, marker):
         """Whether any replica still stores a key whose value contains the marker, expired or not."""
         key, marker = f"{NAME}:{key}".encode(), marker.encode()
         for host in self.cluster.hosts.values():
-            group = host.router.tables[0].route_key(key)
+            group = host.router.tables[self.database].route_key(key)
             if not isinstance(group, LocalReplica):
                 continue
             if group.has_log and any(place.endswith(key) for place, _ in group.machine.context.walk(0)):

@@ -7,7 +7,7 @@ It raises `UnsupportedError` or `IneffectiveError` if the server reports that it
 
 from __future__ import annotations
 
-from tests.conformance.deployment import NAME
+from tests.conformance.deployment import NAME, Client
 from tests.support.backup_cluster import BackupHarness, parse_replies
 
 from comity.backup.restore_online import restore_commands
@@ -20,9 +20,9 @@ class IneffectiveError(Exception):
 
 
 def raise_if_reported(db, setting):
-    sentences = db.json(f"KEYSPACE EXPLAIN {NAME} JSON")["ineffective_settings"]
+    sentences = db.json(f"KEYSPACE EXPLAIN {db.keyspace} JSON")["ineffective_settings"]
     if found := [sentence for sentence in sentences if setting in sentence]:
-        assert found[0] in db.json("COMITY.CLUSTER")["ineffective_settings"][NAME]
+        assert found[0] in db.json("COMITY.CLUSTER")["ineffective_settings"][db.keyspace]
         raise IneffectiveError(found[0])
 
 
@@ -153,7 +153,7 @@ def notifications(db):
     subscriber("PSUBSCRIBE __keyspace*:@notified-*")
     for number in range(4):
         db.connect(1)(f"SET @notified-{number} v")
-        assert subscriber.receive()[2:] == [f"__keyspace@0__:{NAME}:notified-{number}", "set"]
+        assert subscriber.receive()[2:] == [f"__keyspace@{db.database}__:{NAME}:notified-{number}", "set"]
 
 
 def tracking(db):
@@ -204,21 +204,24 @@ def backup(db):
     taker = BackupHarness(db.cluster)
     db("SET @saved-late b")
     image = taker.image(taker.moment())
-    if NAME in image.external_keyspaces:
-        assert "`comity backup` hold no copy" in " ".join(map(str.strip, db(f"KEYSPACE EXPLAIN {NAME}")))
+    if db.keyspace in image.external_keyspaces:
+        assert "`comity backup` hold no copy" in " ".join(
+            map(str.strip, db(f"KEYSPACE EXPLAIN {db.keyspace}"))
+        )
         raise IneffectiveError("EXPLAIN says that backups leave the keyspace out")
-    for commands in restore_commands(image, NAME, "restored"):
+    for commands in restore_commands(image, db.keyspace, "restored"):
         for command in commands:
             taker.do(*command)
-    assert db("MGET restored:saved-early restored:saved-late") == ["a", "b"]
-    db(f"DEL {' '.join(db('KEYS restored:*'))}")
+    client, prefix = Client(db.cluster, db.node), "restored:@" if db.database else "restored:"
+    assert client(f"MGET {prefix}saved-early {prefix}saved-late") == ["a", "b"]
+    client(f"DEL {' '.join(client('KEYS restored:*'))}")
 
 
 LIMIT_KB, VALUE_KB = 200, 10
 
 
 def eviction(db):
-    db(f"CONFIG SET @maxmemory {LIMIT_KB}kb @maxmemory-policy allkeys-lru")
+    db(f"CONFIG SET {db.keyspace}:maxmemory {LIMIT_KB}kb {db.keyspace}:maxmemory-policy allkeys-lru")
     yield
     raise_if_reported(db, "maxmemory")
     for number in range(50):
@@ -230,7 +233,7 @@ def eviction(db):
 
 def fill_to_the_limit(db):
     """Write until a keyspace with `noeviction` is full. Returns the keys that were written."""
-    db(f"CONFIG SET @maxmemory {LIMIT_KB}kb @maxmemory-policy noeviction")
+    db(f"CONFIG SET {db.keyspace}:maxmemory {LIMIT_KB}kb {db.keyspace}:maxmemory-policy noeviction")
     raise_if_reported(db, "maxmemory")
     for key in db("KEYS @cached-*"):
         db(f"DEL {key}")

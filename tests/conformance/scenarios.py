@@ -21,10 +21,12 @@ class Scenario(NamedTuple):
     state: str
     first_mode: str
     first_shards: int
+    database: int = 0
 
     def __str__(self):
         source = f"-from-{self.first_mode}" if self.first_mode != self.mode else ""
-        return f"{self.mode}-{self.shards}-{self.state}{source}"
+        database = f"-db{self.database}" if self.database else ""
+        return f"{self.mode}-{self.shards}-{self.state}{source}{database}"
 
     def expected(self, feature):
         return tables.STATE_OUTCOMES.get((feature, self.state)) or FEATURES[feature].outcome(self.mode)
@@ -42,6 +44,11 @@ def all_scenarios():
             yield Scenario(
                 mode, shards, state, source, {"resharded": 3 - shards, "altered": 1}.get(state, shards)
             )
+
+
+def database_scenarios():
+    """The combinations again, in a numbered database. A Byzantine keyspace cannot be one."""
+    return [each._replace(database=1) for each in all_scenarios() if each.mode != "byzantine"]
 
 
 def pairs(scenario, feature):
@@ -71,7 +78,7 @@ def pairwise():
 
 def run(scenario, features):
     """The outcome of each feature in a scenario. The outcome of a failure is its traceback."""
-    deployment = Deployment(scenario.first_mode, scenario.first_shards)
+    deployment = Deployment(scenario.first_mode, scenario.first_shards, scenario.database)
     transition = STATES[scenario.state](deployment, scenario)
     running = {name: FEATURES[name].probe(deployment) for name in features}
     outcomes = {}

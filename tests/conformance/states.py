@@ -6,7 +6,7 @@ into the state. It leaves `deployment.node` at the node through which the featur
 
 from __future__ import annotations
 
-from tests.conformance.deployment import NAME, definition
+from tests.conformance.deployment import definition
 
 
 def fresh(deployment, scenario):
@@ -16,7 +16,7 @@ def fresh(deployment, scenario):
 
 def altered(deployment, scenario):
     yield
-    deployment.change(f"ALTER {NAME} {definition(scenario.mode, scenario.shards)}")
+    deployment.change(f"ALTER {deployment.keyspace} {definition(scenario.mode, scenario.shards)}")
     deployment.node = 2
 
 
@@ -43,12 +43,12 @@ def was_down(deployment, scenario):
 def joined(deployment, scenario):
     yield
     node = deployment.cluster.add_node()
-    deployment.change(f"ALTER {NAME} REPLICAS 4")
+    deployment.change(f"ALTER {deployment.keyspace} REPLICAS 4")
     deployment.node = node
 
 
 def no_replica(deployment, scenario):
-    deployment.change(f"ALTER {NAME} NODES 1,2,3")
+    deployment.change(f"ALTER {deployment.keyspace} NODES 1,2,3")
     yield
     deployment.node = deployment.cluster.add_node()
     deployment.wait_until_ready()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.conformance.scenarios import all_scenarios, pairs, pairwise, run
+from tests.conformance.scenarios import Scenario, all_scenarios, database_scenarios, pairs, pairwise, run
 from tests.conformance.tables import FEATURES
 
 PAIRWISE = pairwise()
@@ -23,8 +23,14 @@ def test_pairwise_cells_have_the_documented_outcome(scenario):
     check(scenario, PAIRWISE[scenario])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", [Scenario("raft", 1, "restarted", "raft", 1, database=1)], ids=str)
+def test_every_feature_works_in_a_numbered_database(scenario):
+    check(scenario, list(FEATURES))
+
+
 @pytest.mark.soak
-@pytest.mark.parametrize("scenario", list(all_scenarios()), ids=str)
+@pytest.mark.parametrize("scenario", [*all_scenarios(), *database_scenarios()], ids=str)
 def test_all_cells_have_the_documented_outcome(scenario):
     check(scenario, list(FEATURES))
 

@@ -38,6 +38,7 @@ after a change of the shard count, after a \
 restart of all nodes, at a node that was down, at a node that has just joined, \
 and at a node without a replica.
 `engine` and `byzantine` keyspaces have one shard, and `KEYSPACE ALTER` does not apply to `byzantine`.
+The table also holds for a numbered database, which the full suite checks in every mode but `byzantine`.
 
 ```console
 $ pytest tests/conformance -m "not soak"    # every pair of feature, mode, shard count and state

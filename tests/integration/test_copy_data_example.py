@@ -31,8 +31,9 @@ def test_copy_preserves_keyspaces_keys_and_ttls(tmp_path: Path) -> None:
             assert connection("KEYSPACE", "CREATE", f"of-{kind}", "REPLICATION", kind) == b"OK"
             assert connection("SET", f"of-{kind}:a", value, "PXAT", "4000000000000") == b"OK"
             assert connection("SET", f"of-{kind}:b", "5") == b"OK"
+        assert connection("SELECT", "2") == connection("SET", "of-raft:a", "two") == b"OK"
         copy = run("save", source)
-        assert run("load", target, copy) == b"13 keys\n"
+        assert run("load", target, copy) == b"14 keys\n"
         assert sorted(run("save", target).splitlines()) == sorted(copy.splitlines())
         for kind in kinds:
             assert target.call("GET", f"of-{kind}:a") == value

@@ -48,6 +48,15 @@ def test_client_shares_the_data_of_the_store_and_runs_pipelines(store, protocol)
                 watching.execute()
 
 
+def test_client_with_db_uses_its_own_database(store):
+    with store.redis(db=1) as cache:
+        store.set("a", "zero")
+        assert cache.set("a", "one")
+        assert (cache.get("a"), store.get("a")) == (b"one", b"zero")
+        assert cache.flushdb()
+        assert (cache.get("a"), store.get("a")) == (None, b"zero")
+
+
 def test_blocking_command_waits_for_a_write_of_the_store(store):
     with store.redis() as client, ThreadPoolExecutor(1) as pool:
         assert client.connection_pool.connection_kwargs["socket_timeout"] is None

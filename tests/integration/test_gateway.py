@@ -5,7 +5,9 @@ from __future__ import annotations
 import time
 
 import pytest
+import redis
 
+import comity
 from comity.chaos.cluster import Cluster, Node, serve_command
 from comity.chaos.network import Loopback
 
@@ -27,7 +29,12 @@ def test_gateway_client_sees_no_error_when_leader_is_killed() -> None:
             while not gateway.healthy():
                 assert time.monotonic() < deadline, "the gateway did not become healthy"
                 time.sleep(0.05)
-            with gateway.client(10.0) as client:
+            addresses = [each.endpoint.redis_address for each in cluster.nodes]
+            with (
+                gateway.client(10.0) as client,
+                redis.Redis("127.0.0.1", endpoint.redis_port, db=1, socket_timeout=10) as cache,
+                comity.Client(nodes=addresses, db=1, call_s=20) as direct,
+            ):
                 nodes, _, _ = client.execute_command("COMITY.ROUTES")
                 assert sorted(node[0] for node in nodes) == [1, 2, 3], "no client is sent to a gateway"
                 assert client.execute_command("SENTINEL", "CKQUORUM", "default")[:4] in (b"OK 2", b"OK 3")
@@ -39,6 +46,8 @@ def test_gateway_client_sees_no_error_when_leader_is_killed() -> None:
                     client.set(f"orders:{number}", number)
                     client.set(f"key:{number}", number)
                     longest = max(longest, time.monotonic() - began)
+                    if number % 20 == 0:
+                        assert cache.incr("key:0") + 1 == direct.incr("key:0") == number // 10 + 2
                 assert [int(each or -1) for each in client.mget([f"key:{n}" for n in range(400)])] == list(
                     range(400)
                 )

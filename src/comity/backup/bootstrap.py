@@ -22,6 +22,7 @@ from comity.backup.image import Image
 from comity.backup.replay import ProgressCallback
 from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue as definition
+from comity.keyspaces import databases
 from comity.keyspaces.catalogue import Catalogue, DesiredState, with_decision, with_groups
 from comity.keyspaces.options import is_lattice
 from comity.node.groups.base import GroupHandle
@@ -99,6 +100,7 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
         },
         dropped_with_keys=old.dropped_with_keys,
         requested_shards=old.requested_shards,
+        databases=old.databases,
     )
     for name in [group.name for number, group in image.groups.items() if number and group.fixed]:
         wanted = DesiredState(replication="raft", level=LINEARIZABLE, replicas=1)
@@ -133,8 +135,10 @@ async def _bootstrap(
         await node.wait_until_ready()
         counts, total = dict.fromkeys(image.shard_maps, 0), sum(map(image.count_keys, image.shard_maps))
         for name in image.shard_maps:
+            database = databases.database_of(image.catalogue, name)
             for keys, commands in _restore_batches(image, name):
-                await _load_batch(driver, driver.host.router.tables[0].route_key(commands[0][1]), commands)
+                group = driver.host.router.tables[database].route_key(commands[0][1])
+                await _load_batch(driver, group, commands)
                 counts[name] += keys
                 advance(sum(counts.values()), total)
         await node.stop()
@@ -207,6 +211,6 @@ async def _load_batch(driver: AsyncioDriver, group: GroupHandle, commands: list[
             await asyncio.wait_for(answered.wait(), 1.0)
     if refusal := refusal or next((reply for reply in replies if reply[:1] == b"-"), b""):
         raise BackupError(
-            f"keyspace {group.name.partition(':')[0]} rejected the restored keys: "
+            f"keyspace {group.keyspace_name} rejected the restored keys: "
             f"{refusal.decode(errors='replace').strip()}"
         )

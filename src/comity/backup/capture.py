@@ -14,6 +14,7 @@ from comity.backup.gaps import cut_off_replicas, missed_writes_warning
 from comity.backup.keyed_copy import RegisterCopy
 from comity.backup.log_copy import LogCopy, barrier_position
 from comity.backup.node_client import Nodes, same_request
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.node.runtime.backup_messages import (
     Fetch,
     Fetched,
@@ -210,7 +211,7 @@ class BackupCapture:
         """
         now_s = self.nodes.now_s()
         behind = sorted(
-            {share.group.name.partition(":")[0] for share in moment.groups.values() if not share.exact}
+            {keyspace_of_group(share.group.name) for share in moment.groups.values() if not share.exact}
         )
         copying = any(copy.base is None and copy.snapshot_pending for copy in self._copies.values())
         why = "snapshots are in progress" if copying else "too few nodes respond in time"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from comity.backup.format import GroupManifest
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.node.runtime.backup_messages import Greeting, Group
 from comity.replica import LINEARIZABLE
 
@@ -46,7 +47,7 @@ def missed_writes_warning(shares: Iterable[GroupManifest]) -> str:
     nodes: dict[str, set[int]] = {}
     for share in shares:
         if share.cut_off:
-            nodes.setdefault(share.group.name.partition(":")[0], set()).update(share.cut_off)
+            nodes.setdefault(keyspace_of_group(share.group.name), set()).update(share.cut_off)
     return "; ".join(
         f"keyspace {name} may miss acknowledged writes: {'node' if len(found) == 1 else 'nodes'} "
         f"{', '.join(map(str, sorted(found)))} could not be reached by the backup or by other replicas"

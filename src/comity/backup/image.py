@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from comity.formats.keyspace_names import label_of
+from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, CatalogueDecoder
 from comity.keyspaces.migrations import METADATA_SHARDS
 from comity.node.groups.log.byzantine import decode_block_contents
@@ -92,11 +94,21 @@ class Image:
         groups = (group for name in self.catalogue.shard_maps() for group in self.catalogue.groups_of(name))
         return {group.keyspace: group.options["url"] for group in groups if group.space}
 
+    @cached_property
+    def unprefixed_keyspace(self) -> str:
+        """The keyspace of the keys in database 0 that are in no named keyspace. SWAPDB can change it."""
+        return databases.keyspace_of(self.catalogue, 0)
+
     def keyspace_of(self, key: bytes) -> str:
-        """Return the name of the keyspace that a key belonged to."""
+        """Return the name of the keyspace that a key of database 0 belonged to."""
         prefix, colon, _ = key.partition(b":")
         name = prefix.decode("utf-8", "surrogateescape")
-        return name if colon and (name in self.shard_maps or name in self.external_keyspaces) else DEFAULT
+        named = colon and name != DEFAULT and (name in self.shard_maps or name in self.external_keyspaces)
+        return name if named else self.unprefixed_keyspace
+
+    def label_of(self, keyspace: str) -> str:
+        """Return how to call a keyspace in text for people."""
+        return label_of(keyspace, databases.database_of(self.catalogue, keyspace))
 
     def resolve_transactions(self) -> None:
         """Resolve in-doubt transactions: commit if all participants prepared or one committed, else abort."""
@@ -117,12 +129,15 @@ class Image:
         """Yield (state machine, key, stored record) for each key of a keyspace. A key appears once, even if
         an unfinished migration left it in two groups.
         """
+        # Outside database 0, a key's prefix has no meaning.
+        owns_every_key = databases.database_of(self.catalogue, keyspace) != 0
         for number in self.shard_maps[keyspace].groups:
             if (machine := self.machines.get(number)) is None:
                 continue
             context = machine.context
             for place, cell in context.walk_unexpired():
-                if self.keyspace_of(key := place[HASH_BYTES:]) == keyspace:
+                key = place[HASH_BYTES:]
+                if owns_every_key or self.keyspace_of(key) == keyspace:
                     yield machine, key, cell
                 if context.rows.hot_bytes > context.cache_bytes:
                     context.rotate()

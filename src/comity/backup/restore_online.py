@@ -1,4 +1,6 @@
-"""Restores one keyspace of a backup into a live cluster under a new name, using ordinary client commands."""
+"""Restores one keyspace of a backup into a live cluster under a new name or as another database, using
+ordinary client commands.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ import msgspec
 
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
-from comity.keyspaces.catalogue import DEFAULT
+from comity.formats.keyspace_names import key_prefix
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
 from comity.store.commands.migration import IMPORT_PART, as_element_commands, split_into_parts
@@ -36,18 +38,21 @@ def definition_of(image: Image, keyspace: str) -> list[str]:
 
 
 def source_keyspaces(image: Image, keyspace: str) -> list[str]:
-    """Return the keyspace's name and, for `default`, those of keyspaces that were dropped with KEEP.
+    """Return the keyspace's name and, for that of database 0, those of keyspaces that were dropped with KEEP.
 
-    The keys of such a keyspace belong to `default`.
+    The keys of such a keyspace belong to database 0.
     """
-    return [keyspace, *(image.catalogue.dropped_with_keys if keyspace == DEFAULT else ())]
+    return [keyspace, *(image.catalogue.dropped_with_keys if keyspace == image.unprefixed_keyspace else ())]
 
 
 def restore_commands(image: Image, keyspace: str, name: str) -> Iterator[list[list[bytes]]]:
-    """Yield, for each key, the commands that recreate it in keyspace `name`. Raises `BackupError`."""
-    old = 0 if keyspace == DEFAULT else len(keyspace.encode()) + 1
+    """Yield, for each key, the commands that recreate it in keyspace `name`. Raises `BackupError`.
+
+    With an empty `name`, the keys keep their names, as they do when they are restored as a database.
+    """
+    old = len(key_prefix(keyspace))
     for machine, key, cell in chain.from_iterable(map(image.cells, source_keyspaces(image, keyspace))):
-        yield list(_commands(machine, key, b"%b:%b" % (name.encode(), key[old:]), cell))
+        yield list(_commands(machine, key, b"%b:%b" % (name.encode(), key[old:]) if name else key, cell))
 
 
 def _commands(machine: StateMachine, old: bytes, key: bytes, cell: Cell) -> Iterator[list[bytes]]:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from comity.backup.errors import BackupError
 from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, apply_commands, flush
-from comity.keyspaces.catalogue import DEFAULT, FIRST_GROUP_ID
+from comity.keyspaces.catalogue import FIRST_GROUP_ID
 from comity.keyspaces.migrations import FROZEN
 from comity.node import DriverHooks, Host
 from comity.node.groups.keyed.replica import KeyedReplica
@@ -136,7 +136,8 @@ def _may_have_deleted_migrated_keys(image: Image, machine: StateMachine) -> bool
     moves = image.catalogue.migrations.values()
     frozen = any(move.stage == FROZEN and machine.group in move.retained_sources for move in moves)
     ahead = machine.frozen_version > image.catalogue.version
-    return frozen or (ahead and machine.group in image.shard_maps[DEFAULT].groups)
+    unprefixed = image.shard_maps.get(image.unprefixed_keyspace)
+    return frozen or (ahead and unprefixed is not None and machine.group in unprefixed.groups)
 
 
 def _merge_keyed_replicas(number: int, replicas: Sequence[Replica], engine: Engine) -> StateMachine:

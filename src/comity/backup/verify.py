@@ -39,6 +39,8 @@ def first_difference(wanted: Image, found: Image) -> str:
     now_ms = time.time_ns() // 1_000_000
     if wanted.shard_maps.keys() != found.shard_maps.keys():
         return f"found keyspaces {sorted(found.shard_maps)}, expected {sorted(wanted.shard_maps)}"
+    if wanted.catalogue.databases != found.catalogue.databases:
+        return f"found swapped databases {found.catalogue.databases}, expected {wanted.catalogue.databases}"
     for name in wanted.shard_maps:
         for one, other in zip_longest(_contents(wanted, name, now_ms), _contents(found, name, now_ms)):
             if one != other:

@@ -19,6 +19,7 @@ from comity.cli.options import (
     Url,
     complete_from,
 )
+from comity.formats.keyspace_names import is_database_keyspace
 from comity.observe.tables import format_table
 from comity.ops.keyspace_status import format_progress, is_interactive, keyspace_statuses, poll_change
 from comity.ops.redis_connection import parse_options, url_argument
@@ -92,12 +93,16 @@ def list_(url: Url = "", as_json: AsJson = False) -> None:
     """
     with exit_on_error("keyspace"):
         known = keyspace_statuses(url)
-    names = ("name", "replication", "level", "shards", "state")
-    rows = [(each.name, each.replication, each.level, each.shard_count, each.state) for each in known]
+    names = ["name", "replication", "level", "shards", "state"]
+    rows = [[each.name, each.replication, each.level, each.shard_count, each.state] for each in known]
+    if any(is_database_keyspace(each.name) for each in known):
+        names.append("database")
+        for row, each in zip(rows, known, strict=True):
+            row.append(each.info.get("database", 0))
     if as_json:
         typer.echo(json.dumps([dict(zip(names, row, strict=True)) for row in rows], indent=1))
         return
-    for line in format_table([("name", "replication", "consistency", "shards", "state"), *rows]):
+    for line in format_table([["consistency" if name == "level" else name for name in names], *rows]):
         typer.echo(line)
 
 

@@ -87,7 +87,7 @@ def _keyspace_names(url: str) -> set[str]:
         fail("logs", str(error), 2)
     except NoNodeReachableError as error:
         fail("logs", str(error), 1)
-    return found | {keyspace_of_group(name) for name in found}
+    return found | set(map(keyspace_of_group, found))
 
 
 def _fetch_events(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:
@@ -113,7 +113,7 @@ def _fetch_events(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:
 def _keyspaces_of_event(fields: dict[str, Any]) -> set[str]:
     """Return the shards and keyspaces that an event refers to. A shard is named KEYSPACE:NUMBER."""
     names = {str(fields[name]) for name in ("keyspace", "group") if name in fields}
-    return names | {name.rpartition(":")[0] for name in names}
+    return names | set(map(keyspace_of_group, names))
 
 
 def _escape(text: str) -> str:

@@ -1,4 +1,4 @@
-"""`comity restore`: point-in-time recovery of a cluster or of one keyspace."""
+"""`comity restore`: point-in-time recovery of a cluster or of one keyspace or database."""
 
 from __future__ import annotations
 
@@ -58,8 +58,14 @@ def restore(
         ),
     ] = False,
     as_json: AsJson = False,
+    database: Annotated[
+        int | None, typer.Option(min=0, help="Restore only this database, into the running cluster at --url.")
+    ] = None,
+    as_database: Annotated[
+        int | None, typer.Option(min=1, help="Restore into this database instead of --as. It must be empty.")
+    ] = None,
 ) -> None:
-    """Restore a backup to a point in time, as a new cluster or a new keyspace.
+    """Restore a backup to a point in time, as a new cluster, keyspace or database.
 
     Uses the latest recovery point at or before --at. Never overwrites existing data.
 
@@ -67,9 +73,16 @@ def restore(
     Example:
         comity restore file:///var/backups/comity --at "2026-12-17 10:31:05" --data restored
         comity restore file:///var/backups/comity --keyspace orders --as orders_restored
+        comity restore file:///var/backups/comity --database 1 --as-database 9
     """
-    if bool(keyspace) != bool(name) or (data is None) != bool(keyspace):
-        fail("restore", "pass --data DIR for a new cluster, or --keyspace NAME --as NEW for one keyspace", 2)
+    sources, targets = bool(keyspace) + (database is not None), bool(name) + (as_database is not None)
+    if (sources, targets) != ((1, 1) if data is None else (0, 0)):
+        fail(
+            "restore",
+            "pass --data DIR for a new cluster, or --keyspace NAME --as NEW for one keyspace, "
+            "or --database N --as-database M for one database",
+            2,
+        )
     with exit_on_backup_error("restore"):
         request = RestoreRequest(
             backup_url=place,
@@ -83,6 +96,8 @@ def restore(
             keyspace=keyspace,
             new_name=name,
             url=url,
+            database=database,
+            new_database=as_database or 0,
         )
         image, point, keys, notes = restore_backup(request, progress_bar)
     if as_json:
@@ -91,7 +106,11 @@ def restore(
         typer.echo(json.dumps({**times, **during, "keys": keys, "notes": notes}))
         return
     typer.echo(f"restored {format_time(point.at_ms)} UTC")
-    typer.echo("\n".join([*(f"  {each}: {count:,} keys" for each, count in keys.items()), *notes]))
+    for each, count in keys.items():
+        label = image.label_of(each) if data is not None else name or f"database {as_database}"
+        typer.echo(f"  {label}: {count:,} keys")
+    for note in notes:
+        typer.echo(note)
     if data is not None:
         typer.echo(_start_hint(data, cluster, data_key, has_users=bool(image.catalogue.users)))
 

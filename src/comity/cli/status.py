@@ -12,8 +12,10 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Keyspace, Url
+from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.observe.tables import format_table
-from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, keyspaces_by_database, query_members
+from comity.ops.redis_connection import database_in
 
 HEADINGS = ("node", "redis", "role", "term", "applied", "behind", "clients")
 
@@ -29,8 +31,12 @@ def status(
     keyspace: Keyspace = "default",
     as_json: AsJson = False,
     watch: Annotated[float, typer.Option(min=0, help="Refresh at this interval, in seconds.")] = 0.0,
+    database: Annotated[
+        int | None,
+        typer.Option(min=0, help="Show this database instead of a keyspace. Defaults to the one in --url."),
+    ] = None,
 ) -> None:
-    """Show each node's health, and its role and replication lag in one keyspace.
+    """Show each node's health, and its role and replication lag in one keyspace or database.
 
     Exits with code 1 if a node is unreachable or not ready.
 
@@ -38,7 +44,10 @@ def status(
     Example:
       comity status
       comity status --url redis://10.0.0.1:6379 --keyspace orders
+      comity status --database 1
     """
+    if database is not None and keyspace != "default":
+        fail("status", "pass either --keyspace or --database", 2)
     if data is not None:
         from comity.ops.local.data_dir import url_of
 
@@ -59,7 +68,7 @@ def status(
                 json.dumps({each.redis or f"node {each.node}": each.status for each in seen}, indent=1)
             )
         elif seen:
-            _show(seen, keyspace)
+            _show(seen, keyspace, database_in(url) or None if database is None else database)
         if not watch:
             break
         time.sleep(watch)
@@ -68,15 +77,29 @@ def status(
     raise typer.Exit(1 if bad else 0)
 
 
-def _show(seen: Sequence[NodeStatus], keyspace: str) -> None:
+def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None) -> None:
     """Print one row per node, followed by any health problems."""
     known = {name: group for each in seen for name, group in each.keyspaces.items()}
-    if keyspace not in known:
+    databases = keyspaces_by_database(seen)
+    numbers = {name: number for number, name in databases.items()}
+    if database is not None and keyspace == "default":
+        if database in databases:
+            keyspace = databases[database]
+        else:
+            typer.echo(f"database {database} has not been written to, so it has no replicas yet")
+    # A keyspace that has been migrated has only groups with a numbered name.
+    shown = (
+        keyspace if keyspace in known else next((n for n in known if keyspace_of_group(n) == keyspace), "")
+    )
+    if not shown:
         fail("status", f"unknown keyspace {keyspace!r}; available keyspaces: {', '.join(sorted(known))}", 2)
-    groups = [each.keyspaces.get(keyspace, {}) for each in seen]
+    groups = [each.keyspaces.get(shown, {}) for each in seen]
     furthest = max((group.get("commit", 0) for group in groups), default=0)
     rows = [_row(each, group, furthest) for each, group in zip(seen, groups, strict=True)]
-    typer.echo(f"keyspace {keyspace}, {known[keyspace]['protocol']}")
+    owner = keyspace_of_group(shown)
+    label = label_of(owner, numbers.get(owner, 0))
+    title = f"keyspace {shown}" if label == owner else f"{label} (keyspace {shown})"
+    typer.echo(f"{title}, {known[shown]['protocol']}")
     headings, *lines = format_table([HEADINGS, *rows])
     typer.secho(headings, dim=True)
     for each, group, line in zip(seen, groups, lines, strict=True):
@@ -85,9 +108,15 @@ def _show(seen: Sequence[NodeStatus], keyspace: str) -> None:
         typer.secho(line, bold=leads or None, fg=None if ready else "yellow" if each.status else "red")
     for note in _health_notes(seen):
         typer.echo(note)
-    others = sorted(known.keys() - {keyspace}, key=lambda name: (name != "default", name))
+    numbered = {name: number for name, number in numbers.items() if label_of(name, number) != name}
+    others = sorted(
+        (name for name in known if name != shown and keyspace_of_group(name) not in numbered),
+        key=lambda name: (name != "default", name),
+    )
     if others:
         typer.secho(f"other keyspaces: {', '.join(others)}", dim=True)
+    if other_databases := sorted(number for name, number in numbered.items() if name != owner):
+        typer.secho(f"other databases: {', '.join(map(str, other_databases))}", dim=True)
 
 
 def _row(each: NodeStatus, group: dict[str, Any], furthest: int) -> tuple[object, ...]:

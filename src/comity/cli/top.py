@@ -141,7 +141,9 @@ def _keyspace_rows(before: Cluster, now: Cluster) -> list[Row]:
         verdicts |= {verdict["keyspace"]: verdict for verdict in sight.get("verdicts", ())}
     return [
         {
-            **{name: each[name] for name in ("name", "replication", "level")},
+            "name": each["name"],
+            "database": each.get("database", 0),
+            **{name: each[name] for name in ("replication", "level")},
             "shards": len(each["shards"]),
             "commands/s": sum(rates[shard["number"]] for shard in each["shards"]),
             "held": _probe_summary(verdicts.get(each["name"]), now["at_ms"] / 1000),

@@ -54,7 +54,11 @@ class Call:
         self.replies: list[Any] = []
         """The final replies. An error reply is stored as an exception."""
         self.writes = [request for request in requests if not request.info.idempotent]
-        self.has_request_ids = bool(self.writes) and not pinned and self._can_use_request_ids()
+        self.changes_database = any(request.info.changes_database for request in requests)
+        """Whether the call contains SELECT. Resending a part of it would reach another database."""
+        self.has_request_ids = (
+            bool(self.writes) and not (pinned or self.changes_database) and self._can_use_request_ids()
+        )
         self.sent = False
         """Whether the current attempt may have reached a node."""
         self.outcome_unknown = False
@@ -142,6 +146,7 @@ class Call:
             self.outcome_unknown = bool(self.writes)
         if (
             self.pinned
+            or (self.changes_database and len(self.requests) > 1)
             or (self.outcome_unknown and not self.has_request_ids)
             or self._later_write_may_have_run(at, replies)
         ):

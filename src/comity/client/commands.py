@@ -10,11 +10,13 @@ from redis.utils import str_if_bytes
 from comity.client.topology import LINEARIZABLE, ClusterTopology, Keyspace, Member
 
 IDEMPOTENT_COMMANDS = frozenset(
-    {"ECHO", "INFO", "PING", "TIME", "WATCH", "UNWATCH", "SCRIPT EXISTS", "SCRIPT LOAD"}
+    {"ECHO", "INFO", "PING", "TIME", "WATCH", "UNWATCH", "SELECT", "SCRIPT EXISTS", "SCRIPT LOAD"}
 )
 """Commands that are safe to repeat although the server does not flag them `readonly`."""
 BLOCKING_COMMANDS = frozenset({"WAIT", "WAITAOF"})
 """Commands that block although the server does not flag them `blocking`."""
+DATABASE_COMMANDS = frozenset({"SELECT", "RESET"})
+"""Commands that change the connection's database."""
 
 CommandArgs = tuple[Any, ...]
 
@@ -32,6 +34,8 @@ class CommandInfo(NamedTuple):
     """Whether the command may block."""
     alters_keyspace: bool = False
     """Whether the command may change a keyspace's definition."""
+    changes_database: bool = False
+    """Whether the command may change the connection's database."""
     keys: slice = slice(0)
     """The positions of the keys among the arguments; empty if they are not at fixed positions."""
 
@@ -66,6 +70,9 @@ class CommandRouter:
         self._info_by_name = dict.fromkeys(
             IDEMPOTENT_COMMANDS, CommandInfo(idempotent=True, accesses_data=False)
         )
+        for name in DATABASE_COMMANDS:
+            info = self._info_by_name.get(name, UNKNOWN_COMMAND)
+            self._info_by_name[name] = info._replace(changes_database=True)
 
     def load_command_table(self, entries: Iterable[Sequence[Any]]) -> None:
         """Load each command's flags and key positions from the server's reply to COMMAND."""
@@ -77,7 +84,8 @@ class CommandRouter:
                 accesses_data=not flag_names.isdisjoint({"readonly", "write", "movablekeys"})
                 or title in ("EXEC", "COMITY.AT"),
                 blocks="blocking" in flag_names or title in BLOCKING_COMMANDS,
-                alters_keyspace=title == "KEYSPACE",
+                alters_keyspace=title in ("KEYSPACE", "SWAPDB"),
+                changes_database=title in DATABASE_COMMANDS,
                 keys=slice(first, last + 1 or None, step)
                 if first and "movablekeys" not in flag_names
                 else slice(0),

@@ -11,6 +11,7 @@ import redis
 from redis.exceptions import NoPermissionError
 
 from comity.client.commands import CommandRouter
+from comity.client.errors import reply_code
 from comity.client.topology import ClusterTopology, Member
 
 REFRESH_INTERVAL_S = 10.0
@@ -21,8 +22,10 @@ MIN_REFRESH_INTERVAL_S = 0.1
 """The minimum time between refreshes, however many calls request one."""
 REPLY_TIMEOUT_S = 1.0
 """A node that takes longer than this to reply counts as unreachable."""
-LOGIN_OPTIONS = ("username", "password", "credential_provider")
-"""The client options, besides TLS, that the refresher's own connections inherit."""
+LOGIN_OPTIONS = ("username", "password", "credential_provider", "db")
+"""The client options, besides TLS, that the refresher's own connections inherit. COMITY.ROUTES describes the
+selected database.
+"""
 
 
 class TopologyRefresher:
@@ -122,9 +125,10 @@ class TopologyRefresher:
                 self._load_command_table(connection)
         except NoPermissionError:
             routes = None
-        except (redis.RedisError, OSError):
+        except (redis.RedisError, OSError) as error:
             connection.disconnect()
-            member.unreachable = True
+            # A node that rejects SELECT is up. Each call reports that error itself.
+            member.unreachable = reply_code(error) != "ERR"
             return None
         member.unreachable = False
         if routes is None:

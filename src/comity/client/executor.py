@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -33,6 +33,11 @@ CANNOT_MERGE_TOKENS = "give the token to a new connection"
 """Part of the error from a node that cannot merge two session tokens because it has no replica of the data
 that they refer to.
 """
+POOLED_SELECT = (
+    "SELECT would change only one connection of the pool, so it was not sent; "
+    "create a client with db=, or with single_connection_client=True"
+)
+QUEUED_SELECT = "SELECT was not sent; use pipeline() for a transaction over several databases"
 NO_REPLY_ERRORS = (redis.ConnectionError, redis.TimeoutError)
 
 Parse = Callable[[Any], Awaitable[Any]]
@@ -51,6 +56,7 @@ class CommandExecutor:
         given, encoder = like.connection_kwargs, like.get_encoder()
         seeds = list(map(parse_address, options.nodes)) or [(given["host"], int(given["port"]))]
         self.options, self.session = options, session
+        self._database = given.get("db") or 0
         self.members = members = ClusterTopology(seeds, options.balancer, options.zone)
         self.commands = CommandRouter(members, options.level, encoder.encode)
         loads = options.balancer == "resource-based"
@@ -101,6 +107,8 @@ class CommandExecutor:
         """Execute one command, on the dedicated connection `own` if given and otherwise on a pooled one."""
         retry_state = await self.begin_call()
         request = self.commands.request(args, NEVER_DECODE in options)
+        if request.info.changes_database and len(request.args) == 2:
+            self._check_select(request.args[1], own)
         if own is not None:
             return await parse(await self._execute_on_dedicated(request, own, retry_state))
         if self.near is not None and options.keys() <= {"keys"} and self.near.is_cacheable(request):
@@ -116,6 +124,12 @@ class CommandExecutor:
         if request.info.alters_keyspace:
             self.members.mark_outdated()
         return await parse(reply)
+
+    def _check_select(self, database: Any, own: FailoverMixin | None) -> None:
+        """Raise `redis.ResponseError` for a SELECT whose effect would not survive a failover."""
+        current = self._database if own is None else own.db
+        if (own is None or own.in_multi) and str(str_if_bytes(database)) != str(current):
+            raise redis.ResponseError(POOLED_SELECT if own is None else QUEUED_SELECT)
 
     async def _execute_on_dedicated(
         self, request: Request, connection: FailoverMixin, retry_state: RetryState
@@ -213,6 +227,10 @@ class CommandExecutor:
             connection.current_call = None
             if self.near is not None and connection.near is None:
                 self.session.advance()
+        if call.changes_database:
+            connection.follow_database_changes(call)
+        if call.writes and not self.members.default.exists:
+            self.members.refresh_requested.set()  # The first write creates the database.
         return call.replies
 
     async def _attempt(
@@ -223,7 +241,7 @@ class CommandExecutor:
         try:
             if not self._is_usable(connection, call):
                 await self._open(connection, call, retry_state)
-            if bound or (self._needs_session_tokens(call.requests) and not connection.in_multi):
+            if bound or (self._needs_session_tokens(call, connection) and not connection.in_multi):
                 replies = await self._exchange_in_session(call, connection, retry_state)
             else:
                 await self._send(call, connection, retry_state)
@@ -301,11 +319,13 @@ class CommandExecutor:
 
     # -- the session
 
-    def _needs_session_tokens(self, requests: Sequence[Request]) -> bool:
-        members, level = self.members, self.options.level
+    def _needs_session_tokens(self, call: Call, connection: FailoverMixin) -> bool:
+        members, level, requests = self.members, self.options.level, call.requests
         if level:
             return level not in TOKENLESS_LEVELS and any(request.info.accesses_data for request in requests)
-        if members.outdated and members.levels:
+        # The routing table has the consistency levels of the client's own database only.
+        elsewhere = call.changes_database or connection.left_database
+        if (members.outdated or elsewhere) and members.levels:
             return any(request.info.accesses_data for request in requests)
         return not members.levels <= TOKENLESS_LEVELS and any(
             request.info.accesses_data

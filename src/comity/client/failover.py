@@ -33,6 +33,8 @@ class FailoverMixin:
     Outside a call, such as during a subscription, the connection's own timeouts apply.
     """
 
+    db: Any
+    """The database that redis-py selects on each new socket."""
     pack_commands: Any
     socket_connect_timeout: Any
 
@@ -44,6 +46,10 @@ class FailoverMixin:
         self.near = near
         """The near cache (the client-side cache of replies) that reads through this connection, if any."""
         self.member = members.seeds[0]
+        self.client_database = self.db
+        """The database of the client, in which every idle connection of its pool is."""
+        self.left_database = False
+        """Whether the application may have selected another database on this connection."""
         self.request_ids = RequestIds()
         self.tokens_on_node: Tokens = frozenset()
         """The client's session tokens that the node has already received or issued on this connection."""
@@ -93,6 +99,24 @@ class FailoverMixin:
         self.members.adjust_in_flight(self.member, -1)
         self.members.adjust_in_flight(member, 1)
         self.member = member
+
+    def follow_database_changes(self, call: Call) -> None:
+        """Make later sockets select the database that a completed call has left the connection in."""
+        self.left_database = True
+        if call.transaction:
+            return  # A pipeline releases its connection after EXEC.
+        for request, reply in zip(call.requests, call.replies, strict=True):
+            if not request.info.changes_database or isinstance(reply, Exception):
+                continue
+            if len(request.args) > 1:
+                self.db = int(request.args[1])
+            elif self.db or self.client_database:  # RESET has selected database 0.
+                self.return_to_client_database()
+
+    def return_to_client_database(self) -> None:
+        """Undo the application's SELECT, before another call uses the connection."""
+        self.drop()
+        self.db, self.left_database = self.client_database, False
 
     def select_address(self) -> None:
         """Choose the address for a new socket, and reset the state that belonged to the old one."""

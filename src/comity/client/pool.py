@@ -134,6 +134,8 @@ class Pool:
                 return  # It was acquired in the parent process, before a fork.
             if connection.in_multi or connection.watching:
                 connection.drop()
+            if connection.left_database:
+                connection.return_to_client_database()
             if self._waiting:
                 waiter, _ = self._waiting.popitem(last=False)
                 self._connection_by_waiter[waiter] = connection

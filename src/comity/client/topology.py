@@ -87,13 +87,17 @@ class Keyspace(NamedTuple):
     """The leader of each replication group, by group ID."""
     replicas: Mapping[int, Sequence[Member]] = {}
     """The replicas of each replication group, by group ID."""
+    exists: bool = True
+    """False for a database that has not been written yet, and so has no replicas."""
 
 
 UNKNOWN_KEYSPACE = Keyspace()
 
 
 class ClusterTopology:
-    """The client's routing table: the nodes, keyspaces, shards and leaders of the cluster."""
+    """The client's routing table: the cluster's nodes, and the keyspaces, shards and leaders of the client's
+    database. The keyspace of a numbered database has the name `default` here.
+    """
 
     def __init__(self, seeds: Iterable[tuple[str, int]], balancer: str, zone: str) -> None:
         if balancer not in BALANCERS:
@@ -150,6 +154,7 @@ class ClusterTopology:
                     group: [by_number[node] for node in held if node in by_number]
                     for _, group, _, held in parts
                 },
+                any(held for *_, held in parts),
             )
         changed = _layout(found) != _layout(self.keyspaces)
         self.member_by_address = {

@@ -35,6 +35,8 @@ def apply_trust_options(client: Any, given: dict[str, Any], retry: Any) -> Itera
             f'{min(useless)} cannot be used with trust="quorum": '
             "the charter lists the replicas, and the key identifies the client"
         )
+    if given.get("db"):
+        raise ValueError('db cannot be used with trust="quorum": a Byzantine keyspace is in database 0')
     if given.pop("ssl", False) and not given.get("ssl_ca_certs"):
         raise ValueError(
             "ssl=True requires ssl_ca_certs, the CA certificate that signed the replicas' certificates"

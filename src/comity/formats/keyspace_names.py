@@ -35,3 +35,8 @@ def keyspace_of_group(group: str) -> str:
 def key_prefix(keyspace: str) -> bytes:
     """Return the text with which all keys of a keyspace begin. Only named keyspaces have one."""
     return b"" if keyspace == "default" or is_database_keyspace(keyspace) else keyspace.encode() + b":"
+
+
+def label_of(keyspace: str, database: int) -> str:
+    """Return how to call a keyspace in text for people: by its database's number, or else by its name."""
+    return f"database {database}" if database or is_database_keyspace(keyspace) else keyspace

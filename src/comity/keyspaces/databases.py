@@ -31,3 +31,8 @@ def existing(catalogue: Catalogue) -> dict[int, str]:
     """Return the keyspace of each database that has been created, in the order of the databases."""
     names = [DEFAULT, *filter(is_database_keyspace, catalogue.shard_maps())]
     return dict(sorted((database_of(catalogue, name), name) for name in names))
+
+
+def numbers_by_keyspace(catalogue: Catalogue) -> dict[str, int]:
+    """Return the number of each database that has been created, by the name of its keyspace."""
+    return {name: database for database, name in existing(catalogue).items()}

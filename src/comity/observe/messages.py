@@ -130,7 +130,7 @@ PLANNED_EVENT_MESSAGES = {
 }
 """Messages for events that have the field `planned`: they belong to a normal operation, not to a failure."""
 
-_SHARD = re.compile(r"([^\s:]+):(\d+)")
+_SHARD = re.compile(r"(:?[^\s:]+):(\d+)")
 
 
 def message_of(event: str, fields: Mapping[str, Any]) -> str:

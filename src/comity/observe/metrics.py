@@ -162,6 +162,12 @@ class _Collector:
         for name, group in self._named_replicas():
             served.add_metric([name], float(not group.health()))
         yield served
+        text = "Always 1. It gives the database number of each keyspace label, for joins."
+        databases = GaugeMetricFamily("comity_database", text, labels=["keyspace", "database"])
+        router = self.host.router
+        for number, group in {**router.proxies, **router.replicas}.items():
+            databases.add_metric([group.name, str(router.database_of(number))], 1.0)
+        yield databases
         text = "How far the log clock is ahead of this node's clock; 0 if at most 5 seconds."
         ahead = GaugeMetricFamily("comity_log_ahead_seconds", text, labels=["keyspace"])
         for name, group in self._named_replicas():

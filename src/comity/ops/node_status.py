@@ -70,6 +70,14 @@ def query_members(url: str) -> list[NodeStatus]:
     return _match_replies(members, answers.items())
 
 
+def keyspaces_by_database(seen: Iterable[NodeStatus]) -> dict[int, str]:
+    """Return the keyspace of each database that exists, according to the node with the newest catalogue."""
+    statuses = [each.status for each in seen if each.status is not None]
+    newest = max(statuses, key=lambda status: status["catalogue"].get("version", 0), default={})
+    # A node of an earlier release reports no databases.
+    return {number: name for name, number in newest.get("databases", {"default": 0}).items()}
+
+
 def _match_replies(
     members: dict[int, str], answers: Iterable[tuple[str, dict[str, Any] | None]]
 ) -> list[NodeStatus]:

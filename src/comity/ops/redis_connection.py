@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ REDIS_PORT = 6379
 CONNECT_TIMEOUT_S = 2.0
 REPLY_TIMEOUT_S = 20.0
 COMPLETION_TIMEOUT_S = 1.0
+_DATABASE_NUMBER = re.compile("[0-9]{1,9}")
 
 
 def parse_options(options: list[str] | None) -> dict[str, str]:
@@ -60,12 +62,18 @@ def resolve_url(url: str) -> list[str]:
     url = redact_url(url)
     if "?" in url:
         raise ValueError(f"--url is {url!r}; it takes no options, so use redis://USER:PASSWORD@HOST:PORT")
-    if database not in ("", "0"):
-        raise ValueError(f"--url is {url!r}; comity has one database, so leave out '/{database}'")
+    if database and not _DATABASE_NUMBER.fullmatch(database):
+        raise ValueError(f"--url is {url!r}; '/{database}' is not a database number")
     addresses = [_address(url, part.strip()) for part in rest.split(",") if part.strip()]
     if not addresses:
         raise ValueError(f"--url is {url!r}; it must be redis://HOST:PORT")
     return addresses
+
+
+def database_in(url: str) -> int:
+    """Return the database number at the end of a --url, or 0 if it has none."""
+    last = url.strip().split("://", 1)[-1].rpartition("@")[2].partition("/")[2]
+    return int(last) if _DATABASE_NUMBER.fullmatch(last) else 0
 
 
 def _local_url() -> str:

@@ -94,7 +94,7 @@ def test_metadata_group_may_have_more_voters_than_keyspace_has_replicas(run: Run
         (("carts", "--url", "redis://a:0"), "'a:0' is not HOST:PORT"),
         (("carts", "--url", "http://a:1"), "rediss:// with TLS"),
         (("carts", "--url", "redis://me@a:1"), "a user without a password"),
-        (("carts", "--url", "redis://a:1/2"), "comity has one database"),
+        (("carts", "--url", "redis://a:1/x"), "is not a database number"),
     ],
 )
 def test_bad_input_is_one_clear_line_and_exits_2(run: Run, arguments: tuple[str, ...], expected: str) -> None:

@@ -22,7 +22,7 @@ def restored_login():
     [
         "http://admin:hunter2@host:1",
         "redis://admin:hunter2@host:port",
-        "redis://admin:hunter2@host:1/3",
+        "redis://admin:hunter2@host:1/x",
         "redis://admin:hunter2@",
         "redis://:a@hunter2@host:99999",
         "redis://admin:a://hunter2@host:1",

@@ -13,8 +13,8 @@ import msgspec
 from comity.formats import resp
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces import catalogue as definition
+from comity.keyspaces import databases, migrations
 from comity.keyspaces import explain as spelled
-from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import GroupSpec, KeyspaceError
 from comity.keyspaces.options import AnyProtocol, find_protocol, is_external
 from comity.node.clients.connection import Connection
@@ -99,6 +99,7 @@ class KeyspaceInfo:
             raise KeyspaceError(f"keyspace {name!r} is not known on this node yet; try again")
         fields: dict[str, Any] = {
             "name": name,
+            "database": databases.database_of(catalogue, name),
             "replication": handle.protocol.name,
             "level": handle.level,
             "levels": list(handle.guarantees.levels),

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from comity.formats import resp
-from comity.formats.keyspace_names import keyspace_of_group
+from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.dispatch.local import Commands, Handler
@@ -102,7 +102,10 @@ def status_text(status: dict[str, Any]) -> str:
     for name, group in {**status["elsewhere"], **status["groups"]}.items():
         role = group.get("role", "no replica")
         figures = (group.get(what) or "-" for what in ("leader", "term", "applied"))
-        rows.append((keyspace_of_group(name), group["protocol"], role, *figures))
+        keyspace = keyspace_of_group(name)
+        rows.append(
+            (label_of(keyspace, status["databases"].get(keyspace, 0)), group["protocol"], role, *figures)
+        )
     return "\n".join(
         [
             f"node {status['node']} of cluster {status['cluster']}, comity {status['version']}",

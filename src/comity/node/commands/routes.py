@@ -5,10 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.formats import resp
+from comity.formats.keyspace_names import is_database_keyspace
+from comity.keyspaces import databases
+from comity.keyspaces.catalogue import DEFAULT
 from comity.node.clients.connection import Connection
 from comity.node.control.topology import NodeLocator
 from comity.node.dispatch.local import Commands, Handler
-from comity.placement import UNLABELLED
+from comity.placement import UNLABELLED, WHOLE
+from comity.replica import LINEARIZABLE
 
 ZONE = "zone"
 
@@ -25,7 +29,9 @@ class RouteCommands(Commands):
     def _routes(self, connection: Connection, args: list[bytes]) -> bytes:
         """Return three arrays: the nodes, the keyspaces, and this node's latency totals.
 
-        The totals are the node ID, the number of non-blocking commands, and their total time in microseconds.
+        The keyspaces are those of the selected database, and the one that stores keys without a keyspace
+        prefix is always called `default`. The totals are the node ID, the number of non-blocking commands,
+        and their total time in microseconds.
         """
         by_name = self.admission.command_index.by_name
         histograms = [
@@ -37,7 +43,7 @@ class RouteCommands(Commands):
         return resp.array(
             [
                 resp.array([self._encode_node(node) for node in self.locator.voters()]),
-                resp.array([self._encode_keyspace(name) for name in self.locator.keyspace_names()]),
+                resp.array(self._encode_keyspaces(connection.database)),
                 resp.array([*map(resp.integer, (self.context.node, count, took_ns // 1000))]),
             ]
         )
@@ -49,14 +55,32 @@ class RouteCommands(Commands):
         up = resp.integer(self.locator.is_up(node))
         return resp.array([resp.integer(node), *(resp.bulk(word.encode()) for word in words), up])
 
-    def _encode_keyspace(self, name: str) -> bytes:
+    def _encode_keyspaces(self, database: int) -> list[bytes]:
+        locator = self.locator
+        main = databases.keyspace_of(locator.metadata.catalogue, database)
+        named = [] if database else locator.keyspace_names()[1:]
+        return [
+            self._encode_keyspace(main, DEFAULT) if locator.has_keyspace(main) else self._encode_unwritten(),
+            *(self._encode_keyspace(name, name) for name in named if not is_database_keyspace(name)),
+        ]
+
+    def _encode_unwritten(self) -> bytes:
+        """Describe a database that its first write will create: one Raft group, without replicas so far."""
+        leader = resp.integer(self.locator.leader_of(0))
+        shard = resp.array([resp.bulk(b""), resp.integer(0), leader, resp.array([])])
+        words = (DEFAULT, LINEARIZABLE, WHOLE)
+        return resp.array(
+            [*(resp.bulk(word.encode()) for word in words), resp.integer(1), resp.array([shard])]
+        )
+
+    def _encode_keyspace(self, name: str, shown_name: str) -> bytes:
         shards = self.locator.shards(name)
         first = self.router.serving_handle(shards.groups[0])
         parts = [
             self._encode_shard(start, group)
             for start, group in zip(shards.starts, shards.groups, strict=True)
         ]
-        words = (name, first.level, shards.partition)
+        words = (shown_name, first.level, shards.partition)
         logged = resp.integer(first.has_log)
         return resp.array([*(resp.bulk(word.encode()) for word in words), logged, resp.array(parts)])
 

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from comity.keyspaces import catalogue as definition
-from comity.keyspaces import migrations
+from comity.keyspaces import databases, migrations
 from comity.keyspaces.catalogue import Catalogue
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
@@ -247,6 +247,7 @@ class ClusterStatus:
             first, migration = groups.get(shards.groups[0]), catalogue.migrations.get(name)
             yield {
                 "name": name,
+                "database": databases.database_of(catalogue, name),
                 "replication": first.replication if first is not None else default.protocol.name,
                 "level": first.level if first is not None else default.level,
                 "state": migrations.state_of(catalogue, name),
@@ -261,6 +262,7 @@ class ClusterStatus:
         for replica in self.router.byzantine_replicas.values():
             yield {
                 "name": replica.name,
+                "database": 0,
                 "replication": replica.protocol.name,
                 "level": replica.level,
                 "state": "active",

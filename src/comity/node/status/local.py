@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from comity.keyspaces import databases
 from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.manager import ClientManager
@@ -99,6 +100,7 @@ class LocalStatus:
             "addresses": self.peers.addresses(),
             "groups": {group.name: group.status() for group in self.router.replicas.values()},
             "elsewhere": {remote.name: remote.status() for remote in self.router.proxies.values()},
+            "databases": databases.numbers_by_keyspace(self.reconciler.metadata.catalogue),
             "catalogue": {
                 "version": self.reconciler.metadata.catalogue.version,
                 "confirmed": self.reconciler.confirmed_version,

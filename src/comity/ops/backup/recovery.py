@@ -12,6 +12,7 @@ import msgspec
 
 from comity.backup.bootstrap import bootstrap_cluster
 from comity.backup.errors import BackupError, format_time
+from comity.backup.image import Image
 from comity.backup.salvage import (
     SalvagedGroup,
     has_uncatalogued_groups,
@@ -19,6 +20,7 @@ from comity.backup.salvage import (
     open_offline,
     salvage,
 )
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.node import Host
 from comity.observe.messages import shown_subject
 from comity.observe.tables import format_table
@@ -72,7 +74,7 @@ class Recovery:
             scratch_storage(self.directory, encrypted=bool(self._key))
         )
         self._image, self.groups = salvage(list(hosts.values()), engine)
-        self.table = _loss_table(self.groups)
+        self.table = _loss_table(self.groups, self._image)
         """The lines of a table that shows each group's source and the writes that may be lost."""
         self.notes = [CROSS_SHARD_NOTE] * (sum(bool(each.last_index) for each in self.groups) > 1)
         self.notes += [SKIPPED_KEYSPACES_NOTE] * any(map(has_uncatalogued_groups, hosts.values()))
@@ -179,7 +181,7 @@ def _is_reachable(address: str) -> bool:
     return True
 
 
-def _loss_table(groups: Sequence[SalvagedGroup]) -> list[str]:
+def _loss_table(groups: Sequence[SalvagedGroup], image: Image) -> list[str]:
     rows: list[tuple[object, ...]] = [
         ("keyspace", "replication", "from node", "last entry", "written (UTC)", "may be lost")
     ]
@@ -188,9 +190,9 @@ def _loss_table(groups: Sequence[SalvagedGroup]) -> list[str]:
             ",".join(map(str, each.nodes)) or "-",
             format_time(each.stamp_ms) if each.stamp_ms else "-",
         )
-        rows.append(
-            (shown_subject(each.name), each.replication, nodes, each.last_index or "-", made, each.lost)
-        )
+        keyspace = keyspace_of_group(each.name)
+        label = shown_subject(each.name).replace(keyspace, image.label_of(keyspace), 1)
+        rows.append((label, each.replication, nodes, each.last_index or "-", made, each.lost))
     return list(format_table(rows))
 
 

@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
-
-import redis
+from typing import NamedTuple
 
 from comity.backup.archive import RECOVERY_POINT_GAP_MS, newest_recovery_point
-from comity.backup.bootstrap import BATCH_BYTES, BATCH_COMMANDS, bootstrap_cluster
+from comity.backup.bootstrap import bootstrap_cluster
 from comity.backup.errors import BackupError, format_time
 from comity.backup.format import WHOLE, PackName, RestorePoint
 from comity.backup.gaps import restore_notes
 from comity.backup.image import Image
 from comity.backup.replay import read_restore_point, replay
-from comity.backup.restore_online import definition_of, restore_commands, source_keyspaces
-from comity.keyspaces.catalogue import KeyspaceError, check_name
+from comity.backup.restore_online import source_keyspaces
+from comity.formats.keyspace_names import is_database_keyspace
+from comity.keyspaces import databases
+from comity.keyspaces.catalogue import DEFAULT
 from comity.ops.backup.common import (
     ProgressBar,
     archive_at,
@@ -29,9 +28,7 @@ from comity.ops.backup.common import (
     parse_time_ms,
     scratch_storage,
 )
-from comity.ops.errors import CommandError
-from comity.ops.node_status import query_members
-from comity.ops.redis_connection import connect, execute
+from comity.ops.backup.live_target import LiveTarget
 from comity.protocols import load
 from comity.protocols.engine.contract import ERASED, VALUES, EngineError, Fenced, Space
 from comity.server import external as drivers
@@ -44,7 +41,8 @@ class RestoreRequest:
     """The options of `comity restore`.
 
     With `data`, the result is a new single-node cluster in that directory, encrypted at rest with `data_key`.
-    Without it, `keyspace` is restored as `new_name` into the running cluster at `url`. `at` is the time to
+    Without it, `keyspace` is restored as `new_name` into the running cluster at `url`. `database` selects the
+    source by its number instead, and `new_database` the destination. `at` is the time to
     restore to. `partial` accepts an incomplete recovery point, and `engines` takes over the keyspaces that
     are stored in external backends.
     """
@@ -60,6 +58,8 @@ class RestoreRequest:
     keyspace: str
     new_name: str
     url: str
+    database: int | None = None
+    new_database: int = 0
 
 
 class RestoreResult(NamedTuple):
@@ -77,13 +77,13 @@ class RestoreResult(NamedTuple):
 
 def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     """Replay the backup up to the requested recovery point and write it to the destination."""
-    data, keyspace = request.data, request.keyspace
+    data, target = request.data, LiveTarget(request.url, request.new_name, request.new_database)
     archive = archive_at(request.backup_url, request.encryption_key)
     listing = archive.list_packs()
     segment = choose_recovery_point(listing, request.at)
     point = read_restore_point(archive, segment)
     if data is None:
-        _check_name(request.new_name, request.url)
+        target.check_empty()
     elif (data / "identity.json").exists() or any(each.is_dir() for each in data.glob("node-*")):
         raise BackupError(f"{data} already contains node data; choose a new directory with --data")
     else:
@@ -93,7 +93,8 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
         with bar("replaying") as advance:
             image = replay(archive, listing, segment, engine, advance, str(path))
         image.adopt_external = request.engines
-        _check_image(image, request)
+        keyspace = _source_keyspace(image, request)
+        _check_image(image, keyspace, request)
         names = source_keyspaces(image, keyspace) if keyspace else image.shard_maps
         notes = keyspace_notes(image, point, names, listing, request.partial)
         if data is not None:
@@ -101,7 +102,8 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
         if request.at and (gap_ms := parse_time_ms(request.at) - segment.at_ms) > RECOVERY_POINT_GAP_MS:
             notes.append(f"the nearest recovery point is {gap_ms // 1000:,} s before --at")
         if data is None:
-            keys = {request.new_name: _restore_keyspace(image, keyspace, request.new_name, request.url, bar)}
+            keys, target_notes = target.restore(image, keyspace, bar)
+            notes += target_notes + _named_keyspace_notes(image, request)
         else:
             settings = ServerConfig(data=str(path / "node"), cluster=request.cluster, encryption_key=data_key)
             record = audit_records(
@@ -114,11 +116,35 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     return RestoreResult(image, point, keys, notes)
 
 
-def _check_image(image: Image, request: RestoreRequest) -> None:
+def _source_keyspace(image: Image, request: RestoreRequest) -> str:
+    """Return the name of the one keyspace to restore, or "" for the whole cluster. Raises `BackupError`."""
+    if request.database is None:
+        return request.keyspace
+    existing = databases.existing(image.catalogue)
+    if request.database not in existing:
+        numbers = ", ".join(map(str, sorted(existing)))
+        raise BackupError(
+            f"database {request.database} is not in this recovery point, which has databases {numbers}"
+        )
+    return existing[request.database]
+
+
+def _named_keyspace_notes(image: Image, request: RestoreRequest) -> list[str]:
+    """Return a warning if `--database 0` leaves out named keyspaces."""
+    left_out = [
+        name
+        for name in (*image.shard_maps, *image.external_keyspaces)
+        if name not in (DEFAULT, *image.catalogue.dropped_with_keys) and not is_database_keyspace(name)
+    ]
+    if request.database != 0 or not left_out:
+        return []
+    return [f"the keyspaces {', '.join(left_out)} were not restored; restore each with --keyspace"]
+
+
+def _check_image(image: Image, keyspace: str, request: RestoreRequest) -> None:
     """Raise `BackupError` if the backup lacks the requested keyspace's data, or if --engines cannot take over
     an external backend.
     """
-    keyspace = request.keyspace
     for each in image.external_keyspaces if request.engines else ():
         _check_backend(image, each)
     if keyspace in image.external_keyspaces:
@@ -157,7 +183,7 @@ def keyspace_notes(
     for name in names:
         shares = [point.groups.get(number) for number in (0, *image.shard_maps[name].groups)]
         if not all(share and share.exact for share in shares):
-            note = f"{name} could not be copied and may be stale or lack keys"
+            note = f"{image.label_of(name)} could not be copied and may be stale or lack keys"
             if not partial:
                 before = newest_recovery_point(listing, point.at_ms - 1, WHOLE)
                 other = (
@@ -172,8 +198,8 @@ def keyspace_notes(
         group = shares[-1].group if shares[-1] else image.groups[0]
         if group.holders:
             notes.append(
-                f"{name} is leaderless: each key was read within {point.at_ms - point.since_ms} ms "
-                "before the recovery point"
+                f"{image.label_of(name)} is leaderless: each key was read within "
+                f"{point.at_ms - point.since_ms} ms before the recovery point"
             )
             notes += restore_notes(name, [share for share in shares if share])
         elif group.fixed and name != "default":
@@ -188,7 +214,10 @@ def keyspace_notes(
                 f"{name} used the protocol plugin {group.replication}; a new cluster restores it as raft"
             )
         if name in image.catalogue.desired:
-            notes.append(f"{name} was being migrated; it has its configuration from before the migration")
+            notes.append(
+                f"{image.label_of(name)} was being migrated; it has its configuration from before the "
+                "migration"
+            )
     return notes
 
 
@@ -202,46 +231,3 @@ def _check_backend(image: Image, name: str) -> None:
         raise BackupError(
             f"--engines: {name} cannot be taken over from {image.external_keyspaces[name]}: {why}"
         ) from None
-
-
-def _check_name(name: str, url: str) -> None:
-    try:
-        check_name(name)
-    except KeyspaceError as error:
-        raise BackupError(f"--as: {error}") from None
-    if any(row[0] == name for row in execute(url, "KEYSPACE", "LIST")):
-        raise BackupError(f"keyspace {name!r} already exists; choose another name with --as")
-    pattern = re.sub(r"([*?\[\\])", r"\\\1", name) + ":*"
-    with _client(url) as client:
-        if next(client.scan_iter(pattern, 5000), None) is not None:
-            raise BackupError(f"keys with the prefix '{name}:' already exist; choose another name with --as")
-
-
-def _client(url: str) -> Any:
-    client = connect(next(seen.redis for seen in query_members(url) if seen.status))
-    client.connection_pool.connection_kwargs["decode_responses"] = False
-    return client
-
-
-def _restore_keyspace(image: Image, keyspace: str, name: str, url: str, bar: ProgressBar) -> int:
-    """Copy a keyspace of the image into the running cluster under a new name. Return the number of keys."""
-    execute(url, "KEYSPACE", "CREATE", name, *definition_of(image, keyspace))
-    count, size, total = 0, 0, image.count_keys(keyspace)
-    try:
-        with _client(url) as client, client.pipeline(transaction=False) as pipe, bar("restoring") as advance:
-            for commands in restore_commands(image, keyspace, name):
-                count += 1
-                for args in commands:
-                    pipe.execute_command(*args)
-                    size += sum(map(len, args))
-                    if len(pipe) >= BATCH_COMMANDS or size >= BATCH_BYTES:
-                        pipe.execute()
-                        size = 0
-                        advance(count, total)
-            pipe.execute()
-    except (redis.RedisError, BackupError) as error:
-        undo = f"KEYSPACE DROP {name} DELETE"
-        raise CommandError(
-            f"{name} was only partly restored: {str(error)[-300:]}; run {undo} and try again", 1
-        ) from None
-    return count

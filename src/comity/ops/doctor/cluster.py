@@ -6,6 +6,7 @@ import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
+from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.node.groups.peers import LOST_STATE
 from comity.ops import admin_http
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, check_result
@@ -94,14 +95,18 @@ def check_clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
             before_ms = 1000 * time.time()
             reply = json.loads(client.execute_command("COMITY.CLUSTER"))
             ahead_ms[each.node] = (reply["at_ms"] - 1000 * time.time(), reply["at_ms"] + 1 - before_ms)
-        logs_ahead_ms |= reply.get("logs_ahead_ms", {})
+        numbers = each.status.get("databases", {})
+        logs_ahead_ms |= {
+            with_database_numbers(name, numbers): ms for name, ms in reply.get("logs_ahead_ms", {}).items()
+        }
         for alert in reply["alerts"]:
             remedy = reply["remedies"].get(alert["name"].partition(" ")[0], "see `comity alerts`")
-            alerts[alert["name"]] = Finding(PROBLEM, "alerts", f"{alert['name']}: {alert['text']}", remedy)
+            text = f"{with_database_numbers(alert['name'], numbers)}: {alert['text']}"
+            alerts[alert["name"]] = Finding(PROBLEM, "alerts", text, remedy)
         for name, sentences in reply.get("ineffective_settings", {}).items():
             # This replaces the alert of the same name, and does not wait for it to fire.
             text, remedy = (
-                f"keyspace {name}: {'; '.join(sentences)}",
+                f"keyspace {with_database_numbers(name, numbers)}: {'; '.join(sentences)}",
                 reply["remedies"]["setting-ineffective"],
             )
             alerts[f"setting-ineffective keyspace {name}"] = Finding(WARNING, "settings", text, remedy)
@@ -113,6 +118,13 @@ def check_clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
         text = f"the time of {name} is {log_ms // 1000:,} s ahead of the clocks, so its keys do not expire"
         yield Finding(PROBLEM, "clocks", text, "correct the clocks, then run `comity fix-clock`")
     yield from alerts.values() or [Finding(FINE, "alerts", "none")]
+
+
+def with_database_numbers(subject: str, numbers: Mapping[str, int]) -> str:
+    """Add the database's number to a subject that ends with its keyspace, as in `:db1 (database 1)`."""
+    keyspace = keyspace_of_group(subject.rpartition(" ")[2])
+    label = label_of(keyspace, numbers[keyspace]) if keyspace in numbers else keyspace
+    return subject if label == keyspace else f"{subject} ({label})"
 
 
 def check_clock_skew(ahead_ms: Mapping[int, tuple[float, float]]) -> Finding:

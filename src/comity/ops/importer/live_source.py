@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -12,6 +13,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
 
+from comity.formats.keyspace_names import key_prefix
 from comity.ops.importer.target import WORKERS, Target
 
 BATCH_KEYS = 250
@@ -128,8 +130,10 @@ class LiveImport:
         if self.match != "*" or "comity_version" not in self.source.info("server"):
             return
         self.patterns = ["*"]
+        if _database_of(self.source) or _database_of(target):
+            return  # Named keyspaces exist only in database 0.
         for name, protocol, level, _ in self.source.execute_command("KEYSPACE", "LIST"):
-            if name == b"default":
+            if not key_prefix(name.decode()):
                 continue
             if protocol not in IMPORTABLE_PROTOCOLS:
                 self.target.rejected[name + b":*"] = (
@@ -201,6 +205,15 @@ class LiveImport:
         keys = random.sample(sorted(self.copied), min(SAMPLE_KEYS, len(self.copied)))
         here, there = _summaries(self.source, keys), _summaries(self.target.clients[0], keys)
         return [key for key, one, other in zip(keys, here, there, strict=True) if one != other]
+
+
+def _database_of(client: Any) -> int:
+    return int(client.connection_pool.connection_kwargs.get("db", 0))
+
+
+def databases_with_keys(source: Any) -> set[int]:
+    """Return the numbers of a server's databases that are not empty, according to INFO."""
+    return {int(name[2:]) for name in source.info("keyspace") if re.fullmatch(r"db\d+", name)}
 
 
 def _batches(keys: Iterable[bytes]) -> Iterator[list[bytes]]:

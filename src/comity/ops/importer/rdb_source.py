@@ -35,8 +35,8 @@ class RdbImport:
     database: int
     imported_keys: int = 0
     """The number of keys imported so far."""
-    other_database_keys: int = 0
-    """The number of keys skipped because they belong to another database."""
+    other_databases: set[int] = field(default_factory=set)
+    """The numbers of the databases whose keys were skipped."""
     sample: list[tuple[bytes, bytes]] = field(default_factory=list)
     _sample_candidates: int = 0
     """The number of keys that were candidates for the sample."""
@@ -63,7 +63,7 @@ class RdbImport:
                 if entry.is_library:
                     self._load_library(entry)
                 elif entry.database != self.database:
-                    self.other_database_keys += 1
+                    self.other_databases.add(entry.database)
                 elif matches(entry.key) and not 0 < entry.expires_ms <= now_ms:
                     items.append((entry.key, entry.expires_ms, entry.dump))
                     size += len(entry.dump)

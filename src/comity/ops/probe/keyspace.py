@@ -12,6 +12,7 @@ from threading import Event, Lock
 
 from comity.checkers import Analysis, Limits, Recorder, Status, analyse, write_history
 from comity.checkers.models import MODELS_BY_READ_LEVEL
+from comity.formats.keyspace_names import key_prefix
 from comity.node.runtime.messages import Verdict
 from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, RoamingSession, Session
 
@@ -41,7 +42,7 @@ VIOLATION_RETENTION_S = 3600
 """How long after its latest violation a keyspace is still reported as violating its consistency level."""
 CHECK_LIMIT_NS = 5_000_000_000
 MAX_LATENCY_SAMPLES = 1000
-FLUSH_COMMANDS = ("flushall", "flushdb")
+FLUSH_COMMANDS = ("flushall", "flushdb", "swapdb")
 
 
 class KeyspaceProbe:
@@ -67,9 +68,7 @@ class KeyspaceProbe:
         self.max_staleness_ms = 0.0
         self.last_error = ""
         """The error message of the last failed operation."""
-        self._prefix = (
-            f"{'' if name == 'default' else name + ':'}comity-watch-{time.time_ns() // 1_000_000:x}"
-        )
+        self._prefix = f"{key_prefix(name).decode()}comity-watch-{time.time_ns() // 1_000_000:x}"
         self._directory = directory
         self._history_number = 0
         self._latencies: deque[float] = deque(maxlen=MAX_LATENCY_SAMPLES)
@@ -222,7 +221,7 @@ class KeyspaceProbe:
         return self._past_outages_s + (time.monotonic() - since_s if since_s else 0.0)
 
     def _query_removal_counts(self) -> dict[int, int]:
-        """Return the number of FLUSHALL and FLUSHDB calls plus evicted keys for each responding node."""
+        """Return the number of flushes and database swaps plus evicted keys for each responding node."""
         found = {}
         for session in self._sessions:
             try:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import msgspec
 
-from comity.ops.node_status import NoNodeReachableError, query_members
+from comity.formats.keyspace_names import is_database_keyspace
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.probe.keyspace import KeyspaceProbe
 from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, Session
 
@@ -19,10 +20,10 @@ REPORT_INTERVAL_S = 2.0
 """The minimum interval between two reports of a keyspace's verdict to the nodes."""
 
 
-def _sessions(url: str, known: Sequence[Session]) -> list[Session]:
+def _sessions(seen: Sequence[NodeStatus], known: Sequence[Session]) -> list[Session]:
     """Return a session for each cluster member that has a Redis address, reusing those in `known`."""
     at = {(session.node, session.address): session for session in known}
-    members = [(each.node, each.redis) for each in query_members(url) if each.redis]
+    members = [(each.node, each.redis) for each in seen if each.redis]
     return [at.get(member) or Session(*member) for member in members]
 
 
@@ -45,9 +46,12 @@ class ProbeRunner:
         self.only_keyspaces = only
         self.history_directory = keep
         self.on_violation = on_violation
-        self.nodes = _sessions(url, [])
+        self.nodes = _sessions(query_members(url), [])
         self.violations = 0
         self.probes: dict[str, KeyspaceProbe] = {}
+        self._database_by_keyspace: dict[str, int] = {}
+        self._database_sessions: dict[tuple[int, str, int], Session] = {}
+        """The sessions in databases other than 0, by node ID, address and database."""
         self._pool = ThreadPoolExecutor(4)
         self._refreshed_s = float("-inf")
         self._reported_s: dict[str, float] = {}
@@ -56,7 +60,7 @@ class ProbeRunner:
     def close(self) -> None:
         """Close all connections."""
         self._pool.shutdown()
-        for session in self.nodes:
+        for session in (*self.nodes, *self._database_sessions.values()):
             session.close()
 
     def step(self) -> None:
@@ -71,21 +75,40 @@ class ProbeRunner:
         operations = 1
         if self._remaining_probes:
             probe = self._remaining_probes.pop(0)
-            operations = probe.burst(self.nodes, self._pool)
+            operations = probe.burst(
+                self._sessions_in(self._database_by_keyspace.get(probe.name, 0)), self._pool
+            )
             if not probe.check():
                 self.violations += 1
                 self.on_violation(probe)
             self._report(probe)
         time.sleep(max(0.0, operations / self.rate - (time.monotonic() - began_s)))
 
+    def _sessions_in(self, database: int) -> list[Session]:
+        """Return a session for each node that has selected a database."""
+        if not database:
+            return self.nodes
+        places = [(each.node, each.address, database) for each in self.nodes]
+        return [self._database_sessions.setdefault(place, Session(*place)) for place in places]
+
     def refresh(self) -> None:
         """Update the lists of nodes and keyspaces. Keep the previous lists if no node responds."""
         self._refreshed_s = time.monotonic()
         try:
-            self.nodes = _sessions(self.url, self.nodes)
+            members = query_members(self.url)
         except NoNodeReachableError:
             return
-        levels = self._keyspace_levels()
+        self.nodes = _sessions(members, self.nodes)
+        numbers = {name: number for number, name in keyspaces_by_database(members).items()}
+        for name in self.probes.keys() & numbers.keys():
+            if numbers[name] != self._database_by_keyspace.get(name):  # SWAPDB has moved the keyspace.
+                del self.probes[name]
+        self._database_by_keyspace = numbers
+        levels = {
+            name: level
+            for name, level in self._keyspace_levels().items()
+            if name in numbers or not is_database_keyspace(name)
+        }
         for name, level in levels.items():
             known = self.probes.get(name)
             if (not self.only_keyspaces or name in self.only_keyspaces) and (

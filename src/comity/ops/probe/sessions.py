@@ -31,9 +31,10 @@ class IndeterminateError(Exception):
 class Session:
     """A connection to one node. Each reconnect starts a new client session."""
 
-    def __init__(self, node: int, address: str) -> None:
+    def __init__(self, node: int, address: str, database: int = 0) -> None:
         self.node = node
         self.address = address
+        self.database = database
         self.generation = 0
         """The number of calls to `close`. It tells connections apart, because session guarantees hold only
         within one connection.
@@ -63,6 +64,7 @@ class Session:
         return redis.Redis(
             host=host.strip("[]"),
             port=int(port),
+            db=self.database,
             decode_responses=True,
             socket_connect_timeout=1.0,
             socket_timeout=TIMEOUT_S,
@@ -77,8 +79,8 @@ class Session:
         return self.node, self.generation
 
     def clone(self) -> Session:
-        """Return a new, unconnected session for the same node."""
-        return Session(self.node, self.address)
+        """Return a new, unconnected session for the same node and database."""
+        return Session(self.node, self.address, self.database)
 
     def close(self) -> None:
         """Close the connection. The next command starts a new session."""

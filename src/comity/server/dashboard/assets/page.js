@@ -95,7 +95,7 @@ export function formatDuration(seconds) {
 }
 
 /** Writes the internal name of a shard, `orders:2`, as `orders (shard 2)`. */
-export const shardName = (text) => `${text}`.replace(/^((?:keyspace )?[^\s:]+):(\d+)(?=:|$)/, "$1 (shard $2)");
+export const shardName = (text) => `${text}`.replace(/^((?:keyspace )?:?[^\s:]+):(\d+)(?=:|$)/, "$1 (shard $2)");
 
 /** Returns the command's name, or "(internal)" if only comity's own tools send it. */
 export const commandName = (name) => (/^comity\.(?!at\b|siblings\b|token\b|quorum\b|session\b|consistency\b)/i.test(name) ? "(internal)" : name);

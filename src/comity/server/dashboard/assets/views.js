@@ -134,6 +134,9 @@ function guaranteeCell(cluster, { name, level }) {
   ];
 }
 
+/** Returns how to call a keyspace: by its database's number, or else by its name. */
+const keyspaceLabel = ({ name, database }) => (database || name.startsWith(":") ? `database ${database} (${name})` : name);
+
 export function keyspaces({ cluster, clusterRates, keyspaceActions }) {
   const rate = ({ shards }) => shards.reduce((all, { number }) => all + clusterRates.groupRate(number), 0);
   const placementOf = (shard) => groupPlacement(cluster, shard.number);
@@ -144,7 +147,7 @@ export function keyspaces({ cluster, clusterRates, keyspaceActions }) {
       name !== "default" && element("button", { type: "button", onclick: () => keyspaceActions.drop(name) }, "Drop"),
     ]);
   const columns = [
-    ["Keyspace", ({ name }) => element("strong", {}, name)],
+    ["Keyspace", (row) => element("strong", {}, keyspaceLabel(row))],
     ["Replication mode", ({ replication }) => replication],
     ["Guarantee", (row) => guaranteeCell(cluster, row)],
     ["State", ({ state, stage }) => (stage ? styledText("warn", `${state}: ${stage}`) : state)],
@@ -160,11 +163,11 @@ export function keyspaces({ cluster, clusterRates, keyspaceActions }) {
   return [
     element("h2", {}, "Keyspaces"),
     table(columns, cluster.keyspaces),
-    hashPartitioned.map((item) => [element("h2", {}, `Load by shard: ${item.name} (ops/s)`), heatMap(item, clusterRates)]),
+    hashPartitioned.map((item) => [element("h2", {}, `Load by shard: ${keyspaceLabel(item)} (ops/s)`), heatMap(item, clusterRates)]),
     element("h2", {}, all.length > MAX_SHARDS ? `The ${MAX_SHARDS} busiest of ${all.length} shards` : "Shards"),
     table(
       [
-        ["Keyspace", ({ keyspace }) => keyspace.name],
+        ["Keyspace", ({ keyspace }) => keyspaceLabel(keyspace)],
         ["Key range", ({ keyspace, start }) => keyRangeLabel(keyspace, start)],
         ["Leader", (shard) => (placementOf(shard).leader ? `node ${placementOf(shard).leader}` : "–")],
         ["ops/s", ({ number }) => formatCount(clusterRates.groupRate(number)), true],

@@ -1,0 +1,106 @@
+"""The operator's tools on a node with numbered databases."""
+
+import json
+import urllib.request
+
+import pytest
+import redis
+from redis.sentinel import Sentinel
+from tests.conformance.deployment import Client
+from tests.support.backup_setup import start_backup
+from typer.testing import CliRunner
+
+from comity.chaos.cluster import Cluster
+from comity.cli.main import application
+from comity.ops.doctor.cluster import with_database_numbers
+from comity.ops.probe.runner import ProbeRunner
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def node():
+    with Cluster(1) as cluster:
+        cluster.start()
+        node = cluster.node(1)
+        in_database(node, 0).set("a", "zero")
+        in_database(node, 1).set("a", "one")
+        in_database(node, 0).execute_command("KEYSPACE", "CREATE", ":db2", "SHARDS", 2)
+        yield node
+
+
+def in_database(node, database):
+    return redis.Redis("127.0.0.1", node.endpoint.redis_port, db=database, decode_responses=True)
+
+
+def run(node, *words, database="", code=0):
+    url = f"redis://{node.endpoint.redis_address}/{database}"
+    result = CliRunner().invoke(application({words[0]}), [*map(str, words), "--url", url])
+    assert result.exit_code == code, (result.output, result.exception)
+    return result.output
+
+
+def test_status_shows_databases_by_number(node):
+    assert "other databases: 1, 2" in run(node, "status")
+    assert "database 1 (keyspace :db1), raft" in run(node, "status", "--database", 1)
+    assert "database 2 (keyspace :db2), raft" in run(node, "status", database=2)
+    assert "database 15 has not been written to" in run(node, "status", "--database", 15)
+    assert "database 1  raft" in in_database(node, 0).execute_command("COMITY.STATUS", "TEXT")
+    listed = json.loads(run(node, "keyspace", "list", "--json"))
+    assert {row["name"]: row["database"] for row in listed}[":db2"] == 2
+
+
+def test_doctor_names_the_database_of_a_shard():
+    assert with_database_numbers("no-leader keyspace :db1:7", {":db1": 3}).endswith(":db1:7 (database 3)")
+    assert with_database_numbers("no-leader keyspace default", {"default": 0}).endswith("default")
+
+
+def test_metrics_and_dashboard_data_have_the_database_number(node):
+    def fetch(path):
+        with urllib.request.urlopen(f"http://127.0.0.1:{node.endpoint.admin_port}{path}") as response:
+            return response.read().decode()
+
+    assert 'comity_database{database="1",keyspace=":db1"} 1.0' in fetch("/metrics")
+    keyspaces = json.loads(fetch("/cluster"))["keyspaces"]
+    assert {each["name"]: each["database"] for each in keyspaces}[":db1"] == 1
+
+
+def test_sentinel_client_reads_its_database(node):
+    sentinel = Sentinel([("127.0.0.1", node.endpoint.redis_port)])
+    assert sentinel.master_for("default", db=1).get("a") == b"one"
+
+
+def test_probe_writes_to_the_database_that_it_checks(node, tmp_path):
+    runner = ProbeRunner(node.endpoint.redis_address, 10**6, [":db1"], tmp_path, pytest.fail)
+    runner.step()
+    assert runner.probes[":db1"].verdict.operations
+    assert not runner.probes[":db1"].last_error
+    runner.close()
+    assert in_database(node, 0).keys() == ["a"]
+
+
+def test_import_writes_to_the_database_in_the_url_and_warns_of_others(node):
+    output = run(node, "import", f"redis://{node.endpoint.redis_address}/1", database=5)
+    assert in_database(node, 5).get("a") == "one"
+    assert "--all-databases" in output
+
+
+def test_restore_copies_a_database_into_an_empty_one_only(node, tmp_path):
+    backup = start_backup(count=1)
+    backup.do("KEYSPACE", "CREATE", ":db3", "SHARDS", 2)
+    backup.cluster.run(1000)
+    client = Client(backup.cluster, 1, 3)
+    client("SET orders:7 saved")
+    client("RPUSH list x")
+    backup.moment()
+    for name, data in backup.shelf.objects.items():
+        (tmp_path / name).write_bytes(data)
+    words = ("restore", tmp_path, "--database")
+    assert "database 9: 2 keys" in run(node, *words, 3, "--as-database", 9)
+    assert in_database(node, 9).get("orders:7") == "saved"
+    assert len(json.loads(run(node, "keyspace", "info", ":db9"))["shards"]) == 2
+    assert "database 1 is not empty" in run(node, *words, 3, "--as-database", 1, code=2)
+    assert "out of range" in run(node, *words, 3, "--as-database", 99, code=2)
+    assert "has databases 0, 3" in run(node, *words, 4, "--as-database", 10, code=2)
+    run(node, *words, 3, "--as", "old")
+    assert in_database(node, 0).get("old:orders:7") == "saved"

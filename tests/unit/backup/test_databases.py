@@ -1,0 +1,56 @@
+"""Restore, verification and recovery keep every numbered database, under its number."""
+
+import pytest
+from tests.conformance.deployment import Client
+from tests.support.backup_setup import start_backup
+from tests.unit.backup.test_restore import directory_of
+
+import comity
+from comity.cli import recover
+from comity.cli.backup import verify
+from comity.cli.restore import restore
+from comity.ops.backup import recovery
+
+DATABASES = (0, 1, 2, 3)
+
+
+def backup_of_databases(count):
+    """Every database has a key with the prefix of a named keyspace. Database 3 is leaderless."""
+    backup = start_backup(count=count)
+    for words in ("orders", ":db2 SHARDS 2", ":db3 REPLICATION paxos"):
+        backup.do("KEYSPACE", "CREATE", *words.split())
+        backup.cluster.run(1000)
+    for database in DATABASES:
+        client = Client(backup.cluster, 1, database)
+        client(f"SET a {database}")
+        client(f"SET orders:7 {database}")
+    return backup
+
+
+def contents(directory):
+    with comity.open(str(directory)) as store:
+        clients = [store.redis(db=database) for database in DATABASES]
+        return [[int(client.get(key)) for key in ("a", "orders:7")] for client in clients]
+
+
+@pytest.mark.slow
+def test_restored_cluster_has_every_database(tmp_path):
+    backup = backup_of_databases(1)
+    backup.moment()
+    (tmp_path / "backup").mkdir()
+    for name, data in backup.shelf.objects.items():
+        (tmp_path / "backup" / name).write_bytes(data)
+    verify(str(tmp_path / "backup"))
+    restore(str(tmp_path / "backup"), data=tmp_path / "new")
+    assert contents(tmp_path / "new" / "node-1") == [[0, 0], [1, 1], [2, 2], [3, 3]]
+
+
+@pytest.mark.slow
+def test_recovered_survivor_has_every_database(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(recovery, "_is_reachable", lambda _: False)
+    cluster = backup_of_databases(3).cluster
+    cluster.run(200)
+    directory = directory_of(cluster, 1, tmp_path)
+    recover.recover([directory], yes=True)
+    assert "database 1 " in capsys.readouterr().out
+    assert contents(directory) == [[0, 0], [1, 1], [2, 2], [3, 3]]
