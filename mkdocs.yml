@@ -112,6 +112,7 @@ nav:
       - Python API: reference/python-api.md
       - Errors: reference/errors.md
       - Node errors: reference/node-errors.md
+      - INFO and MEMORY: reference/info.md
       - Metrics: reference/metrics.md
       - Alerts: reference/alerts.md
       - Formats: reference/formats.md

@@ -57,7 +57,7 @@ REASONS = (
     ("good replicas", "`min-replicas-to-write` does not apply: a majority stores every acknowledged write"),
     ("SCRIPT SHOW", "Newer than Redis 7.4: `SCRIPT SHOW` is not supported"),
     ("DEBUG|odd commands", "`DEBUG` and `MIGRATE` are not supported"),
-    ("full command exists", "`MEMORY` supports only `USAGE`"),
+    ("full command exists", "ACL rules cannot exclude one subcommand of `MEMORY`"),
     ("when AUTH is required", "Existing connections stay authenticated"),
     ("blocked command gets rejected", "The command is counted as failed, not as rejected"),
     ("MULTI with", "The test needs `SAVE`, `SHUTDOWN` or `CONFIG SET`"),

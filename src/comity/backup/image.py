@@ -20,6 +20,7 @@ from comity.store.batches import encode_batch, encode_proposal
 from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.commands.two_phase import encode_decide
 from comity.store.layout import HASH_BYTES, Cell
+from comity.store.probe_keys import without_probe_keys
 from comity.store.state_machine import StateMachine
 
 NO_ORIGIN = (0, 0)
@@ -135,7 +136,7 @@ class Image:
             if (machine := self.machines.get(number)) is None:
                 continue
             context = machine.context
-            for place, cell in context.walk_unexpired():
+            for place, cell in without_probe_keys(context.walk_unexpired()):
                 key = place[HASH_BYTES:]
                 if owns_every_key or self.keyspace_of(key) == keyspace:
                     yield machine, key, cell
@@ -145,4 +146,4 @@ class Image:
     def count_keys(self, keyspace: str) -> int:
         """Return the approximate number of keys in a keyspace."""
         machines = (self.machines.get(number) for number in self.shard_maps[keyspace].groups)
-        return sum(machine.context.keys for machine in machines if machine is not None)
+        return sum(machine.stats()["keys"] for machine in machines if machine is not None)

@@ -20,6 +20,7 @@ from comity.node.clients.command_info import CommandIndex, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.drain import ClientDrain
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.traffic import TrafficMeter
 from comity.node.commands.authentication import Authenticator
 from comity.node.commands.backup import BackupCommands
 from comity.node.commands.caching import CachingCommands
@@ -33,6 +34,7 @@ from comity.node.commands.diagnostics import DiagnosticCommands
 from comity.node.commands.functions import FunctionCommands
 from comity.node.commands.info import InfoCommand
 from comity.node.commands.keyspaces import KeyspaceCommands
+from comity.node.commands.memory import MemoryCommands
 from comity.node.commands.node import NodeCommands
 from comity.node.commands.pubsub import PubSub
 from comity.node.commands.roles import PortRoles
@@ -41,6 +43,7 @@ from comity.node.commands.sentinel import SentinelCommands
 from comity.node.commands.server import ServerCommands
 from comity.node.commands.sessions import SessionCommands
 from comity.node.commands.signed import SignedCommands
+from comity.node.commands.statistics import Statistics
 from comity.node.commands.tracing import TraceCommands
 from comity.node.commands.upgrade import UpgradeCommands
 from comity.node.commands.users import UserCommands
@@ -72,6 +75,7 @@ from comity.node.groups.space_reclaimer import SpaceReclaimer
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.process_info import ProcessInfo
 from comity.node.status.alert_manager import AlertManager
 from comity.node.status.cluster import ClusterStatus, Resources
 from comity.node.status.local import LocalStatus
@@ -102,6 +106,8 @@ class DriverHooks:
     """Returns the CPU time that this process has used, for load balancing."""
     resources: Callable[[], Resources] = Resources
     """Returns the CPU, memory and disk usage for the node's status."""
+    process: ProcessInfo | None = None
+    """The operating system process, for INFO and MEMORY."""
     send_alert: Callable[[str, bytes, Callable[[bool], None]], None] = lambda _urls, _body, _done: None
     """Posts a JSON body to space-separated URLs, then calls back with whether any of them accepted it."""
     on_replica_created: Callable[[Replica], None] = lambda _: None
@@ -132,7 +138,7 @@ class Components:
         self._build_groups(engine, limits, seed, hooks)
         self._build_executors(upcalls)
         self._build_control_and_status(seed, hooks)
-        self._build_commands(upcalls)
+        self._build_commands(upcalls, hooks.process)
         self._build_input()
 
     @property
@@ -162,8 +168,9 @@ class Components:
         command_index = CommandIndex()
         self.audit = AuditTrail(context, config.audit, lambda: sorted(self.peers.up))
         self.clients = clients = ClientManager(
-            context, self.audit, command_index, router.key_size, upcalls.on_tracked_reply
+            context, self.audit, command_index, router.key_size, router.has_key, upcalls.on_tracked_reply
         )
+        self.traffic = TrafficMeter(clients, router.used_memory)
         self.client_drain = ClientDrain(context, clients)
         acl_log = AclLog(context, upcalls.describe_client)
         self.access = AccessControl(context, clients, router, config.users, self.slots.denial, acl_log)
@@ -278,7 +285,7 @@ class Components:
         self.trace_collector = TraceCollector(context, peers.up)
         self.alerts = AlertManager(context, control, self.cluster_status, hooks.send_alert)
 
-    def _build_commands(self, upcalls: _Upcalls) -> None:
+    def _build_commands(self, upcalls: _Upcalls, process: ProcessInfo | None) -> None:
         """Build the table of the commands that the node answers itself."""
         common, config, control, peers = self._common_arguments, self.config, self.metadata_group, self.peers
         locator = NodeLocator(self.context, self.router, peers, control)
@@ -288,6 +295,8 @@ class Components:
         self.authenticator = Authenticator(self.context, self.clients, self.admission, self.access, control)
         self.client_commands = ClientCommands(*common, self.blocked_clients, peers)
         users = UserCommands(*common, updates, self.authenticator)
+        statistics = Statistics(*common, self.traffic)
+        memory = MemoryCommands(*common, self.scripts, self.traffic, process)
         handlers: dict[str, Handler] = {}
         for commands in (
             self.backup,
@@ -315,10 +324,14 @@ class Components:
                 self.blocked_clients,
                 self.tracking,
                 self.pubsub,
-                self.scripts,
                 self.health,
                 roles,
+                statistics,
+                memory,
+                process,
             ),
+            statistics,
+            memory,
             NodeCommands(*common, self.status, self.cluster_status),
             TraceCommands(*common, self.trace_collector),
             ServerCommands(*common, peers, roles),
@@ -346,7 +359,7 @@ class Components:
             databases=self.databases,
         )
         dispatcher = Dispatcher(self.admission, self.router, executors)
-        self.client_input = ClientInput(self.context, self.clients, self.access, dispatcher)
+        self.client_input = ClientInput(self.context, self.clients, self.access, dispatcher, self.traffic)
         proxy_server = ProxyServer(*self._common_arguments, self.client_input.dispatch)
         self.peer_input = PeerInput(self.context, self.router, self.peers, self._peer_handlers(proxy_server))
 

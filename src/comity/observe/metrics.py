@@ -61,7 +61,7 @@ class _Collector:
         metrics = self.host.metrics
         latency = HistogramMetricFamily(
             "comity_request_duration_seconds",
-            "Command latency from arrival to reply. Pipelined commands count under the first command.",
+            "Command latency from arrival to reply.",
             labels=["command"],
         )
         for command, histogram in sorted(metrics.latency.items()):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from comity.ops.redis_connection import connect, explain_error, resolve_url, unreachable_message
@@ -49,14 +51,15 @@ class NodeStatus:
         return host + colon + port
 
 
-def query_members(url: str) -> list[NodeStatus]:
+def query_members(url: str, open_client: Callable[[str, float], Any] | None = None) -> list[NodeStatus]:
     """Query every member that the first responding node knows, and return the results in node ID order.
 
-    Raise `ValueError` if the URL is invalid, and `NoNodeReachableError` if no node responds.
+    `open_client` replaces `connect`. Raise `ValueError` if the URL is invalid, and `NoNodeReachableError` if
+    no node responds.
     """
-    addresses = resolve_url(url)
+    addresses, query = resolve_url(url), partial(_status, open_client or connect)
     with ThreadPoolExecutor(MAX_CONCURRENT_QUERIES) as pool:
-        replies = dict(zip(addresses, pool.map(_status, addresses), strict=True))
+        replies = dict(zip(addresses, pool.map(query, addresses), strict=True))
         answers = {address: found if isinstance(found, dict) else None for address, found in replies.items()}
         first = next((status for status in answers.values() if status is not None), None)
         if first is None:
@@ -65,7 +68,7 @@ def query_members(url: str) -> list[NodeStatus]:
             )
         members = {int(node): found["redis"] for node, found in first["addresses"].items()}
         unqueried = [redis for redis in members.values() if redis and redis not in answers]
-        for address, found in zip(unqueried, pool.map(_status, unqueried), strict=True):
+        for address, found in zip(unqueried, pool.map(query, unqueried), strict=True):
             answers[address] = found if isinstance(found, dict) else None
     return _match_replies(members, answers.items())
 
@@ -85,15 +88,13 @@ def _match_replies(
     return [NodeStatus(node, *by_node.get(node, (redis, None))) for node, redis in sorted(members.items())]
 
 
-def _status(address: str) -> dict[str, Any] | str:
+def _status(open_client: Callable[[str, float], Any], address: str) -> dict[str, Any] | str:
     """Return the status of the node at a Redis address, or an error message."""
     import redis
 
-    client = connect(address, STATUS_TIMEOUT_S)
     try:
-        found = json.loads(client.execute_command("COMITY.STATUS"))
+        with closing(open_client(address, STATUS_TIMEOUT_S)) as client:
+            found = json.loads(client.execute_command("COMITY.STATUS"))
     except (redis.RedisError, OSError, ValueError) as error:
         return explain_error(error)
-    finally:
-        client.close()
     return found if isinstance(found, dict) and "addresses" in found else "the server is not a comity node"

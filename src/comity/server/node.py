@@ -34,6 +34,7 @@ from comity.server.headroom import Headroom
 from comity.server.listener import MAX_OPEN_TABLE_FILES, allocate_descriptors, bind
 from comity.server.memory import keep_freed_memory, tune_gc
 from comity.server.notifier import AlertNotifier
+from comity.server.process_info import LocalProcess
 from comity.server.resources import resource_reader
 from comity.server.tls import CERTIFICATE_FILE, Tls
 from comity.server.tracing import Exporter
@@ -126,6 +127,7 @@ class Node:
         hooks = DriverHooks(
             cpu_time_ns=time.process_time_ns,
             resources=resource_reader(path, lambda: self._tls.expires_s if self._tls is not None else 0),
+            process=LocalProcess(lambda: self.redis_port),
             send_alert=self._send_alert,
         )
         host = self._build_host(config, journal, files, hooks)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from comity.store.layout import Cell
+from comity.store.probe_keys import is_probe_key
 
 Touched = dict[bytes, tuple[Cell, Cell]]
 """Maps each written key to its old and new (value, log index, expiry time) record."""
@@ -25,6 +26,9 @@ class ChangeFeed:
         "current_command_changes",
         "enabled",
         "entry_command_count",
+        "evicted_keys",
+        "expired_keys",
+        "flushes",
         "group",
         "listeners",
         "locked_keys",
@@ -34,6 +38,8 @@ class ChangeFeed:
     def __init__(self) -> None:
         self.enabled = False
         """Whether there are listeners. Changes are collected only while this is true."""
+        self.expired_keys = self.evicted_keys = self.flushes = 0
+        """The node's totals of expired keys, evicted keys and FLUSHALLs, kept even without listeners."""
         self.listeners: list[Callable[[], None]] = []
         self.group = 0
         """The group whose changes are being published."""
@@ -65,6 +71,8 @@ class ChangeFeed:
         """Record a write to `key`: its new record, and the one it had before the command's first
         write to it.
         """
+        if is_probe_key(key):
+            return
         first = self.current_command_changes.get(key)
         self.current_command_changes[key] = (before if first is None else first[0], now)
 

@@ -12,6 +12,7 @@ from comity.store.commands.keys import scan_options
 from comity.store.errors import CommandError
 from comity.store.keyed_store import CLIENT
 from comity.store.limits import ReplicatedLimits
+from comity.store.probe_keys import is_probe_key
 
 Walk = Callable[[int], Iterator[tuple[int, bytes, bytes]]]
 """Yields (hash, key, stored value) in hash order from a given hash, like `KeyedStore.walk`."""
@@ -69,6 +70,6 @@ def count_visible_keys(walk: Walk, is_visible: IsVisible, limit: int = MAX_EXACT
     for visited, (place, key, cell) in enumerate(walk(0)):
         if visited >= limit:
             return round(found * (1 << 64) / max(place, 1)), False
-        if key[:1] == CLIENT and is_visible(cell):
+        if key[:1] == CLIENT and is_visible(cell) and not is_probe_key(key[1:]):
             found += 1
     return found, True

@@ -47,6 +47,7 @@ from comity.store.lock_checks import touches_locked
 from comity.store.meta import EMPTY, Meta, decode_buckets, decode_meta, encode_buckets, encode_meta
 from comity.store.migration_cursor import MigrationCursor
 from comity.store.ordered_index import OrderedIndex
+from comity.store.probe_keys import count_probe_keys
 from comity.store.rewind import rewind
 from comity.store.scripts.overlay import speculate
 from comity.store.snapshots import SnapshotChunkData, SnapshotReceiver, SnapshotSender
@@ -327,6 +328,7 @@ class StateMachine:
         self._must_clear_stored_keys = self._has_stored_state
         self._emptied_since_flush_began = True
         self.changes.all_keys_changed = self.changes.enabled
+        self.changes.flushes += 1
         self._context.restart(MemoryEngine())
         self._context.ready_keys.update(dict.fromkeys(self.blocked_keys))  # Wake clients blocked on streams.
 
@@ -613,9 +615,10 @@ class StateMachine:
     def stats(self) -> dict[str, int]:
         """Return counters and sizes for status output and metrics."""
         context = self._context
+        hidden = count_probe_keys(context.walk) if context.expiry.count else 0  # All probe keys have a TTL.
         return {
-            "keys": context.keys,
-            "expires": context.expiry.count,
+            "keys": context.keys - hidden,
+            "expires": context.expiry.count - hidden,
             "expired": context.expired_key_count,
             "evicted": context.evicted_key_count,
             "dirty_keys": len(context.dirty) + len(context.flushing),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from comity.formats.versions import FIRST, REQUIRES_FINALIZE
 from comity.store.command import RANGE_SCAN_TIP
 from comity.store.command_table import TABLE, Command
+from comity.store.commands.objects import NODE_MEMORY_SUBCOMMANDS
 
 LOCAL = 0
 LOG = 1
@@ -30,10 +31,12 @@ class CommandInfo:
         "has_nested_replies",
         "is_range_command",
         "kind",
+        "looks_up_keys",
         "max_args",
         "may_block",
         "min_args",
         "name",
+        "node_subcommands",
         "rejected",
         "runs_script",
         "single_key",
@@ -65,6 +68,14 @@ class CommandInfo:
             self.kind = LOG
         else:
             self.kind = READ
+        self.looks_up_keys = (
+            "readonly" in command.flags
+            and command.first_key > 0
+            and not (self.runs_script or self.is_range_command or command.name == b"MEMORY")
+        )
+        """Whether the command's keys count as hits or misses."""
+        self.node_subcommands = NODE_MEMORY_SUBCOMMANDS if command.name == b"MEMORY" else frozenset()
+        """The subcommands that the node answers itself, although a group executes the command's others."""
         policies = [tip for tip in command.tips if tip.startswith("request_policy")]
         self.all_shards = bool(policies) and not command.first_key and self.kind != LOCAL
         """Whether the command names no key and applies to all shards, such as DBSIZE."""
@@ -80,6 +91,10 @@ class CommandInfo:
         example, blocks only with BLOCK.
         """
         return self.command.timeout_at != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
+
+    def is_node_subcommand(self, args: list[bytes]) -> bool:
+        """Return whether the arguments name one of `node_subcommands`."""
+        return len(args) > 1 and args[1].upper() in self.node_subcommands
 
 
 class CommandIndex:

@@ -8,7 +8,7 @@ until they are answered.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -187,6 +187,12 @@ class Connection(msgspec.Struct, eq=False):
     """Whether this internal connection runs one shard's part of a client's command. MONITOR and the audit log
     skip it, because they have seen the whole command.
     """
+    is_uncounted: bool = False
+    """Whether statistics, MONITOR and SLOWLOG leave out the connection's commands, because it runs a
+    sub-request or belongs to the consistency probe.
+    """
+    executing_commands: Sequence[tuple[CommandInfo, list[bytes]]] = ()
+    """The commands of the transaction whose EXEC is outstanding, for statistics."""
     catalogue_refreshed: bool = False
     """Whether the command is being retried after a refresh of the catalogue, which may have been stale."""
     is_internal: bool = False

@@ -10,6 +10,7 @@ from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import HotKey
 from comity.store.command_table import keys_of
+from comity.store.probe_keys import is_probe_key
 
 MAX_COUNTED_KEYS = 100
 """The number of keys whose accesses are counted in one window."""
@@ -46,7 +47,7 @@ class HotKeys:
         if not request.info.first_key or not request.commands:
             return
         keys = keys_of(request.info.command, request.commands[0])
-        if not keys:
+        if not keys or is_probe_key(keys[0]):
             return
         key = keys[0]
         self._rotate_window()

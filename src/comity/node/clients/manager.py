@@ -6,14 +6,26 @@ Groups and command handlers reply through it. The other direction is `comity.nod
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import filterfalse
+from operator import attrgetter
 
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.command_info import LOG, CommandIndex, CommandInfo
-from comity.node.clients.connection import IDLE, NO_GROUP, REROUTED, ClientRequest, Connection, Session
+from comity.node.clients.command_stats import NULL_REPLIES, CommandStats, has_error
+from comity.node.clients.connection import (
+    APPLIED,
+    IDLE,
+    NO_GROUP,
+    REROUTED,
+    ClientRequest,
+    Connection,
+    Session,
+)
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
 from comity.node.clients.parked import ParkedClients
 from comity.node.clients.pause import Pause
+from comity.node.clients.probe_traffic import is_probe_command
 from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.clients.wording import reworded, reworded_within
@@ -39,6 +51,7 @@ class ClientManager:
         audit: AuditTrail,
         command_index: CommandIndex,
         key_size: Callable[[int, bytes], int],
+        has_key: Callable[[int, bytes], bool],
         on_tracked_reply: Callable[[Connection, list[list[bytes]], int], None],
     ) -> None:
         self.command_index = command_index
@@ -49,6 +62,8 @@ class ClientManager:
         self.context = context
         self.audit = audit
         self.bounds = context.bounds
+        self.stats = CommandStats(context.metrics, command_index, has_key)
+        self._get = command_index.by_name[b"GET"]
         self.monitor = Monitor(context, self.push)
         self.pause = Pause(context, self._mark_resumable)
         self.rate_limiter = RateLimiter(context, self._end_rate_limit)
@@ -79,6 +94,27 @@ class ClientManager:
             (each for each in reversed(self.connections.values()) if each.client_id == client_id), None
         )
 
+    def listed_connections(self) -> list[Connection]:
+        """Return the connections that CLIENT LIST and INFO show: all but those of the consistency probe."""
+        return list(filterfalse(attrgetter("is_uncounted"), self.connections.values()))
+
+    def hide_probe(self, connection: Connection, greeting: list[bytes]) -> None:
+        """Leave a connection of the consistency probe out of the statistics, including its first command."""
+        connection.is_uncounted = True
+        self.context.metrics.probe_connections += 1
+        self.stats.add_calls([greeting], -1)
+
+    def discount(self, request: ClientRequest) -> None:
+        """Take back the calls that the dispatcher has counted for an uncounted connection. If a client that
+        has named itself as the probe sends other commands, count it from now on instead.
+        """
+        connection = request.connection
+        if connection.number > 0 and not all(map(is_probe_command, request.commands)):
+            connection.is_uncounted = False
+            self.context.metrics.probe_connections -= 1
+        elif request.level != APPLIED:  # The dispatcher does not count requeued reads again.
+            self.stats.add_calls(request.commands, -1)
+
     def remove(self, number: int) -> None:
         """Release everything that is held for a closed connection."""
         connection = self.connections.pop(number, None)
@@ -86,8 +122,9 @@ class ClientManager:
             connection.closed = True
             self.rate_limiter.on_disconnect(connection.address)
             self.idle_reaper.cancel_login_timeout(number)
-            self.context.metrics.received_bytes += connection.received_bytes
-            self.context.metrics.sent_bytes += connection.sent_bytes
+            if not connection.is_uncounted:
+                self.context.metrics.received_bytes += connection.received_bytes
+                self.context.metrics.sent_bytes += connection.sent_bytes
             for callback in connection.close_callbacks:
                 callback(connection)
             self.sampler.on_disconnect(connection)
@@ -160,17 +197,20 @@ class ClientManager:
         Pass the command as `rejected` if it was rejected before execution.
         """
         connection.answered_commands += 1
+        if connection.executing_commands:
+            self._count_transaction(connection, reply)
         if connection.suppressed_replies:
             connection.suppressed_replies -= 1
             return
         if reply[:1] == b"-":
-            self.context.metrics.error(reply)
             name = rejected.name if rejected else connection.last_command
             self.sampler.on_error(connection, name, self.context.now_ns, reply)
-            if rejected:
-                rejected.rejected += 1
-            elif info := self.command_index.find(connection.last_command.encode()):
-                info.failed += 1
+            if not connection.is_uncounted:
+                self.context.metrics.error(reply)
+                if rejected:
+                    rejected.rejected += 1
+                elif info := self.command_index.find(connection.last_command.encode()):
+                    info.failed += 1
             # Only real clients get reworded errors. Peers compare the original bytes.
             if connection.number in self.connections:
                 reply = reworded(reply)
@@ -221,19 +261,21 @@ class ClientManager:
         position = 0
         now = self.context.now_ns
         metrics, slow_ns = self.context.metrics, self.monitor.threshold_ns
-        failed = self._count_errors(replies)
+        failed = has_error(replies)
         if requests:
             # Observe the whole batch once, with the latency of its oldest request.
             group_histogram = metrics.group_histogram(requests[0].connection.group_id)
             group_histogram.observe(now - requests[0].arrived_ns, len(replies))
             group_histogram.failed += sum([reply[:1] == b"-" for reply in replies]) if failed else 0
         info, histogram = None, metrics.sync
+        plain_get = inspects = False
+        several = len(requests) > 1
         for request in requests:
             start, position = position, position + request.count
             if request.done:
                 continue
             request.done = True
-            own_replies = replies[start:position] if len(requests) > 1 else replies
+            own_replies = replies[start:position] if several else replies
             if request.finish is not None:
                 finished = request.finish(own_replies)
                 if finished is None:
@@ -252,18 +294,26 @@ class ClientManager:
                 own_replies = list(
                     map(reworded_within if request.info.has_nested_replies else reworded, own_replies)
                 )
-            if not connection.is_internal:  # Commands that nodes send each other are not client traffic.
+            # Commands that nodes send each other are not client traffic.
+            if not (connection.is_internal or connection.is_uncounted):
                 took_ns = now - request.arrived_ns
                 if request.info is not info:
                     info = request.info
                     histogram = metrics.histogram(info.name)
-                histogram.observe(took_ns, request.count)
-                if failed and own_replies[0][:1] == b"-":
-                    request.info.failed += 1
-                    if not request.follows_traced:
-                        self.sampler.on_error(
-                            connection, request.info.name, request.arrived_ns, own_replies[0]
-                        )
+                    plain_get = info is self._get and not failed
+                    inspects = failed or info.looks_up_keys or info.has_nested_replies
+                if request.count > 1:
+                    self.stats.observe_pipeline(request.commands[: request.count], took_ns)
+                    self._count_replies(request, own_replies, failed)
+                else:
+                    histogram.observe(took_ns)
+                    if plain_get and connection.number > 0:
+                        if own_replies[0] in NULL_REPLIES:
+                            metrics.keyspace_misses += 1
+                        else:
+                            metrics.keyspace_hits += 1
+                    elif inspects:
+                        self._count_replies(request, own_replies, failed)
                 if took_ns >= slow_ns and not connection.is_subrequest:
                     self.monitor.record_latency(request, took_ns)
                     self.sampler.on_slow(request)
@@ -281,6 +331,22 @@ class ClientManager:
                     )
                 self._on_answered(connection)
 
+    def _count_replies(self, request: ClientRequest, replies: list[bytes], failed: bool) -> None:
+        """Count the errors, hits and misses in a request's replies. With `failed`, there may be errors."""
+        connection = request.connection
+        if failed:
+            self.stats.count_errors(request.info, request.commands, replies)
+            if replies[0][:1] == b"-" and not request.follows_traced:
+                self.sampler.on_error(connection, request.info.name, request.arrived_ns, replies[0])
+        if connection.executing_commands:
+            self._count_transaction(connection, replies[0])
+        elif connection.number > 0:  # The node that has proxied a read counts its keys.
+            self.stats.count_lookups(connection.database, request.commands, replies, failed)
+
+    def _count_transaction(self, connection: Connection, reply: bytes) -> None:
+        queued, connection.executing_commands = connection.executing_commands, ()
+        self.stats.count_transaction(connection.database, queued, reply)
+
     def deliver_error(self, requests: Sequence[ClientRequest], error: bytes) -> None:
         """Reply with the same error to every command of these requests."""
         for request in requests:
@@ -295,7 +361,13 @@ class ClientManager:
         self.context.metrics.local_reads += len(commands)
         self.read_bytes += sum(map(len, replies))
         connection.answered_commands += len(replies)
-        if self._count_errors(replies) and connection.number in self.connections:
+        failed = has_error(replies)
+        if not connection.is_uncounted:
+            if failed:
+                self.stats.count_errors(None, commands, replies)
+            if connection.number > 0:
+                self.stats.count_lookups(connection.database, commands, replies, failed)
+        if failed and connection.number in self.connections:
             replies = list(map(reworded, replies))
         connection.output += (
             replies if not connection.suppressed_replies else _unsuppressed(connection, replies)
@@ -395,15 +467,6 @@ class ClientManager:
         """
         for connection in self.connections.values():
             connection.covered_reads = 0
-
-    def _count_errors(self, replies: list[bytes]) -> bool:
-        """Count the error replies in the metrics, and return whether there were any."""
-        found = False
-        for reply in replies:
-            if reply[0] == 45:  # b"-"
-                self.context.metrics.error(reply)
-                found = True
-        return found
 
     def _on_answered(self, connection: Connection) -> None:
         if not connection.outstanding:

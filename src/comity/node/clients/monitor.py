@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.probe_traffic import is_probe_greeting
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.latency import COMMAND_EVENT, NEVER_NS
 from comity.protocols.engine.options import has_password
@@ -70,7 +71,7 @@ class Monitor:
     def broadcast(self, request: ClientRequest) -> None:
         """Send a request's commands to all monitors, unless they are administrative."""
         connection = request.connection
-        if "admin" not in request.info.command.flags:
+        if "admin" not in request.info.command.flags and not is_probe_greeting(request.commands[0]):
             for words in request.commands:
                 self.broadcast_command(
                     connection.database, connection.address, _as_client_sent(request, words)
@@ -92,7 +93,7 @@ class Monitor:
 
     def record_latency(self, request: ClientRequest, took_ns: int) -> None:
         """Record a request's time from arrival to reply in the latency monitor and the slow log."""
-        if request.info.may_block:
+        if request.info.may_block or request.connection.is_uncounted:
             return  # A blocking command is slow by design.
         self.context.latency.record(COMMAND_EVENT, took_ns, self.context.wall_ms)
         if took_ns >= self._slow_ns and self.slow_log.maxlen and request.commands:

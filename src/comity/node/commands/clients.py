@@ -159,7 +159,7 @@ class ClientCommands(Commands):
         skipped = caller if chosen.skips_caller else None
         found = [
             (connection, fields)
-            for connection in self.clients.connections.values()
+            for connection in self.clients.listed_connections()
             if connection is not skipped and chosen.admits_id(connection.client_id)
             if chosen.admits(fields := self._fields(connection))
         ]

@@ -18,6 +18,7 @@ from comity.placement import SLOTS, slot_of
 from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.layout import HASH_BYTES
+from comity.store.probe_keys import without_probe_keys
 
 CLUSTER_SUPPORT_DISABLED = b"-ERR This instance has cluster support disabled\r\n"
 MAX_SCANNED_KEYS = 10_000
@@ -196,7 +197,7 @@ class ClusterCommands(Commands):
             context = group.machine.context
             if context.keys > MAX_SCANNED_KEYS:
                 raise CommandError(b"ERR this node has too many keys to search by slot: use SCAN")
-            for place, _ in context.walk_unexpired():
+            for place, _ in without_probe_keys(context.walk_unexpired()):
                 key = place[HASH_BYTES:]
                 if slot_of(key) == slot and self.router.tables[0].route_key(key) is group:
                     yield key

@@ -51,7 +51,6 @@ class ConfigCommands(Commands):
             "config|describe": ignoring_arguments(self._describe),
             "config|history": ignoring_arguments(self._history),
             "config|rewrite": ignoring_arguments(lambda: resp.OK),
-            "config|resetstat": self._resetstat,
         }
 
         self.context.settings.watch(self._configure)
@@ -59,13 +58,6 @@ class ConfigCommands(Commands):
     def _configure(self) -> None:
         for name in encodings.LIMITS:
             encodings.LIMITS[name] = min(self.context.settings.number(name.decode()), encodings.MAX_LIMIT)
-
-    def _resetstat(self, connection: Connection, args: list[bytes]) -> bytes:
-        for info in self.admission.command_index.by_name.values():
-            info.calls = info.rejected = info.failed = 0
-        self.context.metrics.errors.clear()
-        self.context.metrics.latency.clear()
-        return resp.OK
 
     def _get(self, connection: Connection, args: list[bytes]) -> bytes:
         if len(args) > 2 + MAX_PATTERNS:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import REPLICA, SENTINEL, Connection
+from comity.node.clients.probe_traffic import is_probe_greeting, may_be_probe
 from comity.node.commands.authentication import Authenticator
 from comity.node.dispatch.admission import client_once_error
 from comity.node.dispatch.databases import NOT_FINALIZED, Databases
@@ -130,15 +131,17 @@ class ConnectionCommands(Commands):
                 return resp.error(f"ERR Syntax error in HELLO option '{printable(args[position])}'")
         if login is not None:
             return self.authenticator.log_in(
-                connection, *login, lambda: self._finish_hello(connection, protocol, name)
+                connection, *login, lambda: self._finish_hello(connection, args, protocol, name)
             )
         return (
             HELLO_NEEDS_AUTH
             if connection.permissions is None
-            else self._finish_hello(connection, protocol, name)
+            else self._finish_hello(connection, args, protocol, name)
         )
 
-    def _finish_hello(self, connection: Connection, protocol: int, name: bytes) -> bytes:
+    def _finish_hello(self, connection: Connection, args: list[bytes], protocol: int, name: bytes) -> bytes:
+        if is_probe_greeting(args) and may_be_probe(connection):
+            self.clients.hide_probe(connection, args)
         connection.protocol = protocol
         connection.name = name
         leads = self.router.default.core.leader == self.context.node

@@ -83,11 +83,11 @@ class DiagnosticCommands(Commands):
 
     def _histogram(self, connection: Connection, args: list[bytes]) -> bytes:
         known = self.context.metrics.latency
-        names = [word.decode("latin-1").lower() for word in args[2:]] or sorted(known)
+        names = dict.fromkeys([word.decode("latin-1").lower() for word in args[2:]] or sorted(known))
         pairs = [
             (resp.bulk(name.encode()), _encode_histogram(known[name], connection.protocol))
             for name in names
-            if name in known
+            if name in known and known[name].count and self.clients.command_index.find(name.encode())
         ]
         return resp.mapping(pairs, connection.protocol)
 
@@ -117,6 +117,9 @@ def _encode_histogram(histogram: Histogram, protocol: int) -> bytes:
         total += count
         if count:
             pairs.append((resp.integer(edge_ns // 1000), resp.integer(total)))
+    if slowest := histogram.buckets[-1]:  # This bucket has no bound, but no value exceeds the sum of all.
+        bound_us = max(histogram.sum_ns, 2 * histogram.edges_ns[-1]) // 1000
+        pairs.append((resp.integer(bound_us), resp.integer(total + slowest)))
     fields = [
         (resp.bulk(b"calls"), resp.integer(histogram.count)),
         (resp.bulk(b"histogram_usec"), resp.mapping(pairs, protocol)),

@@ -8,16 +8,20 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.commands.connection import REDIS_VERSION
+from comity.node.commands.memory import MemoryCommands
 from comity.node.commands.pubsub import PubSub
 from comity.node.commands.roles import PortRoles
+from comity.node.commands.routes import ZONE
+from comity.node.commands.statistics import Statistics
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.peers import Peers
-from comity.node.runtime.config import SECOND_NS, HostConfig
+from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS, HostConfig
+from comity.node.runtime.process_info import ProcessInfo
 from comity.node.status.key_counts import keyspace_fields
 from comity.node.storage.health import DiskHealth
-from comity.node.txn.scripts import ScriptExecutor
+from comity.replica import NEVER
 
 NON_DEFAULT_SECTIONS = {"commandstats", "latencystats"}
 """The sections that INFO omits by default."""
@@ -30,8 +34,6 @@ CLUSTER_PORT_FIELDS: dict[str, Fields] = {
 }
 """The fields that differ for clients on the cluster port, by section."""
 
-DENIAL_FIELD_SUFFIXES = {"command": "cmd", "database": "db"}
-
 
 @dataclass(eq=False)
 class InfoCommand(Commands):
@@ -43,22 +45,26 @@ class InfoCommand(Commands):
     blocked: BlockedClients
     tracking: TrackingTable
     pubsub: PubSub
-    scripts: ScriptExecutor
     health: Callable[[], tuple[bool, str]]
     roles: PortRoles
+    statistics: Statistics
+    memory: MemoryCommands
+    process: ProcessInfo | None
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"info": self._info}
         self.sections: dict[str, Callable[[], Fields]] = {
             "server": self._server,
             "clients": self._clients,
-            "memory": self._memory,
+            "memory": self.memory.info_fields,
             "persistence": self._persistence,
             "stats": self._stats,
             "replication": self._replication,
-            "commandstats": self._commandstats,
-            "latencystats": self._latencystats,
-            "errorstats": self._errorstats,
+            "cpu": self.process.cpu_fields if self.process is not None else dict,
+            "modules": dict,
+            "commandstats": self.statistics.commandstats,
+            "latencystats": self.statistics.latencystats,
+            "errorstats": self.statistics.errorstats,
             "cluster": lambda: {"cluster_enabled": 0},
             "keyspace": self._keyspace,
             "comity": self._comity,
@@ -91,12 +97,18 @@ class InfoCommand(Commands):
             "server_time_usec": context.wall_ms * 1000,
             "uptime_in_seconds": up_s,
             "uptime_in_days": up_s // 86400,
+            "io_threads_active": 0,
+            "availability_zone": self.config.machine.labels.get(ZONE, ""),
+            **(self.process.server_fields() if self.process is not None else {}),
         }
 
     def _clients(self) -> Fields:
-        connections, waiters = self.clients.connections.values(), self.blocked.waiters.values()
+        connections, waiters = self.clients.listed_connections(), self.blocked.waiters.values()
+        pause = self.clients.pause
+        paused_ms = max(0, pause.until_ns - self.context.now_ns) // MILLISECOND_NS
         return {
             "connected_clients": len(connections),
+            "cluster_connections": len(self.peers.up),
             "maxclients": self.context.bounds.connections,
             "blocked_clients": len(self.blocked.waiters),
             "tracking_clients": len(self.tracking.tracking_connections),
@@ -107,16 +119,10 @@ class InfoCommand(Commands):
                 {place for each in waiters if each.request.info.name == "xreadgroup" for place in each.keys}
             ),
             "total_blocking_keys": len({place for each in waiters for place in each.keys}),
-        }
-
-    def _memory(self) -> Fields:
-        settings = self.context.settings
-        return {
-            "used_memory": self.router.default.size_bytes(),
-            "maxmemory": settings.number("maxmemory"),
-            "maxmemory_policy": settings.text("maxmemory-policy"),
-            "used_memory_lua": self.scripts.lua.memory_bytes,
-            "lazyfree_pending_objects": 0,
+            "clients_in_timeout_table": sum([each.deadline_ns != NEVER for each in waiters]),
+            "paused_reason": "client_pause" if paused_ms else "none",
+            "paused_actions": ("write" if pause.writes_only else "all") if paused_ms else "none",
+            "paused_timeout_milliseconds": paused_ms,
         }
 
     def _persistence(self) -> Fields:
@@ -128,36 +134,28 @@ class InfoCommand(Commands):
             "rdb_last_bgsave_status": "ok",
             "aof_enabled": 1,
             "aof_rewrite_in_progress": 0,
+            "aof_rewrite_scheduled": 0,
+            "aof_last_rewrite_time_sec": -1,
+            "aof_current_rewrite_time_sec": -1,
+            "aof_last_bgrewrite_status": "ok",
+            "aof_rewrites": 0,
+            "aof_last_cow_size": 0,
+            "module_fork_in_progress": 0,
+            "module_fork_last_cow_size": 0,
             "aof_last_write_status": "err" if self.disk.write_rejection_reason else "ok",
             "aof_current_size": self.disk.wal.size,
         }
 
     def _stats(self) -> Fields:
-        metrics, pubsub = self.context.metrics, self.pubsub
-        stats = self.router.default.machine.stats()
-        connections, readers = self.clients.connections.values(), self.tracking.readers_by_key
+        pubsub, readers = self.pubsub, self.tracking.readers_by_key
         return {
-            "total_connections_received": metrics.connections,
-            "total_commands_processed": sum(
-                info.calls for info in self.admission.command_index.by_name.values()
-            ),
-            "rejected_connections": metrics.connections_refused,
-            "total_net_input_bytes": metrics.received_bytes
-            + sum([each.received_bytes for each in connections]),
-            "total_net_output_bytes": metrics.sent_bytes + sum([each.sent_bytes for each in connections]),
-            "expired_keys": stats["expired"],
-            "evicted_keys": stats["evicted"],
+            **self.statistics.stats(),
             "pubsub_channels": len(pubsub.channels),
             "pubsub_patterns": len(pubsub.patterns),
             "pubsubshard_channels": len(pubsub.shard_channels),
             "tracking_total_keys": len(readers),
             "tracking_total_items": sum(map(len, readers.values())),
             "tracking_total_prefixes": len(self.tracking.prefixes()),
-            "total_error_replies": sum(metrics.errors.values()),
-            **{
-                f"acl_access_denied_{DENIAL_FIELD_SUFFIXES.get(reason, reason)}": count
-                for reason, count in self.admission.access.acl_log.counts.items()
-            },
         }
 
     def _replication(self) -> Fields:
@@ -166,35 +164,13 @@ class InfoCommand(Commands):
         return {
             "role": "master",
             "connected_slaves": 0,
+            "master_repl_offset": self.router.default.machine.applied,
+            "repl_backlog_active": 0,
             "comity_role": core.status()["role"],
             "comity_leader": core.leader,
             "comity_leader_address": member.redis if member is not None else "",
             "comity_leads": int(core.leader == self.context.node),
         }
-
-    def _commandstats(self) -> Fields:
-        latency, found = self.context.metrics.latency, dict[str, object]()
-        for name, info in self.admission.command_index.by_name.items():
-            if info.calls or info.rejected:
-                timed = latency.get(info.name)
-                spent_us = timed.sum_ns // 1000 if timed is not None else 0
-                found[f"cmdstat_{name.decode().lower()}"] = (
-                    f"calls={info.calls},usec={spent_us},usec_per_call={spent_us / max(info.calls, 1):.2f},"
-                    f"rejected_calls={info.rejected},failed_calls={info.failed}"
-                )
-        return found
-
-    def _latencystats(self) -> Fields:
-        return {
-            f"latency_percentiles_usec_{name}": ",".join(
-                f"p{share:g}={histogram.percentile(share / 100) / 1000:.3f}" for share in (50, 99, 99.9)
-            )
-            for name, histogram in sorted(self.context.metrics.latency.items())
-        }
-
-    def _errorstats(self) -> Fields:
-        errors = self.context.metrics.errors
-        return {f"errorstat_{prefix}": f"count={count}" for prefix, count in sorted(errors.items())}
 
     def _keyspace(self) -> Fields:
         return keyspace_fields(self.router)
@@ -209,6 +185,7 @@ class InfoCommand(Commands):
             "health": text,
             "applied": machine.applied,
             "durable": machine.durable,
+            "flush_events": self.statistics.flush_events(),
             "keyspaces": ",".join(sorted({group.keyspace_name for group in self.router.replicas.values()})),
         }
 
@@ -216,4 +193,4 @@ class InfoCommand(Commands):
 def format_section(section: str, fields: Fields) -> str:
     """Format one section of the INFO reply."""
     lines: Iterable[str] = (f"{name}:{value}" for name, value in fields.items())
-    return "\r\n".join([f"# {section.capitalize()}", *lines]) + "\r\n"
+    return "\r\n".join([f"# {'CPU' if section == 'cpu' else section.capitalize()}", *lines]) + "\r\n"

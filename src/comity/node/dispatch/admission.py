@@ -46,6 +46,7 @@ class Admission:
             or info.may_block
             or info.runs_script
             or info.all_databases
+            or (info.node_subcommands and info.is_node_subcommand(args))
             or not info.min_args <= len(args) <= info.max_args
         ):
             return None

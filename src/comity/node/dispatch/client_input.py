@@ -9,6 +9,7 @@ from comity.node.auth.acl import AccessControl
 from comity.node.clients.connection import MASTER, Connection
 from comity.node.clients.ids import client_id
 from comity.node.clients.manager import READ_BYTES_PER_TURN, UNCOUNTED_INPUT_BYTES, ClientManager
+from comity.node.clients.traffic import TrafficMeter
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INTERNAL_ERROR, OVERLOADED
@@ -27,6 +28,7 @@ class ClientInput:
     clients: ClientManager
     access: AccessControl
     dispatcher: Dispatcher
+    traffic: TrafficMeter
 
     def dispatch(self, connection: Connection) -> None:
         """Execute a connection's queued commands until one must wait for earlier replies or the next turn.
@@ -53,11 +55,13 @@ class ClientInput:
             if request is None:
                 break
             connection.last_command = request.info.name
+            if connection.is_uncounted:
+                clients.discount(request)
             traced.countdown -= request.count
             if traced.countdown <= 0 or connection.trace is not None or connection.trace_parent is not None:
                 traced.sample(request)
             # A sub-request is not shown or audited: the client's whole command already was.
-            if clients.monitor.monitors and not connection.is_subrequest:
+            if clients.monitor.monitors and not (connection.is_subrequest or connection.is_uncounted):
                 clients.monitor.broadcast(request)
             if clients.audit.audited_commands and not connection.is_subrequest:
                 clients.audit.record_commands(request)
@@ -107,11 +111,13 @@ class ClientInput:
         connection = self.clients.connections.get(number)
         if connection is None or connection.closing or connection.final_error is not None:
             return False
+        now_ns = connection.last_input_ns = self.context.now_ns
+        if now_ns >= self.traffic.next_sample_ns:
+            self.traffic.sample()
         parser, queue = connection.parser, connection.queue
         before = connection.partial_bytes
         commands = parser.feed(data)
         partial = connection.partial_bytes = parser.pending_bytes
-        connection.last_input_ns = self.context.now_ns
         connection.received_bytes += len(data)
         if commands:
             if not queue:

@@ -106,7 +106,9 @@ class Dispatcher:
                 return self._dequeue_alone(connection, self.executors.scripts, info)
             elif info.may_block and connection.proxied_group == NO_GROUP and info.blocks_with(args):
                 return self._dequeue_alone(connection, self.executors.blocking, info)
-            elif info.kind == LOCAL and not self.admission.is_valid_client_once(info, args):
+            elif (info.kind == LOCAL and not self.admission.is_valid_client_once(info, args)) or (
+                info.node_subcommands and info.is_node_subcommand(args)
+            ):
                 if connection.proxied_group == NO_GROUP:
                     return self._dequeue_alone(connection, self.executors.local, info)
                 error = MALFORMED_RELAY
@@ -327,7 +329,7 @@ class Dispatcher:
 
 def _all_same_command(queue: Collection[list[bytes]], info: CommandInfo) -> bool:
     """Return whether all queued commands have the same name and a valid number of arguments."""
-    if len({args[0] for args in queue}) > 1:
+    if info.node_subcommands or len({args[0] for args in queue}) > 1:
         return False
     lengths = {len(args) for args in queue}
     return info.min_args <= min(lengths) and max(lengths) <= info.max_args

@@ -14,6 +14,7 @@ from comity.node.auth.acl import NO_PERMISSIONS
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.probe_traffic import accesses_probe_key
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.oom_votes import reject_prepares_if_full
@@ -117,6 +118,7 @@ class ProxyServer:
         connection.queue_bytes = sum([len(word) for args in relay.commands for word in args])
         connection.proxied_group = number
         connection.is_internal = relay.importing
+        connection.is_uncounted = len(relay.commands) == 1 and accesses_probe_key(relay.commands[0])
         if relay.trace and (found := parse_traceparent(relay.trace)) is not None:
             name = relay.commands[0][0][:64].decode("latin-1").upper() if relay.commands else "nothing"
             name = name.removeprefix("COMITY.")  # Traces do not show the names of internal commands.

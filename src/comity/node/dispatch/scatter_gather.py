@@ -191,6 +191,7 @@ class ScatterGather(GroupHandle):
             if self._parallel_group(connection, queue[0], info.kind) is None:
                 break
             commands.append(queue.popleft())
+        self.clients.stats.add_calls(commands, 1)
         now_ns = self.context.now_ns
         request = ClientRequest(connection, self, info, info.kind, "", commands, now_ns, count=len(commands))
         account_dequeued_bytes(request, total)
@@ -276,7 +277,7 @@ class ScatterGather(GroupHandle):
         connection = Connection(
             -self.context.next_request_id(), client.address, resp.RequestParser(), self.context.now_ns
         )
-        connection.is_subrequest = True
+        connection.is_subrequest = connection.is_uncounted = True
         connection.trace = client.trace
         connection.protocol, connection.database = client.protocol, client.database
         connection.permissions, connection.needs_acl_check = client.permissions, client.needs_acl_check

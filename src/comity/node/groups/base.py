@@ -160,6 +160,10 @@ class GroupHandle:
     def submit(self, request: ClientRequest) -> None:
         """Execute a batch of commands from one connection, and deliver the replies in order."""
 
+    def has_key(self, key: bytes) -> bool:
+        """Return whether a replica on this node has a key."""
+        return False
+
     def key_size(self, key: bytes) -> int:
         """Return the approximate size of a key in bytes, or 0 if this node does not know it."""
         return 0

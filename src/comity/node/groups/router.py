@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
+from comity.formats.keyspace_names import key_prefix
 from comity.keyspaces.options import AnyProtocol
 from comity.node.groups.base import (
     PROXY_KEY_BIT,
@@ -16,6 +17,7 @@ from comity.node.groups.base import (
     UnavailableGroup,
 )
 from comity.node.groups.local import ByzantineReplicaBase, LogReplicaBase, Replica
+from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.node.groups.routing_table import Placeholders, RoutingTable, RoutingTables
 from comity.node.runtime.context import NodeContext
 
@@ -138,6 +140,15 @@ class KeyRouter:
         """Return the local replicas of all log-replicated groups."""
         return [replica for replica in self.replicas.values() if replica.has_log]
 
+    def database_replicas(self) -> list[LogReplicaBase]:
+        """Return the local replicas of the log-replicated shards of all numbered databases."""
+        return [replica for replica in self.log_replicas() if not key_prefix(replica.keyspace_name)]
+
+    def used_memory(self) -> int:
+        """Return the approximate size of the numbered databases on this node, without named keyspaces."""
+        sizes = [replica.size_bytes() for replica in self.database_replicas()]
+        return EMPTY_KEYSPACE_BYTES + sum([max(0, size - EMPTY_KEYSPACE_BYTES) for size in sizes])
+
     def active_groups(self) -> tuple[ActiveGroup, ...]:
         """Return all replicas and proxies, including former proxies that still have requests in flight."""
         return (*self.replicas.values(), *self.proxies.values(), *self.retired_proxies.values())
@@ -164,6 +175,10 @@ class KeyRouter:
     def still_owns(self, number: int, key: bytes) -> bool:
         """Return whether a group owns a key of its database."""
         return self.tables[self.database_of(number)].route_key(key).number == number
+
+    def has_key(self, database: int, key: bytes) -> bool:
+        """Return whether a replica on this node has a key."""
+        return self.tables[database].route_key(key).has_key(key)
 
     def key_size(self, database: int, key: bytes) -> int:
         """Return the approximate size of a key in bytes, or 0 if this node does not store the key."""

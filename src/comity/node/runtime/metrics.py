@@ -77,8 +77,12 @@ class Metrics:
     audit_failures: int = counter("Failed audit log writes. Records may be lost; see `comity-audit-failure`.")
     received_bytes: int = counter("Bytes received on client connections that have since closed.")
     sent_bytes: int = counter("Bytes sent on client connections that have since closed.")
+    keyspace_hits: int = counter("Keys that the reads of this node's clients found.")
+    keyspace_misses: int = counter("Keys that the reads of this node's clients did not find.")
+    probe_connections: int = 0
+    """How many of the accepted connections came from the consistency probe."""
     latency: dict[str, Histogram] = field(default_factory=dict)
-    """The time from arrival to reply, by command name. A `ClientRequest` counts under its first command."""
+    """The time from arrival to reply, by command name."""
     groups: dict[int, Histogram] = field(default_factory=dict)
     """The time from arrival to reply, by group ID."""
     errors: dict[str, int] = field(default_factory=dict)

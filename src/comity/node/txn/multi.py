@@ -159,6 +159,7 @@ class MultiExec(Commands):
         connection.discard_transaction()
         if failed:
             return ABORTED
+        connection.executing_commands = commands
         self.node_commands.run_after_commit(connection, commands)
         if watches or any(
             queued.kind != LOCAL or self.admission.is_valid_client_once(queued, args)
@@ -383,7 +384,8 @@ class MultiExec(Commands):
                 # The ACL changed since queueing.
                 resolved.append(access.reject(connection, info, args, denied, "multi"))
                 continue
-            if info.kind != LOCAL or self.admission.is_valid_client_once(info, args):
+            in_group = info.kind != LOCAL and not (info.node_subcommands and info.is_node_subcommand(args))
+            if in_group or self.admission.is_valid_client_once(info, args):
                 resolved.append(args)
                 continue
             reply = self.run_local(connection, info, args) or UNSUPPORTED_IN_MULTI % args[0]

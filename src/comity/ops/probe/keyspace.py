@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import Executor
+from contextlib import suppress
 from pathlib import Path
 from threading import Event, Lock
 
@@ -15,6 +16,7 @@ from comity.checkers.models import MODELS_BY_READ_LEVEL
 from comity.formats.keyspace_names import key_prefix
 from comity.node.runtime.messages import Verdict
 from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, RoamingSession, Session
+from comity.store.probe_keys import make_probe_key
 
 Client = Session | RoamingSession
 KEYS_PER_HISTORY = 4
@@ -37,7 +39,7 @@ NODES_PER_BURST = 3
 MAX_HISTORY_OPERATIONS = 400
 """The length at which a history ends and a new one starts with fresh keys."""
 KEY_TTL_S = 600
-"""The TTL of the probe's keys, which removes those of earlier histories."""
+"""The TTL of the probe's keys, which removes those that it has not deleted."""
 VIOLATION_RETENTION_S = 3600
 """How long after its latest violation a keyspace is still reported as violating its consistency level."""
 CHECK_LIMIT_NS = 5_000_000_000
@@ -68,7 +70,11 @@ class KeyspaceProbe:
         self.max_staleness_ms = 0.0
         self.last_error = ""
         """The error message of the last failed operation."""
-        self._prefix = f"{key_prefix(name).decode()}comity-watch-{time.time_ns() // 1_000_000:x}"
+        self._prefix = f"{key_prefix(name).decode()}{time.time_ns():x}"
+        self._keys: list[str] = []
+        """The keys of the current history."""
+        self._old_keys: list[str] = []
+        """The keys of the previous history, until they are deleted."""
         self._directory = directory
         self._history_number = 0
         self._latencies: deque[float] = deque(maxlen=MAX_LATENCY_SAMPLES)
@@ -91,6 +97,8 @@ class KeyspaceProbe:
     def _start_history(self) -> None:
         """Start a new history with fresh keys, so that unknown outcomes on the old keys do not affect it."""
         self._history_number += 1
+        stems = [f"{self._prefix}-{self._history_number}-{number}" for number in range(KEYS_PER_HISTORY)]
+        self._old_keys, self._keys = self._keys, [make_probe_key(stem.encode()).decode() for stem in stems]
         self._recorder = Recorder()
         self._history_operations = 0
         self._began_s = time.monotonic()
@@ -112,7 +120,7 @@ class KeyspaceProbe:
         if not self._history_operations:
             self._removals_at_start = self._query_removal_counts()
         chosen = self._rng.sample(list(sessions), min(NODES_PER_BURST, len(sessions)))
-        key = f"{self._prefix}-{self._history_number}-{self._rng.randrange(KEYS_PER_HISTORY)}"
+        key = self._rng.choice(self._keys)
         if self._rng.random() < 0.5:  # Prefer the key's last writer, which may use a fast path.
             chosen.sort(key=lambda session: session.node != self._last_writer_by_key.get(key))
         writer, *readers = chosen
@@ -137,6 +145,9 @@ class KeyspaceProbe:
         for each in [pool.submit(self._read, session, key) for session in (writer, *readers)]:
             each.result()
         self._track_outage(began_s, any(written))
+        if self._old_keys and all(written):
+            with suppress(DefiniteFailureError, IndeterminateError):  # The key then expires instead.
+                writer.execute("DEL", self._old_keys.pop())
         travelled = self._test_session_guarantees(sessions, key) if self.level in MODELS_BY_READ_LEVEL else 0
         return self._history_operations - count + travelled
 
@@ -221,7 +232,9 @@ class KeyspaceProbe:
         return self._past_outages_s + (time.monotonic() - since_s if since_s else 0.0)
 
     def _query_removal_counts(self) -> dict[int, int]:
-        """Return the number of flushes and database swaps plus evicted keys for each responding node."""
+        """Return for each responding node a number that changes when a command may have removed the probe's
+        keys. Older releases lack `flush_events`, and also evict those keys.
+        """
         found = {}
         for session in self._sessions:
             try:
@@ -229,7 +242,7 @@ class KeyspaceProbe:
             except (DefiniteFailureError, IndeterminateError):
                 continue
             flushes = sum(int(info.get(f"cmdstat_{name}", {}).get("calls", 0)) for name in FLUSH_COMMANDS)
-            found[session.node] = flushes + int(info.get("evicted_keys", 0))
+            found[session.node] = int(info.get("flush_events", flushes + int(info.get("evicted_keys", 0))))
         return found
 
     # -- checking

@@ -12,7 +12,7 @@ import msgspec
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.probe.keyspace import KeyspaceProbe
-from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, Session
+from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, Session, connect_as_probe
 
 REFRESH_INTERVAL_S = 5.0
 """The interval between queries for the cluster's nodes and keyspaces."""
@@ -46,7 +46,7 @@ class ProbeRunner:
         self.only_keyspaces = only
         self.history_directory = keep
         self.on_violation = on_violation
-        self.nodes = _sessions(query_members(url), [])
+        self.nodes = _sessions(query_members(url, connect_as_probe), [])
         self.violations = 0
         self.probes: dict[str, KeyspaceProbe] = {}
         self._database_by_keyspace: dict[str, int] = {}
@@ -95,7 +95,7 @@ class ProbeRunner:
         """Update the lists of nodes and keyspaces. Keep the previous lists if no node responds."""
         self._refreshed_s = time.monotonic()
         try:
-            members = query_members(self.url)
+            members = query_members(self.url, connect_as_probe)
         except NoNodeReachableError:
             return
         self.nodes = _sessions(members, self.nodes)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
+from inspect import signature
 from typing import Any
 
 import redis
@@ -10,6 +11,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from comity.checkers import Outcome
+from comity.node.clients.probe_traffic import PROBE_NAME
 from comity.ops.login import current
 from comity.ops.outcomes import connection_usable, outcome_of
 
@@ -26,6 +28,41 @@ class DefiniteFailureError(Exception):
 
 class IndeterminateError(Exception):
     """The command may or may not have been executed."""
+
+
+def connect_as_probe(address: str, timeout_s: float, database: int = 0) -> Any:
+    """Return a connected client that the node leaves out of its statistics.
+
+    The node recognizes the probe by its first command, so one HELLO replaces the handshake of redis-py. The
+    client must be closed after a connection error, because it would reconnect without that HELLO.
+    """
+    host, _, port = address.rpartition(":")
+    login = current()
+    options = login._replace(password="").for_redis
+    if "driver_info" in signature(redis.Redis).parameters:
+        options["driver_info"] = None
+    else:  # Older versions of redis-py send CLIENT SETINFO unless these are None.
+        options |= {"lib_name": None, "lib_version": None}
+    client: Any = redis.Redis(
+        host=host.strip("[]"),
+        port=int(port),
+        protocol=2,
+        decode_responses=True,
+        socket_connect_timeout=1.0,
+        socket_timeout=timeout_s,
+        single_connection_client=True,
+        retry=Retry(NoBackoff(), 0),
+        **options,
+    )
+    credentials = ("AUTH", login.user or "default", login.password) if login.password else ()
+    try:
+        client.execute_command("HELLO", "2", *credentials, "SETNAME", PROBE_NAME)
+        if database:
+            client.execute_command("SELECT", database)
+    except redis.RedisError:
+        client.close()
+        raise
+    return client
 
 
 class Session:
@@ -47,31 +84,17 @@ class Session:
         """
         try:
             if self._client is None:
-                self._client = self._connect()
+                self._client = connect_as_probe(self.address, TIMEOUT_S, self.database)
         except (redis.RedisError, OSError) as error:
             raise DefiniteFailureError(str(error)) from error
         try:
             return self._client.execute_command(*args)
         except redis.RedisError as error:
-            if outcome_of(error) is Outcome.FAIL:
-                raise DefiniteFailureError(str(error)) from error
             if not connection_usable(error):
                 self.close()
+            if outcome_of(error) is Outcome.FAIL:
+                raise DefiniteFailureError(str(error)) from error
             raise IndeterminateError(str(error)) from error
-
-    def _connect(self) -> Any:
-        host, _, port = self.address.rpartition(":")
-        return redis.Redis(
-            host=host.strip("[]"),
-            port=int(port),
-            db=self.database,
-            decode_responses=True,
-            socket_connect_timeout=1.0,
-            socket_timeout=TIMEOUT_S,
-            single_connection_client=True,
-            retry=Retry(NoBackoff(), 0),
-            **current().for_redis,
-        )
 
     @property
     def client(self) -> Hashable:

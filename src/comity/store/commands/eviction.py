@@ -23,6 +23,7 @@ def evict(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
     ]
     gone = sum([ctx.delete(key) for key in chosen])
     ctx.evicted_key_count += gone
+    ctx.changes.evicted_keys += gone
     return number(gone)
 
 

@@ -29,6 +29,7 @@ from comity.store.cursors import Cursor, bucket_start, parse_cursor
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
 from comity.store.layout import HASH_BYTES
+from comity.store.probe_keys import count_probe_keys, without_probe_keys
 from comity.store.replies import ONE, ZERO, bulk
 from comity.store.values.node import ENTRY_BYTES
 
@@ -118,7 +119,8 @@ def copy(ctx: CommandContext, args: list[bytes]) -> bytes:
 def randomkey(ctx: CommandContext, args: list[bytes]) -> bytes:
     """RANDOMKEY: return the first key at or after a random position in hash order."""
     for start in (ctx.random_word(), 0):
-        for place, _ in ctx.walk_unexpired(start):
+        walk = ctx.walk_unexpired(start)
+        for place, _ in without_probe_keys(walk) if ctx.hides_probe_keys else walk:
             return bulk(place[HASH_BYTES:])
     return ctx.null
 
@@ -126,7 +128,7 @@ def randomkey(ctx: CommandContext, args: list[bytes]) -> bytes:
 def keys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """KEYS: list all keys that match a pattern."""
     ctx.charge_local_visits(ctx.keys)
-    found: Iterator[bytes] = (place[HASH_BYTES:] for place, _ in ctx.walk_unexpired())
+    found: Iterator[bytes] = (place[HASH_BYTES:] for place, _ in without_probe_keys(ctx.walk_unexpired()))
     if args[1] != b"*":
         found = filter(matcher(args[1]), found)
     return array(encode_keys_within_limit(found, ctx.limits.answer_bytes))
@@ -187,7 +189,7 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
     found: list[bytes] = []
     following = last_bucket = 0
     left = ctx.limits.answer_bytes
-    for seen, (place, cell) in enumerate(ctx.walk(options.cursor.position)):
+    for seen, (place, cell) in enumerate(without_probe_keys(ctx.walk(options.cursor.position))):
         bucket = bucket_start(int.from_bytes(place[:HASH_BYTES], "big"))
         if (seen >= count or left <= 0) and bucket != last_bucket:
             following = bucket
@@ -202,7 +204,7 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def dbsize(ctx: CommandContext, args: list[bytes]) -> bytes:
     """DBSIZE: count the keys, including expired ones that are not reclaimed yet."""
-    return number(ctx.keys)
+    return number(ctx.keys - (count_probe_keys(ctx.walk) if ctx.keys and ctx.hides_probe_keys else 0))
 
 
 def flushall(ctx: CommandContext, args: list[bytes]) -> bytes:

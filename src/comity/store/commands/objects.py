@@ -13,6 +13,8 @@ from comity.store.replies import bulk
 from comity.store.write_back_cache import weight_of
 
 _SUBCOMMANDS = (b"ENCODING", b"FREQ", b"IDLETIME", b"REFCOUNT")
+NODE_MEMORY_SUBCOMMANDS = frozenset({b"DOCTOR", b"HELP", b"MALLOC-STATS", b"PURGE", b"STATS"})
+"""The subcommands of MEMORY that the client's node answers, without a group."""
 
 
 def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -41,6 +43,8 @@ def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
 def memory(ctx: CommandContext, args: list[bytes]) -> bytes:
     """MEMORY: estimate the memory usage of a key."""
     sub = args[1].upper()
+    if sub in NODE_MEMORY_SUBCOMMANDS and not ctx.inside_client_once:
+        raise CommandError(b"ERR MEMORY %b describes a node, and is not allowed in a script" % sub)
     if sub != b"USAGE":
         raise CommandError(b"ERR unknown subcommand '%b'. Try MEMORY USAGE." % args[1][:128])
     if len(args) not in (3, 5) or (len(args) == 5 and args[3].upper() != b"SAMPLES"):
@@ -66,7 +70,8 @@ COMMANDS = (
     ),
     command(
         "MEMORY subcommand key [SAMPLES count]", -2, "readonly elements", memory, "generic", "4.0.0",
-        "Estimate the memory usage of a key", key=(2, 2, 1), access=METADATA_ACCESS,
+        "USAGE estimates the size of a key; STATS, DOCTOR, PURGE and MALLOC-STATS take no key and concern "
+        "this node", key=(2, 2, 1), access=METADATA_ACCESS,
     ),
 )
 # fmt: on

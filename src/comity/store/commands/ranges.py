@@ -10,6 +10,7 @@ from comity.store.command import METADATA_ACCESS, ONE_KEY, RANGE_SCAN_TIP, comma
 from comity.store.commands.arguments import integer_at_least, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
+from comity.store.probe_keys import is_probe_key
 from comity.store.replies import bulk
 
 DEFAULT_LIMIT = 1000
@@ -73,7 +74,7 @@ def range_(ctx: CommandContext, args: list[bytes]) -> bytes:
             break
         last = key
         scanned += 1
-        if not 0 < expires_ms <= ctx.now_ms:
+        if not (0 < expires_ms <= ctx.now_ms or (is_probe_key(key) and ctx.hides_probe_keys)):
             found.append(bulk(key))
             left -= len(key)
     ctx.scanned_count += scanned

@@ -16,6 +16,7 @@ from comity.store.commands.keys import scan_options
 from comity.store.cursors import Cursor, bucket_start
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
+from comity.store.probe_keys import is_probe_key
 from comity.store.registers import type_of
 from comity.store.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT
 
@@ -98,7 +99,7 @@ class ExternalScan:
             ):
                 return self._build_reply(bucket)
             self.rows_left, self.last_bucket = self.rows_left - 1, bucket
-            lives = not self.core.expired(row)
+            lives = not (self.core.expired(row) or is_probe_key(key))
             if lives and self.type_name in (b"", type_of(row.value or b"")) and self.matches(key):
                 self.matched_keys += 1
                 if self.name != "dbsize":

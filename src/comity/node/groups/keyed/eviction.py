@@ -19,6 +19,8 @@ from comity.node.groups.memory_budget import MemoryBudget
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.store.access_tracker import MIN_GENERATION_KEYS, AccessTracker
 from comity.store.keyed_store import CLIENT
+from comity.store.probe_keys import is_probe_key
+from comity.store.replies import ONE
 from comity.store.write_back_cache import weight_of
 
 STEP_RECORDS, STEP_BYTES = 256, 4 << 20
@@ -116,7 +118,9 @@ class LeaderlessEviction:
                 following = place
                 break
             read_bytes, last = read_bytes + len(cell), place
-            value = replica.core.client_value(cell) if name[:1] == CLIENT else None
+            value = (
+                replica.core.client_value(cell) if name[:1] == CLIENT and not is_probe_key(name[1:]) else None
+            )
             if value is not None and replica.semantics.exists(value, replica.context.wall_ms):
                 found[name[1:]] = weight_of(name[1:], value)
         self._counted_bytes += sum(found.values())
@@ -153,4 +157,5 @@ class LeaderlessEviction:
 
     def _on_deleted(self, replies: list[bytes]) -> None:
         self._deleting = False
+        self.replica.context.changes.evicted_keys += replies.count(ONE)
         self._measured_at_record = -1  # A DEL may have failed, so the next pass has to measure again.

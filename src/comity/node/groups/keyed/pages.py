@@ -8,6 +8,7 @@ from comity.node.runtime.messages import ListedKey, PageReply, PageRequest
 from comity.store.cursors import bucket_start
 from comity.store.glob import matcher
 from comity.store.keyed_store import CLIENT, KeyedStore
+from comity.store.probe_keys import is_probe_key
 
 PAGE_RECORDS = 2000
 PAGE_KEY_BYTES = 1 << 20
@@ -51,6 +52,8 @@ def merge_pages(pages: Collection[PageReply], now_ms: int) -> tuple[list[ListedK
     newest: dict[bytes, ListedKey] = {}
     for page in pages:
         for entry in page.keys:
+            if is_probe_key(entry.key):
+                continue
             known = newest.get(entry.key)
             if (following == END_POSITION or entry.place < following) and (
                 not known or entry.version > known.version

@@ -171,7 +171,7 @@ class KeyedReplica(KeyedReplicaBase):
         """Return the error reply if this keyspace does not support the command, else None."""
         if route.name == "mset" and len(args) % 2 == 0:
             return wrong_arity(route.command)
-        error = self.semantics.size_limit_error(args, keys, self._has_key)
+        error = self.semantics.size_limit_error(args, keys, self.has_key)
         if error and not (request.connection.is_internal and self._may_import(error, args)):
             return error
         if "basic" in route.command.flags and len(args) <= 3:
@@ -199,7 +199,7 @@ class KeyedReplica(KeyedReplicaBase):
         place = f"keyspace '{self.keyspace_name}' ({self.protocol.name})"
         return resp.error(f"ERR {name} is not supported in {place}: {reason}")
 
-    def _has_key(self, key: bytes) -> bool:
+    def has_key(self, key: bytes) -> bool:
         """Return whether the key exists on this replica."""
         cell = self.machine.get(CLIENT + key)
         return cell is not None and self._record_has_value(cell)

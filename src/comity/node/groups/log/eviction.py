@@ -15,7 +15,9 @@ from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
 from comity.store.access_tracker import MIN_GENERATION_KEYS, AccessTracker
 from comity.store.commands.eviction import NAME
+from comity.store.expiry import Entry, ExpiryIndex
 from comity.store.layout import HASH_BYTES, Cell
+from comity.store.probe_keys import count_probe_keys, is_probe_key, without_probe_keys
 from comity.store.write_back_cache import weight_of
 
 SAMPLE_KEYS = 64
@@ -23,6 +25,8 @@ MAX_SAMPLES = 16
 """The maximum number of random key samples from which the victims of one eviction command are chosen."""
 EVICT_ONE_IN = 4
 """One in this many keys of a sample is evicted."""
+MAX_PROBE_KEYS = 1000
+"""A shard with more evictable keys than this is assumed to have some that are not the probe's."""
 OUT_OF_MEMORY = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 
 
@@ -71,9 +75,13 @@ class Eviction:
             return None
         if self.policy == "noeviction":
             return OUT_OF_MEMORY if self.budget.is_full(self) else None
+        if self.excess_bytes() <= 0:
+            return None
         context = self.machine.context
         evictable = context.expiry.count if self.policy.startswith("volatile") else context.keys
-        return OUT_OF_MEMORY if not evictable and self.excess_bytes() > 0 else None
+        if 0 < evictable <= MAX_PROBE_KEYS and context.expiry.count:
+            evictable -= count_probe_keys(context.walk)
+        return None if evictable > 0 else OUT_OF_MEMORY
 
     # -- choosing victims
 
@@ -105,10 +113,11 @@ class Eviction:
         self._samples_taken += 1
         context = self.machine.context
         start = xxh3_64_intdigest(b"%d" % self._samples_taken) if context.keys > SAMPLE_KEYS else 0
-        found = [(place[HASH_BYTES:], cell) for place, cell in islice(context.walk(start), SAMPLE_KEYS)]
+        walk = without_probe_keys(context.walk(start))
+        found = [(place[HASH_BYTES:], cell) for place, cell in islice(walk, SAMPLE_KEYS)]
         if self.policy.startswith("volatile"):
             found = [(key, cell) for key, cell in found if cell[2]]
-            if not found and (first := context.expiry.first()) is not None:
+            if not found and (first := _first_client_entry(context.expiry)) is not None:
                 return [(first[1], context.dirty.get(first[1]) or context.load(first[1]))]
         uses = self.machine.access_tracker
         if self.policy == "volatile-ttl":
@@ -121,3 +130,16 @@ class Eviction:
     def _on_evicted(self, replies: list[bytes]) -> None:
         self._in_flight = False
         self.context.dirty_groups[self.replica.key] = None  # More may have to be evicted.
+
+
+def _first_client_entry(index: ExpiryIndex) -> Entry | None:
+    """Return the earliest entry that is not the probe's. The index exposes only its first entry, so those of
+    the probe are removed and then added back.
+    """
+    skipped = []
+    while (first := index.first()) is not None and is_probe_key(first[1]):
+        index.remove(*first)
+        skipped.append(first)
+    for entry in skipped:
+        index.add(*entry)
+    return first

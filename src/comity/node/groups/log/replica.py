@@ -156,6 +156,9 @@ class LogReplica(LogReplicaBase):
     def size_bytes(self) -> int:
         return self.eviction.size
 
+    def has_key(self, key: bytes) -> bool:
+        return self.machine.context.cell(key) is not None
+
     def key_size(self, key: bytes) -> int:
         """Return the size of a key as MEMORY USAGE reports it, or 0 if the key does not exist."""
         (reply,) = self.machine.read([[b"MEMORY", b"USAGE", key]], 2)

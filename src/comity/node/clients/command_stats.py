@@ -1,0 +1,146 @@
+"""Counts calls, failures, latencies, hits and misses for the commands of a request.
+
+A pipeline is counted by command name, with loops that run in C wherever all its commands are alike.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from operator import itemgetter
+
+import hiredis
+
+from comity.node.clients.command_info import CommandIndex, CommandInfo
+from comity.node.runtime.metrics import Metrics
+from comity.store.command_table import keys_of
+
+NULL_REPLIES = (b"$-1\r\n", b"_\r\n")
+_ERROR_MARK = ord("-")
+_GET_SPELLINGS = frozenset({b"GET", b"get"})
+_MISSING_KEY_REPLIES: tuple[object, ...] = (None, b"", b"none", 0, -1, -2, [], {}, [b"0", []])
+"""The decoded replies with which reads may answer if their key does not exist."""
+_MAX_MISSING_KEY_REPLY_BYTES = 16
+_VARIABLE_LENGTH_COMMANDS = frozenset({"mget", "hmget", "smismember", "zmscore", "geopos", "geohash"})
+"""The commands whose reply for a missing key grows with their arguments."""
+_first = itemgetter(0)
+
+
+def has_error(replies: Sequence[bytes]) -> bool:
+    """Return whether any of the replies is an error."""
+    return _ERROR_MARK in map(_first, replies)
+
+
+class CommandStats:
+    """Updates a node's statistics for answered commands."""
+
+    def __init__(
+        self, metrics: Metrics, index: CommandIndex, key_exists: Callable[[int, bytes], bool]
+    ) -> None:
+        self.metrics = metrics
+        self.index = index
+        self.key_exists = key_exists
+        """Returns whether a replica on this node has a key in a database."""
+
+    def _by_command(self, commands: Sequence[list[bytes]]) -> list[tuple[CommandInfo, int]]:
+        counts = Counter(map(_first, commands))
+        return [(info, count) for name, count in counts.items() if (info := self.index.find(name))]
+
+    def add_calls(self, commands: Sequence[list[bytes]], times: int) -> None:
+        """Count each command as called `times` times. With -1, take back what the dispatcher has counted."""
+        for info, count in self._by_command(commands):
+            info.calls += times * count
+
+    def count_errors(
+        self, first: CommandInfo | None, commands: Sequence[list[bytes]], replies: Sequence[bytes]
+    ) -> None:
+        """Count the error replies by code and by command. `first`, if given, is the first command as the
+        client sent it, because `commands` may hold its internal form.
+        """
+        for position, reply in enumerate(replies):
+            if reply[:1] == b"-":
+                self.metrics.error(reply)
+                info = first if first and not position else self.index.find(commands[position][0])
+                if info is not None:
+                    info.failed += 1
+
+    def observe_pipeline(self, commands: Sequence[list[bytes]], took_ns: int) -> None:
+        """Record the latency of commands that were answered together, each under its own name."""
+        for info, count in self._by_command(commands):
+            self.metrics.observe(info.name, took_ns, count)
+
+    # -- hits and misses
+
+    def count_lookups(
+        self, database: int, commands: Sequence[list[bytes]], replies: list[bytes], failed: bool
+    ) -> None:
+        """Count a hit or a miss for each key that the commands have read. `failed` says that some replies
+        may be errors.
+        """
+        names, metrics = set(map(_first, commands)), self.metrics
+        if names and names <= _GET_SPELLINGS and not failed:
+            misses = sum(map(replies.count, NULL_REPLIES))
+            metrics.keyspace_misses += misses
+            metrics.keyspace_hits += len(replies) - misses
+            return
+        readers = {name: info for name in names if (info := self.index.find(name)) and info.looks_up_keys}
+        if not readers:
+            return
+        for args, reply in zip(commands, replies, strict=False):
+            info = readers.get(args[0])
+            if info is None or reply[:1] == b"-":
+                continue
+            if len(reply) <= _MAX_MISSING_KEY_REPLY_BYTES or info.name in _VARIABLE_LENGTH_COMMANDS:
+                self._count_lookup(database, info, args, _decode(reply))
+            elif info.single_key:
+                metrics.keyspace_hits += 1
+            else:
+                self._count_lookup(database, info, args, None)
+
+    def count_transaction(
+        self, database: int, queued: Sequence[tuple[CommandInfo, list[bytes]]], reply: bytes
+    ) -> None:
+        """Count the hits, misses and errors within the reply to EXEC."""
+        if b"\r\n-" not in reply and not any(info.looks_up_keys for info in set(map(_first, queued))):
+            return
+        results = _decode(reply)
+        if not isinstance(results, list):
+            return
+        for (info, args), result in zip(queued, results, strict=False):
+            if isinstance(result, hiredis.ReplyError):
+                self.metrics.error(b"-" + str(result).encode(errors="replace"))
+                info.failed += 1
+            elif info.looks_up_keys:
+                self._count_lookup(database, info, args, result)
+
+    def _count_lookup(self, database: int, info: CommandInfo, args: list[bytes], result: object) -> None:
+        """Count the keys of one read. If its decoded reply does not tell whether a key exists, as when HGET
+        returns null, ask the local replica.
+        """
+        keys = keys_of(info.command, args)
+        if info.name == "get":
+            hits = int(result is not None)
+        elif info.name == "mget" and isinstance(result, list):
+            hits = len(result) - result.count(None)
+        elif info.name in ("exists", "touch") and isinstance(result, int):
+            hits = result
+        elif len(keys) == 1 and not _may_be_missing(result):
+            hits = 1
+        else:
+            hits = sum([self.key_exists(database, key) for key in keys])
+        self.metrics.keyspace_hits += hits
+        self.metrics.keyspace_misses += len(keys) - hits
+
+
+def _may_be_missing(result: object) -> bool:
+    return result in _MISSING_KEY_REPLIES or (isinstance(result, list) and not any(result))
+
+
+def _decode(reply: bytes) -> object:
+    """Decode a reply. Return None for one that hiredis rejects, such as a script's deeply nested table."""
+    reader = hiredis.Reader()
+    reader.feed(reply)
+    try:
+        return reader.gets()
+    except (hiredis.ProtocolError, TypeError):  # A map whose keys are arrays raises TypeError.
+        return None
