@@ -124,6 +124,15 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = msgspec.field(name="reason", default="")
 
 
+class DatabaseSwap(msgspec.Struct, frozen=True, array_like=True):
+    """A running SWAPDB: its unique name, the two databases, and their groups when it began."""
+
+    request: str
+    first: int
+    second: int
+    groups: tuple[int, ...]
+
+
 class Alert(msgspec.Struct, frozen=True, array_like=True):
     """An active alert, with its start time in Unix milliseconds and whether a notification was sent."""
 
@@ -213,6 +222,12 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the data directory of each node that is or was a member. Empty before format 8."""
     databases: dict[int, str] = msgspec.field(name="databases", default={})
     """The keyspace of each database that SWAPDB has given another one than its own. See `databases`."""
+    swap: DatabaseSwap | None = msgspec.field(name="swap", default=None)
+    """The running swap of two databases. See `database_swaps`."""
+    swap_epochs: dict[int, int] = msgspec.field(name="swap_epochs", default={})
+    """For each database, a number that increases whenever a swap of it begins or ends."""
+    swap_outcomes: tuple[tuple[str, bool], ...] = msgspec.field(name="swap_outcomes", default=())
+    """The names of the most recent swaps, each with whether it succeeded."""
 
     def refers_to_group(self, number: int) -> bool:
         """Return True if a group definition, shard map or migration refers to this group ID."""

@@ -73,6 +73,12 @@ def with_desired_state(catalogue: Catalogue, name: str, wanted: DesiredState) ->
         raise KeyspaceError(f"a keyspace with an external backend {REQUIRES_FINALIZE}")
     if is_database_keyspace(name) and catalogue.format < WITH_DATABASES:
         raise KeyspaceError(f"a database other than 0 {REQUIRES_FINALIZE}")
+    swapping = catalogue.swap is not None and 0 in (catalogue.swap.first, catalogue.swap.second)
+    if name != DEFAULT and not is_database_keyspace(name) and (swapping or 0 in catalogue.databases):
+        raise KeyspaceError(
+            "named keyspaces take their keys from `default`, which SWAPDB has taken out of database 0: swap "
+            "it back first"
+        )
     # A keyspace dropped with KEEP counts, because its groups still exist. It can be created again and then
     # dropped fully.
     known = catalogue.shard_maps().keys() | catalogue.desired.keys()

@@ -44,6 +44,7 @@ from comity.node.commands.server import ServerCommands
 from comity.node.commands.sessions import SessionCommands
 from comity.node.commands.signed import SignedCommands
 from comity.node.commands.statistics import Statistics
+from comity.node.commands.swapdb import SwapCommand
 from comity.node.commands.tracing import TraceCommands
 from comity.node.commands.upgrade import UpgradeCommands
 from comity.node.commands.users import UserCommands
@@ -219,7 +220,7 @@ class Components:
         statuses = ScriptStatuses(self.context, self.clients, self.router, self.peers)
         self.long_scripts = LongScripts(self.context, self.peers, statuses)
         self.cross_shard = CrossShardExecutor(
-            *common, self.coordinator, read_only, publisher.publish, self.long_scripts
+            *common, self.coordinator, read_only, publisher.publish, self.long_scripts, self.databases
         )
         nested = NestedNodeCommands(*common, upcalls.local_reply)
         self.scripts = ScriptExecutor(
@@ -232,7 +233,14 @@ class Components:
             self.long_scripts,
         )
         self.multi = MultiExec(
-            *common, upcalls.local_reply, self.scripts, self.coordinator, read_only, self.cross_shard, nested
+            *common,
+            upcalls.local_reply,
+            self.scripts,
+            self.coordinator,
+            read_only,
+            self.cross_shard,
+            nested,
+            self.databases,
         )
 
     def _build_control_and_status(self, seed: int, hooks: DriverHooks) -> None:
@@ -309,6 +317,7 @@ class Components:
             ConfigCommands(*common, updates, users.set_default_password),
             UpgradeCommands(*common, updates, self.reconciler.cluster_version),
             FunctionCommands(*common, updates, self.scripts),
+            SwapCommand(*common, control, self.databases),
             ClockCommands(*common, self.clock),
             SessionCommands(*common, upcalls.dispatch),
             self.pubsub,

@@ -19,7 +19,13 @@ DATABASE, COMMAND, KEY, CHANNEL = "database", "command", "key", "channel"
 
 _SUBSCRIBE_COMMANDS = {b"SUBSCRIBE": False, b"SSUBSCRIBE": False, b"PSUBSCRIBE": True}
 """Commands that name channels, and whether they name patterns."""
-_ALL_KEY_COMMANDS = {b"FLUSHALL": WRITES, b"FLUSHDB": WRITES, b"RANDOMKEY": 0, b"COMITY.BACKUP": READS}
+_ALL_KEY_COMMANDS = {
+    b"FLUSHALL": WRITES,
+    b"FLUSHDB": WRITES,
+    b"RANDOMKEY": 0,
+    b"COMITY.BACKUP": READS,
+    b"SWAPDB": READ_WRITE,
+}
 """Commands that implicitly access all keys, with the key permission that they need (0 if any suffices)."""
 _LISTS_KEYS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."

@@ -66,7 +66,8 @@ class Command:
 
     - "no_multi": a transaction may not contain it. Nor may it contain node commands of the group "comity".
     - "in_script": the node answers it at once for a script. `command` sets this flag on every node command
-      that has neither "noscript" nor "publishes". Such a command must not reply later, and may run again.
+      that has neither "noscript" nor "publishes", except SELECT, which concerns only the script. Such a
+      command must not reply later, and may run again.
     - "skips_multi": it runs at once during MULTI instead of being queued.
     - "in_subscribe": a RESP2 client may send it while subscribed.
     - "no_acl_lease": it is answered even if the node cannot confirm that its ACLs are current.
@@ -145,7 +146,11 @@ def command(
     if numkeys_at:
         key = (key[0] or numkeys_at + 1, -1, 1)
     name, _, syntax = usage.partition(" ")
-    if "connection" in flags.split() and {"noscript", "publishes"}.isdisjoint(flags.split()):
+    if (
+        "connection" in flags.split()
+        and name != "SELECT"
+        and {"noscript", "publishes"}.isdisjoint(flags.split())
+    ):
         flags += " in_script"
     return Command(
         name=name.encode(),

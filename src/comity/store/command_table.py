@@ -13,6 +13,7 @@ from comity.store.command import Command
 from comity.store.commands import (
     access,
     catalogue,
+    databases,
     dumps,
     eviction,
     excerpts,
@@ -66,6 +67,7 @@ TABLE: Mapping[bytes, Command] = MappingProxyType(
         for entry in (
             *strings.COMMANDS,
             *keys.COMMANDS,
+            *databases.COMMANDS,
             *expiry.COMMANDS,
             *bitmaps.COMMANDS,
             *hashes.COMMANDS,

@@ -14,6 +14,9 @@ import msgspec
 TxnId = tuple[int, int, int]
 """A transaction ID: (coordinator node, its incarnation, sequence number)."""
 
+WHOLE_GROUP = b"\0comity: all keys\0"
+"""A lock on this name covers every key of the group. Commands such as FLUSHDB and DBSIZE take it."""
+
 
 class PreparedTxn(msgspec.Struct, array_like=True):
     """A yes vote: the writes to apply on commit, and the keys that stay locked until the decision."""
@@ -111,6 +114,8 @@ class TxnTable:
         """
         if keys is None:
             return bool(self._writers or (writes and self._readers))
+        if WHOLE_GROUP in self._writers or (writes and WHOLE_GROUP in self._readers):
+            return bool(keys)
         return any(key in self._writers or (writes and key in self._readers) for key in keys)
 
     def prepare(self, name: TxnId, vote: PreparedTxn) -> None:

@@ -55,7 +55,8 @@ def test_entries_are_consistent(entry: Command) -> None:
     assert entry.summary
     assert not entry.summary.endswith(".")
     data = not entry.flags & {"connection", "internal", "script"}
-    assert data == bool(entry.flags & {"write", "readonly"}) or "script" in entry.flags
+    on_node = "script" in entry.flags or entry.name == b"SWAPDB"  # They change data without being logged.
+    assert data == bool(entry.flags & {"write", "readonly"}) or on_node
     assert not {"write", "readonly"} <= entry.flags
     assert bool(entry.first_key) == bool(entry.key_access)
     arguments = parse(entry.syntax)

@@ -11,7 +11,7 @@ from tests.support.type_commands import fill_template, templates
 from comity.node.control.migration.log_source import LogSource
 from comity.store.command_table import TABLE, keys_of
 from comity.store.commands import excerpts, patches
-from comity.store.scripts.fetched_keys import FetchedKeys, run_on_fetched_keys
+from comity.store.scripts.fetched_keys import FetchedKeys, OutcomeRecorder
 from comity.store.values import journal
 from comity.store.values.journal import Action, Edit
 from comity.store.values.value import LIST, SET
@@ -117,7 +117,9 @@ def run_cross_shard(shard_of, args, now_ms):
         for key in missing:
             request = excerpts.encode_fetch(1 << 20, 0, {key: found.wanted_rows(key, 1 << 20)})
             found.add([key], shard_of[key].machine.read([request], 2)[0].partition(b"\r\n")[2][:-2])
-        _, reply, outcome = run_on_fetched_keys(found, lambda trial: trial.execute_in_transaction(args), 2)
+        recorder = OutcomeRecorder(found)
+        reply = recorder.overlay.execute_in_transaction(args)
+        outcome = [] if found.keys_to_fetch() else recorder.outcome()
         if not (missing := found.keys_to_fetch()):
             break
     for key, _, commands in outcome:

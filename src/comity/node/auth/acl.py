@@ -157,12 +157,16 @@ class AccessControl:
 
     # -- commands
 
-    def denial(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Denial | None:
-        """Return why a client may not run a command, or None if it may."""
+    def denial(
+        self, connection: Connection, info: CommandInfo, args: list[bytes], database: int | None = None
+    ) -> Denial | None:
+        """Return why a client may not run a command, or None if it may. `database` replaces the one that the
+        client has selected.
+        """
         rights = connection.permissions
         if rights is None:
             return None if "no_auth" in info.command.flags else NOT_LOGGED_IN
-        denied = rights.denial(info.command, args, connection.database)
+        denied = rights.denial(info.command, args, connection.next_database if database is None else database)
         if denied is None and self.lease_expired and not self._allowed_without_lease(connection, info, args):
             return LEASE_EXPIRED
         if denied is None and connection.on_cluster_port:
@@ -196,12 +200,14 @@ class AccessControl:
         self._log_denial(connection, rights, denied.missing, where, name)
         return replies.error(denial_text(rights.name, denied))
 
-    def script_rejection(self, connection: Connection, command: Command, words: list[bytes]) -> bytes | None:
-        """Return the error if a client's script may not run a command, or None if it may."""
+    def script_rejection(
+        self, connection: Connection, command: Command, words: list[bytes], database: int
+    ) -> bytes | None:
+        """Return the error if a client's script may not run a command in a database, or None if it may."""
         rights = connection.permissions
         if rights is None or rights.unrestricted:
             return None
-        denied = rights.denial(command, words, connection.database)
+        denied = rights.denial(command, words, database)
         if denied is None:
             return None
         name = denied.name if denied.missing != COMMAND else name_of(command, words).encode()

@@ -34,6 +34,7 @@ class CommandInfo:
         "looks_up_keys",
         "max_args",
         "may_block",
+        "may_name_database",
         "min_args",
         "name",
         "node_subcommands",
@@ -54,6 +55,8 @@ class CommandInfo:
         self.single_key = command.first_key > 0 and alone and not self.is_range_command
         """Whether the command's only key is the argument at `first_key`."""
         self.may_block = "blocking" in command.flags
+        self.may_name_database = command.name in (b"MOVE", b"COPY", b"CLIENT")
+        """Whether the command, or the one that it wraps, may name another database. See `names_database`."""
         self.runs_script = "script" in command.flags
         self.has_nested_replies = command.name == b"EXEC"
         """Whether its reply contains the replies of other commands."""

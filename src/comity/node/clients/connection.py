@@ -146,6 +146,10 @@ class Connection(msgspec.Struct, eq=False):
     """The size of the commands queued since MULTI, plus that of the watched keys."""
     multi_failed: bool = False
     """Whether a command was rejected since MULTI, so that EXEC must abort."""
+    multi_database: int | None = None
+    """The database of the last valid SELECT that was queued since MULTI, or None if there is none."""
+    watch_epoch: int = 0
+    """The newest swap epoch at the time of the first WATCH. See `KeyRouter.swap_epochs`."""
     multi_late_changes: set[bytes] = set()
     """The names of the commands queued since MULTI that change the login or the function libraries."""
     reply_filter: Callable[[ClientRequest, bytes], bytes | None] | None = None
@@ -272,6 +276,7 @@ class Connection(msgspec.Struct, eq=False):
         self.multi_commands = None
         self.multi_bytes = 0
         self.multi_failed = False
+        self.multi_database = None
         self.multi_late_changes.clear()
         self.watches.clear()
 
@@ -287,6 +292,11 @@ class Connection(msgspec.Struct, eq=False):
         if self.retired_replica is not None:
             self.retired_replica.advance_session(self)
             self.retired_replica = None
+
+    @property
+    def next_database(self) -> int:
+        """The database in which the next command will run, considering a SELECT that is still queued."""
+        return self.database if self.multi_database is None else self.multi_database
 
     @property
     def buffered_bytes(self) -> int:

@@ -5,7 +5,7 @@ Groups and command handlers reply through it. The other direction is `comity.nod
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import filterfalse
 from operator import attrgetter
 
@@ -30,7 +30,7 @@ from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.clients.wording import reworded, reworded_within
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD, MOVED
+from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED
 from comity.node.runtime.turn import Turn
 
 READ_BYTES_PER_TURN = 8 << 20
@@ -448,6 +448,16 @@ class ClientManager:
         if hold and connection.queue:
             self.resumable.pop(connection.number, None)
             self.parked.park(connection)
+
+    def fail_uncertain_commands(self, databases: Collection[int]) -> None:
+        """Answer as indeterminate the requeued commands in these databases that another node may have
+        executed. After a swap they would go to a group that cannot recognize them as duplicates.
+        """
+        for connection in self.connections.values():
+            if connection.maybe_executed and connection.database in databases and not connection.outstanding:
+                while connection.queue and connection.may_have_executed(connection.queue[0]):
+                    connection.queue.popleft()
+                    self.answer(connection, INDETERMINATE)
 
     def on_replica_retired(self, group_id: int, replica: Session) -> None:
         """Advance every connection's session token to the applied state of a local replica that stops serving

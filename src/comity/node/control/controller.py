@@ -32,6 +32,7 @@ from comity.node.control.migration.coordinator import MigrationCoordinator
 from comity.node.control.migration.external_source import NamespaceCleaner
 from comity.node.control.rebalancer import Rebalancer
 from comity.node.control.split_merge import SplitMergePolicy
+from comity.node.control.swap_coordinator import SwapCoordinator
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
@@ -109,6 +110,9 @@ class Controller:
 
     def __post_init__(self) -> None:
         self.rebalancer = Rebalancer(self.context, SplitMergePolicy(self.context, self.candidate_nodes))
+        self.swaps = SwapCoordinator(
+            self.context, self.metadata, self.router, lambda: self._set_deadline(self.context.now_ns)
+        )
         self.namespace_cleaner = NamespaceCleaner(self.context)
         self.migrations = MigrationCoordinator(
             self.context,
@@ -243,7 +247,11 @@ class Controller:
         """Return the catalogue with the next required change applied, or None if no change is needed."""
         if catalogue.users_changed and self._acl_change_propagated(catalogue):
             return definition.with_acl_change_confirmed(catalogue)
-        change = self.migrations.next_change(catalogue) or self._update_machine_labels(catalogue)
+        change = (
+            self.swaps.next_change(catalogue)
+            or self.migrations.next_change(catalogue)
+            or self._update_machine_labels(catalogue)
+        )
         if change is None and catalogue.leftovers:
             change = self.namespace_cleaner.next_change(catalogue)
         if change is not None:

@@ -117,6 +117,7 @@ class MetadataGroup:
             or catalogue.migrations
             or catalogue.desired
             or catalogue.leftovers
+            or catalogue.swap
         )
 
     @property

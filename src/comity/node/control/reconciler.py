@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 from comity.keyspaces import catalogue as definition
-from comity.keyspaces import databases
+from comity.keyspaces import database_swaps, databases
 from comity.keyspaces.catalogue import ACTIVE, DEFAULT, Catalogue, GroupSpec, Migration
 from comity.keyspaces.config_history import effective_settings
 from comity.keyspaces.migrations import COPYING, FROZEN, METADATA_SHARDS
@@ -298,6 +298,8 @@ class CatalogueReconciler:
             if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
                 replica.set_catalogue_version(version, leaving=number in stages)
         self._reroute_requests(before)
+        if swapped := database_swaps.changed_databases(before, catalogue):
+            self.factory.clients.fail_uncertain_commands(swapped)
         self.migration_workers.on_catalogue_changed(self.metadata.catalogue)
         for group in leaving:
             if group.name not in keyspaces:
@@ -463,6 +465,9 @@ class CatalogueReconciler:
             database: owners.pop(name.encode()) for database, name in databases.existing(catalogue).items()
         }
         by_database.setdefault(0, self.router.migrating_placeholder)  # It was swapped with a dropped one.
+        by_database |= dict.fromkeys(
+            database_swaps.held_databases(catalogue), self.router.migrating_placeholder
+        )
         keyspace_by_group = {
             0: DEFAULT,
             **{each.number: each.keyspace for each in catalogue.keyspaces.values()},
@@ -472,6 +477,7 @@ class CatalogueReconciler:
             for number, name in keyspace_by_group.items()
             if (database := databases.database_of(catalogue, name))
         }
+        self.router.set_swap_epochs(catalogue.swap_epochs, database_by_group)
         self.router.migration_sources = {number for number, _ in _frozen_sources(catalogue)}
         self.factory.set_owners(
             KeyOwners(by_database, owners, database_by_group),
@@ -602,6 +608,7 @@ def _routing_state(catalogue: Catalogue) -> object:
     return (
         catalogue.shard_maps(),
         catalogue.dropped_with_keys,
+        catalogue.swap_epochs,
         _frozen_sources(catalogue),
         catalogue.databases,
     )
@@ -616,6 +623,8 @@ def _groups_losing_keys(before: Catalogue, now: Catalogue) -> set[int]:
     for name in had.keys() | have.keys():
         if had.get(name) != have.get(name):
             numbers.update((had.get(name) or had[DEFAULT]).groups)
+    for database in database_swaps.changed_databases(before, now):
+        numbers.update(database_swaps.group_numbers(before, database))
     return numbers
 
 

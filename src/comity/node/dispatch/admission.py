@@ -19,6 +19,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, LOADING, STOPPING
 from comity.node.storage.health import DiskHealth
 from comity.store.command_table import unknown_command, wrong_arity
+from comity.store.commands.databases import names_database
 
 EXACT_SIZE_THRESHOLD_BYTES = 64 << 10
 """If a connection's queue holds more bytes than this, the size of a `ClientRequest` is counted exactly.
@@ -47,6 +48,7 @@ class Admission:
             or info.runs_script
             or info.all_databases
             or (info.node_subcommands and info.is_node_subcommand(args))
+            or (info.may_name_database and names_database(args, connection.database))
             or not info.min_args <= len(args) <= info.max_args
         ):
             return None

@@ -83,9 +83,9 @@ class BlockedClients:
     waiters: dict[int, Waiter] = field(default_factory=dict)
     """The blocked clients by connection ID."""
     _waiters_by_key: dict[WaitKey, dict[int, Waiter]] = field(default_factory=dict)
-    _groups: dict[int, GroupHandle] = field(default_factory=dict)
+    _groups: dict[int, tuple[GroupHandle, int]] = field(default_factory=dict)
     """For each replication group with keys that clients block on, the replica or proxy that served it at the
-    last check. If another has taken its place, the clients register again.
+    last check, and its swap epoch. If either has changed, the clients register again.
     """
     _deadline_heap: list[tuple[int, int, Waiter]] = field(default_factory=list)
     _heap_sequence: int = 0
@@ -214,7 +214,8 @@ class BlockedClients:
             request.connection.close_callbacks.add(self.on_disconnect)
             self.waiters[number] = waiter
             waiter.blocked = True
-        if not isinstance(self._register(waiter), LogReplicaBase) or poll:
+        group = self._register(waiter)
+        if not isinstance(group, LogReplicaBase) or poll or group is not request.executor:
             self._schedule(waiter, now_ns + waiter.poll_ns)
             waiter.poll_ns = min(2 * waiter.poll_ns, POLL_MAX_NS)
         return True
@@ -227,7 +228,7 @@ class BlockedClients:
         group = self.router.tables[request.connection.database].route_command(request.info, waiter.args)
         if waiter.keys and waiter.keys[0][0] != group.number:
             self._unregister(waiter)  # The keys have migrated to another group.
-        self._groups[group.number] = group
+        self._groups.setdefault(group.number, (group, group.swap_epoch))
         command = request.info.command
         # A move such as BLMOVE blocks only on its source key.
         keys = dict.fromkeys(waiter.args[1:2] if command.last_key == 2 else keys_of(command, waiter.args))
@@ -302,15 +303,15 @@ class BlockedClients:
         """Retry the blocked clients whose keys have changed. The event loop calls this after applying log
         entries.
         """
-        for number, group in list(self._groups.items()):
-            if self.router.serving_handle(number) is group:
+        for number, (group, swap_epoch) in list(self._groups.items()):
+            if self.router.serving_handle(number) is group and group.swap_epoch == swap_epoch:
                 for key in group.machine.drain_ready_keys() if isinstance(group, LogReplicaBase) else ():
                     wait_key = (number, key)
                     for wait_class in {
                         waiter.wait_class for waiter in self._waiters_by_key.get(wait_key, {}).values()
                     }:
                         self._wake(wait_key, wait_class, 1)
-            else:  # The group's handle was replaced, so register and try again.
+            else:  # The group's handle was replaced or its database swapped, so register and try again.
                 del self._groups[number]
                 for waiter in [each for each in self.waiters.values() if each.keys[0][0] == number]:
                     self._retry(waiter)

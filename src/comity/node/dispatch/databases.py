@@ -6,7 +6,7 @@ result depends on the absence of a database therefore first catches up with the 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -85,6 +85,10 @@ class Databases(Commands):
         self._creating.add(database)
         self.create(database, partial(self._on_created, database))
         return HELD
+
+    def first_creation_rejection(self, databases: Iterable[int]) -> bytes | None:
+        """Return the first `creation_rejection` of these databases, or None if all of them exist."""
+        return next(filter(None, map(self.creation_rejection, sorted(set(databases)))), None)
 
     def _on_created(self, database: int, reply: bytes) -> None:
         self._creating.discard(database)

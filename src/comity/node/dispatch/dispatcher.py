@@ -24,6 +24,7 @@ from comity.node.runtime.errors import HELD, INDETERMINATE, MALFORMED_RELAY, MOV
 from comity.node.runtime.timers import TimerId
 from comity.replica import EVENTUAL
 from comity.store.command_table import unknown_command, wrong_arity
+from comity.store.commands.databases import names_database
 
 MIN_FAST_PATH_COMMANDS = 4
 """The minimum queue length at which the dispatcher checks whether all queued commands have the same name, in
@@ -114,6 +115,8 @@ class Dispatcher:
                 error = MALFORMED_RELAY
             elif (info.all_databases or info.kind == LOCAL) and databases.flushes_all(connection, info, args):
                 return self._dequeue_alone(connection, databases, info)
+            elif info.may_name_database and names_database(args, connection.database):
+                return self._dequeue_alone(connection, self.executors.cross_shard, info)
             elif not table.exists:
                 return databases.dequeue_reads(connection, info)
             else:
@@ -329,7 +332,7 @@ class Dispatcher:
 
 def _all_same_command(queue: Collection[list[bytes]], info: CommandInfo) -> bool:
     """Return whether all queued commands have the same name and a valid number of arguments."""
-    if info.node_subcommands or len({args[0] for args in queue}) > 1:
+    if info.node_subcommands or info.may_name_database or len({args[0] for args in queue}) > 1:
         return False
     lengths = {len(args) for args in queue}
     return info.min_args <= min(lengths) and max(lengths) <= info.max_args

@@ -72,6 +72,8 @@ class ProxyServer:
         elif group is None or self.router.serving_handle(number) is not group or group.closed_reason:
             # An explicit error saves the sender from waiting for a timeout.
             rejection = MOVED
+        elif relay.swap_epoch != group.swap_epoch and not relay.importing:
+            rejection = MOVED  # One of the two nodes has missed a SWAPDB.
         elif relay.can_fail_over and group.is_lagging:
             rejection = REPLICA_BEHIND
         elif relay.importing:

@@ -64,6 +64,8 @@ class GroupHandle:
     """Whether this is a local replica that replicates each key separately, without a log."""
     validates_commands = False
     """Whether each command must pass `check_command` before it is added to a batch."""
+    swap_epoch = 0
+    """The swap epoch of the group's database. A request that was routed in another epoch is misrouted."""
     has_locks = False
     """Whether cross-shard transactions hold locks on any of the group's keys."""
 

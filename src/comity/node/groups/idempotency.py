@@ -57,6 +57,8 @@ class InflightRequest(msgspec.Struct, eq=False):
     retried: bool = False
     may_decline: bool = False
     trace: ActiveSpan | None = None
+    swap_epoch: int = 0
+    """The group's `swap_epoch` when the commands were routed."""
 
     def checked_replies(self, replies: list[bytes]) -> list[bytes]:
         """Return the replies, with rejected writes changed to indeterminate if the request was retried.

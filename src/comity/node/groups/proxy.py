@@ -96,6 +96,7 @@ class GroupProxy(RemoteGroup):
         request.size = sum([len(word) for args in request.commands for word in args])
         self.waiting_bytes += request.size
         inflight = self.request_ids.build_request(request, 0, self.has_log)
+        inflight.swap_epoch = self.swap_epoch
         inflight.retried = bool(connection.maybe_executed) and any(
             map(connection.may_have_executed, request.commands)
         )
@@ -130,6 +131,7 @@ class GroupProxy(RemoteGroup):
             connection.is_internal,
             inflight.may_decline,
             trace,
+            inflight.swap_epoch,
         )
         context.send(inflight.target, self.number, messages.KIND_RELAY, messages.encode(relay))
         context.dirty_groups[self.key] = None
@@ -209,7 +211,9 @@ class GroupProxy(RemoteGroup):
             return True
         run, replies = inflight.client_request, inflight.checked_replies(relayed.replies)
         if not self.request_ids.release(inflight, relayed.replies):
-            self._send(self.request_ids.build_request(run, 0, self.has_log))
+            renewed = self.request_ids.build_request(run, 0, self.has_log)
+            renewed.swap_epoch = inflight.swap_epoch
+            self._send(renewed)
             self._sort_requests()
             return True
         self.waiting_bytes -= run.size
@@ -218,6 +222,9 @@ class GroupProxy(RemoteGroup):
             return True
         if relayed.token:
             run.connection.session_tokens[self.number] = relayed.token
+        if inflight.retried and inflight.swap_epoch != self.swap_epoch and run.mode == LOG:
+            # The database's new group could not recognize commands that an earlier attempt has executed.
+            replies = [INDETERMINATE if reply == MOVED else reply for reply in replies]
         if replies[-1] == MOVED and run.finish is None:
             # The two nodes have different catalogue versions. Hold the commands until they agree.
             done = replies.index(MOVED)

@@ -75,6 +75,8 @@ class KeyRouter:
         """
         self.migration_sources: Collection[int] = ()
         """The groups that may still store keys that a migration has given to other groups."""
+        self.swap_epochs: Mapping[int, int] = {}
+        """For each database, a number that increases whenever a SWAPDB of it begins or ends."""
         self.ready = False
         self._placeholders = Placeholders(
             self.unknown_placeholder, self.multi_group_placeholder, self.migrating_placeholder
@@ -123,6 +125,12 @@ class KeyRouter:
             else:
                 table.set_owners(owners.named, owner, ready, [name for name in missing if name[:1] != b":"])
         return not same
+
+    def set_swap_epochs(self, epochs: Mapping[int, int], database_by_group: Mapping[int, int]) -> None:
+        """Set `swap_epochs`, and give each group the epoch of its database."""
+        self.swap_epochs = epochs
+        for group in self.active_groups() if epochs else ():
+            group.swap_epoch = epochs.get(database_by_group.get(group.number, 0), 0)
 
     def keep_only_byzantine(self) -> None:
         """Forget all replicas except those of Byzantine keyspaces."""

@@ -244,6 +244,8 @@ class Relay(msgspec.Struct, frozen=True, array_like=True):
     can_fail_over: bool = False
     # The W3C `traceparent` of the request, if it is traced.
     trace: Word = ""
+    # The swap epoch of the group's database when the sender routed the commands.
+    swap_epoch: int = 0
 
 
 class Relayed(msgspec.Struct, frozen=True, array_like=True):

@@ -20,6 +20,7 @@ from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
+from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
@@ -32,9 +33,11 @@ from comity.node.txn.read_only import ReadOnlyTxns
 from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of, names_with_flag
 from comity.store.commands import excerpts, migration, two_phase
+from comity.store.commands.databases import names_database
+from comity.store.scripts.database_overlay import DatabaseOverlay, parse_transfer
 from comity.store.scripts.effects import Read
-from comity.store.scripts.fetched_keys import FetchedKeys, Outcome, run_on_fetched_keys
-from comity.store.scripts.overlay import OUTGROWN, Overlay
+from comity.store.scripts.fetched_keys import FetchedDatabases, Outcome
+from comity.store.scripts.overlay import OUTGROWN
 
 PUBLISH_COMMANDS = names_with_flag("publishes")
 MAX_FETCH_ROUNDS = 100
@@ -46,6 +49,14 @@ TOO_MANY_FETCH_ROUNDS = (
     b"done; pass the keys as arguments\r\n"
 )
 
+ONCE_ACROSS_DATABASES = (
+    b"-CROSSSLOT a command that names a database cannot be used with CLIENT ONCE: nothing was done\r\n"
+)
+
+DatabaseKey = tuple[int, bytes]
+"""A key, as (database, name)."""
+Attempt = tuple[DatabaseOverlay, bytes, dict[int, Outcome]]
+"""The result of one execution: its overlay, its reply, and the reads and writes of each database."""
 
 MIGRATION_ERRORS = frozenset({HELD, MOVED, migration.MOVED})
 """The errors with which a group reports that its keys have migrated or are migrating."""
@@ -55,12 +66,15 @@ class CrossShardRequest(msgspec.Struct, eq=False):
     """The state of one client request that accesses keys of several groups."""
 
     request: ClientRequest
-    keys: list[bytes]
-    execute: Callable[[Overlay], bytes]
+    database: int
+    """The database in which the request starts."""
+    keys: list[DatabaseKey]
+    execute: Callable[[DatabaseOverlay], bytes]
     """Executes the request on an overlay, which buffers its writes, and returns the reply."""
     requeue: Callable[[], None]
-    watches: tuple[Read, ...] = ()
-    fetched: FetchedKeys | None = None
+    watches: tuple[tuple[int, Read], ...] = ()
+    """The watched keys, each with its database."""
+    fetched: FetchedDatabases | None = None
     pending_fetches: int = 0
     fetch_rounds: int = 0
     """How often the request has fetched further keys that its arguments did not name."""
@@ -91,6 +105,7 @@ class CrossShardExecutor(Commands):
     publish: Callable[[list[bytes]], None]
     """Runs a PUBLISH or SPUBLISH command that a script issued, after the script has committed."""
     long_scripts: LongScripts
+    databases: Databases
     _attempt_counter: int = 0
     _fetched_bytes: int = 0
     """The total size of the fetched data that requests still hold, for backpressure."""
@@ -101,16 +116,20 @@ class CrossShardExecutor(Commands):
         return self.coordinator.is_enabled
 
     def submit(self, request: ClientRequest) -> None:
-        """Execute a single command whose keys are in several groups."""
+        """Execute a single command whose keys are in several groups or databases."""
         connection, info, args = request.connection, request.info, request.commands[0]
         requeue = partial(self.clients.requeue_commands, connection, [args], hold=True)
         if info.name != "mset" or len(args) % 2 == 0:
+            keys = self._keys_of_command(connection, info, args)
+            if isinstance(keys, bytes):
+                self.clients.answer(connection, keys)
+                return
             if connection.tracking is not None:
                 connection.tracking.script_reads.update(keys_read(args))
             self.begin(
                 connection,
                 info,
-                keys_of(info.command, args),
+                keys,
                 lambda overlay: overlay.execute_in_transaction(args),
                 requeue,
             )
@@ -122,6 +141,22 @@ class CrossShardExecutor(Commands):
         rejection = self.coordinator.execute(connection, info, sets, (), _reply_ok, requeue, adds=True)
         if rejection is not None:
             self.clients.answer(connection, rejection)
+
+    def _keys_of_command(
+        self, connection: Connection, info: CommandInfo, args: list[bytes]
+    ) -> list[DatabaseKey] | bytes:
+        """Return the keys to fetch for a single command, or the error reply if it is invalid."""
+        selected = connection.database
+        if not (info.may_name_database and names_database(args, selected)):
+            return [(selected, key) for key in keys_of(info.command, args)]
+        if info.name == "client":
+            return ONCE_ACROSS_DATABASES
+        transfer = parse_transfer(args, selected, partial(self.databases.parse_index, connection))
+        if isinstance(transfer, bytes):
+            return transfer
+        source, target = (selected, transfer.source_key), (transfer.target_database, transfer.target_key)
+        # A missing database is created only once the source key has been found.
+        return [source, target] if self.router.tables[transfer.target_database].exists else [source]
 
     def watch(self, connection: Connection, keys: list[bytes], requeue: Callable[[], None]) -> bytes | None:
         """Start a WATCH of keys in several groups. Return an error, or None if the reply comes later."""
@@ -169,18 +204,23 @@ class CrossShardExecutor(Commands):
         self,
         connection: Connection,
         info: CommandInfo,
-        keys: Iterable[bytes],
-        execute: Callable[[Overlay], bytes],
+        keys: Iterable[DatabaseKey],
+        execute: Callable[[DatabaseOverlay], bytes],
         requeue: Callable[[], None],
-        watches: Iterable[Read] = (),
+        watches: Iterable[tuple[int, Read]] = (),
+        database: int | None = None,
     ) -> None:
         """Fetch `keys`, run `execute` on them, and commit the result.
 
-        `requeue` puts the command back in the client's queue if a key is migrating.
+        `requeue` puts the command back in the client's queue if a key is migrating. The request starts in
+        `database`, by default the connection's.
         """
         connection.add_outstanding(LOG, NO_GROUP)
         request = ClientRequest(connection, self, info, LOG, LINEARIZABLE, [], self.context.now_ns)
-        self._start(CrossShardRequest(request, list(dict.fromkeys(keys)), execute, requeue, tuple(watches)))
+        watches = tuple(watches)
+        all_keys = list(dict.fromkeys([*keys, *((number, read[0]) for number, read in watches)]))
+        selected = connection.database if database is None else database
+        self._start(CrossShardRequest(request, selected, all_keys, execute, requeue, watches))
 
     def _restart(self, state: CrossShardRequest, reserved_keys: Collection[bytes]) -> None:
         """Restart a request after a conflict, now that the wait queue has reserved its keys."""
@@ -190,27 +230,29 @@ class CrossShardExecutor(Commands):
     def _start(self, state: CrossShardRequest) -> None:
         self._attempt_counter += 1
         seed = self.context.incarnation << 40 | self.context.node << 32 | self._attempt_counter
-        state.fetched, state.error = FetchedKeys(self.context.wall_ms, seed, self.context.format), b""
+        state.fetched, state.error = FetchedDatabases(self.context.wall_ms, seed, self.context.format), b""
         state.catalogue_version = self.context.catalogue_version
         self._fetch(state, state.keys)
 
-    def _fetch(self, state: CrossShardRequest, keys: Iterable[bytes]) -> None:
-        parts: dict[int, tuple[GroupHandle, list[bytes]]] = {}
-        for key in keys:
-            group = self.router.tables[state.request.connection.database].route_key(key)
-            parts.setdefault(group.number, (group, []))[1].append(key)
-        if self._reject_if_unavailable(state, [group for group, _ in parts.values()]):
+    def _fetch(self, state: CrossShardRequest, keys: Sequence[DatabaseKey]) -> None:
+        parts: dict[int, tuple[GroupHandle, int, list[bytes]]] = {}
+        for database, key in keys:
+            group = self.router.tables[database].route_key(key)
+            parts.setdefault(group.number, (group, database, []))[2].append(key)
+        rejection = self.databases.first_creation_rejection(database for database, _ in keys)
+        if self._reject(state, rejection) or self._reject_if_unavailable(
+            state, [group for group, _, _ in parts.values()]
+        ):
             self._release(state)
             return
         state.pending_fetches = len(parts)
-        for group, group_keys in parts.values():
-            submit_or_fail(
-                group, [self._fetch_command(state, group_keys)], partial(self._on_fetched, state, group_keys)
-            )
+        for group, database, group_keys in parts.values():
+            command = self._fetch_command(state, database, group_keys)
+            submit_or_fail(group, [command], partial(self._on_fetched, state, database, group_keys))
         if not parts:
             self._speculate(state)
 
-    def _fetch_command(self, state: CrossShardRequest, keys: list[bytes]) -> list[bytes]:
+    def _fetch_command(self, state: CrossShardRequest, database: int, keys: list[bytes]) -> list[bytes]:
         """Return the command that fetches keys from one group. From cluster format version 8 on, it fetches
         only the needed parts of a large collection; before that, whole values.
         """
@@ -219,7 +261,7 @@ class CrossShardExecutor(Commands):
             return [migration.READ_KEYS, b"%d" % limit, b"%d" % state.catalogue_version, *keys]
         assert fetched is not None
         return excerpts.encode_fetch(
-            limit, state.catalogue_version, {key: fetched.wanted_rows(key, limit) for key in keys}
+            limit, state.catalogue_version, {key: fetched[database].wanted_rows(key, limit) for key in keys}
         )
 
     def _reject_if_unavailable(
@@ -230,7 +272,10 @@ class CrossShardExecutor(Commands):
 
         `growing` are the groups that would gain data, so their memory limits apply.
         """
-        rejection = self.coordinator.rejection(groups, growing)
+        return self._reject(state, self.coordinator.rejection(groups, growing))
+
+    def _reject(self, state: CrossShardRequest, rejection: bytes | None) -> bool:
+        """Fail a request with `rejection`, or requeue it if that is `HELD`. Return False if it is None."""
         if rejection is HELD:
             state.request.done = True
             state.requeue()
@@ -238,14 +283,16 @@ class CrossShardExecutor(Commands):
             self.clients.deliver([state.request], [rejection])
         return rejection is not None
 
-    def _on_fetched(self, state: CrossShardRequest, keys: list[bytes], replies: list[bytes]) -> None:
+    def _on_fetched(
+        self, state: CrossShardRequest, database: int, keys: list[bytes], replies: list[bytes]
+    ) -> None:
         """Store the keys fetched from one group, and execute the request once all groups have replied."""
         state.pending_fetches -= 1
         assert state.fetched is not None
         if replies[0][:1] == b"$":
             state.fetched_bytes += len(replies[0])
             self._fetched_bytes += len(replies[0])
-            state.fetched.add(keys, replies[0].partition(b"\r\n")[2][:-2])
+            state.fetched[database].add(keys, replies[0].partition(b"\r\n")[2][:-2])
             if self._fetched_bytes > self.context.bounds.waiting_bytes:
                 state.error = OVERLOADED
         else:
@@ -273,6 +320,10 @@ class CrossShardExecutor(Commands):
         self._speculate(state)
         return state.pending_fetches > 0
 
+    def _watched_database_swapped(self, state: CrossShardRequest) -> bool:
+        epoch = state.request.connection.watch_epoch
+        return any(self.router.swap_epochs.get(database, 0) > epoch for database, _ in state.watches)
+
     def _speculate(self, state: CrossShardRequest) -> None:
         """Execute the request on the fetched keys. Then fetch further keys that it needs, or commit its
         writes, or validate its reads if it wrote nothing.
@@ -287,20 +338,29 @@ class CrossShardExecutor(Commands):
         if self.context.catalogue_version != state.catalogue_version:
             self._fetch_again(state)
             return
-        if any(fetched.version(key) != tuple(version) for key, *version in state.watches):
+        if self._watched_database_swapped(state) or any(
+            fetched[database].version(read[0]) != read[1:] for database, read in state.watches
+        ):
             self.clients.deliver([request], [resp.null_array(request.connection.protocol)])
             return
-        run = partial(run_on_fetched_keys, fetched, state.execute, request.connection.protocol)
+        run = partial(self._run, state, fetched)
         if not state.is_long:
-            overlay, reply, outcome = run()
+            overlay, reply, outcomes = run()
             if overlay.abort_reason != OUTGROWN or fetched.keys_to_fetch():
-                self._conclude(state, overlay, reply, outcome)
+                self._conclude(state, overlay, reply, outcomes)
                 return
         state.is_long = True
         state.pending_fetches += 1  # Keeps the fetched keys until the script ends.
-        results: list[tuple[Overlay, bytes, Outcome]] = []
+        results: list[Attempt] = []
         on_finished = partial(self._on_long_script_finished, state, results)
         self.long_scripts.start(LongScript(None, lambda: results.append(run()), on_finished))
+
+    def _run(self, state: CrossShardRequest, fetched: FetchedDatabases) -> Attempt:
+        connection = state.request.connection
+        overlay = DatabaseOverlay(fetched, state.database, partial(self.databases.parse_index, connection))
+        overlay.set_protocol(connection.protocol)
+        reply = state.execute(overlay)
+        return overlay, reply, overlay.outcomes()
 
     def _fetch_again(self, state: CrossShardRequest) -> None:
         self._fetched_bytes -= state.fetched_bytes
@@ -308,7 +368,7 @@ class CrossShardExecutor(Commands):
         self._start(state)
 
     def _on_long_script_finished(
-        self, state: CrossShardRequest, results: list[tuple[Overlay, bytes, Outcome]], interruption: bytes
+        self, state: CrossShardRequest, results: list[Attempt], interruption: bytes
     ) -> None:
         state.pending_fetches -= 1
         if state.retry_count < MAX_LONG_RETRIES:
@@ -322,14 +382,15 @@ class CrossShardExecutor(Commands):
         if not state.pending_fetches:
             self._release(state)
 
-    def _conclude(self, state: CrossShardRequest, overlay: Overlay, reply: bytes, outcome: Outcome) -> None:
+    def _conclude(
+        self, state: CrossShardRequest, overlay: DatabaseOverlay, reply: bytes, outcomes: dict[int, Outcome]
+    ) -> None:
         """Act on the result of an execution, as `_speculate` describes."""
         fetched, request = state.fetched, state.request
         assert fetched is not None
         if missing := fetched.keys_to_fetch():
-            state.fetch_rounds += bool(
-                fetched.missing_keys
-            )  # `FetchedKeys` bounds the rounds that fetch rows.
+            # `FetchedKeys` bounds the rounds that fetch rows.
+            state.fetch_rounds += any(keys.missing_keys for keys in fetched.values())
             if state.fetch_rounds > MAX_FETCH_ROUNDS:
                 self.clients.deliver([request], [TOO_MANY_FETCH_ROUNDS])
             else:
@@ -341,8 +402,11 @@ class CrossShardExecutor(Commands):
         parts: dict[int, TxnParticipant] = {}
         groups: dict[int, GroupHandle] = {}
         growing: list[GroupHandle] = []
-        for key, read, commands in outcome:
-            group = self.router.tables[state.request.connection.database].route_key(key)
+        # The watched keys are validated at the commit too, even if no command has read them.
+        accesses = [(database, read[0], read, list[list[bytes]]()) for database, read in state.watches]
+        accesses += [(database, *access) for database, outcome in outcomes.items() for access in outcome]
+        for database, key, read, commands in accesses:
+            group = self.router.tables[database].route_key(key)
             groups[group.number] = group
             part = parts.setdefault(group.number, TxnParticipant())
             part.watches.append(read)
@@ -374,8 +438,10 @@ class CrossShardExecutor(Commands):
             self.coordinator.begin(txn)
             return
         versions = {
-            number: (keys, two_phase.encode_versions_reply([fetched.version(key) for key in keys]))
+            number: (
+                [read[0] for read in part.watches],
+                two_phase.encode_versions_reply([read[1:] for read in part.watches]),
+            )
             for number, part in parts.items()
-            for keys in [[watch[0] for watch in part.watches]]
         }
         self.read_only.validate(txn, versions, partial(self.coordinator.begin, txn))

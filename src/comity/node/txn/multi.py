@@ -16,6 +16,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.admission import client_once_error, is_client_once
+from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.dispatch.tracking import keys_read
@@ -24,6 +25,7 @@ from comity.node.groups.local import LocalReplica
 from comity.node.runtime.errors import FORMAT_TOO_OLD, HELD, MOVED, OVERLOADED
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.cross_shard import CrossShardExecutor
+from comity.node.txn.databases import databases_of, groups_of_keyless_commands
 from comity.node.txn.node_commands import (
     NestedNodeCommands,
     QueuedCommands,
@@ -35,10 +37,11 @@ from comity.node.txn.read_only import ReadOnlyTxns
 from comity.node.txn.scripts import ScriptExecutor
 from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of
+from comity.store.commands.databases import names_database
 from comity.store.commands.transactions import encode_exec
 from comity.store.commands.two_phase import decode_versions_reply
+from comity.store.scripts.database_overlay import DatabaseOverlay
 from comity.store.scripts.effects import Read
-from comity.store.scripts.overlay import Overlay
 
 ARGUMENT_OVERHEAD_BYTES = 50
 """The memory overhead of a queued argument, in addition to its length."""
@@ -81,6 +84,7 @@ class MultiExec(Commands):
     """Runs cross-shard transactions that contain a script, or a single command that spans groups."""
     node_commands: NestedNodeCommands
     """Runs a transaction's node commands after it has committed."""
+    databases: Databases
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
@@ -123,9 +127,7 @@ class MultiExec(Commands):
         queued, bounds = connection.multi_commands, self.context.bounds
         assert queued is not None
         if info.admission_class == ADDS and (
-            rejection := self.router.tables[connection.database]
-            .route_in_transaction(info, args)
-            .oom_rejection()
+            rejection := self._route(connection.next_database, info, args).oom_rejection()
         ):
             connection.multi_failed = True
             return rejection
@@ -139,6 +141,10 @@ class MultiExec(Commands):
             error = OVERLOADED
         else:
             queued.append((info, args))
+            if info.name == "select" and isinstance(
+                index := self.databases.parse_index(connection, args[1]), int
+            ):
+                connection.multi_database = index
             return QUEUED
         connection.multi_failed = True
         queued.clear()
@@ -161,13 +167,14 @@ class MultiExec(Commands):
             return ABORTED
         connection.executing_commands = commands
         self.node_commands.run_after_commit(connection, commands)
+        databases = databases_of(self.databases, connection, commands)
         if watches or any(
             queued.kind != LOCAL or self.admission.is_valid_client_once(queued, args)
             for queued, args in commands
         ):
-            reply = self._commit(connection, info, commands, watches, once)
+            reply = self._commit(connection, info, commands, databases, watches, once)
         else:  # No group takes part.
-            resolved = self._resolve_local_commands(connection, commands)
+            resolved = self._resolve_local_commands(connection, commands, databases)
             reply = self._too_large_error() if resolved is None else resp.array(cast("list[bytes]", resolved))
         if reply is None or connection.reply_filter is None:
             return reply
@@ -181,14 +188,33 @@ class MultiExec(Commands):
         connection: Connection,
         info: CommandInfo,
         commands: QueuedCommands,
+        databases: list[int],
         watches: dict[tuple[int, bytes], tuple[int, int]],
         once: Sequence[bytes],
     ) -> bytes | None:
         """Submit a transaction to its groups. Return the reply to EXEC, or None if it comes later."""
-        group = self._owning_group(connection, commands, watches)
         requeue = partial(self._requeue_exec, connection, commands, watches, once)
+        placed = [
+            (database, queued, args)
+            for database, (queued, args) in zip(databases, commands, strict=True)
+            if queued.kind != LOCAL or self.admission.is_valid_client_once(queued, args)
+        ]
+        rejection = self.databases.first_creation_rejection(database for database, _, _ in placed)
+        if rejection is HELD:
+            connection.outstanding += 1
+            requeue()
+            return None
+        if rejection is not None:
+            return rejection
+        if any(
+            self.router.serving_handle(number).swap_epoch > connection.watch_epoch for number, _ in watches
+        ):
+            return resp.null_array(connection.protocol)
+        group = self._owning_group(placed, watches)
         if (once or group is self.router.multi_group_placeholder) and self.coordinator.is_enabled:
-            return self._execute_cross_shard(connection, info, commands, watches, requeue, b"\0".join(once))
+            return self._execute_cross_shard(
+                connection, info, commands, databases, watches, requeue, b"\0".join(once)
+            )
         if once:
             return FORMAT_TOO_OLD
         removes = bool(self.admission.disk.problems) and transaction_only_removes(
@@ -208,7 +234,7 @@ class MultiExec(Commands):
             and (rejection := group.oom_rejection()) is not None
         ):
             return b"-EXECABORT Transaction discarded because of: " + rejection[1:]
-        resolved = self._resolve_local_commands(connection, commands)
+        resolved = self._resolve_local_commands(connection, commands, databases)
         if resolved is None:
             return self._too_large_error()
         versions = [(key, version, bucket) for (_, key), (version, bucket) in watches.items()]
@@ -226,61 +252,88 @@ class MultiExec(Commands):
         connection: Connection,
         info: CommandInfo,
         commands: QueuedCommands,
+        databases: list[int],
         watches: dict[tuple[int, bytes], tuple[int, int]],
         requeue: Callable[[], None],
         once: bytes,
     ) -> bytes | None:
-        """Handle an EXEC that spans groups, sending each command to the group that owns its keys."""
-        router, table = self.router, self.router.tables[connection.database]
+        """Handle an EXEC that spans groups, sending each command to the group that owns its keys.
+
+        `databases` has the database of each command.
+        """
+        router = self.router
         if any(not router.still_owns(number, key) for number, key in watches):
             return resp.null_array(connection.protocol)
-        resolved = self._resolve_local_commands(connection, commands)
+        resolved = self._resolve_local_commands(connection, commands, databases)
         if resolved is None:
             return self._too_large_error()
-        if any(queued.all_shards for queued, _ in commands):
+        whole_groups = groups_of_keyless_commands(router, commands, databases, resolved)
+        if whole_groups is None:
             return ALL_KEYS_UNSUPPORTED
         if connection.tracking is not None:
             connection.tracking.script_reads.update(key for _, args in commands for key in keys_read(args))
         watched: list[Read] = [(key, *version) for (_, key), version in watches.items()]
         parts: list[tuple[GroupHandle, list[bytes]] | bytes] = []
-        for (queued, _), command in zip(commands, resolved, strict=True):
-            group = (
-                table.default_owner
-                if isinstance(command, bytes)
-                else table.route_in_transaction(queued, command)
+        repeats: set[int] = set()  # The positions in `parts` at which a flush is repeated for another group.
+        for position, ((queued, _), database, command) in enumerate(
+            zip(commands, databases, resolved, strict=True)
+        ):
+            if isinstance(command, bytes):
+                parts.append(command)
+                continue
+            if queued.all_shards:
+                repeats.update(range(len(parts) + 1, len(parts) + len(whole_groups[position])))
+                parts += [(group, command) for group in whole_groups[position]]
+                continue
+            group = self._route(database, queued, command)
+            if group is not router.multi_group_placeholder and not queued.runs_script:
+                parts.append((group, command))
+                continue
+            if once:
+                return ONCE_UNSUPPORTED % queued.name.encode()
+            if whole_groups:
+                return ALL_KEYS_UNSUPPORTED
+            keys = [
+                (number, key)
+                for number, (each, args) in zip(databases, commands, strict=True)
+                for key in keys_of(each.command, args)
+            ]
+            execute = partial(self._run_on_overlay, connection, databases, resolved)
+            watch_databases = [router.database_of(number) for number, _ in watches]
+            self.cross_shard.begin(
+                connection, info, keys, execute, requeue, zip(watch_databases, watched, strict=True)
             )
-            if group is router.multi_group_placeholder or queued.runs_script:
-                if once:
-                    return ONCE_UNSUPPORTED % queued.name.encode()
-                keys = [key for queued, args in commands for key in keys_of(queued.command, args)]
-
-                def execute(overlay: Overlay) -> bytes:
-                    return resp.array(
-                        [
-                            self.scripts.run_queued_command(
-                                router.multi_group_placeholder, connection, overlay, command
-                            )
-                            for command in resolved
-                        ]
-                    )
-
-                self.cross_shard.begin(
-                    connection, info, (*keys, *(key for key, *_ in watched)), execute, requeue, watched
-                )
-                return None
-            parts.append(command if isinstance(command, bytes) else (group, command))
+            return None
         routed_watches = [
             (router.tables[router.database_of(number)].route_key(key), watch)
             for (number, key), watch in zip(watches, watched, strict=True)
         ]
         if not routed_watches and all(isinstance(part, bytes) for part in parts):
             return resp.array([part for part in parts if isinstance(part, bytes)])
-        reads = not once and all(queued.kind in (READ, LOCAL) for queued, _ in commands)
+        reads = not once and all(
+            queued.kind == READ or isinstance(command, bytes)
+            for (queued, _), command in zip(commands, resolved, strict=True)
+        )
         begin = self.read_only.begin if reads else self.coordinator.begin
         adds = any(queued.admission_class == ADDS for queued, _ in commands)
+        join = partial(_join_without, repeats) if repeats else resp.array
         return self.coordinator.execute(
-            connection, info, parts, routed_watches, resp.array, requeue, adds, begin, once
+            connection, info, parts, routed_watches, join, requeue, adds, begin, once
         )
+
+    def _run_on_overlay(
+        self,
+        connection: Connection,
+        databases: list[int],
+        commands: list[list[bytes] | bytes],
+        overlay: DatabaseOverlay,
+    ) -> bytes:
+        """Run each command in its database on the keys fetched to this node, and return the reply to EXEC."""
+        replies, group = [], self.router.multi_group_placeholder
+        for database, command in zip(databases, commands, strict=True):
+            overlay.command_database = database
+            replies.append(self.scripts.run_queued_command(group, connection, overlay, command))
+        return resp.array(replies)
 
     def _requeue_exec(
         self,
@@ -314,6 +367,8 @@ class MultiExec(Commands):
     def _watch(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle WATCH: record the keys' versions with a linearizable read."""
         keys, bounds = args[1:], self.context.bounds
+        if not connection.watches:
+            connection.watch_epoch = max(self.router.swap_epochs.values(), default=0)
         table = self.router.tables[connection.database]
         group = table.common_group([table.route_key(key) for key in keys])
         several = group is self.router.multi_group_placeholder and self.coordinator.is_enabled
@@ -366,7 +421,7 @@ class MultiExec(Commands):
         )
 
     def _resolve_local_commands(
-        self, connection: Connection, commands: QueuedCommands
+        self, connection: Connection, commands: QueuedCommands, databases: list[int]
     ) -> list[list[bytes] | bytes] | None:
         """Return the queued commands, with node-local and denied commands replaced by their replies. The
         commands that run after the commit get a placeholder.
@@ -376,11 +431,14 @@ class MultiExec(Commands):
         resolved: list[list[bytes] | bytes] = []
         bytes_left = self.context.bounds.transaction_bytes
         access = self.admission.access
-        for info, args in commands:
+        for (info, args), database in zip(commands, databases, strict=True):
             if info.kind == LOCAL and runs_after_commit(info, args):
                 resolved.append(resp.OK)
                 continue
-            if connection.needs_acl_check and (denied := access.denial(connection, info, args)) is not None:
+            if (
+                connection.needs_acl_check
+                and (denied := access.denial(connection, info, args, database)) is not None
+            ):
                 # The ACL changed since queueing.
                 resolved.append(access.reject(connection, info, args, denied, "multi"))
                 continue
@@ -399,20 +457,25 @@ class MultiExec(Commands):
 
     def _owning_group(
         self,
-        connection: Connection,
-        commands: QueuedCommands,
+        commands: list[tuple[int, CommandInfo, list[bytes]]],
         watches: dict[tuple[int, bytes], tuple[int, int]],
     ) -> GroupHandle:
         """Return the group that owns all keys of the transaction, or a placeholder handle from the router if
-        the keys are in several groups.
+        the keys are in several groups. Each command comes with its database.
         """
-        router, table = self.router, self.router.tables[connection.database]
-        return table.common_group(
-            [
-                *(router.tables[router.database_of(number)].route_key(key) for number, key in watches),
-                *(table.route_in_transaction(info, args) for info, args in commands if info.kind != LOCAL),
-            ]
-        )
+        router = self.router
+        groups = [router.tables[router.database_of(number)].route_key(key) for number, key in watches]
+        groups += [self._route(database, info, args) for database, info, args in commands]
+        return router.common_group(groups)
+
+    def _route(self, database: int, info: CommandInfo, args: list[bytes]) -> GroupHandle:
+        """Return the group of a queued command, or the placeholder for commands that span groups."""
+        if info.may_name_database:
+            if names_database(args, database):
+                return self.router.multi_group_placeholder
+            if info.kind == LOCAL:  # CLIENT ONCE is routed by the command that it wraps.
+                info, args = self.admission.command_index.by_name[args[4].upper()], args[4:]
+        return self.router.tables[database].route_in_transaction(info, args)
 
     def _on_watch_reply(
         self, connection: Connection, number: int, keys: list[bytes], replies: list[bytes]
@@ -429,6 +492,10 @@ class MultiExec(Commands):
                 connection.watches[number, key] = version
                 connection.multi_bytes += len(key)
         return [resp.OK]
+
+
+def _join_without(positions: set[int], replies: list[bytes]) -> bytes:
+    return resp.array([reply for position, reply in enumerate(replies) if position not in positions])
 
 
 def _multi(connection: Connection, args: list[bytes]) -> bytes:

@@ -24,6 +24,7 @@ from comity.store.scripts.overlay import NOT_ALLOWED_IN_SCRIPT
 QueuedCommands = list[tuple[CommandInfo, list[bytes]]]
 
 NOT_ALLOWED_IN_MULTI = b"-ERR Command not allowed inside a transaction\r\n"
+SWAP_NOT_ATOMIC = b"-ERR SWAPDB changes the cluster's metadata, so it cannot be in a transaction\r\n"
 TAKES_EFFECT_TOO_LATE = (
     b"-ERR '%b' cannot follow '%b' in a transaction, because '%b' takes effect only after the commit; "
     b"send it before MULTI\r\n"
@@ -33,9 +34,7 @@ REPLIES_TOO_LARGE = (
     b"-ERR the command was not executed, because the transaction's replies exceed %d bytes\r\n"
 )
 
-_RUN_BEFORE_COMMIT = frozenset(
-    {b"PING", b"ECHO", b"TIME", b"SELECT", b"UNWATCH", b"CLIENT|TRACKING", b"CLIENT|CACHING"}
-)
+_RUN_BEFORE_COMMIT = frozenset({b"PING", b"ECHO", b"TIME", b"UNWATCH", b"CLIENT|TRACKING", b"CLIENT|CACHING"})
 """The commands that have no effect, or whose effect the transaction's own reads need."""
 _STREAMING = frozenset({b"MONITOR", b"SSUBSCRIBE"})
 """The commands that Redis queues, but answers with an error in EXEC."""
@@ -63,6 +62,8 @@ def queueing_error(connection: Connection, info: CommandInfo, args: list[bytes])
     """Return the error if a command cannot join the connection's transaction, otherwise None."""
     if info.kind == LOCAL:
         entry = _entry_of(info, args)
+        if entry.name == b"SWAPDB":
+            return SWAP_NOT_ATOMIC
         if "no_multi" in entry.flags or info.command.group == "comity":
             return NOT_ALLOWED_IN_MULTI
         if entry.name in _LIBRARY_CHANGES or _changes_login(connection, info, args):

@@ -34,6 +34,7 @@ from comity.node.txn.cross_shard import PUBLISH_COMMANDS, CrossShardExecutor
 from comity.node.txn.functions import FunctionLibraries
 from comity.node.txn.long_scripts import LongScript, LongScripts, new_interpreter
 from comity.node.txn.publisher import ScriptPublisher
+from comity.node.txn.script_databases import DATABASE_COMMANDS, NEEDS_OTHER_DATABASE, call_on_one_group
 from comity.node.txn.script_pipeline import peek_script, return_script, take_script
 from comity.node.txn.speculation import ConflictSet, SpeculationQueue, SpeculativeRequest, merge_overlapping
 from comity.replica import LINEARIZABLE
@@ -142,7 +143,8 @@ class ScriptExecutor(Commands):
         if group is self.router.multi_group_placeholder and self.cross_shard.is_enabled:
             execute = partial(self._evaluate, group, connection, script_call)
             requeue = partial(self.clients.requeue_commands, connection, [args], hold=True)
-            self.cross_shard.begin(connection, info, script_call.keys, execute, requeue)
+            keys = [(connection.database, key) for key in script_call.keys]
+            self.cross_shard.begin(connection, info, keys, execute, requeue)
             return
         rejection = self.rejection(group)
         if rejection is None and program.declares_flags and not {"allow-oom", "no-writes"} & {*program.flags}:
@@ -211,26 +213,35 @@ class ScriptExecutor(Commands):
         limit = self.context.bounds.transaction_bytes
         oom_error = None if "allow-oom" in program.flags else group.oom_rejection()
 
-        table = self.router.tables[connection.database]
+        database, on_one_group = self.router.database_of(group.number), overlay.underlying.has_all_keys
+        table = self.router.tables[database]
         only, access = table.sole_owner, self.admission.access
         guarded = connection.permissions is not None and not connection.permissions.unrestricted
 
         def call(words: list[bytes]) -> bytes:
             if self.clients.monitor.monitors:
-                self.clients.monitor.broadcast_command(connection.database, "lua", words)
+                self.clients.monitor.broadcast_command(overlay.selected_database(database), "lua", words)
             command = find(words[0])
             if command is None:
                 return UNKNOWN_COMMAND
             if not arity_fits(command, len(words)):
                 return WRONG_ARITY
-            if guarded and (denial := access.script_rejection(connection, command, words)) is not None:
+            if (
+                guarded
+                and (
+                    denial := access.script_rejection(
+                        connection, command, words, overlay.selected_database(database)
+                    )
+                )
+                is not None
+            ):
                 return denial
             name = command.name
             if "in_script" in command.flags:
                 return (
                     self.run_local(connection, self.admission.command_index.by_name[name], words) or resp.OK
                 )
-            if name == b"FLUSHALL" and self.router.flushall_exceeds(connection.database):
+            if name == b"FLUSHALL" and self.router.flushall_exceeds(database):
                 return FLUSHALL_UNSUPPORTED
             if name in WAIT_REPLIES:
                 return WAIT_REPLIES[name]
@@ -247,7 +258,11 @@ class ScriptExecutor(Commands):
                     return oom_error
             if connection.tracking is not None:
                 connection.tracking.script_reads.update(keys_read(words))
-            if only is None and group is not self.router.multi_group_placeholder:
+            if name in DATABASE_COMMANDS and on_one_group:
+                reply = call_on_one_group(self.cross_shard.databases, connection, database, overlay, words)
+                if reply is not None:
+                    return reply
+            if only is None and on_one_group:
                 of_key = table.route_key
                 if any(of_key(key) is not group for key in keys_of(command, words)):
                     return KEY_OUTSIDE_SHARD % group.keyspace_name.encode()
@@ -260,7 +275,7 @@ class ScriptExecutor(Commands):
             return (
                 not guarded
                 or connection.permissions is None
-                or connection.permissions.denial(command, words, connection.database) is None
+                or connection.permissions.denial(command, words, overlay.selected_database(database)) is None
             )
 
         overlay.set_protocol(2)
@@ -336,6 +351,7 @@ class ScriptExecutor(Commands):
             return given
         if overlay.abort_reason:
             return overlay.abort_reason
+        overlay.begin_command()
         if not self.admission.command_index.by_name[given[0].upper()].runs_script:
             overlay.set_protocol(connection.protocol)
             if connection.tracking is not None:
@@ -438,9 +454,11 @@ class ScriptExecutor(Commands):
             else:
                 continue
             _execute_on_overlay(item, overlay)
-            if overlay.abort_reason == OUTGROWN:
+            if overlay.abort_reason in (OUTGROWN, NEEDS_OTHER_DATABASE):
                 if item.is_pipelined:
                     self._requeue([item])
+                elif overlay.abort_reason == NEEDS_OTHER_DATABASE:
+                    self._run_across_databases(group, item)
                 else:
                     item.is_long, item.footprint = True, frozenset()
                     waiting.appendleft(item)
@@ -465,6 +483,17 @@ class ScriptExecutor(Commands):
             id(conflict_set): conflict_set for conflict_set in by_key.values() if conflict_set.items
         }.values():
             self._propose(group, queue, overlay, conflict_set)
+
+    def _run_across_databases(self, group: GroupHandle, item: SpeculativeRequest) -> None:
+        """Pass a request to the cross-shard executor, because its script needs another database."""
+        request, database = item.request, self.router.database_of(group.number)
+        self._pending_bytes -= request.size
+        request.connection.outstanding -= 1  # The other executor counts the command as outstanding again.
+        keys = sorted([(database, key) for key in item.footprint if isinstance(key, bytes)])
+        watches = [(database, watch) for watch in item.watches]
+        self.cross_shard.begin(
+            request.connection, request.info, keys, item.execute, item.requeue, watches, database
+        )
 
     def _take_pipelined(self, group: LogReplicaBase, before: SpeculativeRequest) -> SpeculativeRequest | None:
         """Dequeue the script that follows `before` on its connection, if it can join the same batch."""
@@ -495,7 +524,7 @@ class ScriptExecutor(Commands):
         self, group: LogReplicaBase, queue: SpeculationQueue, item: SpeculativeRequest
     ) -> None:
         """Run a request in slices, while the replica keeps applying its log."""
-        number, start_ns = group.number, self.context.now_ns
+        number, start_ns, swap_epoch = group.number, self.context.now_ns, group.swap_epoch
         if item.is_starving:
             self._statuses.update(number, holds_writes=True)
             start_ns += HOLD_DELAY_NS
@@ -505,6 +534,8 @@ class ScriptExecutor(Commands):
             nonlocal overlay
             below = group.machine.context
             if self.router.serving_handle(number) is not group or group.closed_reason:
+                return HELD
+            if group.swap_epoch != swap_epoch:
                 return HELD
             overlay = overlay or Overlay(below)
             if overlay.underlying is not below or group.installing_snapshot:
@@ -526,6 +557,8 @@ class ScriptExecutor(Commands):
                 self._answer([item], [interruption])
             elif interruption or overlay is None or overlay.abort_reason == STALE:
                 self._retry(queue, [item])
+            elif overlay.abort_reason == NEEDS_OTHER_DATABASE:
+                self._run_across_databases(group, item)
             else:
                 conflict_set = ConflictSet()
                 footprint = {*overlay.touched_keys, item.request.connection.number}
@@ -541,6 +574,7 @@ class ScriptExecutor(Commands):
         self, group: LogReplicaBase, queue: SpeculationQueue, overlay: Overlay, conflict_set: ConflictSet
     ) -> None:
         """Submit the reads and writes of a set of executed requests to the log."""
+        conflict_set.swap_epoch = group.swap_epoch
         queue.on_proposed(conflict_set)
         data: list[list[bytes]] = []
         for position in sorted(conflict_set.effects):
@@ -568,7 +602,8 @@ class ScriptExecutor(Commands):
         if len(items) > 1:  # The writes cannot be attributed to single clients; see `Tracking.noloop`.
             for item in items:
                 item.request.mode = READ
-        if results[0] == HELD:
+        swapped = self.router.serving_handle(number).swap_epoch != conflict_set.swap_epoch
+        if results[0] == HELD or (swapped and results[0][:1] not in b"+-"):
             self._requeue(items)
         elif results[0][:1] == b"-":
             self._answer(items, results * len(items))

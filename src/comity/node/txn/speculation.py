@@ -64,6 +64,8 @@ class ConflictSet(msgspec.Struct, eq=False):
     """The keys that the requests access, and their connection numbers."""
     publications: list[list[bytes]] = []
     """The PUBLISH commands to run once the effects have been applied."""
+    swap_epoch: int = 0
+    """The group's swap epoch when the requests ran. In a later epoch, a retry must be routed again."""
 
     def add(
         self, position: int, item: SpeculativeRequest, effects: list[list[bytes]], footprint: set[object]

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.formats.resp import OK, bulk
+from comity.formats.versions import WITH_DATABASES
 from comity.store.command import command
 from comity.store.commands.arguments import integer
 from comity.store.commands.migration import MOVED
@@ -18,7 +19,7 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import translate_nulls
 from comity.store.scripts.effects import Read, execute_as_of
-from comity.store.txn_table import PreparedTxn, TxnId
+from comity.store.txn_table import WHOLE_GROUP, PreparedTxn, TxnId
 
 PREPARE = b"COMITY.PREPARE"
 DECIDE = b"COMITY.DECIDE"
@@ -46,6 +47,10 @@ WORK_LIMIT_PREFIX = b"-TRYAGAIN"
 """The prefix of the reply to a command that was rejected because its log entry exceeded a work limit."""
 COMMITTED = b"+COMMITTED\r\n"
 """The reply to a prepare or a vote query for a transaction that has already committed."""
+
+FLUSH_COMMANDS = frozenset({b"FLUSHDB", b"FLUSHALL"})
+WHOLE_GROUP_COMMANDS = FLUSH_COMMANDS | {b"DBSIZE", b"KEYS", b"SCAN", b"RANDOMKEY"}
+"""The commands that lock all keys of a group, from format 9 on."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_versions = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
@@ -168,7 +173,15 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         no_vote = next(
             (CLIENT_ERROR + reply[1:] for reply in tried.replies if reply[:9] == WORK_LIMIT_PREFIX), b""
         )
-        if txns.blocks(tried.writes, writes=True) or txns.blocks(reads, writes=False):
+        whole = _whole_group_commands(commands) if ctx.format >= WITH_DATABASES else frozenset()
+        flushes = not whole.isdisjoint(FLUSH_COMMANDS)
+        if whole:
+            (tried.writes if flushes else reads).add(WHOLE_GROUP)
+        if (
+            txns.blocks(tried.writes, writes=True)
+            or txns.blocks(reads, writes=False)
+            or (whole and txns.blocks(None, writes=flushes))
+        ):
             no_vote = LOCKED
             txns.blocked_coordinators.add(name[0])
     if no_vote:
@@ -179,8 +192,17 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         effects = [*effects, [KEEP, once[0], b"%d" % ctx.protocol, _encode(tried.replies), *once[1:]]]
     txns.prepare(name, PreparedTxn(participants, reads, writes, effects, ctx.now_ms, ctx.index))
     if ctx.changes.enabled:
-        ctx.changes.locked_keys += writes
+        if flushes:
+            ctx.changes.all_keys_changed = True
+        else:
+            ctx.changes.locked_keys += writes
     return bulk(_encode(tried.replies))
+
+
+def _whole_group_commands(commands: Sequence[list[bytes] | bytes]) -> frozenset[bytes]:
+    return WHOLE_GROUP_COMMANDS.intersection(
+        [args[0].upper() for args in commands if isinstance(args, list) and args]
+    )
 
 
 def _stored_replies(ctx: CommandContext, once: list[bytes]) -> bytes:

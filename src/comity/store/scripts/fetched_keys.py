@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -132,30 +132,47 @@ Outcome = list[tuple[bytes, Read, list[list[bytes]]]]
 """For each key that was read: the key, its version, and the commands that give it its new content."""
 
 
-def run_on_fetched_keys(
-    found: FetchedKeys, do: Callable[[Overlay], bytes], protocol: int
-) -> tuple[Overlay, bytes, Outcome]:
-    """Run commands on the fetched keys. The result is valid only if `found` has no `keys_to_fetch`."""
-    overlay = Overlay(found)
-    overlay.set_protocol(protocol)
-    senders = {}
-    for key in found.excerpts:
-        cell = found.cell(key)
-        if cell is not None:
-            senders[key] = PatchSender(overlay.copy_on_write(cell[0]), copied=True)
-    reply = do(overlay)
-    outcome: Outcome = []
-    if found.keys_to_fetch() or overlay.abort_reason:
-        return overlay, reply, outcome
-    for key, read in overlay.reads.items():
-        cell = overlay.dirty.get(key)
-        if cell is None:
-            commands = []
-        elif cell[0] is None or 0 < cell[2] <= overlay.now_ms:
-            commands = copy_commands(key, None)
-        elif key in senders and senders[key].is_tracking(cell[0]):
-            commands = senders[key].commands(key, cell[0], cell[2])
-        else:
-            commands = copy_commands(key, cell)
-        outcome.append((key, read, commands))
-    return overlay, reply, outcome
+class FetchedDatabases(dict[int, FetchedKeys]):
+    """The keys that one request has fetched, by database. A database is added when it is first used."""
+
+    def __init__(self, now_ms: int, draw: int, cluster_format: int) -> None:
+        self.now_ms = now_ms
+        self.format = cluster_format
+        self._draw = draw
+
+    def __missing__(self, database: int) -> FetchedKeys:
+        fetched = self[database] = FetchedKeys(self.now_ms, self._draw, self.format)
+        return fetched
+
+    def keys_to_fetch(self) -> list[tuple[int, bytes]]:
+        """Return the (database, key) pairs that must be fetched before the request can run."""
+        return [(database, key) for database, fetched in self.items() for key in fetched.keys_to_fetch()]
+
+
+class OutcomeRecorder:
+    """An overlay above the fetched keys of one database, and the means to turn its changes into commands."""
+
+    def __init__(self, fetched: FetchedKeys) -> None:
+        self.overlay = Overlay(fetched)
+        self._senders = {
+            key: PatchSender(self.overlay.copy_on_write(cell[0]), copied=True)
+            for key in fetched.excerpts
+            if (cell := fetched.cell(key)) is not None
+        }
+
+    def outcome(self) -> Outcome:
+        """Return what the commands have read and written. It is valid only if no keys are missing."""
+        overlay, senders = self.overlay, self._senders
+        outcome: Outcome = []
+        for key, read in overlay.reads.items():
+            cell = overlay.dirty.get(key)
+            if cell is None:
+                commands = []
+            elif cell[0] is None or 0 < cell[2] <= overlay.now_ms:
+                commands = copy_commands(key, None)
+            elif key in senders and senders[key].is_tracking(cell[0]):
+                commands = senders[key].commands(key, cell[0], cell[2])
+            else:
+                commands = copy_commands(key, cell)
+            outcome.append((key, read, commands))
+        return outcome

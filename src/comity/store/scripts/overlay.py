@@ -175,6 +175,13 @@ class Overlay(CommandContext):
         self.restart(MemoryEngine())
         self.all_keys_deleted = True
 
+    def begin_command(self) -> None:
+        """Prepare for the next command of a transaction. An overlay of one database has nothing to do."""
+
+    def selected_database(self, own: int) -> int:
+        """Return the database of the next command. An overlay of one group returns that group's, `own`."""
+        return own
+
     def call(self, args: list[bytes], command: Command | None = None) -> bytes:
         """Execute a command for a script and return its reply.
 

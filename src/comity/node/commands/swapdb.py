@@ -1,0 +1,108 @@
+"""SWAPDB: checks that two databases can be swapped, and starts the swap in the catalogue.
+
+`comity.keyspaces.database_swaps` describes the protocol.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+from comity.formats import resp
+from comity.keyspaces import database_swaps, databases
+from comity.keyspaces.catalogue import Catalogue, KeyspaceError
+from comity.node.clients.command_info import LOG
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.control.metadata_group import MetadataGroup
+from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.local import Commands, Handler
+from comity.node.runtime.errors import HELD
+from comity.store import replies
+from comity.store.commands.arguments import NOT_AN_INTEGER
+
+NOT_IN_CLUSTER_MODE = b"-ERR SWAPDB is not allowed in cluster mode\r\n"
+CANCELLED = (
+    b"-TRYAGAIN a shard of one of the databases did not respond, so the swap was cancelled: nothing was "
+    b"done\r\n"
+)
+_MUST_WAIT = "the swap has to wait for another change"
+
+
+@dataclass(eq=False)
+class SwapCommand(Commands):
+    """The handler of SWAPDB."""
+
+    metadata: MetadataGroup
+    databases: Databases
+
+    def __post_init__(self) -> None:
+        self.handlers: dict[str, Handler] = {"swapdb": self._swap}
+
+    def _swap(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        if connection.on_cluster_port:
+            return NOT_IN_CLUSTER_MODE
+        first, second = [self.databases.parse_index(connection, word) for word in args[1:]]
+        for ordinal, index in (("first", first), ("second", second)):
+            if index == replies.error(NOT_AN_INTEGER):
+                return resp.error(f"ERR invalid {ordinal} DB index")
+        if isinstance(first, bytes):
+            return first
+        if isinstance(second, bytes):
+            return second
+        if first == second:
+            return resp.OK
+        if 0 in (first, second) and self.router.tables[0].owners:
+            return resp.error(f"ERR {database_swaps.NAMED_KEYSPACES_EXIST}")
+        rejection = (
+            self.databases.creation_rejection(first)
+            or self.databases.creation_rejection(second)
+            or self.admission.rejection(self.router.default, write=True)
+        )
+        if rejection is not None:
+            return rejection
+        if self.metadata.catalogue.swap is not None:
+            return HELD
+        self._start(connection, args, first, second)
+        return None
+
+    def _start(self, connection: Connection, args: list[bytes], first: int, second: int) -> None:
+        context = self.context
+        name = f"{context.node}.{context.incarnation}.{context.next_request_id()}"
+
+        def edit(catalogue: Catalogue) -> Catalogue:
+            if catalogue.swap is not None or not all(
+                databases.exists(catalogue, database) for database in (first, second)
+            ):
+                raise KeyspaceError(_MUST_WAIT)
+            self._check_groups(catalogue, first)
+            self._check_groups(catalogue, second)
+            return database_swaps.begin(catalogue, name, first, second)
+
+        connection.add_outstanding(LOG, NO_GROUP)
+        info = self.admission.command_index.by_name[b"SWAPDB"]
+        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], context.now_ns)
+        self.metadata.change(
+            edit,
+            f"the swap of databases {first} and {second}",
+            lambda catalogue: name in dict(catalogue.swap_outcomes),
+            partial(self._on_finished, request, name),
+        )
+
+    def _check_groups(self, catalogue: Catalogue, database: int) -> None:
+        """Raise `KeyspaceError` unless every group of a database has a log that keeps a freeze for good."""
+        for number in database_swaps.group_numbers(catalogue, database):
+            group = self.router.serving_handle(number)
+            if not group.has_log or group.guarantees.may_lose_writes:
+                raise KeyspaceError(
+                    f"database {database} ({group.protocol.name}) cannot be swapped, because its replication "
+                    "mode cannot stop a node that has missed the swap: nothing was done; use raft, chain or "
+                    "synchronous primary-backup"
+                )
+
+    def _on_finished(self, request: ClientRequest, name: str, reply: bytes) -> None:
+        if reply in (HELD, resp.error(f"ERR {_MUST_WAIT}")):
+            self.clients.requeue_commands(request.connection, request.commands, hold=True)
+            return
+        if reply == resp.OK and not dict(self.metadata.catalogue.swap_outcomes)[name]:
+            reply = CANCELLED
+        self.clients.deliver([request], [reply])

@@ -1,0 +1,74 @@
+"""The controller's side of SWAPDB: freezes the groups of both databases, and then finishes the swap.
+
+See `comity.keyspaces.database_swaps`. A new controller simply freezes the groups again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+from comity.formats import resp
+from comity.keyspaces import database_swaps
+from comity.keyspaces.catalogue import Catalogue
+from comity.node.control.metadata_group import MetadataGroup
+from comity.node.groups.internal_requests import submit_or_fail
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.config import SECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.store.commands.migration import FREEZE
+
+SWAP_TIMEOUT_NS = 2 * SECOND_NS
+"""A swap is cancelled after this long, so that the commands that wait for it do not time out."""
+
+
+@dataclass(eq=False)
+class _Progress:
+    """The groups that this controller has frozen for one swap, and those that it has asked."""
+
+    request: str
+    deadline_ns: int
+    frozen_groups: set[int] = field(default_factory=set)
+    pending_groups: set[int] = field(default_factory=set)
+
+
+@dataclass(eq=False)
+class SwapCoordinator:
+    """Advances the running swap of two databases."""
+
+    context: NodeContext
+    metadata: MetadataGroup
+    router: KeyRouter
+    on_progress: Callable[[], None]
+    """Makes the controller call `next_change` soon."""
+    _progress: _Progress | None = None
+
+    def next_change(self, catalogue: Catalogue) -> Catalogue | None:
+        """Return the catalogue with the swap finished or cancelled, or None if there is nothing to do yet."""
+        swap, progress = catalogue.swap, self._progress
+        if swap is None:
+            return None
+        if progress is None or progress.request != swap.request:
+            progress = self._progress = _Progress(swap.request, self.context.now_ns + SWAP_TIMEOUT_NS)
+        # A group that has been removed was frozen by its migration, and only newer catalogues name its heirs.
+        remaining = [
+            number
+            for number in swap.groups
+            if number not in progress.frozen_groups and not self.metadata.was_dropped(number)
+        ]
+        if not remaining or self.context.now_ns >= progress.deadline_ns:
+            return database_swaps.finish(catalogue, succeeded=not remaining)
+        for number in remaining:
+            group = self.router.serving_handle(number)
+            if number not in progress.pending_groups and group is not self.router.unknown_placeholder:
+                progress.pending_groups.add(number)
+                command = [FREEZE, b"%d" % self.metadata.version]
+                submit_or_fail(group, [command], partial(self._on_reply, progress, number))
+        return None
+
+    def _on_reply(self, progress: _Progress, number: int, replies: list[bytes]) -> None:
+        progress.pending_groups.discard(number)
+        if replies == [resp.OK]:
+            progress.frozen_groups.add(number)
+            self.on_progress()

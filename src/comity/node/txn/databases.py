@@ -1,0 +1,55 @@
+"""Finds the databases and groups of the commands in a transaction that spans databases."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from comity.node.clients.command_info import LOCAL
+from comity.node.clients.connection import Connection
+from comity.node.dispatch.databases import Databases
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.router import KeyRouter
+from comity.node.txn.node_commands import QueuedCommands
+from comity.store.commands.two_phase import FLUSH_COMMANDS
+
+
+def databases_of(databases: Databases, connection: Connection, commands: QueuedCommands) -> list[int]:
+    """Return the database in which each queued command runs. A SELECT that will fail changes nothing."""
+    found, selected, access = [], connection.database, databases.admission.access
+    for info, args in commands:
+        found.append(selected)
+        if info.kind == LOCAL and info.name == "select":
+            index = databases.parse_index(connection, args[1])
+            denied = (
+                connection.needs_acl_check and access.denial(connection, info, args, selected) is not None
+            )
+            if isinstance(index, int) and not denied:
+                selected = index
+    return found
+
+
+def groups_of_keyless_commands(
+    router: KeyRouter, commands: QueuedCommands, databases: list[int], resolved: list[list[bytes] | bytes]
+) -> dict[int, Sequence[GroupHandle]] | None:
+    """Return the groups of each command on all keys, by its position in a two-phase commit transaction.
+
+    Return None if such a command is not supported. It needs a transaction that spans databases, and a read
+    also needs a database that has one group, because the replies of several groups are not merged.
+    """
+    keyless = [
+        position
+        for position, (info, _) in enumerate(commands)
+        if info.all_shards and not isinstance(resolved[position], bytes)
+    ]
+    if not keyless:
+        return {}
+    flushes_several = len(router.tables) > 1 and any(commands[at][0].all_databases for at in keyless)
+    if len(set(databases)) == 1 and not flushes_several:
+        return None
+    found = {}
+    for position in keyless:
+        info, args = commands[position]
+        found[position] = router.tables[databases[position]].groups_covered(info, args)
+        if len(found[position]) > 1 and info.command.name not in FLUSH_COMMANDS:
+            return None
+    return found

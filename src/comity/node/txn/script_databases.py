@@ -1,0 +1,39 @@
+"""SELECT, MOVE and COPY in a script that runs on one group.
+
+A script starts on the group that owns its keys. If it turns out to need another database, that attempt is
+discarded, and `CrossShardExecutor` runs the script again.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from comity.formats import resp
+from comity.node.clients.connection import Connection
+from comity.node.dispatch.databases import Databases
+from comity.store.commands.databases import names_database
+from comity.store.scripts.database_overlay import parse_transfer
+from comity.store.scripts.overlay import Overlay
+
+DATABASE_COMMANDS = frozenset({b"SELECT", b"MOVE", b"COPY"})
+
+NEEDS_OTHER_DATABASE = b"-ERR the script needs another database, and will run again\r\n"
+"""The `Overlay.abort_reason` of a discarded attempt. No client sees it."""
+
+
+def call_on_one_group(
+    databases: Databases, connection: Connection, selected: int, overlay: Overlay, args: list[bytes]
+) -> bytes | None:
+    """Return the reply to one of the `DATABASE_COMMANDS`, or None if the overlay can execute it."""
+    name, parse_index = args[0].upper(), partial(databases.parse_index, connection)
+    if name == b"SELECT":
+        if isinstance(index := parse_index(args[1]), bytes):
+            return index
+        if index == selected:
+            return resp.OK
+    elif not names_database(args, selected):
+        return None
+    elif isinstance(error := parse_transfer(args, selected, parse_index), bytes):
+        return error
+    overlay.abort_reason = NEEDS_OTHER_DATABASE
+    return NEEDS_OTHER_DATABASE

@@ -1,0 +1,126 @@
+"""The overlay of a cross-shard request, which may select other databases and move keys between them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from comity.formats.resp import OK
+from comity.store import replies
+from comity.store.command import Command
+from comity.store.commands.arguments import syntax_error
+from comity.store.commands.databases import names_database
+from comity.store.commands.migration import copy_commands
+from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome, OutcomeRecorder
+from comity.store.scripts.overlay import Overlay
+
+ParseIndex = Callable[[bytes], int | bytes]
+"""Returns the database that an argument names, or an error reply."""
+
+SAME_OBJECT = b"-ERR source and destination objects are the same\r\n"
+
+
+class KeyTransfer(NamedTuple):
+    """A parsed MOVE or COPY."""
+
+    source_key: bytes
+    target_database: int
+    target_key: bytes
+    replaces: bool
+    deletes_source: bool
+
+
+def parse_transfer(args: list[bytes], selected: int, parse_index: ParseIndex) -> KeyTransfer | bytes:
+    """Parse a MOVE or COPY in the database `selected`. Return the error reply if it is invalid."""
+    moves = args[0].upper() == b"MOVE"
+    options = iter([b"DB", args[2]] if moves else args[3:])
+    database, replaces = selected, False
+    for option in options:
+        if option.upper() == b"REPLACE":
+            replaces = True
+        elif option.upper() == b"DB" and (word := next(options, None)) is not None:
+            if isinstance(index := parse_index(word), bytes):
+                return index
+            database = index
+        else:
+            return replies.error(syntax_error().text)
+    target_key = args[1 if moves else 2]
+    if (database, target_key) == (selected, args[1]):
+        return SAME_OBJECT
+    return KeyTransfer(args[1], database, target_key, replaces, moves)
+
+
+class DatabaseOverlay(Overlay):
+    """An overlay that passes each command to the overlay of the selected database.
+
+    It holds no keys itself, only what belongs to the whole request: its publications and its limits.
+    """
+
+    __slots__ = ("_fetched", "_parse_index", "_recorders", "_selected", "command_database")
+
+    def __init__(self, fetched: FetchedDatabases, database: int, parse_index: ParseIndex) -> None:
+        super().__init__(FetchedKeys(fetched.now_ms, 0, fetched.format))
+        self._fetched = fetched
+        self._parse_index = parse_index
+        self._recorders: dict[int, OutcomeRecorder] = {}
+        self._selected = self.command_database = database
+        """The database in which the next command of the transaction starts."""
+
+    def begin_command(self) -> None:
+        """Undo the SELECT of an earlier script, which lasts only until that script ends."""
+        self._selected = self.command_database
+
+    def selected_database(self, own: int) -> int:
+        return self._selected
+
+    def _overlay_of(self, database: int) -> Overlay:
+        if database not in self._recorders:
+            self._recorders[database] = OutcomeRecorder(self._fetched[database])
+        overlay = self._recorders[database].overlay
+        overlay.set_protocol(self.protocol)
+        return overlay
+
+    def call(self, args: list[bytes], command: Command | None = None) -> bytes:
+        if args[0].upper() == b"SELECT":
+            if isinstance(index := self._parse_index(args[1]), bytes):
+                return index
+            self._selected = index
+            return OK
+        if args[0].upper() != b"CLIENT" and names_database(args, self._selected):
+            return self._transfer(args)
+        return self._overlay_of(self._selected).call(args, command)
+
+    def execute_in_transaction(self, args: list[bytes]) -> bytes:
+        if args[0].upper() != b"CLIENT" and names_database(args, self._selected):
+            return self._transfer(args)
+        return self._overlay_of(self._selected).execute_in_transaction(args)
+
+    def _transfer(self, args: list[bytes]) -> bytes:
+        """Execute MOVE or COPY, and return its reply."""
+        transfer = parse_transfer(args, self._selected, self._parse_index)
+        if isinstance(transfer, bytes):
+            return transfer
+        source = self._overlay_of(self._selected)
+        if (cell := source.cell(transfer.source_key)) is None:
+            return replies.ZERO
+        target = self._overlay_of(transfer.target_database)
+        if target.cell(transfer.target_key) is not None and not transfer.replaces:
+            return replies.ZERO
+        commands = copy_commands(transfer.target_key, cell)
+        if self._fetched[self._selected].partial_rows.missing_rows:
+            return replies.ONE  # The copy is incomplete. The request runs again with the missing rows.
+        for copy_command in commands:
+            if (reply := target.execute_in_transaction(copy_command))[:1] == b"-":
+                self.abort_reason = reply
+                return reply
+        if transfer.deletes_source:
+            source.execute_in_transaction([b"DEL", transfer.source_key])
+        return replies.ONE
+
+    def outcomes(self) -> dict[int, Outcome]:
+        """Return the reads and writes of each database. They are valid only if no keys remain to be fetched
+        afterwards.
+        """
+        if self.abort_reason or self._fetched.keys_to_fetch():
+            return {}
+        return {database: recorder.outcome() for database, recorder in self._recorders.items()}
