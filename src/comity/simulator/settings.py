@@ -63,6 +63,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Whether random timing is off once the workload starts: everything takes its minimum time, and only the
     case's faults and delays lose, duplicate or reorder frames.
     """
+    database: int = 0
+    """The database that the workload's clients select. Only the `raft` profile with one keyspace supports
+    another than 0, and the background clients do not.
+    """
 
 
 Milliseconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]

@@ -391,7 +391,8 @@ class Simulation:
         leader = self.cluster.leader()
         if leader is not None and leader.host is not None and self.cluster.trial.runs_full_workload:
             hosts = [self.cluster.processes[node].host for node in self.cluster.honest_nodes]
-            self.cluster.collection_checker.check_queues([host.router for host in hosts if host is not None])
+            tables = [host.router.tables[self.case.settings.database] for host in hosts if host is not None]
+            self.cluster.collection_checker.check_queues(tables)
         for key in counters:
             certain, unknown = self.cluster.increment_counts[key]
             number = reader.last_counter_values.get(key, certain)

@@ -75,7 +75,7 @@ class Databases(Commands):
         """
         if self.router.tables[database].exists:
             return None
-        if database in self._creating:
+        if database in self._creating or not self.router.ready:  # A starting node's catalogue may be old.
             return HELD
         error = self._creation_errors.pop(database, None) or self.admission.rejection(
             self.router.default, write=True

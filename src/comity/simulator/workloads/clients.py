@@ -101,6 +101,10 @@ class SimulatedClient(RespConnection):
             self.world.after(RECONNECT_NS, self._reconnect, self.connect_attempts)
             return
         self.open(f"client{self.plan.number}")
+        database = self.cluster.case.settings.database
+        if database:
+            select = Operation(at_ms=0, client=0, kind="select", key="")
+            self.send(Request(select, -1, [encode_command("SELECT", database)]))
         hello = []
         if self.plan.protocol == 3:
             hello.append(encode_command("HELLO", 3))
@@ -171,7 +175,7 @@ class SimulatedClient(RespConnection):
     def _send_queued(self) -> None:
         while self.queued_operations and self.connection and not self.switching_node:
             operation = self.queued_operations[0]
-            if self.in_flight and not operation.pipelined:
+            if self.in_flight and (not operation.pipelined or self.in_flight[0].operation.kind == "select"):
                 return
             if self.in_flight and any(request.expected_replies > 1 for request in self.in_flight):
                 return
@@ -298,6 +302,8 @@ class SimulatedClient(RespConnection):
             if len(request.replies) == request.expected_replies:
                 self.in_flight.popleft()
                 self._on_complete(request)
+                if request.operation.kind == "select" and not self.connection:
+                    return
         if self.plan.moves and not self.switching_node and not self.in_flight and self.connection:
             self._maybe_switch_node()
         self._send_queued()
@@ -323,6 +329,8 @@ class SimulatedClient(RespConnection):
         if request.history_process < 0:
             if request.operation.kind == "token":
                 self._switch_node(request)
+            elif request.operation.kind == "select" and request.replies != ["OK"]:
+                self.close()  # The cluster's format may not have databases yet.
             return
         errors = self._errors(request)
         if not errors:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from comity.node.groups.local import LogReplicaBase
-from comity.node.groups.router import KeyRouter
+from comity.node.groups.routing_table import RoutingTable
 from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Operation
@@ -170,13 +170,13 @@ class CollectionChecker:
                     "elements", f"field {field[1]} of {field[0]} reappeared after it expired"
                 )
 
-    def check_queues(self, directories: Sequence[KeyRouter]) -> None:
+    def check_queues(self, tables: Sequence[RoutingTable]) -> None:
         """Check, after recovery, that every pushed element is still queued or was popped.
 
         Each pop with an unknown outcome excuses one missing element. Raises `ViolationFound`.
         """
         for key, pushed in self._pushed.items():
-            having = [directory.tables[0].route_key(key.encode()) for directory in directories]
+            having = [table.route_key(key.encode()) for table in tables]
             served = next((each for each in having if isinstance(each, LogReplicaBase)), None)
             if served is None:
                 continue
