@@ -43,8 +43,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
         (b"*1\r\n$-5\r\n", "ERR Protocol error: invalid bulk length"),
         (b'SET "a\r\n', "ERR Protocol error: unbalanced quotes in request"),
         (b"*2\r\n$3\r\nGET\r\n$99999999999\r\n", "ERR Protocol error: invalid bulk length"),
-        (b"*2\r\n$3\r\nGET\r\n$1048577\r\n", "ERR Protocol error: request larger than 1048576 bytes"),
-        (b"*1001\r\n", "ERR Protocol error: invalid multibulk length"),
+        (b"*3000000000\r\n", "ERR Protocol error: invalid multibulk length"),
     ],
 )
 def test_malformed_or_oversized_request_gets_error_and_closes_connection(
@@ -55,6 +54,24 @@ def test_malformed_or_oversized_request_gets_error_and_closes_connection(
     assert connection.raw(data) == error
     assert connection.reply() == b""
     assert node.call("PING") in {b"PONG", "PONG"}
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [(("GET", b"k" * 8_000_000), "proto-max-bulk-len"), (("DEL", *["k"] * 1000), "more than 1000 arguments")],
+    ids=["value", "arguments"],
+)
+def test_request_over_a_limit_gets_error_and_connection_stays_open(node, words, error) -> None:
+    connection = node.connect()
+    assert error in connection(*words)
+    assert connection("ECHO", "open") == b"open"
+
+
+def test_client_that_keeps_sending_after_protocol_error_can_read_the_error(node: NodeProcess) -> None:
+    connection = node.connect()
+    request = b"*2\r\n$3\r\nGET\r\n$600000000\r\n" + bytes(20 << 20)
+    assert connection.raw(request) == "ERR Protocol error: invalid bulk length"
+    assert connection.reply() == b""
 
 
 def test_requests_before_malformed_one_are_executed(node: NodeProcess) -> None:

@@ -17,9 +17,12 @@ import hiredis
 
 from comity.formats.errors import ProtocolError
 from comity.formats.inline import split_inline
+from comity.formats.skipped_requests import RequestSkipper, SkippedRequest
 
 MAX_BULK_BYTES = 512 << 20
 """Redis's limit on a bulk string. Only longer strings are rejected with Redis's own error text."""
+MAX_COUNT = (1 << 31) - 1
+"""Redis's limit on the number of arguments."""
 MAX_LINE_BYTES = 64 << 10
 """The longest header or inline command (Redis: PROTO_INLINE_MAX_SIZE)."""
 
@@ -39,10 +42,23 @@ _COUNT_DIGITS = 2
 _join = b"".join
 _CHEAP_TO_JOIN = 64 << 10
 _LONG_BYTES = 4 << 10
+_SKIPPING = b"*"
+"""The content of the buffer while a request is skipped. The fast paths are taken only if it is empty."""
 _SHORT_BYTES = 512
 _ARRAY_HEADER_BY_LINE_COUNT = {6: b"*2", 8: b"*3"}
 """Maps the line count of a request with two or three arguments to its expected array header."""
 _BULK_HEADERS = [b"$%d" % size for size in range(_SHORT_BYTES)]
+
+VALUE_TOO_LARGE = (
+    b"-ERR string exceeds maximum allowed size (proto-max-bulk-len): %d bytes, and the limit is %d; nothing "
+    b"was done\r\n"
+)
+REQUEST_TOO_LARGE = (
+    b"-ERR request is larger than %d bytes (client-query-buffer-limit): nothing was done; split it\r\n"
+)
+TOO_MANY_ARGUMENTS = (
+    b"-ERR request has more than %d arguments (bounds.request_arguments): nothing was done; split it\r\n"
+)
 
 
 class RequestParser:
@@ -50,10 +66,14 @@ class RequestParser:
 
     `max_request_bytes` (including headers) and `max_arguments` limit each command. `error` is set once the
     stream is malformed; the commands before that point are still returned.
+
+    If `max_value_bytes` is set, it limits each argument, and a request over a limit does not end the stream:
+    a `SkippedRequest` is returned in its place. Only a count or length that Redis rejects is still an error.
     """
 
     __slots__ = (
         "_buffer",
+        "_fast_bytes",
         "_find_large_counts",
         "_missing_arguments",
         "_needed_bytes",
@@ -62,15 +82,23 @@ class RequestParser:
         "_search_large_count",
         "_searched_offset",
         "_short_bytes",
+        "_skipper",
+        "declared_arguments",
         "error",
         "max_arguments",
         "max_request_bytes",
+        "max_value_bytes",
         "unauthenticated",
     )
 
     def __init__(self, max_request_bytes: int = 16 << 20, max_arguments: int = 1 << 20) -> None:
         self.max_request_bytes = max_request_bytes
         self.max_arguments = max_arguments
+        self.max_value_bytes = 0
+        self._fast_bytes = max_request_bytes  # No request in a chunk of this size is over a size limit.
+        self.declared_arguments = 0
+        """The argument count of the last array that was parsed header by header."""
+        self._skipper: RequestSkipper | None = None
         self.error: ProtocolError | None = None
         self.unauthenticated = False
         """Whether the reduced limits for unauthenticated clients apply, which changes the error texts."""
@@ -87,8 +115,12 @@ class RequestParser:
         self._searched_offset = 0  # The offset up to which that header was searched for its line end.
         self._missing_arguments = 0  # The number of arguments still to read.
 
-    def set_limits(self, max_request_bytes: int, max_arguments: int, *, unauthenticated: bool) -> None:
-        """Change the request limits. Both must be at least 10."""
+    def set_limits(
+        self, max_request_bytes: int, max_arguments: int, *, unauthenticated: bool, max_value_bytes: int = 0
+    ) -> None:
+        """Change the request limits. A limit that changes must be at least 10."""
+        self.max_value_bytes = max_value_bytes
+        self._fast_bytes = min(max_request_bytes, max_value_bytes or max_request_bytes)
         self.max_request_bytes, self.max_arguments, self.unauthenticated = (
             max_request_bytes,
             max_arguments,
@@ -116,11 +148,34 @@ class RequestParser:
             try:
                 while data:
                     data = self._parse_slow(data, commands)
+                if self._skipper is not None:
+                    self._buffer = bytearray(_SKIPPING)
             except ProtocolError as error:
                 # The traceback would keep the buffer alive.
                 self.error = error.with_traceback(None)
                 self._buffer = bytearray()
         return commands
+
+    def skip_incomplete(self, error: bytes) -> SkippedRequest | None:
+        """Discard the incomplete request, including the part that has not arrived, and return its stand-in.
+
+        Return None, and change nothing, unless the request is an array whose first header has been read.
+        """
+        if not self._buffer or not self._missing_arguments:
+            return None
+        rest = bytes(memoryview(self._buffer)[self._position :])
+        skipped = self._begin_skipping(self._missing_arguments, error)
+        self._buffer = bytearray(_SKIPPING)
+        self.feed(rest)
+        return skipped
+
+    def _is_skipping(self) -> bool:
+        return self._skipper is not None
+
+    def _begin_skipping(self, arguments: int, error: bytes) -> SkippedRequest:
+        self._skipper = RequestSkipper(arguments)
+        self._position = self._searched_offset = self._missing_arguments = self.declared_arguments = 0
+        return SkippedRequest(error)
 
     # -- fast path: complete arrays, parsed by hiredis
 
@@ -129,7 +184,7 @@ class RequestParser:
 
         Return False, and leave the list empty, unless `data` consists only of complete, ordinary arrays.
         """
-        if data[0] != _ARRAY or len(data) > self.max_request_bytes or self.error is not None:
+        if data[0] != _ARRAY or len(data) > self._fast_bytes or self.error is not None:
             return False
         if self._search_large_count(data) is not None and not self._counts_are_plausible(data):
             return False
@@ -178,6 +233,11 @@ class RequestParser:
 
     def _parse_slow(self, data: bytes, commands: list[list[bytes]]) -> bytes:
         """Parse a prefix of `data` into `commands`, and return the unparsed rest."""
+        if self._skipper is not None:
+            after_request = self._skipper.skip(data)
+            if after_request is not None:
+                self._skipper, self._buffer = None, bytearray()
+            return after_request or b""
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed_bytes:
@@ -206,6 +266,8 @@ class RequestParser:
             if end < 0:
                 self._buffer += memoryview(data)[start:]
                 break
+            if self._is_skipping():
+                return data[end:]
             start = end
         return b""
 
@@ -230,6 +292,7 @@ class RequestParser:
 
     def _parse_array(self, buffer: bytes | bytearray, start: int, commands: list[list[bytes]]) -> int:
         limit = self.max_request_bytes
+        longest_value = self.max_value_bytes or limit
         position = start + self._position
         missing = self._missing_arguments
         command: list[bytes] | None = None
@@ -242,10 +305,15 @@ class RequestParser:
             count = int(header[1])
             min_bytes = position - start + count * _MIN_ARGUMENT_BYTES
             if count > self.max_arguments or min_bytes > limit or count < _MIN_COUNT:
+                if self.max_value_bytes and 0 < count <= MAX_COUNT:
+                    many = count > self.max_arguments
+                    error = TOO_MANY_ARGUMENTS % self.max_arguments if many else REQUEST_TOO_LARGE % limit
+                    commands.append(self._begin_skipping(count, error))
+                    return position
                 raise _error(
                     "unauthenticated multibulk length" if self.unauthenticated else "invalid multibulk length"
                 )
-            missing = max(count, 0)
+            missing = self.declared_arguments = max(count, 0)
         while missing:
             header = _LENGTH(buffer, position)
             if header is None:
@@ -254,7 +322,12 @@ class RequestParser:
             length = int(header[1])
             begin = header.end()
             after = begin + length + 2
-            if after - start + (missing - 1) * _MIN_ARGUMENT_BYTES > limit:
+            if length > longest_value or after - start + (missing - 1) * _MIN_ARGUMENT_BYTES > limit:
+                if self.max_value_bytes and length <= MAX_BULK_BYTES:
+                    long = length > longest_value
+                    error = VALUE_TOO_LARGE % (length, longest_value) if long else REQUEST_TOO_LARGE % limit
+                    commands.append(self._begin_skipping(missing, error))
+                    return position
                 if self.unauthenticated:
                     raise _error("unauthenticated bulk length")
                 longest = max(limit, MAX_BULK_BYTES)

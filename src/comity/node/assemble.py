@@ -380,6 +380,10 @@ class Components:
         keyspaces, clock, queries = self.reconciler, self.clock, self.client_commands.queries
         return {
             messages.KIND_ALIVE: ignore,
+            messages.KIND_LARGE_REQUEST: decoding_handler(
+                messages.LargeRequest,
+                lambda _, __, notice: self.context.timeout_extension.extend(notice.extension_ns),
+            ),
             messages.KIND_NOT_A_MEMBER: decoding_handler(messages.NotAMember, self.peers.on_not_a_member),
             messages.KIND_RELAY: decoding_handler(messages.Relay, proxy_server.on_relay),
             messages.KIND_REPORT: decoding_handler(messages.NodeReport, keyspaces.controller.on_report),

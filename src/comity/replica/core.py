@@ -43,6 +43,10 @@ def _no_clock() -> int:
     return 0
 
 
+def _no_extension() -> int:
+    return 0
+
+
 def _unknown_keys(payload: bytes) -> Collection[bytes] | None:
     return None
 
@@ -60,6 +64,8 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
       `Core.node_changed` reports each change.
     - `charter`, `secret`: for a Byzantine group, all versions of its charter (the operator's definition of
       the group) and this node's signing key.
+    - `timeout_extension_ns`: returns the time to add to failure detection, because nodes may be busy with a
+      very large request. It must not lengthen a lease.
     - `keys_of`: kept for older protocols. It always returns None, meaning that a payload may touch any key.
     """
 
@@ -74,6 +80,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     charter: bytes = b""
     secret: bytes = b""
     keys_of: Callable[[bytes], Collection[bytes] | None] = _unknown_keys
+    timeout_extension_ns: Callable[[], int] = _no_extension
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):

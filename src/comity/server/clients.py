@@ -14,6 +14,7 @@ from typing import cast
 
 from comity.node.clients.connection import MASTER
 from comity.server.host_loop import HostLoop
+from comity.server.lingering_close import close_after_input
 from comity.server.listener import Listener, bind
 from comity.server.peer_client import keep_alive
 from comity.server.tls import Tls
@@ -287,7 +288,7 @@ class ClientPort:
             else:
                 waiting[number] = (stalled_s > STALLED_AFTER_S, size)
         total = sum(size for _, size in waiting.values())
-        while total > self.bounds.output_bytes:
+        while total > self.bounds.output_bytes + self.driver.host.context.request_limits.extra_bytes:
             largest = max(waiting, key=waiting.__getitem__)
             self._drop(
                 self.slow_readers[largest].client,
@@ -317,7 +318,13 @@ class ClientPort:
     def close(self, number: int) -> None:
         """Close a client's connection after its replies are flushed."""
         client = self.clients.get(number)
-        if client is not None and client.transport is not None:
+        if client is None or client.transport is None:
+            return
+        connection = self.driver.host.clients.connections.get(number)
+        rejected = connection is not None and connection.final_error and connection.permissions is not None
+        if rejected and isinstance(client, Client):
+            close_after_input(client.transport)  # The client may be in the middle of a request.
+        else:
             client.transport.close()
 
     async def shut_down(self) -> None:

@@ -38,7 +38,9 @@ from comity.server.listener import split_address
 from comity.server.peer_auth import PeerAuthenticator
 
 MAX_BUFFER_BYTES = 64 << 20
-"""Frames are dropped when a connection's write buffer, or its queue of large messages, exceeds this."""
+"""Frames are dropped when a connection's write buffer exceeds this."""
+MAX_LARGE_QUEUE_BYTES = 320 << 20
+"""A large message is dropped if it would take a connection's queue of them over this."""
 LARGE_MESSAGE_BUFFER_BYTES = 1 << 20
 """The write buffer limit while sending a large message in parts, so that other frames can overtake it."""
 TLS_COALESCE_BYTES = 64 << 10
@@ -295,7 +297,7 @@ class PeerLink:
             self.auth.frames_dropped += 1  # A broken connection keeps its transport until the task notices.
         elif size <= self.auth.frame_bytes:
             return True
-        elif self._large_bytes and self._large_bytes + size > MAX_BUFFER_BYTES:
+        elif self._large_bytes and self._large_bytes + size > MAX_LARGE_QUEUE_BYTES:
             self.auth.frames_dropped += 1
         else:
             self._large_bytes += size

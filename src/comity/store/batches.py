@@ -11,7 +11,8 @@ from typing import Annotated
 
 import msgspec
 
-from comity.formats.versions import SUPPORTED, WITH_ENGINES, WITH_ENTRY_FORMATS
+from comity.formats.versions import SUPPORTED, WITH_DATABASES, WITH_ENGINES, WITH_ENTRY_FORMATS
+from comity.store.limits import MAX_STORED_BYTES
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
@@ -61,6 +62,8 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     """If set, this entry moves the replicated clock back to `stamp_ms`, and keys with at most this many
     milliseconds left keep their remaining TTL. Since cluster format 8.
     """
+    string_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_STORED_BYTES)] = 0
+    """The leader's `proto-max-bulk-len`, or 0 if that is not set. Since cluster format 9."""
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -132,11 +135,16 @@ def _all_plain_sets(commands: Sequence[Sequence[bytes]]) -> bool:
 
 
 def encode_proposal(
-    stamp_ms: int, batches: Sequence[bytes | memoryview], cluster_format: int = SUPPORTED.newest
+    stamp_ms: int,
+    batches: Sequence[bytes | memoryview],
+    cluster_format: int = SUPPORTED.newest,
+    string_bytes: int = 0,
 ) -> bytes:
     """Encode a `Proposal` as the payload of a log entry."""
     if cluster_format < WITH_ENTRY_FORMATS:
         return _encode((stamp_ms, batches))
+    if string_bytes and cluster_format >= WITH_DATABASES:
+        return _encode((stamp_ms, batches, cluster_format, None, string_bytes))
     return _encode((stamp_ms, batches, cluster_format))
 
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 import msgspec
 
 MAX_STRING_BYTES = 100 << 20
-"""The longest string value, Redis's proto-max-bulk-len: a node holds several copies while it is written."""
+"""The default of `proto-max-bulk-len`, the longest string: a node holds several copies while it is
+written.
+"""
 
 MAX_STORED_BYTES = 512 << 20
 """The longest string that may exist, which is the limit of cluster format 1. Snapshots and migrations must be
@@ -26,6 +30,9 @@ KEY_OVERHEAD_BYTES = 200
 
 REPLY_BYTES_PER_SCANNED_KEY = 128
 """Scanning one key takes about as long as producing this many bytes of reply."""
+
+LONG_TRANSACTION_COMMANDS = 10_000
+"""From this length on, a transaction's work limits grow with the number of its commands."""
 
 
 class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,6 +76,30 @@ class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
     refuses_forgotten: bool = True
     """Whether CLIENT ONCE refuses a client id that was dropped from the table, or treats it as new."""
 
+    def with_string_bytes(self, size: int) -> ReplicatedLimits:
+        """Return the limits for an entry whose strings may have `size` bytes, or these limits for 0."""
+        if not size:
+            return self
+        return msgspec.structs.replace(self, string_bytes=size, answer_bytes=max(self.answer_bytes, size))
+
+    def for_transaction(self, commands: int) -> ReplicatedLimits:
+        """Return limits that leave each of a transaction's commands a small share of work, so that a long
+        transaction of cheap commands is not cut short. Since cluster format 9.
+        """
+        if commands < LONG_TRANSACTION_COMMANDS:
+            return self
+        return msgspec.structs.replace(
+            self,
+            made_per_entry=self.made_per_entry + 512 * commands,
+            visited_per_entry=self.visited_per_entry + 16 * commands,
+        )
+
+    def for_checked_writes(self) -> ReplicatedLimits:
+        """Return the limits for writes that have passed the limits in a speculative run. They must succeed
+        even if `proto-max-bulk-len` was lowered since. Since cluster format 9.
+        """
+        return _lifted(self)
+
     def of_format_1(self) -> ReplicatedLimits:
         """Return the looser limits for entries logged in cluster format 1. Replaying them under the current
         limits could reject writes that were already acknowledged.
@@ -82,6 +113,11 @@ class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
             string_bytes=MAX_STORED_BYTES,
             refuses_forgotten=False,
         )
+
+
+@lru_cache(maxsize=8)
+def _lifted(limits: ReplicatedLimits) -> ReplicatedLimits:
+    return msgspec.structs.replace(limits.of_format_1(), refuses_forgotten=limits.refuses_forgotten)
 
 
 class StoreLimits(msgspec.Struct, frozen=True, kw_only=True):

@@ -117,12 +117,12 @@ Keys are read at the connection's consistency level, and the shards are not read
 
 | Item | Limit |
 |---|---|
-| Value | 100 MB |
+| Value | 100 MB [by default](limits.md) |
 | Value in a `paxos` or `quorum` keyspace, where each write replicates the whole value | 16 MB |
 | Value in a `gossip` keyspace | 4 MB |
 | New key in a leaderless keyspace | 4,096 bytes |
 | Pattern | 4,096 bytes |
-| Reply proxied through a node that has no replica of the keyspace | 64 MB |
+| Reply proxied through a node that has no replica of the keyspace | 128 MB |
 
 ### Other differences
 

@@ -199,7 +199,11 @@ class StateMachine:
         except msgspec.MsgspecError:
             self.malformed += 1
             return []
-        self._context.format = proposal.format
+        context = self._context
+        context.format = proposal.format
+        if proposal.string_bytes or context.limits is not self._replicated_limits:
+            limits = self._replicated_limits.with_string_bytes(proposal.string_bytes)
+            context.limits = context.clients.limits = limits
         if proposal.rewind_ttl_ms is not None:
             self._rewind(index, proposal.stamp_ms, proposal.rewind_ttl_ms)
         if index <= self.format_1_until:

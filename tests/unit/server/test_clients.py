@@ -54,6 +54,7 @@ class Port:
         self.writable_events: list[tuple[Any, ...]] = []
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits(**bounds)),
+            context=SimpleNamespace(request_limits=SimpleNamespace(extra_bytes=0)),
             client_input=SimpleNamespace(
                 on_connect=lambda *_: None,
                 on_writable=lambda number, ok: self.writable_events.append((number, ok)),

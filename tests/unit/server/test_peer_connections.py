@@ -436,7 +436,7 @@ def test_messages_queued_behind_large_one_are_dropped_over_buffer_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def body() -> None:
-        monkeypatch.setattr(peer_client, "MAX_BUFFER_BYTES", 5 << 20)
+        monkeypatch.setattr(peer_client, "MAX_LARGE_QUEUE_BYTES", 5 << 20)
         one, two = Node(1, KEY), Node(2, KEY)
         two.add_peers(one)
         await until(lambda: two.peers.up)

@@ -140,10 +140,7 @@ class AccessControl:
     def log_in(self, connection: Connection, rights: Permissions) -> None:
         """Switch a connection to an authenticated user, lifting the limits on unauthenticated requests."""
         if connection.permissions is None:
-            bounds = self.context.bounds
-            connection.parser.set_limits(
-                bounds.request_bytes, bounds.request_arguments, unauthenticated=False
-            )
+            self.context.request_limits.apply_to(connection.parser)
         connection.permissions = rights
         self._update_restricted(connection)
 

@@ -150,7 +150,8 @@ class ClientManager:
             for number, each in self._large_buffers.items()
             if each.buffered_bytes > UNCOUNTED_INPUT_BYTES
         }
-        return sum(each.buffered_bytes for each in self._large_buffers.values()) > self.bounds.waiting_bytes
+        limit = self.bounds.waiting_bytes + self.context.request_limits.extra_bytes
+        return sum(each.buffered_bytes for each in self._large_buffers.values()) > limit
 
     def defer(self, connection: Connection) -> None:
         """Suspend a connection until the next turn, when the I/O driver has reported any backpressure."""

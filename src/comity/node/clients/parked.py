@@ -45,7 +45,7 @@ class ParkedClients:
         _, since_ns, last_ns, _ = self._waiting.get(connection.number, (connection, now_ns, now_ns, 0))
         if now_ns - last_ns > MAX_GAP_NS:
             since_ns = now_ns  # The earlier wait was for another command.
-        if now_ns - since_ns >= self.context.bounds.request_deadline_ns:
+        if now_ns - since_ns >= self.context.request_timeout_ns:
             del self._waiting[connection.number]
             connection.deferred = False
             connection.queue.popleft()

@@ -81,7 +81,6 @@ class ConfigCommands(Commands):
             "cluster-enabled": "no",
             "daemonize": "no",
             "maxclients": str(bounds.connections),
-            "proto-max-bulk-len": str(bounds.request_bytes),
             "requirepass": "",  # Never revealed.
         }
         for name in SETTINGS:
@@ -91,7 +90,8 @@ class ConfigCommands(Commands):
         found |= {alias: found[name] for alias, name in SETTING_ALIASES.items()}
         found |= {name: value for name, value in settings.overrides.items() if ":" in name}
         values = msgspec.structs.asdict(bounds)
-        return found | {f"comity-{name.replace('_', '-')}": str(value) for name, value in values.items()}
+        found |= {f"comity-{name.replace('_', '-')}": str(value) for name, value in values.items()}
+        return found | self.context.request_limits.as_settings()
 
     def _describe(self) -> bytes:
         catalogue, found = self.updates.control.catalogue, {}

@@ -37,7 +37,7 @@ NOT_ALLOWED_WHILE_SUBSCRIBED = (
 )
 MAX_CHANNEL_BYTES = 4096
 CHANNEL_NAME_TOO_LONG = b"-ERR a channel name can have at most %d bytes\r\n" % MAX_CHANNEL_BYTES
-MAX_SUBSCRIPTIONS = 10_000
+MAX_SUBSCRIPTIONS = 100_000
 """The maximum number of subscriptions of one connection."""
 
 

@@ -8,7 +8,7 @@ metadata log, so a controller that is deposed leaves nothing half done.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from comity.detectors import GrayFailures, PhiDetector, PhiOptions, Status
@@ -161,7 +161,8 @@ class Controller:
             self.detector.receive(now, node, Heartbeat(report.incarnation, report.sequence))
         if report.load is not None:
             self.rebalancer.record_load(node, report.load)
-        self.gray_failures.report(now, GrayReport(node, report.fsync_ns, report.heard))
+        if not self.context.timeout_extension.ns:  # A very large request makes healthy nodes look slow.
+            self.gray_failures.report(now, GrayReport(node, report.fsync_ns, report.heard))
         if last is None or _significant_fields(report) != _significant_fields(last):
             self._set_deadline(min(self.deadline_ns, now))
 
@@ -218,7 +219,8 @@ class Controller:
             self._caught_up_ns.pop(node, None)
             self.gray_failures.forget(node)
         detector.set_members(now_ns, members)
-        detector.on_timer(now_ns)
+        if not self._members_may_be_busy(members):
+            detector.on_timer(now_ns)
         transitions = detector.drain(now_ns).transitions
         for transition in (
             transitions if self.metadata.needs_controller else ()
@@ -238,6 +240,15 @@ class Controller:
         if self.context.node in avoided and now_ns - self._leader_transfer_ns > LEADER_TRANSFER_INTERVAL_NS:
             self._leader_transfer_ns = now_ns
             self.router.transfer_leaderships()
+
+    def _members_may_be_busy(self, members: Iterable[int]) -> bool:
+        """Return whether a very large request can explain the silence of all members not known as dead."""
+        extension_ns = self.context.timeout_extension.ns
+        return bool(extension_ns) and all(
+            node in self.peers.up and self._report_age_ns(node) < extension_ns
+            for node in members
+            if node != self.context.node and self.is_alive(node)
+        )
 
     def _on_proposal_reply(self, replies: list[bytes]) -> None:
         self._proposal_deadline_ns = 0

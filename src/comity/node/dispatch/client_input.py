@@ -19,6 +19,9 @@ TOO_MANY_CLIENTS = b"-ERR max number of clients reached\r\n"
 MAX_QUEUE_BYTES = 1 << 20
 """Reading from a connection pauses when this many bytes are queued behind its unanswered commands."""
 
+TYPICAL_ARGUMENTS = 3
+"""The arguments that each command of an open transaction is assumed to have."""
+
 
 @dataclass(eq=False)
 class ClientInput:
@@ -29,6 +32,14 @@ class ClientInput:
     access: AccessControl
     dispatcher: Dispatcher
     traffic: TrafficMeter
+
+    def __post_init__(self) -> None:
+        self.context.settings.watch(self._update_limits)
+
+    def _update_limits(self) -> None:
+        for connection in self.clients.connections.values():
+            if not connection.parser.unauthenticated:
+                self.context.request_limits.apply_to(connection.parser)
 
     def dispatch(self, connection: Connection) -> None:
         """Execute a connection's queued commands until one must wait for earlier replies or the next turn.
@@ -77,6 +88,7 @@ class ClientInput:
         """
         bounds = self.clients.bounds
         parser = resp.RequestParser(bounds.request_bytes, bounds.request_arguments)
+        self.context.request_limits.apply_to(parser)
         now_ns = self.context.now_ns
         connection = Connection(number, address, parser, now_ns, now_ns, on_cluster_port=clustered)
         connection.client_id = client_id(self.context.node, self.context.incarnation, number)
@@ -158,13 +170,41 @@ class ClientInput:
                 address=connection.address,
                 reason=str(connection.parser.error),
             )
-        elif self.clients.exceeds_input_limit(connection):
+        elif not self.clients.exceeds_input_limit(connection):
+            self._expect_large_request(connection)
+            return
+        elif self._skip_incomplete_request(connection):
+            return
+        else:
             connection.final_error = OVERLOADED
             connection.discard_input()
-        else:
-            return
         if not connection.outstanding and not connection.queue:
             self._reject_and_close(connection)
+
+    def _expect_large_request(self, connection: Connection) -> None:
+        """Extend the cluster's timeouts if the request or transaction that is arriving is very large."""
+        arguments = connection.parser.declared_arguments if connection.partial_bytes else 0
+        arguments += TYPICAL_ARGUMENTS * len(connection.multi_commands or ())
+        size = connection.partial_bytes + connection.multi_bytes
+        if self.context.timeout_extension.expect_request(arguments, size):
+            # Read the rest only after the turn that tells the peers.
+            connection.paused = True
+            self.clients.resumable[connection.number] = connection
+
+    def _skip_incomplete_request(self, connection: Connection) -> bool:
+        """Reject a large request that is still arriving, because the node has no room for it. Return False if
+        the connection has none.
+        """
+        large = connection.partial_bytes > UNCOUNTED_INPUT_BYTES
+        skipped = connection.parser.skip_incomplete(OVERLOADED) if large else None
+        if skipped is None:
+            return False
+        connection.partial_bytes = connection.parser.pending_bytes
+        if not connection.queue:
+            connection.queue_bytes = 0
+        connection.queue.append(skipped)
+        self._dispatch_or_defer(connection)
+        return True
 
     def _reject_and_close(self, connection: Connection) -> None:
         """Send a connection's final error and close it. All earlier commands must have been answered."""

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from comity.formats import resp
+from comity.formats.skipped_requests import SkippedRequest
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, REMOVES, CommandInfo
 from comity.node.clients.connection import APPLIED, NO_GROUP, ClientRequest, Connection, Executor
 from comity.node.dispatch.additions import adds_data
@@ -314,9 +315,11 @@ class Dispatcher:
         return self.executors.scatter_gather if several and is_splittable(info) else group
 
     def _syntax_error(self, connection: Connection, info: CommandInfo | None, args: list[bytes]) -> bytes:
-        """Return the error for an unknown command or a wrong argument count, and fail an open transaction."""
+        """Return the error for an unknown, malformed or oversized command, and fail an open transaction."""
         if info is not None:
             error = wrong_arity(info.command)
+        elif isinstance(args, SkippedRequest):
+            connection.last_command, error = "NULL", args.error
         elif reason := self.command_index.unsupported_reason(args[0]):
             error = resp.error(reason)
         else:

@@ -132,10 +132,11 @@ class ProxyServer:
         """Buffer new replies, replacing those over the size limits, and send them once all have arrived."""
         output, connection.output = connection.output, []
         bounds, relay, number = self.context.bounds, relayed.relay, relayed.group_id
+        limits = self.context.request_limits
         for reply in output:
             room = min(
-                bounds.connection_output_bytes - relayed.reply_bytes,
-                bounds.waiting_bytes - self.buffered_bytes,
+                limits.reply_room(relayed.reply_bytes),
+                bounds.waiting_bytes + limits.extra_bytes - self.buffered_bytes,
             )
             kept = reply if len(reply) <= room else REPLY_TOO_LARGE
             if reply == REFUSED:

@@ -310,11 +310,15 @@ class ScatterGather(GroupHandle):
         bounds = self.context.bounds
         # Pipelined reads can be retried, so they leave half of the buffer to replies that cannot.
         retry = fan_out.merge is None and fan_out.request.mode == READ
-        limit = READ_BYTES_PER_TURN if retry else bounds.connection_output_bytes
+        shared = (
+            bounds.waiting_bytes // 2
+            if retry
+            else bounds.waiting_bytes + self.context.request_limits.extra_bytes
+        )
         for reply in output:
-            room = min(
-                limit - fan_out.reply_bytes, bounds.waiting_bytes // (2 if retry else 1) - self.buffered_bytes
-            )
+            used = fan_out.reply_bytes
+            own = READ_BYTES_PER_TURN - used if retry else self.context.request_limits.reply_room(used)
+            room = min(own, shared - self.buffered_bytes)
             if retry and (len(reply) > room or reply == TOO_LARGE):
                 self._abandon_reads(fan_out)
                 return

@@ -307,5 +307,6 @@ class ReplicaFactory:
             note=note,
             view=view,
             wall_ms=lambda: context.wall_ms,
+            timeout_extension_ns=lambda: context.timeout_extension.ns,
             silent=None if name == DEFAULT else self.peers.silent,
         )

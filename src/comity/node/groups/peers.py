@@ -83,7 +83,7 @@ class Peers:
         """
         self.connected_since_ns: dict[int, int] = {}
         """The time at which the connection to each peer came up."""
-        self.up: set[int] = set()
+        self.up = self.context.connected_peers
         """The peers to which this node has a working connection."""
         self.has_quorum = False
         """Whether a majority of the metadata group's voters is reachable, counting this node."""

@@ -251,11 +251,11 @@ class GroupProxy(RemoteGroup):
     def deadline_ns(self) -> int:
         if not self.requests:
             return NEVER
-        return self.oldest_ns() + self.context.bounds.request_deadline_ns + GRACE_NS
+        return self.oldest_ns() + self.context.request_timeout_ns + GRACE_NS
 
     def on_timer(self, now_ns: int) -> None:
         """Time out the requests that are past their deadline."""
-        limit_ns = now_ns - self.context.bounds.request_deadline_ns - GRACE_NS
+        limit_ns = now_ns - self.context.request_timeout_ns - GRACE_NS
         while self.oldest_ns() <= limit_ns:
             self._fail(next(iter(self.requests)))
 

@@ -63,15 +63,16 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     output_patience_ns: int = 10 * SECOND_NS
     # Unsent replies of all clients, above which the client with the most is disconnected.
     output_bytes: int = 192 << 20
-    request_bytes: int = 16 << 20
-    request_arguments: int = 1 << 20
+    # CONFIG SET overrides the size of a request and of a transaction, see `RequestLimits`.
+    request_bytes: int = 128 << 20
+    request_arguments: int = 2_100_000
     # These two limit the commands queued between MULTI and EXEC.
-    transaction_commands: int = 10_000
-    transaction_bytes: int = 16 << 20
-    watched_keys: int = 10_000
+    transaction_commands: int = 250_000
+    transaction_bytes: int = 128 << 20
+    watched_keys: int = 100_000
     frame_bytes: int = 8 << 20
     """The size limit of a frame to a peer, and of a log entry that combines several batches."""
-    forwarded_bytes: int = 64 << 20
+    forwarded_bytes: int = 256 << 20
     """The limit on the batches from other nodes that a leader queues for its next proposal."""
     segment_bytes: int = 64 << 20
     """The size at which a new WAL segment is started."""

@@ -6,14 +6,18 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import TypeVar, cast
 
+from comity.formats.versions import WITH_DATABASES
+from comity.node.runtime import messages
 from comity.node.runtime.backup_buffer import BackupBuffer
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.node.runtime.event_log import EventRecorder
 from comity.node.runtime.latency import LatencyMonitor
 from comity.node.runtime.metrics import Metrics
+from comity.node.runtime.request_limits import RequestLimits
 from comity.node.runtime.spans import Tracer
 from comity.node.runtime.throttle import CatchUpThrottle
+from comity.node.runtime.timeout_extension import TimeoutExtension
 from comity.node.runtime.timers import TimerQueue
 from comity.node.runtime.turn import EngineCall, Envelope
 from comity.protocols.engine.contract import Engine, EngineError
@@ -41,13 +45,17 @@ class NodeContext:
         self.timers = TimerQueue()
         self.settings = DynamicConfig()
         """The settings that can change at run time."""
+        self.request_limits = RequestLimits(config.bounds, self.settings)
+        self.connected_peers: set[NodeId] = set()
+        """The peers to which this node's connection is up. `Peers` maintains it."""
+        self.timeout_extension = TimeoutExtension(self.timers, lambda: self.now_ns, self._announce_extension)
         self.latency = LatencyMonitor(self.settings)
         self.changes = ChangeFeed()
         """The key changes made by applied log entries, recorded only while there is a listener."""
         self.events = EventRecorder(config.node, self, log_event)
         self.log_event = self.events.record
         """Logs an event, given its name and keyword fields."""
-        self.now_ns = 0
+        self.now_ns: int = 0
         """Monotonic nanoseconds, constant during a turn. `Host.set_time` sets both clocks."""
         self.wall_ms = 0
         """Unix milliseconds: the system clock plus `clock_correction_ms`, see `comity.node.control.clock`."""
@@ -111,9 +119,20 @@ class NodeContext:
         """The spans of traced requests."""
 
     @property
+    def request_timeout_ns(self) -> int:
+        """The time after which a request to a log-replicated group or through a proxy times out."""
+        return self.bounds.request_deadline_ns + self.timeout_extension.ns
+
+    @property
     def system_ms(self) -> int:
         """The uncorrected system clock, in Unix milliseconds."""
         return self.wall_ms - self.clock_correction_ms
+
+    def _announce_extension(self, extension_ns: int) -> None:
+        if self.format >= WITH_DATABASES:
+            body = messages.encode(messages.LargeRequest(extension_ns))
+            for peer in sorted(self.connected_peers):
+                self.send(peer, 0, messages.KIND_LARGE_REQUEST, body)
 
     def fail(self, reason: str) -> None:
         """Tell the I/O driver to stop this node, because continuing could lose or corrupt data."""

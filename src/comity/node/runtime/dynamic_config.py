@@ -15,6 +15,7 @@ from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_SETTI
 from comity.node.runtime.alert_rules import RULES, parse_silences
 from comity.security.redaction import redact_url
 from comity.store.commands import encodings
+from comity.store.limits import MAX_STORED_BYTES
 
 MAX_VALUE_LENGTH = 256
 MAX_DATABASES = 1000
@@ -74,6 +75,12 @@ def parse_memory(text: str) -> str:
     ):
         raise SettingError("argument must be a memory value")
     return str(int(digits) * UNITS[text[len(digits) :].lower()])
+
+
+def parse_request_size(text: str) -> str:
+    """Parse the size limit of a value or request. The least is Redis's, and 0 stands for the default."""
+    size = parse_memory(text)
+    return size if size == "0" else integer_parser(1 << 20, MAX_STORED_BYTES)(size)
 
 
 def one_of(*words: str) -> Callable[[str], str]:
@@ -176,6 +183,25 @@ SETTINGS = {
     ),
     "notify-keyspace-events": Setting(
         "", parse_event_classes, "Event classes that are published as keyspace notifications."
+    ),
+    "proto-max-bulk-len": Setting(
+        "0",
+        parse_request_size,
+        "Maximum size of a value, from 1mb to 512mb; 0 means 100mb.",
+        since=WITH_DATABASES,
+    ),
+    "client-query-buffer-limit": Setting(
+        "0",
+        parse_request_size,
+        "Maximum size of a request and of a transaction, from 1mb to 512mb; 0 means `bounds.request_bytes` "
+        "and `bounds.transaction_bytes`, or enough for a value of `proto-max-bulk-len`.",
+        since=WITH_DATABASES,
+    ),
+    "comity-transaction-commands": Setting(
+        "0",
+        integer_parser(0, 10_000_000),
+        "Maximum commands in a transaction; 0 means `bounds.transaction_commands`.",
+        since=WITH_DATABASES,
     ),
     "slowlog-log-slower-than": Setting(
         "100000",

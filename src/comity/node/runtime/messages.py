@@ -79,6 +79,8 @@ KIND_CLIENT_QUERY_RESULT = 53
 """The response to a `ClientQuery`: a `ClientQueryResult`."""
 KIND_SENTINEL_PORTS = 54
 """The sender's ports for Sentinel clients: a `SentinelPorts`."""
+KIND_LARGE_REQUEST = 60
+"""A notice that a very large request is in progress: a `LargeRequest`. Since format 9."""
 KIND_NOT_A_MEMBER = 6
 """A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
@@ -538,6 +540,12 @@ class NotLeader(msgspec.Struct, frozen=True, array_like=True):
     leader: int
 
 
+class LargeRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Asks the receiver to extend its timeouts, see `comity.node.runtime.timeout_extension`."""
+
+    extension_ns: int
+
+
 class NotAMember(msgspec.Struct, frozen=True, array_like=True):
     """A notice that the receiver was removed from the cluster while it was down.
 
@@ -558,6 +566,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),
         *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts),
+        LargeRequest,
         *(
             DirtyKeysRequest,
             DirtyKeysResponse,

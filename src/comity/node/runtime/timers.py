@@ -36,6 +36,7 @@ class TimerId(IntEnum):
     BACKUP_BARRIER = auto()
     RECLAIMER = auto()
     ACL_EXPIRY = auto()
+    TIMEOUT_EXTENSION = auto()
 
 
 class Timer:

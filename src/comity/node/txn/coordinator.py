@@ -182,7 +182,8 @@ class TxnCoordinator(Commands):
             connection.outstanding += 1
             requeue()
             return None
-        if self._pending_bytes + size > self.context.bounds.waiting_bytes:
+        room = self.context.bounds.waiting_bytes + self.context.request_limits.extra_bytes
+        if self._pending_bytes + size > room:
             return OVERLOADED
         if once:
             self._add_request_id(parts.values(), commands, once)
@@ -500,7 +501,7 @@ class TxnCoordinator(Commands):
             txn.requeue()
         elif abort_reason and abort_reason not in ABORT_VOTES:
             self.clients.deliver([txn.request], [abort_reason])
-        elif now_ns - txn.request.arrived_ns > self.context.bounds.request_deadline_ns or connection.closed:
+        elif now_ns - txn.request.arrived_ns > self.context.request_timeout_ns or connection.closed:
             self.clients.deliver([txn.request], [CONTENTION_ERROR])
         else:
             txn.retry_count += 1
@@ -525,8 +526,9 @@ class TxnCoordinator(Commands):
         if group is None or not group.has_log:
             return
         lock_table, now_ms = group.machine.context.txns, self.context.wall_ms
+        delay_ms = RECOVERY_DELAY_MS + self.context.timeout_extension.ns // MILLISECOND_NS
         for name, vote in list(lock_table.votes.items()):
-            if now_ms - vote.tried_ms >= RECOVERY_DELAY_MS and name not in self.core.transactions:
+            if now_ms - vote.tried_ms >= delay_ms and name not in self.core.transactions:
                 self.context.log_event("transaction left undecided", transaction=list(name), group=group.name)
                 self.core.resolve(name, vote.participants)
         for name, outcome in list(lock_table.outcomes.items()):
@@ -557,7 +559,7 @@ class TxnCoordinator(Commands):
             self.recover(number)
         if now_ns >= self._timeout_check_ns:
             self._timeout_check_ns = NEVER
-            self._time_out(now_ns - self.context.bounds.request_deadline_ns)
+            self._time_out(now_ns - self.context.request_timeout_ns)
         if (now_ns >= self._send_outcomes_ns or self.context.lock_contended) and self._unsent_outcomes:
             self._send(self._drain_outcomes())
         self.context.lock_contended = False

@@ -256,7 +256,7 @@ class CrossShardExecutor(Commands):
         """Return the command that fetches keys from one group. From cluster format version 8 on, it fetches
         only the needed parts of a large collection; before that, whole values.
         """
-        limit, fetched = self.context.bounds.transaction_bytes, state.fetched
+        limit, fetched = self.context.request_limits.transaction_bytes, state.fetched
         if self.context.format < WITH_ENTRY_FORMATS:
             return [migration.READ_KEYS, b"%d" % limit, b"%d" % state.catalogue_version, *keys]
         assert fetched is not None
@@ -293,7 +293,8 @@ class CrossShardExecutor(Commands):
             state.fetched_bytes += len(replies[0])
             self._fetched_bytes += len(replies[0])
             state.fetched[database].add(keys, replies[0].partition(b"\r\n")[2][:-2])
-            if self._fetched_bytes > self.context.bounds.waiting_bytes:
+            room = self.context.bounds.waiting_bytes + self.context.request_limits.extra_bytes
+            if self._fetched_bytes > room:
                 state.error = OVERLOADED
         else:
             state.error = state.error or replies[0]
@@ -330,7 +331,7 @@ class CrossShardExecutor(Commands):
         """
         fetched, request = state.fetched, state.request
         assert fetched is not None
-        late_ns = self.context.now_ns - self.context.bounds.request_deadline_ns
+        late_ns = self.context.now_ns - self.context.request_timeout_ns
         if request.connection.closed or request.arrived_ns < late_ns:
             self.clients.deliver([request], [CONTENTION_ERROR])
             return

@@ -15,6 +15,7 @@ from typing import cast
 from comity.formats import resp
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.manager import UNCOUNTED_INPUT_BYTES
 from comity.node.dispatch.admission import client_once_error, is_client_once
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands, Handler
@@ -65,7 +66,10 @@ ONCE_UNSUPPORTED = (
     b"-ERR '%b' cannot be in a transaction with CLIENT ONCE, because it is a script or accesses "
     b"several keyspaces or shards: nothing was done\r\n"
 )
-TOO_LARGE = b"-ERR transaction is too large: at most %d commands and %d bytes may be queued\r\n"
+TOO_LARGE = (
+    b"-ERR transaction is too large: at most %d commands (comity-transaction-commands) and %d bytes "
+    b"(client-query-buffer-limit) may be queued\r\n"
+)
 
 
 @dataclass(eq=False)
@@ -124,7 +128,7 @@ class MultiExec(Commands):
             self.clients.answer(connection, reply)
 
     def _queue(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
-        queued, bounds = connection.multi_commands, self.context.bounds
+        queued, limits = connection.multi_commands, self.context.request_limits
         assert queued is not None
         if info.admission_class == ADDS and (
             rejection := self._route(connection.next_database, info, args).oom_rejection()
@@ -135,7 +139,7 @@ class MultiExec(Commands):
         before = connection.multi_bytes
         connection.multi_bytes += size
         connection.queue_bytes = max(0, connection.queue_bytes - size)
-        if len(queued) >= bounds.transaction_commands or connection.multi_bytes > bounds.transaction_bytes:
+        if len(queued) >= limits.transaction_commands or connection.multi_bytes > limits.transaction_bytes:
             error = self._too_large_error()
         elif before >> 16 != connection.multi_bytes >> 16 and self.clients.exceeds_input_limit(connection):
             error = OVERLOADED
@@ -152,7 +156,8 @@ class MultiExec(Commands):
         return error
 
     def _too_large_error(self) -> bytes:
-        return TOO_LARGE % (self.context.bounds.transaction_commands, self.context.bounds.transaction_bytes)
+        limits = self.context.request_limits
+        return TOO_LARGE % (limits.transaction_commands, limits.transaction_bytes)
 
     def _execute(self, connection: Connection, info: CommandInfo, once: Sequence[bytes] = ()) -> bytes | None:
         """Handle EXEC: submit the queued commands as one replicated command, or as a cross-shard transaction.
@@ -162,6 +167,9 @@ class MultiExec(Commands):
         """
         commands, watches = connection.multi_commands or [], connection.watches.copy()
         failed = connection.multi_failed
+        if connection.multi_bytes > UNCOUNTED_INPUT_BYTES and not failed:
+            arguments = sum([len(args) for _, args in commands]) + len(watches)
+            self.context.timeout_extension.expect_request(arguments, connection.multi_bytes)
         connection.discard_transaction()
         if failed:
             return ABORTED
@@ -429,7 +437,7 @@ class MultiExec(Commands):
         Return None if those replies exceed the transaction size limit.
         """
         resolved: list[list[bytes] | bytes] = []
-        bytes_left = self.context.bounds.transaction_bytes
+        bytes_left = self.context.request_limits.transaction_bytes
         access = self.admission.access
         for (info, args), database in zip(commands, databases, strict=True):
             if info.kind == LOCAL and runs_after_commit(info, args):

@@ -188,7 +188,7 @@ class _AfterCommit:
         self._reply_bytes += len(reply)
 
     def _run_pending(self) -> bytes | None:
-        limit, self._is_running = self._executor.context.bounds.transaction_bytes, True
+        limit, self._is_running = self._executor.context.request_limits.transaction_bytes, True
         while count := len(self._pending):
             _, info, args = self._pending[0]
             if self._reply_bytes > limit:

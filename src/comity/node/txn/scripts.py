@@ -210,7 +210,7 @@ class ScriptExecutor(Commands):
     ) -> bytes:
         """Run a script or function on an overlay, which buffers its writes, and return its reply."""
         program, keys, words, read_only = script_call
-        limit = self.context.bounds.transaction_bytes
+        limit = self.context.request_limits.transaction_bytes
         oom_error = None if "allow-oom" in program.flags else group.oom_rejection()
 
         database, on_one_group = self.router.database_of(group.number), overlay.underlying.has_all_keys
@@ -618,7 +618,7 @@ class ScriptExecutor(Commands):
     def _retry(self, queue: SpeculationQueue, items: list[SpeculativeRequest]) -> None:
         """Queue requests again after a conflict, and reject those that have run out of attempts and time."""
         self._requeue([item for item in items if item.is_pipelined])
-        late = self.context.now_ns - self.context.bounds.request_deadline_ns
+        late = self.context.now_ns - self.context.request_timeout_ns
         for item in reversed([item for item in items if not item.is_pipelined]):
             item.conflicts, item.footprint = item.conflicts + 1, frozenset()  # It may access undeclared keys.
             if item.conflicts >= MIN_ATTEMPTS and item.request.arrived_ns <= late:

@@ -10,8 +10,8 @@ from typing import Any
 from comity.store.rdb.crc64 import crc64
 
 WORKERS = 4
-MAX_VALUE_BYTES = 15 << 20
-"""The maximum size of a serialized value. It leaves room within the 16 MB limit of a request."""
+MAX_VALUE_BYTES = 100 << 20
+"""The maximum size of a serialized value. It is the default of `proto-max-bulk-len`."""
 ZERO_CHECKSUM = b"\0" * 8
 """An all-zero DUMP checksum, which comity accepts without verifying it."""
 

@@ -467,7 +467,7 @@ class RaftCore(LoggedCore):
         self.rounds.deadline_ns = next_aligned_ns(now_ns, self.options.heartbeat_ns)
         # After two election timeouts a reachable majority has elected another leader. A shorter limit would
         # depose a leader whose followers are only busy.
-        timeout_ns = 2 * self.options.election_max_ns
+        timeout_ns = 2 * self.options.election_max_ns + self.context.timeout_extension_ns()
         if self.rounds.quorum_timed_out(now_ns, timeout_ns) and self.options.check_quorum:
             self.context.note("raft.no_quorum", term=self.elections.term)
             self.elections.become_follower(now_ns, self.elections.term, 0)

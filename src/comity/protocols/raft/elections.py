@@ -172,6 +172,10 @@ class Elections:
     def on_timer(self, now_ns: int) -> None:
         """Handle the election timer: campaign, unless the leader has been heard from in the meantime."""
         if self.role is FOLLOWER:
+            extension_ns = self.context.timeout_extension_ns() if self.leader else 0
+            if extension_ns and now_ns < self.leader_contact_ns + self.timeout_ns + extension_ns:
+                self.deadline_ns = now_ns + self.options.election_ns  # The extension may end sooner.
+                return
             due_ns = max(self.deadline_ns, self.leader_contact_ns + self.adaptive_timeout_ns())
             late = now_ns - due_ns > self.options.campaign_ns and not self.grace_given
             if due_ns > now_ns or late:

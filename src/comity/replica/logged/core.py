@@ -18,6 +18,9 @@ from comity.replica.logged.snapshots import IncomingSnapshot
 Handler = Callable[[int, NodeId, Any], None]
 """A message handler, called with (now_ns, sender, message)."""
 
+LARGE_ENTRY_BYTES = 16 << 20
+"""An entry above this size holds a single very large request."""
+
 
 class LoggedCore(Core):
     """The base class of a replica in a log-based protocol. Subclasses add the rules for leadership,
@@ -69,10 +72,13 @@ class LoggedCore(Core):
     def overload_reason(self, payload: bytes) -> str:
         """Return why `payload` must be rejected for backpressure, or "" if it fits.
 
-        With nothing uncommitted, a proposal of any size fits.
+        With nothing uncommitted, a proposal of any size fits. A large one counts as `LARGE_ENTRY_BYTES`, or a
+        steady stream of small ones would keep it out forever.
         """
         waiting = self.log.uncommitted_bytes
-        over_limit = waiting and waiting + len(payload) > self.options.max_uncommitted_bytes
+        over_limit = (
+            waiting and waiting + min(len(payload), LARGE_ENTRY_BYTES) > self.options.max_uncommitted_bytes
+        )
         return f"{waiting} bytes are waiting to be committed" if over_limit else ""
 
     def awaited(self, now_ns: int, peer: NodeId) -> None:

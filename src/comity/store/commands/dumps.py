@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK
+from comity.formats.versions import WITH_DATABASES
 from comity.store.command import ONE_KEY, READ_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
-from comity.store.context import CommandContext
+from comity.store.context import TOO_LONG, CommandContext
 from comity.store.errors import CommandError
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.reading import decode_value
@@ -25,10 +26,18 @@ FOOTER_BYTES = 10
 CHECKSUM_BYTES_PER_VISIT = 16
 """Checksumming this many bytes counts as scanning one key, towards a log entry's work limit."""
 MAX_DUMP_BYTES = 8 << 20
-"""The size limit of a dump. Checksumming a larger one would take too long."""
+"""The size limit of a dump before cluster format 9. Since then, it is that of a string."""
+HEADER_BYTES = 16
+"""Room for the type and the length that precede a string in a dump."""
 
 BAD_FOOTER = b"ERR DUMP payload version or checksum are wrong"
 BAD_FORMAT = b"ERR Bad data format"
+
+
+def _max_dump_bytes(ctx: CommandContext) -> int:
+    if ctx.format < WITH_DATABASES:
+        return MAX_DUMP_BYTES
+    return max(MAX_DUMP_BYTES, ctx.limits.string_bytes + HEADER_BYTES)
 
 
 def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -36,12 +45,14 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
     cell = ctx.cell(args[1])
     if cell is None:
         return ctx.null
-    if len(cell[0]) > MAX_DUMP_BYTES:
+    # Encoding a collection takes much longer for each byte than encoding a string.
+    limit = _max_dump_bytes(ctx) if cell[0].__class__ is bytes else MAX_DUMP_BYTES
+    if len(cell[0]) > limit:
         raise CommandError(b"ERR the value is too large for DUMP; read it with its own commands")
     ctx.charge_visits(len(cell[0]) // CHECKSUM_BYTES_PER_VISIT)
     is_stream = cell[0].__class__ is Value and cell[0].kind is STREAM
     data = dumping.encode_stream(cell[0]) if is_stream else encode_value(cell[0], ctx.now_ms)
-    if len(data) > MAX_DUMP_BYTES:
+    if len(data) > limit:
         raise CommandError(b"ERR the value is too large for DUMP; read it with its own commands")
     data += (dumping.VERSION if is_stream else VERSION).to_bytes(2, "little")
     return bulk(data + crc64(data).to_bytes(8, "little"))
@@ -91,7 +102,10 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
     if expires_ms and not absolute:
         expires_ms += ctx.now_ms
     version = int.from_bytes(data[-FOOTER_BYTES:-8], "little")
-    if len(data) <= FOOTER_BYTES or version > MAX_VERSION or len(data) > MAX_DUMP_BYTES + FOOTER_BYTES:
+    limit = _max_dump_bytes(ctx) + FOOTER_BYTES
+    if len(data) > limit and ctx.format >= WITH_DATABASES:
+        raise CommandError(TOO_LONG)
+    if not FOOTER_BYTES < len(data) <= limit or version > MAX_VERSION:
         raise CommandError(BAD_FOOTER)
     checksum = int.from_bytes(data[-8:], "little")
     if checksum and crc64(data[:-8]) != checksum:  # A checksum of 0 means none, as in RDB files.

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.formats.resp import OK, array, bulk
-from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, command, node_only
 from comity.store.commands.arguments import INTEGER_MAX, arity_error, integer
 from comity.store.context import CommandContext
@@ -55,12 +55,17 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(MALFORMED) from None
     if not all(ctx.unchanged(*watch) for watch in watches):
         return ctx.null_array
-    left = ctx.reply_budget
+    left, limits = ctx.reply_budget, ctx.limits
+    if ctx.format >= WITH_DATABASES:
+        ctx.limits = limits.for_transaction(len(commands))
     answers = []
-    for given in commands:
-        answer = given if isinstance(given, bytes) else ctx.execute(ctx, given)
-        ctx.reply_budget -= len(answer)
-        answers.append(answer)
+    try:
+        for given in commands:
+            answer = given if isinstance(given, bytes) else ctx.execute(ctx, given)
+            ctx.reply_budget -= len(answer)
+            answers.append(answer)
+    finally:
+        ctx.limits = limits
     ctx.reply_budget = left  # The caller charges the combined reply.
     return array(answers)
 

@@ -188,6 +188,8 @@ class CrdtContext:
 
     made_deadline = False
     """Whether a command has given the key a TTL."""
+    format = FIRST
+    """The format whose rules handlers follow. Gossip has no log entries that could carry a newer one."""
 
     def __init__(
         self, changes: Changes, protocol: int, held_bytes: int, cluster_format: int, *, writable: bool

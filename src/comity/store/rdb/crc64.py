@@ -16,9 +16,31 @@ def _table() -> list[int]:
 
 
 _TABLE = _table()
+_TAPS = [bit for bit in range(64) if POLYNOMIAL >> bit & 1]
+_BLOCK_SIZES = (4096, 64)
+"""The block sizes with which long data is shortened, in turn. They must be powers of two."""
+
+
+def _shortened(data: bytes, block_bytes: int) -> bytes:
+    """Return 64 blocks that have the same checksum as `data`.
+
+    Over GF(2), P(x^n) = P(x)^n if n is a power of two. So the remainder of the data modulo P(x^n) has the
+    same checksum, and that long division works on whole blocks of n bits, with XOR alone.
+    """
+    first = len(data) % block_bytes  # Leading zeros do not change the checksum, so pad the first block.
+    window = [0] * 63 + [int.from_bytes(data[:first].rjust(block_bytes, b"\0"), "little")]
+    for at in range(first, len(data), block_bytes):
+        leading = window.pop(0)
+        window.append(int.from_bytes(data[at : at + block_bytes], "little"))
+        for tap in _TAPS:
+            window[tap] ^= leading
+    return b"".join([block.to_bytes(block_bytes, "little") for block in window])
 
 
 def crc64(data: bytes) -> int:
+    for block_bytes in _BLOCK_SIZES:
+        if len(data) > 128 * block_bytes:
+            data = _shortened(data, block_bytes)
     found = 0
     table = _TABLE
     for byte in data:

@@ -87,9 +87,15 @@ def execute_as_of(ctx: CommandContext, commands: Sequence[list[bytes]], tried_ms
     made, visited, left, now_ms = ctx.generated_bytes, ctx.scanned_count, ctx.reply_budget, ctx.now_ms
     ctx.generated_bytes = ctx.scanned_count = 0
     ctx.now_ms = tried_ms  # Keys that were unexpired in the speculative run must be unexpired here.
-    for each in commands:
-        ctx.reply_budget = 1
-        ctx.execute(ctx, each)
+    limits = ctx.limits
+    if ctx.format >= WITH_DATABASES:
+        ctx.limits = limits.for_checked_writes()
+    try:
+        for each in commands:
+            ctx.reply_budget = 1
+            ctx.execute(ctx, each)
+    finally:
+        ctx.limits = limits
     ctx.generated_bytes, ctx.scanned_count, ctx.reply_budget = (
         max(made, ctx.generated_bytes),
         max(visited, ctx.scanned_count),

@@ -14,6 +14,7 @@ import hiredis
 from xxhash import xxh3_64_digest
 
 from comity.formats.resp import OK
+from comity.formats.versions import WITH_DATABASES
 from comity.store.batches import PLAIN_SET
 from comity.store.command import Command
 from comity.store.command_table import INTERNAL, arity_fits, find, keys_of
@@ -253,6 +254,8 @@ def speculate(
     overlay = Overlay(below)
     overlay.set_protocol(below.protocol)
     overlay.now_ms, overlay.index = now_ms, index
+    if below.format >= WITH_DATABASES:
+        overlay.limits = overlay.limits.for_transaction(len(commands))
     overlay.generated_bytes, overlay.scanned_count = below.generated_bytes, below.scanned_count
     replies = [
         given if isinstance(given, bytes) else overlay.execute_in_transaction(given) for given in commands

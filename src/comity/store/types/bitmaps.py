@@ -11,7 +11,7 @@ from comity.store.command import ONE_KEY, READ_ACCESS, READ_UPDATE_ACCESS, comma
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import CommandContext, check_length
 from comity.store.errors import CommandError
-from comity.store.limits import COPY_COST_DIVISOR, MAX_STRING_BYTES
+from comity.store.limits import COPY_COST_DIVISOR
 from comity.store.replies import ONE, ZERO
 
 INVALID_OFFSET = b"ERR bit offset is not an integer or out of range"
@@ -21,7 +21,7 @@ BITCOUNT_CHUNK_BYTES = 64 << 10
 """BITCOUNT converts the string to integers in chunks of this size."""
 
 
-def _parse_bit_offset(text: bytes, width: int = 0) -> int:
+def _parse_bit_offset(ctx: CommandContext, text: bytes, width: int = 0) -> int:
     """Parse a bit offset. If `width` is given, `#N` means the offset of the Nth field of that width."""
     times = 1
     if width and text[:1] == b"#":
@@ -30,20 +30,20 @@ def _parse_bit_offset(text: bytes, width: int = 0) -> int:
         place = integer(text) * times
     except CommandError:
         place = -1
-    if not 0 <= place < 8 * MAX_STRING_BYTES:
+    if not 0 <= place < 8 * ctx.limits.string_bytes:
         raise CommandError(INVALID_OFFSET)
     return place
 
 
 def setbit(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SETBIT: set or clear a bit."""
-    place = _parse_bit_offset(args[2])
+    place = _parse_bit_offset(ctx, args[2])
     if args[3] not in (b"0", b"1"):
         raise CommandError(NOT_A_BIT)
     cell = ctx.string(args[1])
     data: bytes = cell[0] if cell else b""
     at, mask = place >> 3, 0x80 >> (place & 7)
-    check_length(at + 1)
+    check_length(at + 1, ctx.limits.string_bytes)
     ctx.charge_bytes(max(at + 1 - len(data), len(data) // COPY_COST_DIVISOR))
     byte = data[at] if at < len(data) else 0
     changed = byte | mask if args[3] == b"1" else byte & ~mask
@@ -55,7 +55,7 @@ def setbit(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def getbit(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GETBIT: return a bit."""
-    place = _parse_bit_offset(args[2])
+    place = _parse_bit_offset(ctx, args[2])
     data = ctx.get(args[1]) or b""
     return ONE if place >> 3 < len(data) and data[place >> 3] & 0x80 >> (place & 7) else ZERO
 
@@ -177,7 +177,7 @@ _INVALID_FIELD_TYPE = (
 )
 
 
-def _parse_bitfield_operations(args: list[bytes]) -> list[_Field]:
+def _parse_bitfield_operations(ctx: CommandContext, args: list[bytes]) -> list[_Field]:
     found = []
     overflow = b"WRAP"
     at = 0
@@ -196,7 +196,7 @@ def _parse_bitfield_operations(args: list[bytes]) -> list[_Field]:
         signed, width = sign == b"i", int(digits) if digits.isdigit() and len(digits) < 4 else 0
         if sign not in (b"i", b"u") or not 1 <= width <= 63 + signed:
             raise CommandError(_INVALID_FIELD_TYPE)
-        place = _parse_bit_offset(args[at + 2], width)
+        place = _parse_bit_offset(ctx, args[at + 2], width)
         amount = integer(args[at + 3]) if count == 4 else 0
         found.append(_Field(name, signed, width, place, amount, overflow))
         at += count
@@ -216,13 +216,13 @@ def _apply_overflow_policy(field: _Field, total: int) -> int | None:
 
 def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BITFIELD: get, set and increment integer fields in a string."""
-    fields = _parse_bitfield_operations(args[2:])
+    fields = _parse_bitfield_operations(ctx, args[2:])
     cell = ctx.string(args[1])
     data = bytearray(cell[0] if cell else b"")
     writes = [field for field in fields if field.name != b"GET"]
     if writes:
         size = max((field.place + field.width + 7) >> 3 for field in writes)
-        check_length(size)
+        check_length(size, ctx.limits.string_bytes)
         ctx.charge_bytes(max(size - len(data), len(data) // COPY_COST_DIVISOR))
         data.extend(bytes(max(0, size - len(data))))
     replies = []

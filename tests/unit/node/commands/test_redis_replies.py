@@ -78,7 +78,7 @@ def test_queued_bytes_of_all_open_transactions_are_bounded() -> None:
 
 
 def test_replies_to_local_commands_count_toward_the_transaction_limit() -> None:
-    cluster = Cluster(1)
+    cluster = Cluster(1, bounds=NodeLimits(transaction_commands=10_000, transaction_bytes=16 << 20))
     cluster.elect()
     got = cluster.call(1, ("MULTI",), *[("COMMAND",)] * 2000, ("EXEC",))
     limit = cluster.bounds.transaction_bytes

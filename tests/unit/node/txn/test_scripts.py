@@ -273,6 +273,8 @@ def test_killed_script_has_no_effect_and_script_writes_are_limited(
     cluster.turn(1)
     cluster.run(200)
     assert [cluster.received(1, client)[:4] for client in clients] == [b"-ERR", b":0\r\n", b":0\r\n"]
+    assert cluster.call(1, ("CONFIG", "SET", "client-query-buffer-limit", "16mb")) == b"+OK\r\n"
+    cluster.run(50)
     text = "local s = string.rep('x', 5e6) for n = 1, 100 do redis.call('SET', 'k' .. n, s) end"
     assert evaluate(cluster, text).startswith(b"-ERR a script can write at most")
     cluster.run(50)

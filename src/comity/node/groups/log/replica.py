@@ -107,6 +107,9 @@ class LogReplica(LogReplicaBase):
     def submit(self, request: ClientRequest) -> None:
         """Pass the commands to the read path or the write path."""
         self.submitted_commands += request.count
+        if request.info.name == "dump" and not self.installing_snapshot:
+            # The checksum of the largest values takes about as long as an election timeout.
+            self.context.timeout_extension.expect_request(0, self.key_size(request.commands[0][1]))
         pipeline = self.reads if request.mode == READ else self.writes
         pipeline.submit(request)
         if not pipeline.held:  # Otherwise the event that they wait for schedules a turn.
@@ -256,6 +259,8 @@ class LogReplica(LogReplicaBase):
             else:
                 machine.advance(entry.index, entry.term)
                 jobs.on_applied(0)
+        if size and self.writes.large_entry_pending:
+            self.writes.on_entries_applied()
         if self.traced_entries:
             self.entry_tracer.on_applied(machine.applied)
         if machine.command_exception_count > self._logged_faults:
@@ -312,7 +317,7 @@ class LogReplica(LogReplicaBase):
         if self._throttled:
             deadline = min(deadline, self.context.catch_up_throttle.until_ns)
         if writes.inflight_batches or writes.waiting_commands or reads.has_pending_reads:
-            oldest_ns = self.oldest_ns() + self.bounds.request_deadline_ns
+            oldest_ns = self.oldest_ns() + self.bounds.request_deadline_ns + self.context.timeout_extension.ns
             deadline = min(deadline, oldest_ns, reads.deadline_ns(), writes.deadline_ns())
         if self.leader == self.context.node:
             if self.machine.context.txns.has_pending:
@@ -336,7 +341,7 @@ class LogReplica(LogReplicaBase):
                 self.context.groups_with_undecided_txns[self.number] = None
                 self.context.timers.invalidate(TimerId.TRANSACTIONS)
         self.reads.retry_round(now_ns)
-        limit_ns = now_ns - self.bounds.request_deadline_ns
+        limit_ns = now_ns - self.context.request_timeout_ns
         if self.oldest_ns() <= limit_ns:
             self._expire(limit_ns)
 

@@ -105,10 +105,8 @@ class SignedRequests:
             return b"-ERR malformed order\r\n"
         # Sequence 0 is a handshake. It lifts the limits on unauthenticated connections.
         if not batch.sequence:
-            bounds, connection = self.context.bounds, run.connection
-            connection.parser.set_limits(
-                bounds.request_bytes, bounds.request_arguments, unauthenticated=False
-            )
+            connection = run.connection
+            self.context.request_limits.apply_to(connection.parser)
             self.clients.idle_reaper.cancel_login_timeout(connection.number)
             return resp.OK
         if digest in self.reply_cache:

@@ -23,8 +23,14 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, REPLY_NOT_STORED
 from comity.node.runtime.spans import ActiveSpan, parse_traceparent
 from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
+from comity.replica.logged.core import LARGE_ENTRY_BYTES
 from comity.store.batches import FROZEN, LOCKED, batch_has_origin, encode_batch, encode_proposal
 from comity.store.commands.two_phase import DECIDE
+
+COUNTED_BATCH_BYTES = 128 << 10
+"""A smaller batch cannot have enough arguments to need a `TimeoutExtension`, so they are not counted."""
+SLOW_BATCH_BYTES = 2 << 20
+"""A larger batch is resent late during a `TimeoutExtension`, because a duplicate costs as much to log."""
 
 
 class BatchBuilder(msgspec.Struct, eq=False):
@@ -128,6 +134,10 @@ class WritePipeline:
         """The log index of this leader's last accepted proposal. Until it is applied, the leader proposes no
         empty entry just to advance the log's time and expire keys.
         """
+        self.large_entry_pending = False
+        """Whether this leader's last proposal is a large entry that is not applied yet. Further batches wait
+        here meanwhile. The core would reject them, and their nodes would have to send them again.
+        """
 
     # -- incoming commands
 
@@ -214,6 +224,8 @@ class WritePipeline:
         or was lost.
         """
         self.last_proposal_index = 0  # That entry may have been lost with the leader.
+        if self.large_entry_pending:
+            self.large_entry_pending, self.forwarded, self.forwarded_size = False, [], 0
         self.resend_wait_ns = self.bounds.resend_ns
         self.resend_ns = NEVER
         self.resend_all()
@@ -255,6 +267,8 @@ class WritePipeline:
             self.sequence += 1
             after = next(reversed(self.inflight_batches)) if self.inflight_batches else self.applied_sequence
             payload = self._encode(self.sequence, after, builder)
+            if len(payload) > COUNTED_BATCH_BYTES:
+                self.context.timeout_extension.expect_request(sum(map(len, builder.commands)), len(payload))
             awaited = any(args[0] != DECIDE for args in builder.commands)
             pending = InflightBatch(
                 self.sequence, builder, payload, awaited=awaited, closed_ns=self.context.now_ns
@@ -293,7 +307,7 @@ class WritePipeline:
         )
 
     def _propose(self, now_ns: int) -> None:
-        if self.context.clock_unchecked:
+        if self.context.clock_unchecked or self.large_entry_pending:
             return
         batches: list[bytes] = []
         origins: list[Forwarded] = []
@@ -302,9 +316,12 @@ class WritePipeline:
         log = self.replica
         forwarded, self.forwarded = self.forwarded, []
         self.forwarded_size = 0
-        for each in forwarded:
+        for position, each in enumerate(forwarded):
             if batches and len(each.batch) > room:
-                self._propose_batches(batches, own, origins, now_ns)
+                if self._propose_batches(batches, own, origins, now_ns):
+                    self.forwarded = forwarded[position:]
+                    self.forwarded_size = sum(len(waiting.batch) for waiting in self.forwarded)
+                    return
                 batches, origins, room = [], [], self.max_entry_bytes
             batches.append(each.batch)
             origins.append(each)
@@ -313,7 +330,8 @@ class WritePipeline:
             if pending.sent:
                 continue
             if batches and len(pending.payload) > room:
-                self._propose_batches(batches, own, origins, now_ns)
+                if self._propose_batches(batches, own, origins, now_ns):
+                    return
                 batches, origins, own, room = [], [], [], self.max_entry_bytes
             pending.sent = True
             own.append(pending)
@@ -331,12 +349,37 @@ class WritePipeline:
 
     def _propose_batches(
         self, batches: list[bytes], own: list[InflightBatch], origins: list[Forwarded], now_ns: int
-    ) -> None:
-        """Propose the batches as one log entry."""
+    ) -> bool:
+        """Propose the batches as one log entry. Return True if it is large, so that others must wait."""
         stamp = self.context.wall_ms  # The state machine ignores a stamp that is behind the log's time.
         request = self.context.next_request_id()
-        self.replica.core_callbacks[request] = partial(self._on_proposal_outcome, own, origins)
-        self.replica.core.propose(now_ns, request, encode_proposal(stamp, batches, self.context.format))
+        payload = encode_proposal(
+            stamp, batches, self.context.format, self.context.request_limits.string_bytes
+        )
+        on_outcome = self._on_proposal_outcome
+        if len(payload) > LARGE_ENTRY_BYTES:
+            on_outcome, self.large_entry_pending = self._on_large_proposal_outcome, True
+        self.replica.core_callbacks[request] = partial(on_outcome, own, origins)
+        self.replica.core.propose(now_ns, request, payload)
+        return self.large_entry_pending
+
+    def _on_large_proposal_outcome(
+        self, own: list[InflightBatch], origins: list[Forwarded], outcome: Outcome
+    ) -> None:
+        self._on_proposal_outcome(own, origins, outcome)
+        self.large_entry_pending = self.large_entry_pending and isinstance(outcome, Accepted)
+
+    def on_entries_applied(self) -> None:
+        """Resume proposing if the large entry has been applied."""
+        if self.replica.machine.applied >= self.last_proposal_index:
+            self.large_entry_pending = False
+            self.context.dirty_groups[self.replica.key] = None
+
+    def _postpone_resend(self) -> None:
+        """Give a large batch in flight half of the `TimeoutExtension` before it is resent."""
+        if any(len(pending.payload) > SLOW_BATCH_BYTES for pending in self.inflight_batches.values()):
+            delay_ns = self.resend_wait_ns + self.context.timeout_extension.ns // 2
+            self.resend_ns = self.context.now_ns + delay_ns
 
     def _forward(self, leader: int, now_ns: int) -> None:
         if now_ns >= self.resend_ns:
@@ -357,6 +400,8 @@ class WritePipeline:
         self.context.metrics.forwarded_batches += len(unsent)
         if len(unsent) == len(self.inflight_batches):
             self.resend_ns = now_ns + self.resend_wait_ns
+        if self.context.timeout_extension.ns:
+            self._postpone_resend()
 
     # -- peer messages
 
@@ -436,6 +481,8 @@ class WritePipeline:
         self.draining = self.draining and bool(self.inflight_batches)
         self.resend_wait_ns = self.bounds.resend_ns
         self.resend_ns = self.context.now_ns + self.resend_wait_ns if self.inflight_batches else NEVER
+        if self.context.timeout_extension.ns and self.replica.leader != self.context.node:
+            self._postpone_resend()
         runs = pending.builder.requests
         now_ns, count = self.context.now_ns, len(pending.builder.commands)
         if pending.trace is None and now_ns - runs[0].arrived_ns >= self.clients.monitor.threshold_ns:
@@ -500,6 +547,8 @@ class WritePipeline:
             return NEVER
         if self.replica.leader != self.context.node:
             return self.resend_ns
+        if self.large_entry_pending:
+            return NEVER
         # A leader's own batches are in its log, unless the core rejected them.
         for pending in self.inflight_batches.values():
             if not pending.sent:

@@ -1,0 +1,62 @@
+"""Extends the cluster's timeouts while a very large request is in progress.
+
+A request is atomic, so each replica applies it in one step, and sends no heartbeat meanwhile. That step takes
+seconds for a million keys. The node that receives such a request therefore tells its peers in advance how
+long it may take. For that time, every node adds the estimate to its election timeouts, failure detectors and
+request deadlines. Longer timeouts never affect safety, and leases are not extended.
+
+Silence is still measured from the last message of a peer. So a stream of large requests delays the detection
+of a failure by at most `MAX_EXTENSION_NS`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from comity.node.runtime.config import SECOND_NS
+from comity.node.runtime.timers import TimerId, TimerQueue
+from comity.replica import NEVER
+
+NS_PER_ARGUMENT = 40_000
+NS_PER_BYTE = 125
+"""These two costs cover the whole path of a request on a busy machine, including two-phase commit."""
+MIN_EXTENSION_NS = SECOND_NS
+"""A request with a lower estimate fits into the ordinary timeouts."""
+MAX_EXTENSION_NS = 60 * SECOND_NS
+
+
+class TimeoutExtension:
+    """The time that one node currently adds to its timeouts."""
+
+    def __init__(
+        self, timers: TimerQueue, now_ns: Callable[[], int], announce: Callable[[int], None]
+    ) -> None:
+        self.ns = 0
+        """The current extension; 0 while no large request is in progress."""
+        self._until_ns = 0
+        self._now_ns = now_ns
+        self._announce = announce
+        """Sends an extension to all peers."""
+        self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._end)
+
+    def expect_request(self, arguments: int, size: int) -> bool:
+        """Extend the timeouts of all nodes for a request with this many arguments and bytes, unless it is
+        small or the current extension covers it. Return True if the peers are told at the end of this turn.
+        """
+        needed_ns = min(arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE, MAX_EXTENSION_NS)
+        if needed_ns < MIN_EXTENSION_NS or self._until_ns - self._now_ns() >= needed_ns * 3 // 4:
+            return False
+        self.extend(needed_ns)
+        self._announce(needed_ns)
+        return True
+
+    def extend(self, extension_ns: int) -> None:
+        """Extend this node's timeouts by `extension_ns`, and for that long."""
+        extension_ns, now_ns = min(extension_ns, MAX_EXTENSION_NS), self._now_ns()
+        self.ns = max(self.ns, extension_ns)
+        self._until_ns = max(self._until_ns, now_ns + extension_ns)
+        self._timer.set(self._until_ns)
+
+    def _end(self) -> None:
+        self.ns = 0
+        self._timer.set(NEVER)
