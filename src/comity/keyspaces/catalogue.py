@@ -222,6 +222,10 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the data directory of each node that is or was a member. Empty before format 8."""
     databases: dict[int, str] = msgspec.field(name="databases", default={})
     """The keyspace of each database that SWAPDB has given another one than its own. See `databases`."""
+    on_all_voters: tuple[str, ...] = msgspec.field(name="on_all_voters", default=())
+    """The keyspaces of databases that a write created and no operator has altered. Like the metadata group,
+    they get a replica on every voting member.
+    """
     swap: DatabaseSwap | None = msgspec.field(name="swap", default=None)
     """The running swap of two databases. See `database_swaps`."""
     swap_epochs: dict[int, int] = msgspec.field(name="swap_epochs", default={})
@@ -441,6 +445,12 @@ def with_allowed_nodes(catalogue: Catalogue, name: str, allowed_nodes: tuple[int
     return msgspec.structs.replace(
         catalogue, allowed_nodes={**others, name: allowed_nodes} if allowed_nodes else others
     )
+
+
+def with_all_voters(catalogue: Catalogue, name: str, wanted: bool) -> Catalogue:
+    """Set whether the replica count of a keyspace follows the number of voting members."""
+    others = tuple(other for other in catalogue.on_all_voters if other != name)
+    return msgspec.structs.replace(catalogue, on_all_voters=(*others, name) if wanted else others)
 
 
 def layout_of(catalogue: Catalogue) -> Layout:

@@ -7,7 +7,7 @@ created on the first write. `Catalogue.databases` records only the assignments t
 from __future__ import annotations
 
 from comity.formats.keyspace_names import database_keyspace, is_database_keyspace, number_in_name
-from comity.keyspaces.catalogue import DEFAULT, Catalogue
+from comity.keyspaces.catalogue import DEFAULT, Catalogue, with_group_fields
 
 
 def keyspace_of(catalogue: Catalogue, database: int) -> str:
@@ -36,3 +36,14 @@ def existing(catalogue: Catalogue) -> dict[int, str]:
 def numbers_by_keyspace(catalogue: Catalogue) -> dict[str, int]:
     """Return the number of each database that has been created, by the name of its keyspace."""
     return {name: database for database, name in existing(catalogue).items()}
+
+
+def with_replica_count_updated(catalogue: Catalogue, voters: int) -> Catalogue | None:
+    """Return the catalogue with the replica count of one keyspace in `on_all_voters` adjusted to the number
+    of voting members, or None if all counts are current.
+    """
+    for name in catalogue.on_all_voters:
+        group = catalogue.keyspaces.get(name)
+        if group is not None and group.replicas != (replicas := max(voters, len(group.nodes))):
+            return with_group_fields(catalogue, name, replicas=replicas)
+    return None

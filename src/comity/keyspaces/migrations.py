@@ -36,6 +36,7 @@ from comity.keyspaces.catalogue import (
     choose_nodes,
     find,
     layout_of,
+    with_all_voters,
     with_allowed_nodes,
     with_groups,
     without_groups,
@@ -84,6 +85,7 @@ def with_desired_state(catalogue: Catalogue, name: str, wanted: DesiredState) ->
     known = catalogue.shard_maps().keys() | catalogue.desired.keys()
     if not wanted.drop and name not in known and len(known) >= MAX_KEYSPACES:
         raise KeyspaceError(f"the cluster has reached the limit of {MAX_KEYSPACES} keyspaces; drop one first")
+    catalogue = with_all_voters(catalogue, name, wanted=False)
     desired_states = {**catalogue.desired, name: wanted}
     return replace(catalogue, desired=desired_states, errors=_without(catalogue.errors, name))
 

@@ -347,9 +347,12 @@ class KeyspaceCommands(Commands):
         def edit(catalogue: Catalogue) -> Catalogue:
             for group, nodes in chosen.items():
                 catalogue = definition.alter(catalogue, group, after.level, nodes, after.replicas)
+            catalogue = definition.with_all_voters(catalogue, name, wanted=False)
             return definition.with_allowed_nodes(catalogue, name, after.allowed_nodes)
 
         def holds(catalogue: Catalogue) -> bool:
+            if name in catalogue.on_all_voters:
+                return False
             now = [catalogue.keyspaces.get(group) for group in chosen]
             return catalogue.allowed_nodes.get(name, ()) == after.allowed_nodes and all(
                 group is not None

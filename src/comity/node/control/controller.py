@@ -17,6 +17,7 @@ from comity.detectors.messages import Heartbeat
 from comity.formats.versions import WITH_SHARDS
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import ACTIVE, Catalogue, GroupSpec, KeyspaceError
+from comity.keyspaces.databases import with_replica_count_updated
 from comity.keyspaces.options import (
     AnyProtocol,
     can_change_replicas,
@@ -268,6 +269,9 @@ class Controller:
         if change is not None:
             return change
         members = self.metadata.members
+        if (change := with_replica_count_updated(catalogue, len(members.voters))) is not None:
+            self._checked_members = None
+            return change
         known = members == self._checked_members
         for name, keyspace in (self.metadata.unsettled_groups if known else catalogue.keyspaces).items():
             if keyspace.number in self.router.unsupported:

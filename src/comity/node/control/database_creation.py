@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from comity.keyspaces import databases
-from comity.keyspaces.catalogue import Catalogue
+from comity.keyspaces.catalogue import Catalogue, with_all_voters
 from comity.keyspaces.creation import KeyspaceSpec, creation_edit
 from comity.keyspaces.migrations import Members
 from comity.keyspaces.options import AnyProtocol
@@ -34,7 +34,8 @@ class DatabaseCreator:
                 return catalogue
             spec = self.configured.get(name, KeyspaceSpec(name=name))
             voters = self.metadata.members.voters
-            return creation_edit(self.protocols, voters, self.candidate_nodes, {}, spec)(catalogue)
+            created = creation_edit(self.protocols, voters, self.candidate_nodes, {}, spec)(catalogue)
+            return with_all_voters(created, name, wanted=name not in self.configured)
 
         def is_settled(catalogue: Catalogue) -> bool:
             """Return whether the database exists, or another change to it has to finish first."""

@@ -216,3 +216,22 @@ def test_removal_notice_from_a_lagging_member_is_ignored() -> None:
     host.peer_input.on_frame(4, [(0, messages.KIND_NOT_A_MEMBER, ahead)])
     host.peer_input.on_frame(1, [(0, messages.KIND_NOT_A_MEMBER, level)])
     assert "no leader" in host.health()[1]
+
+
+@pytest.mark.slow
+def test_database_created_by_a_write_grows_with_the_cluster_until_it_is_altered() -> None:
+    cluster = Cluster(3)
+    first = cluster.elect()
+    gone = first % 3 + 1
+    remove(cluster, gone)
+    writes = [("SELECT", 1), ("SET", "k", 1), ("SELECT", 2), ("SET", "k", 2)]
+    connection = cluster.connect(first)
+    cluster.send(first, connection, *writes, ("KEYSPACE", "ALTER", ":db2", "REPLICAS", 2))
+    cluster.run(1000)
+    assert cluster.received(first, connection) == OK * 5
+    administer(cluster, AddMember(cluster.members[gone - 1]))
+    administer(cluster, PromoteMember(gone))
+    cluster.run(10_000)
+    groups = cluster.hosts[first].metadata_group.catalogue.keyspaces
+    assert [len(groups[name].view.nodes) for name in (":db1", ":db2")] == [3, 2]
+    assert cluster.hosts[gone].router.key_size(1, b"k") > 0
