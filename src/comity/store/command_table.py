@@ -140,7 +140,7 @@ def arity_fits(entry: Command, count: int) -> bool:
     return count == entry.arity if entry.arity > 0 else count >= -entry.arity
 
 
-_SINGLE_KEY_COMMANDS = frozenset(
+SINGLE_KEY_COMMANDS = frozenset(
     name
     for name, entry in TABLE.items()
     if (entry.first_key, entry.last_key, entry.numkeys_at) == (1, 1, 0)
@@ -160,7 +160,7 @@ def nested_command(args: list[bytes]) -> list[bytes]:
 
 def keys_of(entry: Command, args: list[bytes]) -> list[bytes]:
     """Return the keys among a command's arguments."""
-    if entry.name in _SINGLE_KEY_COMMANDS:
+    if entry.name in SINGLE_KEY_COMMANDS:
         return args[1:2]
     if not entry.first_key:
         return []

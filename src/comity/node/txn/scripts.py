@@ -34,6 +34,7 @@ from comity.node.txn.cross_shard import PUBLISH_COMMANDS, CrossShardExecutor
 from comity.node.txn.functions import FunctionLibraries
 from comity.node.txn.long_scripts import LongScript, LongScripts, new_interpreter
 from comity.node.txn.publisher import ScriptPublisher
+from comity.node.txn.script_clock import ScriptClock
 from comity.node.txn.script_databases import DATABASE_COMMANDS, NEEDS_OTHER_DATABASE, call_on_one_group
 from comity.node.txn.script_pipeline import peek_script, return_script, take_script
 from comity.node.txn.speculation import ConflictSet, SpeculationQueue, SpeculativeRequest, merge_overlapping
@@ -43,7 +44,8 @@ from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.scripts.effects import Read, encode_effects, ignoring_deletions
-from comity.store.scripts.lua import Program, ScriptError, flags_of, sha_of
+from comity.store.scripts.fast_calls import with_fast_path
+from comity.store.scripts.lua import Call, Program, ScriptError, flags_of, sha_of
 from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
 
 NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
@@ -114,6 +116,7 @@ class ScriptExecutor(Commands):
 
     def __post_init__(self) -> None:
         self.lua = new_interpreter(self.context)
+        self._clock = ScriptClock(self.context)
         self._statuses = self.long_scripts.statuses
         self._statuses.watch(self._schedule)
         self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)
@@ -283,7 +286,14 @@ class ScriptExecutor(Commands):
         lua = self.lua if long_script is None or long_script.lua is None else long_script.lua
         lua.is_permitted = is_permitted
         end_slice = (lambda: OUTGROWN) if long_script is None else long_script.end_slice
-        reply = lua.run(program, keys, words, call, overlay.set_protocol, connection.protocol, end_slice)
+        run_command: Call = call
+        observed = guarded or connection.tracking is not None or self.clients.monitor.monitors
+        if on_one_group and not observed:
+            owns_key = None if only is not None else lambda key: table.route_key(key) is group
+            run_command = with_fast_path(call, overlay, 0 if read_only or oom_error else limit, owns_key)
+        reply = lua.run(
+            program, keys, words, run_command, overlay.set_protocol, connection.protocol, end_slice
+        )
         self._work += lua.work
         if lua.exceeded_size_limit and long_script is None:
             overlay.abort_reason = OUTGROWN
@@ -431,7 +441,7 @@ class ScriptExecutor(Commands):
         below.prefetch(
             [element for item in items for element in item.footprint if isinstance(element, bytes)]
         )
-        overlay = Overlay(below)
+        overlay = self._clock.new_overlay(group)
         # Normally the batch is one log command. After a conflict, split it by keys, so that a retried request
         # cannot keep aborting unrelated ones.
         split = any(item.conflicts for item in items)
@@ -537,7 +547,7 @@ class ScriptExecutor(Commands):
                 return HELD
             if group.swap_epoch != swap_epoch:
                 return HELD
-            overlay = overlay or Overlay(below)
+            overlay = overlay or self._clock.new_overlay(group)
             if overlay.underlying is not below or group.installing_snapshot:
                 return STALE
             if below.index >= overlay.index:
@@ -582,7 +592,7 @@ class ScriptExecutor(Commands):
                 publishes = words[0].upper() in PUBLISH_COMMANDS
                 (conflict_set.publications if publishes else data).append(words)
         command = encode_effects(self._read_set(overlay, conflict_set), data, overlay.now_ms)
-        submit(group, [command], partial(self._on_applied, group.number, conflict_set))
+        submit(group, [command], partial(self._on_applied, group, self.context.wall_ms, conflict_set))
 
     def _read_set(self, overlay: Overlay, conflict_set: ConflictSet) -> list[Read]:
         """Return the keys, with versions, that a set of requests has watched or read. The requests' writes
@@ -592,10 +602,15 @@ class ScriptExecutor(Commands):
         reads = [overlay.reads[key] for key in sorted(overlay.reads.keys() & conflict_set.footprint)]
         return [*watches, *(map(ignoring_deletions, reads) if overlay.format >= WITH_DATABASES else reads)]
 
-    def _on_applied(self, number: int, conflict_set: ConflictSet, results: list[bytes]) -> None:
+    def _on_applied(
+        self, group: LogReplicaBase, proposed_ms: int, conflict_set: ConflictSet, results: list[bytes]
+    ) -> None:
         """Handle the log's result for a set of speculatively executed requests: reply to their clients,
         requeue them if their keys are migrating, or execute them again if a key that they read has changed.
         """
+        number = group.number
+        if results[0][:1] != b"-":
+            self._clock.on_applied(group, proposed_ms)
         queue = self._queues[number]
         queue.on_completed(conflict_set)
         items = [conflict_set.items[position] for position in sorted(conflict_set.items)]

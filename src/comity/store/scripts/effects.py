@@ -33,7 +33,7 @@ _decode_commands = msgspec.msgpack.Decoder(list[list[bytes]]).decode
 
 
 def encode_effects(reads: Sequence[Read], commands: Sequence[Sequence[bytes]], now_ms: int) -> list[bytes]:
-    """Return the COMITY.EFFECTS command. `now_ms` is the log's time during the speculative run."""
+    """Return the COMITY.EFFECTS command. `now_ms` is the time of the speculative run."""
     return [b"COMITY.EFFECTS", _encode(reads), _encode(commands), b"%d" % now_ms]
 
 
@@ -72,7 +72,8 @@ def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR malformed effects") from None
     ctx.prefetch([read[0] for read in reads])
     if ctx.format >= WITH_DATABASES:
-        current = all(is_current(ctx, read, tried_ms) for read in reads)
+        # A run that was ahead of the log's time may have seen keys expire too early.
+        current = integer(args[3]) <= ctx.now_ms and all(is_current(ctx, read, tried_ms) for read in reads)
     else:
         current = all(ctx.unchanged(*read) for read in reads)
     if not current:

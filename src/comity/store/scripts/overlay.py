@@ -82,12 +82,12 @@ class Overlay(CommandContext):
     """
 
     __slots__ = (
-        "_revalidates",
         "abort_reason",
         "all_keys_deleted",
         "effects",
         "reads",
         "reply_bytes_left",
+        "revalidates",
         "touched_keys",
         "underlying",
         "written_bytes",
@@ -116,14 +116,14 @@ class Overlay(CommandContext):
         """The reason why the overlay is unusable because it holds partial writes of an aborted script, or
         empty if it is usable.
         """
-        self._revalidates = False
+        self.revalidates = False
         self.reset_work_counters()
 
     def expect_changes(self) -> None:
         """From now on, check before each command that its keys have not changed since they were first read.
         The overlay shares B-tree nodes with the underlying state, so it cannot use a changed collection.
         """
-        self._revalidates = True
+        self.revalidates = True
 
     def are_reads_current(self, keys: Iterable[bytes]) -> bool:
         """Return whether those of the keys that were read are unchanged in the underlying state."""
@@ -136,7 +136,7 @@ class Overlay(CommandContext):
         below = self.underlying
         self.reads[key] = (key, *below.version(key))
         cell = below.dirty.get(key) or below.load(key)
-        if self._revalidates and self.now_ms < cell[2] <= below.now_ms:
+        if self.revalidates and self.now_ms < cell[2] <= below.now_ms:
             self.abort_reason = STALE  # The key has expired since the run began.
         if self.all_keys_deleted or cell[0] is None:
             return ABSENT
@@ -213,7 +213,7 @@ class Overlay(CommandContext):
         if not (self.underlying.has_all_keys or command.first_key):
             return _CROSSSLOT_ERROR
         keys = () if command.name in READS_UNDECLARED_KEYS else keys_of(command, args)
-        if self._revalidates and (self.abort_reason or not self.are_reads_current(keys or self.reads)):
+        if self.revalidates and (self.abort_reason or not self.are_reads_current(keys or self.reads)):
             self.abort_reason = self.abort_reason or STALE
             return self.abort_reason
         self.reply_budget = self.reply_bytes_left
@@ -221,7 +221,7 @@ class Overlay(CommandContext):
         reply = execute_guarded(self, args, command.apply if writes else None)
         self.touched_keys.update(keys or (*self.reads, *self.dirty))
         if writes and reply[:1] != b"-":
-            if command.name in _NONDETERMINISTIC:
+            if command.name in NONDETERMINISTIC:
                 self.effects += _deterministic_form(command.name, args, reply)
             else:
                 self.effects.append(args)
@@ -265,7 +265,7 @@ def speculate(
     return SpeculativeResult(replies, overlay.reads.keys() - writes, writes, overlay.effects)
 
 
-_NONDETERMINISTIC = frozenset({b"SPOP", b"XADD"})
+NONDETERMINISTIC = frozenset({b"SPOP", b"XADD"})
 """Commands that may have a different effect when they are executed again."""
 
 

@@ -78,7 +78,7 @@ local function roomy()
   return true
 end
 local MOST_GIVEN = kilobytes * 512
-local function cross(...)
+local function cross(...)  -- Call before passing values to Python. Returns their number.
   calls = calls + 1
   if calls % 8 == 0 or time() ~= second then
     second = time()
@@ -103,6 +103,7 @@ local function cross(...)
     sethook(over, "", 1)
     error(TOO_LARGE, 0)
   end
+  return count
 end
 
 -- Reject patterns that could backtrack for too long or recurse too deeply, since matching cannot be interrupted.
@@ -189,9 +190,8 @@ end
 -- `command` returns a value, or the text of a status and true, or the text of an error and false.
 local function caller(raises)
   return function(...)
-    cross(...)
     local found, is_status
-    if select("#", ...) > 100 then found, is_status = command(nil, {...}) else found, is_status = command(true, ...) end
+    if cross(...) > 100 then found, is_status = command(nil, {...}) else found, is_status = command(true, ...) end
     if is_status == nil then return found end
     if is_status then return {ok = found} end
     found = failure(found)

@@ -1,0 +1,30 @@
+"""Scripts count TTLs from the present, and only the leader's clock expires keys."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_cluster import Cluster, encode
+from tests.support.settled_cluster import settled_cluster
+
+LOCK = ("EVAL", "return redis.call('SET', KEYS[1], 1, 'NX', 'PX', 1000)", 1, "lock")
+
+
+@pytest.mark.parametrize("node", [1, 2, 3])
+def test_ttl_that_a_script_sets_in_an_idle_keyspace_is_not_shortened(node):
+    cluster = settled_cluster(Cluster(3))
+    cluster.run(2000)
+    assert cluster.call(node, LOCK) == b"+OK\r\n"
+    assert 990 <= int(cluster.call(node, ("PTTL", "lock"))[1:]) <= 1000
+
+
+def test_script_on_a_node_whose_clock_is_ahead_does_not_take_an_unexpired_lock():
+    cluster = settled_cluster(Cluster(3))
+    node = cluster.elect() % 3 + 1
+    assert cluster.call(node, LOCK) == b"+OK\r\n"
+    host, client = cluster.hosts[node], cluster.connect(node)
+    host.set_time(cluster.now_ns, cluster.wall_ms + 3000)
+    host.client_input.on_data(client, encode(LOCK))
+    host.scripts.tick()
+    cluster.turn(node)
+    cluster.run(20)
+    assert cluster.received(node, client) == b"$-1\r\n"
