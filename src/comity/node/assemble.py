@@ -393,7 +393,7 @@ class Components:
             messages.KIND_DIRTY_KEYS_RESPONSE: decoding_handler(
                 messages.DirtyKeysResponse, keyspaces.migration_workers.on_dirty_keys
             ),
-            messages.KIND_SCRIPT: decoding_handler(messages.Script, self.scripts.on_script),
+            messages.KIND_SCRIPT: decoding_handler(messages.Script, self.scripts.cache.on_script),
             messages.KIND_SCRIPT_STATUS: decoding_handler(
                 messages.ScriptStatus, self.long_scripts.statuses.on_status
             ),

@@ -76,7 +76,7 @@ class MemoryCommands(Commands):
     def _figures(self) -> dict[str, float]:
         """Return the numbers of INFO's memory section. Sizes and counts are integers."""
         used, peak, scripts = self.traffic.used_memory(), self.traffic.peak_memory(), self.scripts
-        script_bytes = sum([len(program.text) for program in scripts.programs.values()])
+        script_bytes = sum([len(program.text) for program in scripts.cache.programs.values()])
         libraries = scripts.library_sources()
         library_bytes = sum(map(len, libraries.values()))
         dataset = used - EMPTY_KEYSPACE_BYTES
@@ -93,7 +93,7 @@ class MemoryCommands(Commands):
             "used_memory_scripts_eval": script_bytes,
             "used_memory_functions": library_bytes,
             "used_memory_scripts": script_bytes + library_bytes,
-            "number_of_cached_scripts": len(scripts.programs),
+            "number_of_cached_scripts": len(scripts.cache.programs),
             "number_of_libraries": len(libraries),
             "maxmemory": self.context.settings.number("maxmemory"),
             "mem_not_counted_for_evict": 0,

@@ -34,15 +34,14 @@ def peek_script(admission: Admission, connection: Connection) -> CommandInfo | N
 
 
 def take_script(connection: Connection, info: CommandInfo, size: int) -> None:
-    """Remove the script that `peek_script` has found from the queue, and count it as outstanding."""
+    """Remove the script that `peek_script` has found from the queue. The caller counts it as outstanding."""
     connection.queue.popleft()
     connection.queue_bytes -= min(size, connection.queue_bytes)
-    connection.outstanding += 1
     info.calls += 1
 
 
 def return_script(connection: Connection, info: CommandInfo, size: int, args: list[bytes]) -> None:
-    """Undo `take_script`. The script before this one must still be outstanding."""
+    """Put an outstanding script back in the queue. The script before it must still be outstanding."""
     connection.outstanding -= 1
     info.calls -= 1
     if not (connection.closed or connection.closing):

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -20,20 +19,20 @@ from typing import NamedTuple
 from comity.formats import resp
 from comity.formats.versions import WITH_DATABASES
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import NO_GROUP, REROUTED, ClientRequest, Connection
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.groups.peers import Peers
-from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.cross_shard import PUBLISH_COMMANDS, CrossShardExecutor
 from comity.node.txn.functions import FunctionLibraries
 from comity.node.txn.long_scripts import LongScript, LongScripts, new_interpreter
 from comity.node.txn.publisher import ScriptPublisher
+from comity.node.txn.script_cache import ScriptCache
 from comity.node.txn.script_clock import ScriptClock
 from comity.node.txn.script_databases import DATABASE_COMMANDS, NEEDS_OTHER_DATABASE, call_on_one_group
 from comity.node.txn.script_pipeline import peek_script, return_script, take_script
@@ -45,7 +44,13 @@ from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.scripts.effects import Read, encode_effects, ignoring_deletions
 from comity.store.scripts.fast_calls import with_fast_path
-from comity.store.scripts.lua import Call, Program, ScriptError, flags_of, sha_of
+from comity.store.scripts.lua import (
+    LONG_SCRIPT_LIMITS,
+    SHORT_SCRIPT_LIMITS,
+    Call,
+    Program,
+    ScriptError,
+)
 from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
 
 NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
@@ -71,13 +76,14 @@ WRONG_ARITY = b"-ERR Wrong number of args calling command from script\r\n"
 WRITES_TOO_MUCH = b"-ERR a script can write at most %d bytes; split the work into several calls\r\n"
 MAX_BATCH_WORK = 3_000_000
 """The work after which no further script joins a batch; see `LuaLimits.slice_work`."""
+MAX_PROXIED_SCRIPTS = 64
+"""The number of pipelined scripts in one proxied request, where each carries its source."""
+QUEUED_COMMAND_WORK = 2000
+"""The work of one command of a transaction, apart from that of its script."""
 MIN_ATTEMPTS = 6
 """The number of attempts that a script gets even if the request deadline has passed."""
 HOLD_DELAY_NS = 20 * MILLISECOND_NS
 """How long a long script waits after it has asked for a hold, so that the writes in flight are applied."""
-MAX_SCRIPT_BYTES = 1 << 20
-SCRIPT_CACHE_BYTES = 64 << 20
-"""The capacity of the script cache. The oldest scripts are evicted first."""
 
 
 class ScriptCall(NamedTuple):
@@ -102,9 +108,6 @@ class ScriptExecutor(Commands):
     library_sources: Callable[[], Mapping[str, bytes]]
     """Returns the source code of the cluster's function libraries, by name."""
     long_scripts: LongScripts
-    programs: dict[bytes, Program] = field(default_factory=dict)
-    """The script cache, by SHA-1."""
-    _cached_bytes: int = 0
     _pending_bytes: int = 0
     """The total size of the unanswered requests, for backpressure."""
     _queues: dict[int, SpeculationQueue] = field(default_factory=dict)
@@ -116,14 +119,15 @@ class ScriptExecutor(Commands):
 
     def __post_init__(self) -> None:
         self.lua = new_interpreter(self.context)
+        self.cache = ScriptCache(self.context, self.peers, self.lua)
         self._clock = ScriptClock(self.context)
         self._statuses = self.long_scripts.statuses
         self._statuses.watch(self._schedule)
         self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)
         self.handlers: dict[str, Handler] = {
-            "script|load": self._load,
-            "script|exists": self._exists,
-            "script|flush": self._flush,
+            "script|load": self.cache.load,
+            "script|exists": self.cache.exists,
+            "script|flush": self.cache.flush,
             "script|kill": ignoring_arguments(lambda: self.long_scripts.kill(is_function=False)),
         }
         self.context.settings.watch(self._configure)
@@ -136,6 +140,9 @@ class ScriptExecutor(Commands):
     def submit(self, request: ClientRequest) -> None:
         """Handle EVAL, EVALSHA, FCALL and their read-only variants."""
         connection, info, args = request.connection, request.info, request.commands[0]
+        if connection.proxied_group == REROUTED:
+            self.clients.answer(connection, MOVED)
+            return
         group = self.router.tables[connection.database].route_command(info, args)
         try:
             script_call = self._parse_call(args)
@@ -155,11 +162,13 @@ class ScriptExecutor(Commands):
         if rejection is HELD:
             self.clients.parked.requeue_and_park(connection, args)
         elif rejection is not None:
+            _reroute_if_moved(connection, rejection)
             self.clients.answer(connection, rejection)
         elif not isinstance(group, LocalReplica):  # No local replica: proxy the script to one.
-            whole = args if program.is_function else [b"EVAL", program.text, *args[2:]]
+            whole = _with_source(args, program)
             proxied = ClientRequest(connection, group, info, LOG, LINEARIZABLE, [whole], self.context.now_ns)
             group.check_command(proxied, info, whole)
+            self._add_pipelined_to_proxied(group, proxied)
             group.submit(proxied)
         else:
             execute = partial(self._evaluate, group, connection, script_call)
@@ -167,6 +176,33 @@ class ScriptExecutor(Commands):
             request = self._new_request(connection, group, info, sum(map(len, args)))
             requeue = partial(self.clients.requeue_commands, connection, [args], hold=True)
             self._submit(group.number, SpeculativeRequest(request, execute, footprint, requeue), args)
+
+    def _add_pipelined_to_proxied(self, group: GroupHandle, proxied: ClientRequest) -> None:
+        """Add the scripts that follow a proxied one on its connection to the same request."""
+        connection = proxied.connection
+        while proxied.count < MAX_PROXIED_SCRIPTS and (found := self._peek_call(group, connection)):
+            info, args, script_call = found
+            whole = _with_source(args, script_call.program)
+            if group.check_command(proxied, info, whole) is not None:
+                return
+            take_script(connection, info, sum(map(len, args)))
+            proxied.commands.append(whole)
+            proxied.count += 1
+
+    def _peek_call(
+        self, group: GroupHandle, connection: Connection
+    ) -> tuple[CommandInfo, list[bytes], ScriptCall] | None:
+        """Return a connection's next command if it is a valid script that can join a batch for `group`."""
+        info = peek_script(self.admission, connection)
+        if info is None or group.oom_rejection() is not None:
+            return None
+        args = connection.queue[0]
+        if self.router.tables[connection.database].route_command(info, args) is not group:
+            return None
+        try:
+            return info, args, self._parse_call(args)
+        except ScriptError:
+            return None
 
     def rejection(self, group: GroupHandle) -> bytes | None:
         """Return the error if the group cannot run scripts now, or None if it can."""
@@ -201,10 +237,10 @@ class ScriptExecutor(Commands):
             if read_only and "no-writes" not in function.flags:
                 raise ScriptError(b"ERR Can not execute a script with write flag using *_ro command.")
         else:
-            sha = args[1].lower() if name.startswith(b"EVALSHA") else self._register_script(args[1])
-            if sha not in self.programs:
+            sha = args[1].lower() if name.startswith(b"EVALSHA") else self.cache.register(args[1])
+            if sha not in self.cache.programs:
                 raise ScriptError(NO_SCRIPT[1:-2])
-            program = self.programs[sha]
+            program = self.cache.programs[sha]
         read_only = read_only or "no-writes" in program.flags
         return ScriptCall(program, args[3 : 3 + count], args[3 + count :], read_only)
 
@@ -339,9 +375,16 @@ class ScriptExecutor(Commands):
         """
 
         def execute(overlay: Overlay) -> bytes:
-            return resp.array(
-                [self.run_queued_command(group, connection, overlay, given) for given in commands]
-            )
+            long_script, results = self.long_scripts.current, []
+            slice_work = (SHORT_SCRIPT_LIMITS if long_script is None else LONG_SCRIPT_LIMITS).slice_work
+            max_work = self._work + slice_work
+            for given in commands:
+                if self._work > max_work and not overlay.abort_reason:  # Many short scripts add up.
+                    overlay.abort_reason = OUTGROWN if long_script is None else long_script.end_slice()
+                    max_work = self._work + slice_work
+                results.append(self.run_queued_command(group, connection, overlay, given))
+                self._work += QUEUED_COMMAND_WORK
+            return resp.array(results)
 
         size = sum([len(word) for given in commands for word in given if isinstance(word, bytes)])
         request = self._new_request(connection, group, info, size)
@@ -508,19 +551,13 @@ class ScriptExecutor(Commands):
     def _take_pipelined(self, group: LogReplicaBase, before: SpeculativeRequest) -> SpeculativeRequest | None:
         """Dequeue the script that follows `before` on its connection, if it can join the same batch."""
         connection = before.request.connection
-        info = peek_script(self.admission, connection)
-        if info is None or connection.outstanding >= self.context.bounds.batch_commands:
+        found = self._peek_call(group, connection)
+        if found is None or connection.outstanding >= self.context.bounds.batch_commands:
             return None
-        args = connection.queue[0]
-        table = self.router.tables[connection.database]
-        if table.route_command(info, args) is not group or group.oom_rejection() is not None:
-            return None
-        try:
-            script_call = self._parse_call(args)
-        except ScriptError:
-            return None
+        info, args, script_call = found
         size = sum(map(len, args))
         take_script(connection, info, size)
+        connection.outstanding += 1
         self._pending_bytes += size
         return SpeculativeRequest(
             self._new_request(connection, group, info, size),
@@ -643,57 +680,22 @@ class ScriptExecutor(Commands):
 
     def _answer(self, items: list[SpeculativeRequest], results: list[bytes]) -> None:
         self._pending_bytes -= sum([item.request.size for item in items])
+        for item, reply in zip(items, results, strict=True):
+            _reroute_if_moved(item.request.connection, reply)
         self.clients.deliver([item.request for item in items], results)
 
-    # -- SCRIPT
 
-    def _register_script(self, text: bytes) -> bytes:
-        """Cache a script, send it to the connected peers if it is new, and return its SHA-1. Raises
-        `ScriptError` if it is invalid.
-        """
-        sha = sha_of(text)
-        if sha not in self.programs:
-            if len(text) > MAX_SCRIPT_BYTES:
-                raise ScriptError(b"ERR a script can have at most %d bytes" % MAX_SCRIPT_BYTES)
-            self.lua.ensure_compiled(sha, text)
-            self._cache_script(sha, text)
-            payload = messages.encode(messages.Script(text))
-            for peer in self.peers.up:
-                self.context.send(peer, 0, messages.KIND_SCRIPT, payload)
-        return sha
+def _reroute_if_moved(connection: Connection, reply: bytes) -> None:
+    """If a proxied script is rejected as misrouted, reject those behind it too, for the sender to retry."""
+    if reply is MOVED and connection.proxied_group != NO_GROUP:
+        connection.proxied_group = REROUTED
 
-    def _cache_script(self, sha: bytes, text: bytes) -> None:
-        flags = flags_of(text)
-        self.programs[sha] = Program(sha, text, flags=flags or (), declares_flags=flags is not None)
-        self._cached_bytes += len(text)
-        while self._cached_bytes > SCRIPT_CACHE_BYTES:
-            oldest = next(iter(self.programs))
-            self._cached_bytes -= len(self.programs.pop(oldest).text)
 
-    def on_script(self, peer: int, number: int, script: messages.Script) -> None:
-        """Cache a script that a peer has broadcast, so that EVALSHA also works on this node."""
-        text = script.text
-        sha = sha_of(text)
-        if sha not in self.programs:
-            with suppress(ScriptError):  # An invalid script is not cached, so EVALSHA returns NOSCRIPT.
-                self._cache_script(sha, text)
-
-    def _load(self, connection: Connection, args: list[bytes]) -> bytes:
-        try:
-            return resp.bulk(self._register_script(args[2]))
-        except ScriptError as error:
-            return replies.error(error.text)
-
-    def _exists(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.array([resp.integer(sha.lower() in self.programs) for sha in args[2:]])
-
-    def _flush(self, connection: Connection, args: list[bytes]) -> bytes:
-        if len(args) > 3 or (args[2:] and args[2].upper() not in (b"ASYNC", b"SYNC")):
-            return resp.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
-        self.programs.clear()
-        self.lua.reset()
-        self._cached_bytes = 0
-        return resp.OK
+def _with_source(args: list[bytes], program: Program) -> list[bytes]:
+    """Return a script command in a form that does not depend on the receiver's script cache."""
+    if program.is_function:
+        return args
+    return [b"EVAL_RO" if args[0].upper().endswith(b"_RO") else b"EVAL", program.text, *args[2:]]
 
 
 def _execute_on_overlay(item: SpeculativeRequest, overlay: Overlay) -> None:

@@ -172,3 +172,11 @@ def test_proxied_long_script_outlasts_the_request_deadline(monkeypatch):
     cluster.run(5500)
     assert cluster.received(node, client) == b""
     assert reply_of(cluster, node, client) == b":1\r\n"
+
+
+def test_transaction_of_many_short_scripts_runs_in_slices(cluster):
+    client = start(cluster, 1, ("MULTI",), *[("EVAL", "return redis.call('INCR', 'n')", 0)] * 1500)
+    cluster.received(1, client)
+    cluster.send(1, client, ("EXEC",))
+    assert cluster.call(1, ("GET", "n")) == b"$-1\r\n"
+    assert reply_of(cluster, 1, client) == b"*1500\r\n" + b"".join(b":%d\r\n" % n for n in range(1, 1501))

@@ -86,3 +86,17 @@ def test_read_of_a_missing_key_ignores_deletions_only_in_the_new_format(version,
     entry = encode_proposal(1, [encode_batch(1, 1, 1, 0, 2, commands)], version)
     (answer,) = StateMachine(1, MemoryEngine()).apply(1, 1, entry)
     assert answer.replies[2:] == [reply, b"*-1\r\n"]
+
+
+def test_proxied_pipeline_shares_log_entries_and_keeps_scripts_read_only():
+    cluster = settled_cluster(Cluster(4))
+    create = ("KEYSPACE", "CREATE", "q", "REPLICATION", "raft", "REPLICAS", 3)
+    assert cluster.call(1, create, within_ms=5000) == b"+OK\r\n"
+    cluster.run(1000)
+    node = next(node for node, host in cluster.hosts.items() if host.router.proxies)
+    machine = cluster.hosts[node % 4 + 1].router.by_name[b"q"].machine
+    before, client, increment = machine.applied, cluster.connect(node), (*INCREMENT[:3], "q:n")
+    cluster.send(node, client, *[increment] * 100, ("EVAL_RO", *increment[1:]))
+    cluster.run(50)
+    assert cluster.received(node, client).startswith(integers(range(1, 101)) + b"-ERR Write commands")
+    assert machine.applied == before + 2

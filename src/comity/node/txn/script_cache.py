@@ -1,0 +1,81 @@
+"""The script cache of a node, and the SCRIPT subcommands that manage it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from comity.formats import resp
+from comity.node.clients.connection import Connection
+from comity.node.groups.peers import Peers
+from comity.node.runtime import messages
+from comity.node.runtime.context import NodeContext
+from comity.store import replies
+from comity.store.scripts.lua import Lua, Program, ScriptError, flags_of, sha_of
+
+MAX_SCRIPT_BYTES = 1 << 20
+SCRIPT_CACHE_BYTES = 64 << 20
+"""The capacity of the script cache. The oldest scripts are evicted first."""
+
+
+@dataclass(eq=False)
+class ScriptCache:
+    """The scripts that EVALSHA can call on this node."""
+
+    context: NodeContext
+    peers: Peers
+    lua: Lua
+    programs: dict[bytes, Program] = field(default_factory=dict)
+    """The scripts by SHA-1, oldest first."""
+    _cached_bytes: int = 0
+
+    def register(self, text: bytes) -> bytes:
+        """Cache a script, send it to the connected peers if it is new, and return its SHA-1. Raises
+        `ScriptError` if it is invalid.
+        """
+        sha = sha_of(text)
+        if sha not in self.programs:
+            if len(text) > MAX_SCRIPT_BYTES:
+                raise ScriptError(b"ERR a script can have at most %d bytes" % MAX_SCRIPT_BYTES)
+            self.lua.ensure_compiled(sha, text)
+            self._cache_script(sha, text)
+            payload = messages.encode(messages.Script(text))
+            for peer in self.peers.up:
+                self.context.send(peer, 0, messages.KIND_SCRIPT, payload)
+        return sha
+
+    def _cache_script(self, sha: bytes, text: bytes) -> None:
+        flags = flags_of(text)
+        self.programs[sha] = Program(sha, text, flags=flags or (), declares_flags=flags is not None)
+        self._cached_bytes += len(text)
+        while self._cached_bytes > SCRIPT_CACHE_BYTES:
+            oldest = next(iter(self.programs))
+            self._cached_bytes -= len(self.programs.pop(oldest).text)
+
+    def on_script(self, peer: int, number: int, script: messages.Script) -> None:
+        """Cache a script that a peer has broadcast, so that EVALSHA also works on this node."""
+        text = script.text
+        sha = sha_of(text)
+        if sha not in self.programs:
+            with suppress(ScriptError):  # An invalid script is not cached, so EVALSHA returns NOSCRIPT.
+                self._cache_script(sha, text)
+
+    def load(self, connection: Connection, args: list[bytes]) -> bytes:
+        """Handle SCRIPT LOAD."""
+        try:
+            return resp.bulk(self.register(args[2]))
+        except ScriptError as error:
+            return replies.error(error.text)
+
+    def exists(self, connection: Connection, args: list[bytes]) -> bytes:
+        """Handle SCRIPT EXISTS."""
+        return resp.array([resp.integer(sha.lower() in self.programs) for sha in args[2:]])
+
+    def flush(self, connection: Connection, args: list[bytes]) -> bytes:
+        """Handle SCRIPT FLUSH."""
+        if len(args) > 3 or (args[2:] and args[2].upper() not in (b"ASYNC", b"SYNC")):
+            return resp.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+        self.programs.clear()
+        self.lua.reset()
+        self._cached_bytes = 0
+        return resp.OK
