@@ -17,7 +17,7 @@ SKIPPED = (
 )
 """Patterns of tests that are skipped because they leave the connection in a state that fails all later tests.
 
-They use unsupported commands, expect a script to run until it is killed (comity times scripts out), or check
+They use unsupported commands, expect a running script to block the whole server, or check
 what blocked clients see in the middle of a transaction.
 """
 

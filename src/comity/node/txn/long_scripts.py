@@ -23,6 +23,10 @@ from comity.store.scripts.sliced import SlicedCall
 
 NOT_BUSY = b"-NOTBUSY No scripts in execution right now.\r\n"
 KILLED = b"-ERR Script killed by user with %b KILL: nothing was done\r\n"
+MIN_EXPECTED_ARGUMENTS = 50_000
+"""A long script extends the cluster's timeouts at least as much as a request with this many arguments,
+because a slice cannot end inside a command, which may cover a whole collection.
+"""
 MAX_RUNNING_SCRIPTS = 4
 """The number of long scripts that a node runs at a time, which bounds their memory. Further ones wait."""
 
@@ -94,6 +98,7 @@ class LongScripts:
     def start(self, script: LongScript) -> None:
         """Schedule a script."""
         self._scripts.append(script)
+        self.context.timeout_extension.expect_request(MIN_EXPECTED_ARGUMENTS, 0)
         self._timer.advance(self.context.now_ns + MILLISECOND_NS)
 
     def interrupt(self, number: int, reason: bytes) -> None:
@@ -142,6 +147,7 @@ class LongScripts:
         if script.lua is None:
             script.lua, script.start_ns = new_interpreter(context, LONG_SCRIPT_LIMITS), context.now_ns
             script.lua.timeout_ms = context.settings.number("comity-script-milliseconds")
+        context.timeout_extension.expect_request(MIN_EXPECTED_ARGUMENTS, 0)
         self.current = script
         try:
             finished = script.call.resume()

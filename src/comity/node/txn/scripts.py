@@ -80,6 +80,8 @@ MAX_PROXIED_SCRIPTS = 64
 """The number of pipelined scripts in one proxied request, where each carries its source."""
 QUEUED_COMMAND_WORK = 2000
 """The work of one command of a transaction, apart from that of its script."""
+ARGUMENTS_PER_WRITE = 3
+"""The assumed number of arguments of a script's write, for estimating how long its commit takes."""
 MIN_ATTEMPTS = 6
 """The number of attempts that a script gets even if the request deadline has passed."""
 HOLD_DELAY_NS = 20 * MILLISECOND_NS
@@ -587,6 +589,7 @@ class ScriptExecutor(Commands):
             overlay = overlay or self._clock.new_overlay(group)
             if overlay.underlying is not below or group.installing_snapshot:
                 return STALE
+            self._expect_commit(overlay, len(overlay.effects), overlay.written_bytes)
             if below.index >= overlay.index:
                 overlay.expect_changes()
             return STALE if overlay.abort_reason == STALE else b""
@@ -629,7 +632,14 @@ class ScriptExecutor(Commands):
                 publishes = words[0].upper() in PUBLISH_COMMANDS
                 (conflict_set.publications if publishes else data).append(words)
         command = encode_effects(self._read_set(overlay, conflict_set), data, overlay.now_ms)
+        self._expect_commit(overlay, len(data), len(command[2]))
         submit(group, [command], partial(self._on_applied, group, self.context.wall_ms, conflict_set))
+
+    def _expect_commit(self, overlay: Overlay, write_count: int, size: int) -> None:
+        """Extend the cluster's timeouts if replicas will take long to apply an overlay's writes."""
+        self.context.timeout_extension.expect_request(
+            ARGUMENTS_PER_WRITE * write_count + len(overlay.reads), size
+        )
 
     def _read_set(self, overlay: Overlay, conflict_set: ConflictSet) -> list[Read]:
         """Return the keys, with versions, that a set of requests has watched or read. The requests' writes

@@ -180,3 +180,11 @@ def test_transaction_of_many_short_scripts_runs_in_slices(cluster):
     cluster.send(1, client, ("EXEC",))
     assert cluster.call(1, ("GET", "n")) == b"$-1\r\n"
     assert reply_of(cluster, 1, client) == b"*1500\r\n" + b"".join(b":%d\r\n" % n for n in range(1, 1501))
+
+
+def test_all_nodes_extend_their_timeouts_before_many_writes_are_committed(cluster):
+    start(cluster, 1, ("EVAL", "for n = 1, 1e5 do redis.call('SET', 'k', n) end", 0))
+    cluster.run(800)  # About 40,000 writes.
+    assert all(host.context.timeout_extension.ns > 3_000_000_000 for host in cluster.hosts.values())
+    assert cluster.call(1, ("SCRIPT", "KILL")) == OK
+    cluster.run(5)
