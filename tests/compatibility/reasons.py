@@ -6,7 +6,7 @@ NAMES = "`OBJECT ENCODING` depends only on the current value, not on its history
 ORDER = "Hash fields are ordered by hash, not by insertion"
 
 SKIPPED = (
-    "PFDEBUG|PFSELFTEST",
+    "PFSELFTEST",
     "self test",
     "MIGRATE",
     "Linked LMOVEs|should not awake|same stream name multiple|multiple XADD inside",
@@ -24,7 +24,7 @@ what blocked clients see in the middle of a transaction.
 REASONS = (
     ("encoding|raw to int|integer-encoded", NAMES),
     ("ziplist of various encodings", ORDER),
-    ("(?i)hyperloglog|hll", "HyperLogLogs always use the dense encoding"),
+    ("hll-sparse-max-bytes", "`hll-sparse-max-bytes` has no effect; it is always 3,000"),
     ("cache invalidation", "The cardinality is not cached in the value, so reads never modify it"),
     ("very long nested loops", "Patterns are limited to 4,096 bytes"),
     ("crossing pole", "Without `ASC` or `DESC`, members are returned in a different order"),
@@ -37,14 +37,12 @@ REASONS = (
     ("CONFIG", "The test uses settings that comity does not have"),
     ("client input output", "Commands called by a script are not counted"),
     ("Circular BRPOPLPUSH", "A blocked client is served after the command that wakes it, not during it"),
-    ("timeout value out of range", "Hexadecimal timeouts are not accepted"),
     ("Consistent eval error", "An error in a script is counted once, for the script"),
     ("cmsgpack pack/unpack", "The script handles half a million elements and exceeds the time limit"),
     ("config error|SHUTDOWN", "`CONFIG SET` and `SHUTDOWN` are not allowed in a transaction"),
     ("Nested MULTI", "Newer than Redis 7.4: the test expects `EXEC` to abort"),
     ("legacy .Redis", "The test loads an RDB file into the server"),
     ("used_memory_lua|leak in the Lua", "`used_memory_lua` includes the Lua modules"),
-    ("illegal arguments", "With two invalid arguments, comity reports the other one"),
     ("SET and ZSET", NAMES),
     ("SCRIPTING FLUSH ASYNC", "The cause has not been identified"),
     ("FLUSH|Flushall", "A flush also aborts transactions that watch a missing key"),

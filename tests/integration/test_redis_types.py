@@ -123,7 +123,7 @@ def test_hundred_thousand_random_commands_match_valkey(port: int, kind: str) -> 
 def compare(port: int, kind: str, protocol: int, entries: int, batches: int, seed: int = 0) -> None:
     usual = templates(kind)
     others = OTHERS.split("|")
-    if kind == "hyperloglog":  # Redis uses a sparse encoding for few elements.
+    if kind == "hyperloglog":  # PFCOUNT caches its result in Redis's value.
         others = [template for template in others if not template.startswith(("APPEND", "STRLEN", "GET"))]
     chooser = random.Random(f"{kind} {protocol} {entries}{seed or ''}")
     theirs, ours = Redis(port, protocol), ComityMachine(protocol)

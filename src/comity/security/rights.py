@@ -13,6 +13,7 @@ from comity.security.users import READ_WRITE, READS, WRITES, Selector, User
 from comity.store.command import Command
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
 from comity.store.glob import matcher
+from comity.store.types.write_options import COMPARISONS
 
 DATABASE, COMMAND, KEY, CHANNEL = "database", "command", "key", "channel"
 """The kinds of denial, from least to most specific."""
@@ -260,10 +261,12 @@ def _access_mask(access: str) -> int:
 
 
 def _variable_access(name: bytes, args: list[bytes]) -> int:
-    """Return the access that SET or BITFIELD needs, which depends on the options."""
+    """Return the access that SET, DELEX or BITFIELD needs, which depends on the options."""
     options = {word.upper() for word in args[3 if name == b"SET" else 2 :]}
     if name == b"SET":
-        return WRITES | (READS if b"GET" in options else 0)
+        return WRITES | (READS if b"GET" in options or options & COMPARISONS else 0)
+    if name == b"DELEX":
+        return WRITES | (READS if options else 0)
     return READS | (0 if options.isdisjoint(_BITFIELD_WRITES) else WRITES)
 
 

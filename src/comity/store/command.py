@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import wraps
 
-from comity.formats.versions import FIRST, WITH_COLLECTIONS, WITH_SHARDS
+from comity.formats.versions import FIRST, REQUIRES_FINALIZE, WITH_COLLECTIONS, WITH_DATABASES, WITH_SHARDS
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 
@@ -61,6 +62,7 @@ class Command:
     - "timed": its reply depends on the time, so it goes through the log although it writes nothing.
     - "internal": only nodes may send it.
     - "elements", "shards": it requires the cluster version that introduced collections, or sharding.
+    - "format_9": it requires cluster format 9.
 
     When it is allowed:
 
@@ -107,6 +109,8 @@ class Command:
     @property
     def format(self) -> int:
         """The first cluster format in which all nodes support this command; see `comity.formats.versions`."""
+        if "format_9" in self.flags:
+            return WITH_DATABASES
         if "shards" in self.flags:
             return WITH_SHARDS
         return (
@@ -144,7 +148,7 @@ def command(
     `key` is (first, last, step). `flags` and `tips` are separated by spaces.
     """
     if numkeys_at:
-        key = (key[0] or numkeys_at + 1, -1, 1)
+        key = (key[0] or numkeys_at + 1, -1, key[2] or 1)
     name, _, syntax = usage.partition(" ")
     if (
         "connection" in flags.split()
@@ -159,7 +163,7 @@ def command(
         first_key=key[0],
         last_key=key[1],
         step=key[2],
-        apply=apply,
+        apply=_from_format_9(apply) if "format_9" in flags.split() else apply,
         group=group,
         since=since,
         summary=summary,
@@ -172,6 +176,21 @@ def command(
         numkeys_at=numkeys_at,
         timeout_at=timeout_at,
     )
+
+
+def _from_format_9(apply: Apply) -> Apply:
+    """Wrap a handler so that it fails before format 9. Nodes reject such a command too, but a script reaches
+    the handler directly, and the leader may learn of the upgrade after the client's node.
+    """
+
+    @wraps(apply)
+    def checked(ctx: CommandContext, args: list[bytes]) -> bytes:
+        if ctx.format >= WITH_DATABASES:
+            return apply(ctx, args)
+        reason = "is not supported in a Byzantine cluster" if ctx.has_fixed_format else REQUIRES_FINALIZE
+        raise CommandError(b"ERR '%b' %b" % (args[0].lower(), reason.encode()))
+
+    return checked
 
 
 def node_only(ctx: CommandContext, args: list[bytes]) -> bytes:

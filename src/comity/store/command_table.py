@@ -33,7 +33,9 @@ from comity.store.scripts import effects
 from comity.store.types import (
     bitmaps,
     blocking,
+    conditional_strings,
     field_expiry,
+    field_updates,
     geo,
     hashes,
     hyperloglogs,
@@ -66,12 +68,14 @@ TABLE: Mapping[bytes, Command] = MappingProxyType(
         entry.name: entry
         for entry in (
             *strings.COMMANDS,
+            *conditional_strings.COMMANDS,
             *keys.COMMANDS,
             *databases.COMMANDS,
             *expiry.COMMANDS,
             *bitmaps.COMMANDS,
             *hashes.COMMANDS,
             *field_expiry.COMMANDS,
+            *field_updates.COMMANDS,
             *hyperloglogs.COMMANDS,
             *lists.COMMANDS,
             *geo.COMMANDS,
@@ -167,7 +171,10 @@ def keys_of(entry: Command, args: list[bytes]) -> list[bytes]:
     if counted := entry.numkeys_at:
         numkeys = args[counted]
         count = int(numkeys) if numkeys.isdigit() and len(numkeys) < MAX_NUMKEYS_DIGITS else 0
-        return [*args[entry.first_key : counted], *args[counted + 1 : counted + 1 + count]]
+        return [
+            *args[entry.first_key : counted],
+            *args[counted + 1 : counted + 1 + count * entry.step : entry.step],
+        ]
     if "streams" in entry.flags:
         at = next((at for at, word in enumerate(args) if word.upper() == b"STREAMS"), len(args)) + 1
         return args[at : at + (len(args) - at) // 2]

@@ -7,11 +7,13 @@ below overrides that.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import takewhile
 
 from comity.store.change_feed import EXPIRED, Touched
 from comity.store.command_table import find
 from comity.store.commands.migration import DELETE_MIGRATED
 from comity.store.layout import Cell
+from comity.store.types.write_options import EXPIRY_OPTIONS
 
 Event = tuple[str, str, bytes]
 """(event class as in `notify-keyspace-events`, event name, key)."""
@@ -30,11 +32,11 @@ EVENT_CLASS_BY_GROUP = {
 """The event class of each command group. Other groups have the class `g`."""
 
 _COMMANDS_BY_EVENT = {
-    "set": "SET SETNX SETEX PSETEX GETSET MSET MSETNX BITOP",
-    "incrby": "INCR DECR INCRBY DECRBY",
+    "set": "SET SETNX SETEX PSETEX GETSET MSET MSETNX MSETEX BITOP",
+    "incrby": "INCR DECR INCRBY DECRBY INCREX",
     "setbit": "SETBIT BITFIELD",
     "pfadd": "PFADD PFMERGE",
-    "del": "DEL UNLINK GETDEL",
+    "del": "DEL UNLINK GETDEL DELEX DELIFEQ",
     "expire": "EXPIRE PEXPIRE EXPIREAT PEXPIREAT GETEX",
     "copy_to": "COPY",
     "sortstore": "SORT",
@@ -45,8 +47,10 @@ _COMMANDS_BY_EVENT = {
     "rpop": "RPOP BRPOP",
     "zpopmin": "ZPOPMIN BZPOPMIN",
     "zpopmax": "ZPOPMAX BZPOPMAX",
-    "hset": "HSET HSETNX HMSET",
-    "hexpire": "HEXPIRE HPEXPIRE HEXPIREAT HPEXPIREAT",
+    "hset": "HSET HSETNX HMSET HSETEX",
+    "hdel": "HGETDEL",
+    "xdel": "XDELEX XACKDEL",
+    "hexpire": "HEXPIRE HPEXPIRE HEXPIREAT HPEXPIREAT HGETEX",
     "zadd": "ZADD GEOADD",
     "zincr": "ZINCRBY",
     # A cross-shard command is logged as the values that it produces, like a migrated key in Redis.
@@ -68,7 +72,9 @@ SOURCE_AND_DESTINATION_EVENTS = {
 EVENT_BY_DIRECTION = {b"LEFT": "lpop", b"RIGHT": "rpop", b"MIN": "zpopmin", b"MAX": "zpopmax"}
 """The event for each direction argument of LMPOP, ZMPOP and their blocking variants."""
 
-COMMANDS_WITHOUT_EVENTS = frozenset({b"XREADGROUP", b"XACK", b"XCLAIM", b"XAUTOCLAIM", DELETE_MIGRATED})
+COMMANDS_WITHOUT_EVENTS = frozenset(
+    {b"XREADGROUP", b"XACK", b"XCLAIM", b"XAUTOCLAIM", b"PFDEBUG", DELETE_MIGRATED}
+)
 """Commands without events: they change only consumer group state, or remove migrated keys."""
 
 EVENTS_REPLACED_BY_DEL = frozenset({"set", "del", "expire"})
@@ -100,6 +106,15 @@ def events_of(args: list[bytes], touched: Touched) -> Iterator[Event]:
             yield "g", "del", key
         if event == "set" and now[2]:
             yield "g", "expire", key
+        if name == b"HSETEX" and now[0] is not None and not EXPIRY_OPTIONS.isdisjoint(_field_options(args)):
+            yield kind, "hexpire", key
+        if name == b"INCREX" and now[0] is not None and now[2] != before[2]:
+            yield "g", "expire" if now[2] else "persist", key
+
+
+def _field_options(args: list[bytes]) -> Iterator[bytes]:
+    """Return the upper-case words between the key and FIELDS."""
+    return takewhile(b"FIELDS".__ne__, (word.upper() for word in args[2:]))
 
 
 def _event(name: bytes, args: list[bytes], key: bytes, now: Cell) -> str:
@@ -116,6 +131,10 @@ def _event(name: bytes, args: list[bytes], key: bytes, now: Cell) -> str:
         return f"xgroup-{args[1].decode('latin-1').lower()}"
     if name == b"GETEX" and not now[2]:
         return "persist"
+    if name == b"HGETEX" and b"PERSIST" in _field_options(args):
+        return "hpersist"
+    if name == b"INCREX" and any(word.upper() == b"BYFLOAT" for word in args[2:]):
+        return "incrbyfloat"
     if name == b"ZADD" and any(word.upper() == b"INCR" for word in args[2:7]):
         return "zincr"
     return EVENT_BY_COMMAND.get(name) or name.decode("latin-1").lower()

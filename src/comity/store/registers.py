@@ -26,6 +26,7 @@ from comity.store.expiry import ExpiryIndex
 from comity.store.layout import ABSENT, Cell
 from comity.store.limits import ReplicatedLimits
 from comity.store.reclaim import Reclaim
+from comity.store.types.write_options import READING_SET_OPTIONS
 from comity.store.values.field_ttl import drop_expired, first_expiry_ms, last_expiry_ms
 from comity.store.values.records import KIND_STRING
 from comity.store.values.rows import Rows
@@ -33,7 +34,6 @@ from comity.store.values.value import HASH, KINDS, Value, decode_collection
 from comity.store.write_back_cache import CreatedKeys
 
 _HEADER = Struct(">BQQ")
-_READING_OPTIONS = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
 _BLIND_SET_COMMANDS = frozenset({b"SETEX", b"PSETEX"})
 _HASH = bytes((HASH.number,))
 _METADATA = 3
@@ -278,7 +278,7 @@ def _is_blind(args: list[bytes]) -> bool:
     """Return True if a command overwrites its key and its reply does not depend on the old value."""
     name = args[0].upper() if args else b""
     if name == b"SET":
-        return len(args) >= 3 and not any(option.upper() in _READING_OPTIONS for option in args[3:])
+        return len(args) >= 3 and not any(option.upper() in READING_SET_OPTIONS for option in args[3:])
     return name in _BLIND_SET_COMMANDS
 
 

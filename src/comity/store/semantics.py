@@ -21,13 +21,13 @@ from comity.store.registers import (
     payload_of,
     type_of,
 )
+from comity.store.types.write_options import READING_SET_OPTIONS
 
 OVERWRITES = frozenset({b"SET", b"SETEX", b"PSETEX", b"MSET", b"DEL", b"UNLINK"})
 """Commands that can change a key regardless of its value. Only these writes are safe without atomic
-read-modify-write, and SET only without NX, XX, GET or KEEPTTL.
+read-modify-write, and SET only without a condition, GET or KEEPTTL.
 """
 
-_READING_OPTIONS = frozenset({b"NX", b"XX", b"GET", b"KEEPTTL"})
 
 READ_MODIFY_WRITE_REASON = (
     "it depends on the current value, so one of two concurrent updates would be lost; use a raft, "
@@ -129,6 +129,6 @@ class Semantics:
             return None
         if command.name not in OVERWRITES:
             return READ_MODIFY_WRITE_REASON
-        if command.name == b"SET" and any(option.upper() in _READING_OPTIONS for option in args[3:]):
+        if command.name == b"SET" and any(option.upper() in READING_SET_OPTIONS for option in args[3:]):
             return READ_MODIFY_WRITE_REASON
         return None

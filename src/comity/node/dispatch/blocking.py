@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from heapq import heappop, heappush
+from itertools import takewhile
 
 import msgspec
 
@@ -215,6 +216,7 @@ class BlockedClients:
             self.waiters[number] = waiter
             waiter.blocked = True
         group = self._register(waiter)
+        poll = poll or _claims_idle_entries(waiter)
         if not isinstance(group, LogReplicaBase) or poll or group is not request.executor:
             self._schedule(waiter, now_ns + waiter.poll_ns)
             waiter.poll_ns = min(2 * waiter.poll_ns, POLL_MAX_NS)
@@ -363,6 +365,12 @@ def _wait_class(info: CommandInfo, args: list[bytes]) -> bytes:
     """
     group = args[2] if info.name == "xreadgroup" else b""
     return info.command.group.encode() + b" " + group
+
+
+def _claims_idle_entries(waiter: Waiter) -> bool:
+    """Return whether this is an XREADGROUP with CLAIM, which can succeed through the passing of time."""
+    options = takewhile(b"STREAMS".__ne__, (word.upper() for word in waiter.args[4:]))
+    return waiter.request.info.name == "xreadgroup" and b"CLAIM" in options
 
 
 def _last_ids_command(args: list[bytes]) -> list[bytes]:

@@ -22,6 +22,7 @@ from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR
 from comity.store.layout import Cell
 from comity.store.limits import ReplicatedLimits
 from comity.store.types.elements import HASH_BYTES
+from comity.store.types.write_options import COMPARISONS
 from comity.store.values.value import Kind, Value
 
 Write = Callable[[Change, bytes | None, bytes, int], None]
@@ -89,6 +90,10 @@ _UNSUPPORTED_COMMANDS: Mapping[bytes, tuple[str, str]] = MappingProxyType(
     {
         b"SETNX": (_CONDITIONAL_REASON, f"use SET, or {_USE_STRONG_KEYSPACE}"),
         b"MSETNX": (_CONDITIONAL_REASON, f"use MSET, or {_USE_STRONG_KEYSPACE}"),
+        b"MSETEX": (_CONDITIONAL_REASON, f"use SET, or {_USE_STRONG_KEYSPACE}"),
+        **dict.fromkeys((b"DELEX", b"DELIFEQ"), (_CONDITIONAL_REASON, f"use DEL, or {_USE_STRONG_KEYSPACE}")),
+        b"INCREX": (_CONDITIONAL_REASON, f"use INCRBY and EXPIRE, or {_USE_STRONG_KEYSPACE}"),
+        b"HGETDEL": (_POP_REASON, f"use HMGET and HDEL, or {_USE_STRONG_KEYSPACE}"),
         b"APPEND": (
             _WHOLE_VALUE_REASON,
             f"write to separate keys and combine them when you read, or {_USE_STRONG_KEYSPACE}",
@@ -110,11 +115,11 @@ _UNSUPPORTED_COMMANDS: Mapping[bytes, tuple[str, str]] = MappingProxyType(
             (_WHOLE_VALUE_REASON, f"keep the numbers in a set, or {_USE_STRONG_KEYSPACE}"),
         ),
         **dict.fromkeys(
-            (b"PFADD", b"PFMERGE", b"PFCOUNT"),
+            (b"PFADD", b"PFMERGE", b"PFCOUNT", b"PFDEBUG"),
             (_WHOLE_VALUE_REASON, f"use SADD and SCARD, or {_USE_STRONG_KEYSPACE}"),
         ),
         **dict.fromkeys(
-            (b"HEXPIRE", b"HPEXPIRE", b"HEXPIREAT", b"HPEXPIREAT", b"HPERSIST"),
+            (b"HEXPIRE", b"HPEXPIRE", b"HEXPIREAT", b"HPEXPIREAT", b"HPERSIST", b"HGETEX", b"HSETEX"),
             (
                 _FIELD_EXPIRY_REASON,
                 f"use a separate key for each value that expires, or {_USE_STRONG_KEYSPACE}",
@@ -140,6 +145,7 @@ CONDITIONS_REFUSED = b"ERR SET with NX or XX is not supported in a gossip keyspa
     _CONDITIONAL_REASON.encode(),
     _USE_STRONG_KEYSPACE.encode(),
 )
+COMPARISONS_REFUSED = CONDITIONS_REFUSED.replace(b"NX or XX", b"IFEQ, IFNE, IFDEQ or IFDNE")
 
 
 def rejection(name: bytes) -> str | None:
@@ -186,6 +192,7 @@ class CrdtContext:
     that they use.
     """
 
+    has_fixed_format = False
     made_deadline = False
     """Whether a command has given the key a TTL."""
     format = FIRST
@@ -227,7 +234,8 @@ class CrdtContext:
         if "write" in entry.flags and not self._writable:
             return replies.error(_NOT_A_READ_ERROR % name)
         if name == b"SET" and _has_condition(args):
-            return replies.error(CONDITIONS_REFUSED)
+            compares = any(option.upper() in COMPARISONS for option in args[3:])
+            return replies.error(COMPARISONS_REFUSED if compares else CONDITIONS_REFUSED)
         self._command_name = name
         write = ADD_HANDLERS.get(name) or REMOVE_HANDLERS.get(name)
         try:
@@ -352,7 +360,7 @@ def _has_condition(args: list[bytes]) -> bool:
     position = 3
     while position < len(args):
         option = args[position].upper()
-        if option in (b"NX", b"XX"):
+        if option in (b"NX", b"XX") or option in COMPARISONS:
             return True
         position += 2 if option in (b"EX", b"PX", b"EXAT", b"PXAT") else 1
     return False

@@ -68,8 +68,9 @@ def hincrby(changes: Changes, args: list[bytes]) -> bytes:
     amount = integer(args[3])
     _prepare_write(changes, HASH)
     change = changes.change_for(element_cell_name(HASH, args[2]))
+    data = content(change.entries)
     try:
-        total = integer(content(change.entries) or b"0") + amount
+        total = integer(b"0" if data is None else data) + amount
     except CommandError:
         raise CommandError(b"ERR hash value is not an integer") from None
     if not INTEGER_MIN <= total <= INTEGER_MAX:

@@ -23,6 +23,7 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute_guarded, execute_nested
 from comity.store.layout import ABSENT, Cell
 from comity.store.scripts.effects import Read, ignoring_deletions, is_current
+from comity.store.types.streams.references import POLICIES
 from comity.store.values.node import Node
 from comity.store.values.rows import SHARED_EPOCH, Rows, ValueRows
 from comity.store.values.tree import Tree
@@ -272,8 +273,9 @@ NONDETERMINISTIC = frozenset({b"SPOP", b"XADD"})
 def _xadd_id_index(args: list[bytes]) -> int:
     """Return the index of the entry ID in the arguments of XADD."""
     at = 2
-    while (word := args[at].upper()) in (b"NOMKSTREAM", b"MAXLEN", b"MINID", b"LIMIT"):
-        at += 1 if word == b"NOMKSTREAM" else 3 if args[at + 1] in (b"=", b"~") else 2
+    flags = (b"NOMKSTREAM", *POLICIES)
+    while (word := args[at].upper()) in (*flags, b"MAXLEN", b"MINID", b"LIMIT"):
+        at += 1 if word in flags else 3 if args[at + 1] in (b"=", b"~") else 2
     return at
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import reduce
 from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_DATABASES
 from comity.store.command import ONE_KEY, READ_ACCESS, READ_UPDATE_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import CommandContext, check_length
@@ -110,6 +112,8 @@ def bitpos(ctx: CommandContext, args: list[bytes]) -> bytes:
         integer(args[2])
         raise CommandError(b"ERR The bit argument must be 1 or 0.")
     wanted = args[2] == b"1"
+    if len(args) > 5 and ctx.format >= WITH_DATABASES:
+        _parse_bit_range([args[3], b"0", *args[5:]], 0, 0)  # An invalid unit is reported before the end.
     if len(args) > 3:
         _parse_bit_range(args, 3, 0)
     data = ctx.get(args[1])
@@ -133,13 +137,38 @@ _OPERATIONS: dict[bytes, Callable[[int, int], int]] = {
     b"OR": lambda left, right: left | right,
     b"XOR": lambda left, right: left ^ right,
 }
+_FIRST_AND_REST_OPERATIONS: dict[bytes, Callable[[int, int], int]] = {
+    b"DIFF": lambda first, rest: first & ~rest,
+    b"DIFF1": lambda first, rest: rest & ~first,
+    b"ANDOR": lambda first, rest: first & rest,
+}
+"""The operations on the first source and the union of the others."""
+
+
+def _combine(name: bytes, operands: Iterator[int], size: int) -> int:
+    """Apply the operation `name` to bitmaps of `size` bytes."""
+    result = next(operands)
+    if name == b"NOT":
+        return result ^ (1 << 8 * size) - 1
+    if name in _OPERATIONS:
+        return reduce(_OPERATIONS[name], operands, result)
+    if name in _FIRST_AND_REST_OPERATIONS:
+        return _FIRST_AND_REST_OPERATIONS[name](result, reduce(_OPERATIONS[b"OR"], operands))
+    repeated = 0  # ONE keeps the bits that are set in exactly one source.
+    for operand in operands:
+        repeated |= result & operand
+        result |= operand
+    return result ^ repeated
 
 
 def bitop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BITOP: perform a bitwise operation on strings, and store the result."""
     name = args[1].upper()
-    if name != b"NOT" and name not in _OPERATIONS:
+    from_format_9 = ctx.format >= WITH_DATABASES and (name == b"ONE" or name in _FIRST_AND_REST_OPERATIONS)
+    if name != b"NOT" and name not in _OPERATIONS and not from_format_9:
         raise syntax_error()
+    if name in _FIRST_AND_REST_OPERATIONS and len(args) < 5:
+        raise CommandError(b"ERR BITOP %b must be called with at least two source keys." % name)
     if name == b"NOT" and len(args) != 4:
         raise CommandError(b"ERR BITOP NOT must be called with a single source key.")
     sources = [ctx.get(key) or b"" for key in args[3:]]
@@ -149,11 +178,7 @@ def bitop(ctx: CommandContext, args: list[bytes]) -> bytes:
         ctx.delete(args[2])
         return ZERO
     # Pad shorter strings with zeros, so that the operands align at their first byte.
-    result = int.from_bytes(sources[0].ljust(size, b"\0"), "big")
-    if name == b"NOT":
-        result ^= (1 << 8 * size) - 1
-    for source in sources[1:]:
-        result = _OPERATIONS[name](result, int.from_bytes(source.ljust(size, b"\0"), "big"))
+    result = _combine(name, (int.from_bytes(source.ljust(size, b"\0"), "big") for source in sources), size)
     ctx.put(args[2], result.to_bytes(size, "big"))
     return number(size)
 
@@ -280,7 +305,8 @@ COMMANDS = (
         complexity="O(N) in the bytes", slow_on=_SLOW_ON_LONG_STRING,
     ),
     command(
-        "BITOP {AND|OR|XOR|NOT} destination key...", -4, "write denyoom", bitop, "bitmap", "2.6.0",
+        "BITOP {AND|OR|XOR|NOT|DIFF|DIFF1|ANDOR|ONE} destination key...", -4, "write denyoom", bitop,
+        "bitmap", "2.6.0",
         "Perform a bitwise operation on strings, and store the result", key=(2, -1, 1), access=("OW update",
         "RO access"),
         complexity="O(N) in the bytes", slow_on=_SLOW_ON_LONG_STRING,

@@ -6,7 +6,10 @@ does the waiting and retries them (`comity.node.dispatch.blocking`).
 
 from __future__ import annotations
 
+import re
+
 from comity.formats.resp import array
+from comity.formats.versions import WITH_DATABASES
 from comity.store.command import Command, command
 from comity.store.commands.arguments import INTEGER_MAX, integer
 from comity.store.context import CommandContext
@@ -18,11 +21,13 @@ from comity.store.types.sorted_sets import changes
 from comity.store.types.sorted_sets.order import score_reply, sorted_set
 
 INVALID_TIMEOUT = b"ERR timeout is not a float or out of range"
+_HEXADECIMAL = re.compile(rb"[+-]?0x[0-9a-f]{1,64}", re.IGNORECASE)
 NEGATIVE_TIMEOUT = b"ERR timeout is negative"
 
 
-def _parse_timeout_seconds(text: bytes) -> float:
-    seconds = parse_double(text, INVALID_TIMEOUT)
+def _parse_timeout_seconds(text: bytes, cluster_format: int = WITH_DATABASES) -> float:
+    is_hexadecimal = cluster_format >= WITH_DATABASES and _HEXADECIMAL.fullmatch(text)
+    seconds = float(int(text, 16)) if is_hexadecimal else parse_double(text, INVALID_TIMEOUT)
     if seconds < 0:
         raise CommandError(NEGATIVE_TIMEOUT)
     if seconds * 1000 > INTEGER_MAX:
@@ -57,7 +62,7 @@ def timeout_ms(entry: Command, args: list[bytes]) -> float | None:
 
 
 def _pop(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
-    _parse_timeout_seconds(args[-1])
+    _parse_timeout_seconds(args[-1], ctx.format)
     for key in args[1:-1]:
         if lists.list_tree(ctx, key) is not None:
             return array([bulk(key), bulk(lists.pop(ctx, key, 1, left)[0])])
@@ -76,24 +81,24 @@ def brpop(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def blmove(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BLMOVE: blocking variant of LMOVE."""
-    _parse_timeout_seconds(args[5])
+    _parse_timeout_seconds(args[5], ctx.format)
     return lists.lmove(ctx, args[:5])
 
 
 def brpoplpush(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BRPOPLPUSH: blocking variant of RPOPLPUSH."""
-    _parse_timeout_seconds(args[3])
+    _parse_timeout_seconds(args[3], ctx.format)
     return lists.rpoplpush(ctx, args[:3])
 
 
 def blmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BLMPOP: blocking variant of LMPOP."""
-    _parse_timeout_seconds(args[1])
+    _parse_timeout_seconds(args[1], ctx.format)
     return lists.lmpop(ctx, [args[0], *args[2:]])
 
 
 def _pop_scored(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
-    _parse_timeout_seconds(args[-1])
+    _parse_timeout_seconds(args[-1], ctx.format)
     for key in args[1:-1]:
         if sorted_set(ctx, key) is not None:
             ((member, score),) = changes.pop(ctx, key, 1, lowest)
@@ -113,7 +118,7 @@ def bzpopmax(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def bzmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BZMPOP: blocking variant of ZMPOP."""
-    _parse_timeout_seconds(args[1])
+    _parse_timeout_seconds(args[1], ctx.format)
     return changes.zmpop(ctx, [args[0], *args[2:]])
 
 

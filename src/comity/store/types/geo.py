@@ -11,13 +11,15 @@ from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
+from comity.formats.versions import FIRST, WITH_DATABASES
 from comity.store.command import ONE_KEY, READ_ACCESS, TWO_KEYS, command
-from comity.store.commands.arguments import integer, syntax_error
+from comity.store.commands.arguments import INTEGER_MIN, integer, integer_at_least, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
+from comity.store.types.elements import check_count, parse_double
 from comity.store.types.elements import member_key as member_place
-from comity.store.types.elements import parse_double
+from comity.store.types.polygons import Polygon
 from comity.store.types.sorted_sets.changes import zadd
 from comity.store.types.sorted_sets.order import SCORE_BYTES, score_of, sortable_score, sorted_set
 from comity.store.types.sorted_sets.reads import store
@@ -30,6 +32,8 @@ LATITUDE = (-85.05112878, 85.05112878)
 EARTH_RADIUS_M = 6372797.560856
 """The Earth's radius in metres, as Redis defines it."""
 UNITS = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
+EDGES_PER_VISIT = 100
+"""Testing a member against this many edges of a polygon counts as scanning one more member."""
 ALPHABET = b"0123456789bcdefghjkmnpqrstuvwxyz"
 
 
@@ -177,21 +181,31 @@ def geodist(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 class _Area(NamedTuple):
-    """A circular or rectangular search area, with sizes in metres."""
+    """A circular, rectangular or polygonal search area, with sizes in metres."""
 
     middle: tuple[float, float]
     radius: float
     width: float = 0.0
     height: float = 0.0
+    polygon: Polygon | None = None
+    """If this is set, `middle` and `radius` only bound the geohash cells to scan."""
 
     def distance(self, place: tuple[float, float]) -> float | None:
         """Return the distance of a position from the centre, or None if it is outside the area."""
+        if self.polygon is not None:
+            return distance(self.polygon.centroid, place) if self.polygon.contains(place) else None
         away = distance(self.middle, place)
         if not self.width:
             return away if away <= self.radius else None
         if distance((place[0], self.middle[1]), (place[0], place[1])) > self.height / 2:
             return None
         return away if distance((self.middle[0], place[1]), place) <= self.width / 2 else None
+
+
+def _polygon_area(polygon: Polygon) -> _Area:
+    middle = (polygon.west + polygon.east) / 2, (polygon.south + polygon.north) / 2
+    degrees = max(polygon.east - polygon.west, polygon.north - polygon.south) / 2
+    return _Area(middle, math.radians(degrees) * EARTH_RADIUS_M, polygon=polygon)
 
 
 class _Match(NamedTuple):
@@ -230,7 +244,10 @@ def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_
     cells = [
         tuple(order.rank(sortable_score(float(end))) for end in ends) for ends in _covering_score_ranges(area)
     ]
-    ctx.charge_visits(sum(max(0, stop - start) for start, stop in cells))
+    visits = sum(max(0, stop - start) for start, stop in cells)
+    if area.polygon is not None:
+        visits += check_count(visits * len(area.polygon.edges) // EDGES_PER_VISIT)
+    ctx.charge_visits(visits)
     for start, stop in cells:
         for keys, _ in order.spans(start, stop) if start < stop else ():
             for key in keys:
@@ -246,7 +263,9 @@ def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_
 class _Options:
     """The parsed options of a geospatial search."""
 
-    def __init__(self, order: Tree | None, members: Tree | None) -> None:
+    def __init__(self, order: Tree | None, members: Tree | None, cluster_format: int = FIRST) -> None:
+        self.allows_polygon = cluster_format >= WITH_DATABASES
+        self.polygon: Polygon | None = None
         self.order, self.members = order, members
         self.center: tuple[float, float] | None = None
         self.radius = self.width = self.height = -1.0
@@ -302,10 +321,23 @@ class _Options:
                 if self.width < 0:
                     raise CommandError(_NEGATIVE_SIZE_ERROR)
                 self.unit = _unit(args.pop())
+            elif name == b"BYPOLYGON" and len(args) > 2 and self.allows_polygon and self.center is None:
+                self._parse_polygon(args)
             elif name == b"ANY" and not self.count:
                 raise CommandError(b"ERR the ANY argument requires COUNT argument")
             else:
                 raise syntax_error()
+        if self.polygon is not None and max(self.radius, self.width) >= 0:
+            raise syntax_error()
+
+    def _parse_polygon(self, reversed_args: list[bytes]) -> None:
+        count = integer_at_least(reversed_args.pop(), b"ERR invalid number of vertices", INTEGER_MIN)
+        if not 3 <= count <= len(reversed_args) // 2:
+            raise CommandError(b"ERR GEOSEARCH BYPOLYGON must have at least 3 vertices")
+        self.polygon = Polygon(
+            [_parse_position(reversed_args.pop(), reversed_args.pop()) for _ in range(count)]
+        )
+        self.center = self.polygon.centroid
 
     def search(self, ctx: CommandContext) -> list[_Match]:
         """Run the search, and return the matches in the requested order and number."""
@@ -313,7 +345,9 @@ class _Options:
         if self.order is None:
             return []
         unit = self.unit
-        if self.width >= 0:
+        if self.polygon is not None:
+            area = _polygon_area(self.polygon)
+        elif self.width >= 0:
             width, height = max(self.width * unit, 1e-9), self.height * unit
             area = _Area(self.center, math.hypot(width, height) / 2, width, height)
         else:
@@ -363,12 +397,15 @@ def _store_results(ctx: CommandContext, options: _Options, target: bytes) -> byt
 
 def _search_options(ctx: CommandContext, args: list[bytes], key: int) -> _Options:
     trees = sorted_set(ctx, args[key])
-    options = _Options(None, None) if trees is None else _Options(trees[1], trees[0])
+    members, order = trees or (None, None)
+    options = _Options(order, members, ctx.format)
     options.parse_options(args[key + 1 :], stores=key == 2, old=False)
+    name = args[0] if options.allows_polygon else args[0].lower()
     if options.center is None:
-        raise CommandError(_EXACTLY_ONE_ERROR % (b"FROMMEMBER or FROMLONLAT", args[0].lower()))
-    if options.radius < 0 and options.width < 0:
-        raise CommandError(_EXACTLY_ONE_ERROR % (b"BYRADIUS and BYBOX", args[0].lower()))
+        raise CommandError(_EXACTLY_ONE_ERROR % (b"FROMMEMBER or FROMLONLAT", name))
+    if options.radius < 0 and options.width < 0 and options.polygon is None:
+        shapes = b"BYRADIUS, BYBOX and BYPOLYGON" if options.allows_polygon else b"BYRADIUS and BYBOX"
+        raise CommandError(_EXACTLY_ONE_ERROR % (shapes, name))
     return options
 
 
@@ -422,8 +459,8 @@ def georadiusbymember(ctx: CommandContext, args: list[bytes]) -> bytes:
 _SEARCH_COMPLEXITY = "O(N + log M), N members around the area"
 _REPLY_OPTIONS_SYNTAX = "[WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC]"
 _AREA_SYNTAX = (
-    "{FROMMEMBER member|FROMLONLAT longitude latitude} "
-    "{BYRADIUS radius unit|BYBOX width height unit}"
+    "[FROMMEMBER member|FROMLONLAT longitude latitude] "
+    "{BYRADIUS radius unit|BYBOX width height unit|BYPOLYGON num-vertices {longitude latitude}...}"
 )
 COMMANDS = (
     command(

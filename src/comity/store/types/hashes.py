@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_DATABASES
 from comity.store.command import (
     INSERT_ACCESS,
     METADATA_ACCESS,
@@ -34,7 +35,8 @@ from comity.store.values.value import HASH
 SLOW_ON_LARGE_HASH = "the hash is large"
 
 
-def _unexpired_field_tree(ctx: CommandContext, key: bytes) -> Tree | UnexpiredFields | None:
+def unexpired_field_tree(ctx: CommandContext, key: bytes) -> Tree | UnexpiredFields | None:
+    """Return the fields of a hash for reading, or None if it has none that are unexpired."""
     value = ctx.value(key, HASH)
     if value is None or not 0 < (value.metadata or 0) <= ctx.now_ms:
         return None if value is None else value.trees[0]
@@ -43,7 +45,7 @@ def _unexpired_field_tree(ctx: CommandContext, key: bytes) -> Tree | UnexpiredFi
 
 
 def _field_value(ctx: CommandContext, args: list[bytes]) -> bytes | None:
-    tree = _unexpired_field_tree(ctx, args[1])
+    tree = unexpired_field_tree(ctx, args[1])
     found: bytes | None = None if tree is None else tree.get(member_key(args[2]))
     return found
 
@@ -86,7 +88,7 @@ def hget(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hmget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HMGET: return the values of several fields."""
-    tree = _unexpired_field_tree(ctx, args[1])
+    tree = unexpired_field_tree(ctx, args[1])
     found = (None if tree is None else tree.get(member_key(field)) for field in args[2:])
     return array_reply(ctx, len(args) - 2, (ctx.null if each is None else bulk(each) for each in found))
 
@@ -108,7 +110,7 @@ def hdel(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HLEN: count the fields of a hash."""
-    tree = _unexpired_field_tree(ctx, args[1])
+    tree = unexpired_field_tree(ctx, args[1])
     return ZERO if tree is None else number(len(tree))
 
 
@@ -134,13 +136,13 @@ def _pairs(tree: Tree | UnexpiredFields | None) -> Iterator[list[bytes]]:
 
 def hkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HKEYS: list the fields of a hash."""
-    tree = _unexpired_field_tree(ctx, args[1])
+    tree = unexpired_field_tree(ctx, args[1])
     return strings_reply(ctx, 0 if tree is None else len(tree), _fields(tree))
 
 
 def hvals(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HVALS: list the values of a hash."""
-    tree = _unexpired_field_tree(ctx, args[1])
+    tree = unexpired_field_tree(ctx, args[1])
     return (
         b"*0\r\n" if tree is None else strings_reply(ctx, len(tree), (values for _, values in tree.spans()))
     )
@@ -148,7 +150,7 @@ def hvals(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HGETALL: list the fields of a hash with their values."""
-    tree = _unexpired_field_tree(ctx, args[1])
+    tree = unexpired_field_tree(ctx, args[1])
     count = 0 if tree is None else len(tree)
     return (
         strings_reply(ctx, count, _pairs(tree), b"%")
@@ -157,11 +159,16 @@ def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
     )
 
 
+def number_in_field(data: bytes | None, cluster_format: int) -> bytes:
+    """Return the text that an increment starts from. Before format 9, an empty value counted as 0."""
+    return b"0" if data is None or (not data and cluster_format < WITH_DATABASES) else data
+
+
 def hincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HINCRBY: increment the integer in a hash field."""
     amount = integer(args[3])
     try:
-        total = integer(_field_value(ctx, args) or b"0") + amount
+        total = integer(number_in_field(_field_value(ctx, args), ctx.format)) + amount
     except CommandError as error:
         raise (
             error
@@ -177,7 +184,9 @@ def hincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
 def hincrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HINCRBYFLOAT: increment the floating-point number in a hash field."""
     check_finite(args[3])
-    text = add_decimals(_field_value(ctx, args) or b"0", args[3], b"ERR hash value is not a float")
+    text = add_decimals(
+        number_in_field(_field_value(ctx, args), ctx.format), args[3], b"ERR hash value is not a float"
+    )
     hset(ctx, [*args[:3], text], keep_ttl=True)
     return bulk(text)
 
@@ -188,7 +197,7 @@ def hrandfield(ctx: CommandContext, args: list[bytes]) -> bytes:
     if len(args) > 4 or (len(args) == 4 and not valued):
         raise syntax_error()
     count = integer(args[2]) if len(args) > 2 else -1
-    tree = _unexpired_field_tree(ctx, args[1])
+    tree = unexpired_field_tree(ctx, args[1])
     if tree is None or not count:
         return ctx.null if len(args) == 2 else b"*0\r\n"
     chosen = random_positions(ctx, tree, count)
@@ -205,7 +214,7 @@ def hrandfield(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HSCAN: iterate over the fields of a hash."""
-    following, found, valued = scan_elements(ctx, args, _unexpired_field_tree(ctx, args[1]))
+    following, found, valued = scan_elements(ctx, args, unexpired_field_tree(ctx, args[1]))
     encoded = [
         bulk(each) for pair in found for each in (pair if valued else pair[:1]) if isinstance(each, bytes)
     ]

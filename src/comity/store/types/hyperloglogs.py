@@ -1,7 +1,8 @@
 """HyperLogLogs: cardinality estimators stored as strings in Redis's format.
 
 14 bits of an element's hash select a register, which keeps the longest run of trailing zeros (plus one) seen
-in the other bits. The 6-bit registers are packed from the lowest bit up. The estimator follows Otmar Ertl,
+in the other bits. The dense encoding packs the 6-bit registers from the lowest bit up. From format 9, a
+HyperLogLog starts in the sparse encoding (`sparse_registers`). The estimator follows Otmar Ertl,
 "New cardinality estimation algorithms for HyperLogLog sketches", 2017.
 """
 
@@ -9,17 +10,20 @@ from __future__ import annotations
 
 import math
 from binascii import a2b_base64, b2a_base64
+from collections.abc import Iterator
+from itertools import chain, compress
 
-from comity.formats.resp import OK
+from comity.formats.resp import OK, array, simple
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_DATABASES
 from comity.store.command import ALL_KEYS, INSERT_ACCESS, ONE_KEY, command
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.replies import ONE, ZERO
+from comity.store.replies import ONE, ZERO, bulk
 from comity.store.types.elements import check_count
+from comity.store.types.sparse_registers import CORRUPTED, EMPTY, REGISTERS, SparseRegisters
 
 INDEX_BITS = 14
-REGISTERS = 1 << INDEX_BITS
 MAX_RANK = 64 - INDEX_BITS + 1
 REGISTERS_PER_VISIT = 32
 """Reading this many HyperLogLog registers counts as scanning one key, towards a log entry's work limit."""
@@ -28,13 +32,15 @@ DENSE_BYTES = HEADER_BYTES + REGISTERS * 6 // 8
 DENSE, SPARSE = 0, 1
 STALE_CARDINALITY = b"\0" * 7 + b"\x80"
 """The header's cached cardinality, with the highest bit set to mark it as stale."""
+SPARSE_HEADER = b"HYLL" + bytes((SPARSE, 0, 0, 0)) + STALE_CARDINALITY
+MAX_SPARSE_BYTES = 3000
+"""A HyperLogLog becomes dense when it outgrows this size, the default of Redis's `hll-sparse-max-bytes`."""
 
 SEED = 0xADC83B19
 _MULTIPLIER = 0xC6A4A7935BD1E995
 _WORD = (1 << 64) - 1
 
 NOT_A_HYPERLOGLOG = b"WRONGTYPE Key is not a valid HyperLogLog string value."
-CORRUPTED = b"INVALIDOBJ Corrupted HLL object detected"
 
 
 def murmur(data: bytes) -> int:
@@ -75,7 +81,7 @@ def _get_hll(ctx: CommandContext, key: bytes) -> bytes | None:
 
 def _registers(data: bytes) -> bytearray:
     """Decode a dense or sparse HyperLogLog into one byte per register."""
-    registers = _decode_dense(data) if data[4] == DENSE else _decode_sparse(data)
+    registers = _decode_dense(data) if data[4] == DENSE else SparseRegisters(data[HEADER_BYTES:]).unpack()
     if registers.translate(None, _VALID_REGISTER_VALUES):
         raise CommandError(CORRUPTED)
     return registers
@@ -94,27 +100,6 @@ def _decode_dense(data: bytes) -> bytearray:
     return bytearray(
         b2a_base64(data[: HEADER_BYTES - 1 : -1], newline=False)[::-1].translate(_REGISTER_VALUE_BY_BASE64)
     )
-
-
-def _decode_sparse(data: bytes) -> bytearray:
-    """Decode Redis's sparse, run-length encoding into one byte per register."""
-    found = bytearray()
-    at = HEADER_BYTES
-    while at < len(data):
-        byte = data[at]
-        if byte & 0x80:
-            found += bytes(((byte >> 2 & 31) + 1,)) * ((byte & 3) + 1)
-        elif byte & 0x40:
-            at += 1
-            found += bytes(((byte & 63) << 8 | (data[at] if at < len(data) else 0)) + 1)
-        else:
-            found += bytes((byte & 63) + 1)
-        at += 1
-        if len(found) > REGISTERS:
-            break
-    if len(found) != REGISTERS:
-        raise CommandError(CORRUPTED)
-    return found
 
 
 def _encode_dense(registers: bytearray) -> bytes:
@@ -168,6 +153,11 @@ def pfadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     if data is not None and data[4] == DENSE:
         return _add_to_dense(ctx, args[1], data, args[2:])
     changed = data is None
+    if ctx.format >= WITH_DATABASES:
+        updated = _update_sparse(data, map(register_and_rank, args[2:]))
+        if updated is not None:
+            _save(ctx, args[1], updated)
+        return ZERO if updated is None else ONE
     registers = bytearray(REGISTERS) if data is None else _registers(data)
     for element in args[2:]:
         place, rank = register_and_rank(element)
@@ -177,6 +167,27 @@ def pfadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     if changed:
         _save(ctx, args[1], _encode_dense(registers))
     return ONE if changed else ZERO
+
+
+def _update_sparse(data: bytes | None, ranks: Iterator[tuple[int, int]]) -> bytes | None:
+    """Raise registers of a sparse or new HyperLogLog to (index, rank) pairs. Return the new string, which is
+    dense if it has to be, or None if nothing changed.
+    """
+    sparse = SparseRegisters(EMPTY if data is None else data[HEADER_BYTES:])
+    changed = data is None
+    for place, rank in ranks:
+        if sparse.get(place) < rank:
+            changed = True
+            if not sparse.put(place, rank, MAX_SPARSE_BYTES - HEADER_BYTES):
+                return _promote(sparse, chain([(place, rank)], ranks))
+    return SPARSE_HEADER + sparse.data if changed else None
+
+
+def _promote(sparse: SparseRegisters, ranks: Iterator[tuple[int, int]]) -> bytes:
+    registers = sparse.unpack()
+    for place, rank in ranks:
+        registers[place] = max(registers[place], rank)
+    return _encode_dense(registers)
 
 
 def _add_to_dense(ctx: CommandContext, key: bytes, data: bytes, elements: list[bytes]) -> bytes:
@@ -199,7 +210,7 @@ def _add_to_dense(ctx: CommandContext, key: bytes, data: bytes, elements: list[b
 
 
 def _save(ctx: CommandContext, key: bytes, data: bytes) -> None:
-    ctx.charge_bytes(DENSE_BYTES)
+    ctx.charge_bytes(len(data))
     cell = ctx.cell(key)
     ctx.put(key, data, cell[2] if cell else 0)
 
@@ -218,8 +229,35 @@ def pfcount(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def pfmerge(ctx: CommandContext, args: list[bytes]) -> bytes:
     """PFMERGE: store the union of HyperLogLogs."""
-    _save(ctx, args[1], _encode_dense(_merged_registers(ctx, args[1:])))
+    registers = _merged_registers(ctx, args[1:])
+    sources = [_get_hll(ctx, key) for key in args[1:]]
+    if ctx.format < WITH_DATABASES or any(data and data[4] == DENSE for data in sources):
+        _save(ctx, args[1], _encode_dense(registers))
+    else:
+        ranks = zip(compress(range(REGISTERS), registers), filter(None, registers), strict=True)
+        _save(ctx, args[1], _update_sparse(sources[0], ranks) or sources[0] or b"")
     return OK
+
+
+def pfdebug(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """PFDEBUG: inspect a HyperLogLog, or make it dense. As in Redis, GETREG makes it dense too."""
+    name, data = args[1].upper(), _get_hll(ctx, args[2])
+    if data is None:
+        raise CommandError(b"ERR The specified key does not exist")
+    is_sparse = data[4] == SPARSE
+    if name == b"ENCODING":
+        return simple("sparse" if is_sparse else "dense")
+    ctx.charge_visits(REGISTERS if name == b"GETREG" else REGISTERS // REGISTERS_PER_VISIT)
+    if name == b"DECODE":
+        if not is_sparse:
+            raise CommandError(b"ERR HLL encoding is not sparse")
+        return bulk(SparseRegisters(data[HEADER_BYTES:]).describe())
+    if name not in (b"GETREG", b"TODENSE"):
+        raise CommandError(b"ERR Unknown PFDEBUG subcommand '%b'" % args[1][:128])
+    registers = _registers(data)
+    if is_sparse:
+        _save(ctx, args[2], _encode_dense(registers))
+    return array([number(rank) for rank in registers]) if name == b"GETREG" else number(int(is_sparse))
 
 
 # fmt: off
@@ -238,6 +276,10 @@ COMMANDS = (
         "PFMERGE destination [source...]", -2, "write denyoom", pfmerge, "hyperloglog", "2.8.9",
         "Store the union of HyperLogLogs", key=ALL_KEYS, access=("RW access insert", "RO access"),
         complexity="O(N) in the number of keys",
+    ),
+    command(
+        "PFDEBUG subcommand key", 3, "write denyoom admin dangerous format_9", pfdebug, "hyperloglog",
+        "2.8.9", "Inspect a HyperLogLog, or make it dense", key=(2, 2, 1), access=("RW access",),
     ),
 )
 # fmt: on

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import OK
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_DATABASES
 from comity.store import long_double
 from comity.store.command import (
     ALL_KEYS,
@@ -33,6 +34,7 @@ from comity.store.context import CommandContext, check_length
 from comity.store.errors import CommandError
 from comity.store.limits import COPY_COST_DIVISOR
 from comity.store.replies import EMPTY, ONE, ZERO, bulk
+from comity.store.types.write_options import COMPARISONS, EXPIRY_OPTIONS, comparison_holds
 
 ANSWER_TOO_LONG = b"ERR the answer would have more than %d bytes; ask for fewer keys at a time"
 OVERFLOW = b"ERR increment or decrement would overflow"
@@ -53,7 +55,7 @@ def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _set_with_options(ctx: CommandContext, args: list[bytes]) -> bytes:
-    condition = b""
+    condition = compared = b""
     wants_old = False
     expiry: tuple[bytes, bytes] | None = None
     keeps = False
@@ -62,11 +64,16 @@ def _set_with_options(ctx: CommandContext, args: list[bytes]) -> bytes:
         option = args[position].upper()
         if option in (b"NX", b"XX") and condition in (b"", option):
             condition = option
+        elif option in COMPARISONS and condition in (b"", option) and ctx.format >= WITH_DATABASES:
+            position += 1
+            if position == len(args):
+                raise syntax_error()
+            condition, compared = option, args[position]
         elif option == b"GET":
             wants_old = True
         elif option == b"KEEPTTL" and expiry is None:
             keeps = True
-        elif option in _EXPIRY_OPTIONS and not keeps and position + 1 < len(args):
+        elif option in EXPIRY_OPTIONS and not keeps and position + 1 < len(args):
             if expiry is not None and expiry[0] != option:
                 raise syntax_error()
             position += 1
@@ -88,13 +95,18 @@ def _set_with_options(ctx: CommandContext, args: list[bytes]) -> bytes:
     reply = (ctx.null if old is None else bulk(old)) if wants_old else OK
     if (condition == b"NX" and cell is not None) or (condition == b"XX" and cell is None):
         return reply if wants_old else ctx.null
+    if condition in COMPARISONS and not compare(ctx, condition, compared, ctx.get(key)):
+        return reply if wants_old else ctx.null
     if keeps and cell is not None:
         expires_ms = cell[2]
     ctx.put(key, args[2], expires_ms)
     return reply
 
 
-_EXPIRY_OPTIONS = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
+def compare(ctx: CommandContext, name: bytes, argument: bytes, data: bytes | None) -> bool:
+    """Evaluate a condition such as IFEQ, and count the work of reading the string."""
+    ctx.charge_bytes(len(data or b"") // COPY_COST_DIVISOR)
+    return comparison_holds(name, argument, data)
 
 
 def expiry_time(ctx: CommandContext, name: bytes, option: bytes, text: bytes) -> int:
@@ -165,7 +177,7 @@ def getex(ctx: CommandContext, args: list[bytes]) -> bytes:
         option = args[position].upper()
         if option == b"PERSIST" and expiry is None:
             persists = True
-        elif option in _EXPIRY_OPTIONS and not persists and position + 1 < len(args):
+        elif option in EXPIRY_OPTIONS and not persists and position + 1 < len(args):
             if expiry is not None and expiry[0] != option:
                 raise syntax_error()
             position += 1
@@ -362,8 +374,8 @@ COMMANDS = (
         key=ONE_KEY, access=READ_ACCESS,
     ),
     command(
-        "SET key value [NX|XX] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|"
-        "PXAT unix-time-milliseconds|KEEPTTL]",
+        "SET key value [NX|XX|IFEQ ifeq-value|IFNE ifne-value|IFDEQ ifdeq-digest|IFDNE ifdne-digest] [GET] "
+        "[EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]",
         -3, "write denyoom basic", set_, "string", "1.0.0",
         "Set the value of a key, with an optional condition and time to live",
         key=ONE_KEY, access=("RW access update variable_flags",),

@@ -7,7 +7,7 @@ from functools import reduce
 from itertools import zip_longest
 
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
 from comity.store.command import READ_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import WRONG_TYPE, CommandContext
@@ -36,7 +36,12 @@ def _sum(left: float, right: float) -> float:
     return total if total == total else 0.0  # noqa: PLR0124  # Redis defines inf + -inf as 0.
 
 
-_AGGREGATES: Mapping[bytes, Aggregate] = {b"SUM": _sum, b"MIN": min, b"MAX": max}
+def _count(left: float, right: float) -> float:
+    """Add the weights of the inputs that have a member. With this aggregate, every score counts as 1."""
+    return _sum(left, right)
+
+
+_AGGREGATES: Mapping[bytes, Aggregate] = {b"SUM": _sum, b"MIN": min, b"MAX": max, b"COUNT": _count}
 
 
 def _weighted(score: float | None, weight: float) -> float:
@@ -67,7 +72,10 @@ def _union(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: 
     for tree, weight in zip(trees, weights, strict=True):
         for places, scores in () if tree is None else tree.spans():
             for place, given in zip_longest(places, scores):
-                member, score = place[HASH_BYTES:], _weighted(given, weight)
+                member, score = (
+                    place[HASH_BYTES:],
+                    weight if aggregate is _count else _weighted(given, weight),
+                )
                 found[member] = aggregate(found[member], score) if member in found else score
     return found
 
@@ -76,6 +84,8 @@ def _intersection(ctx: CommandContext, trees: Inputs, weights: list[float], aggr
     places = intersection(ctx, trees)
     _check_bytes_before_format_8(ctx, trees)
     inputs = [(tree, weight) for tree, weight in zip(trees, weights, strict=True) if tree is not None]
+    if aggregate is _count:
+        return dict.fromkeys([place[HASH_BYTES:] for place in check_bytes(places)], reduce(_sum, weights))
     return {
         place[HASH_BYTES:]: reduce(aggregate, [_score(tree, place, weight) for tree, weight in inputs])
         for place in check_bytes(places)
@@ -133,6 +143,8 @@ def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine)
             if options[place].upper() not in _AGGREGATES:
                 raise syntax_error()
             aggregate = _AGGREGATES[options[place].upper()]
+            if aggregate is _count and ctx.format < WITH_DATABASES:
+                raise syntax_error()
             place += 1
         elif name == b"WITHSCORES" and at == 1:
             with_scores = True
@@ -187,7 +199,7 @@ _UNION_COMPLEXITY = "O(N log N) in the members of all inputs"
 _INTERSECTION_COMPLEXITY = "O(N*M + R log R), N members of the smallest of M sets, R of the result"
 _DIFFERENCE_COMPLEXITY = "O(N*M + R log R), N members of the first of M sets, R of the result"
 _STORE_ACCESS = ("OW update", "RO access")
-_OPTIONS_SYNTAX = "[WEIGHTS weight...] [AGGREGATE SUM|MIN|MAX]"
+_OPTIONS_SYNTAX = "[WEIGHTS weight...] [AGGREGATE SUM|MIN|MAX|COUNT]"
 COMMANDS = (
     command(
         f"ZUNION numkeys key... {_OPTIONS_SYNTAX} [WITHSCORES]", -3, "readonly movablekeys", zunion,

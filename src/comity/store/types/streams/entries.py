@@ -6,13 +6,22 @@ from typing import NamedTuple
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
+from comity.formats.versions import WITH_DATABASES
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
-from comity.store.commands.arguments import NO_SUCH_KEY, arity_error, integer, integer_at_least, syntax_error
+from comity.store.commands.arguments import (
+    INTEGER_MIN,
+    NO_SUCH_KEY,
+    arity_error,
+    integer,
+    integer_at_least,
+    syntax_error,
+)
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ZERO, bulk
 from comity.store.types.blocking import parse_timeout_ms
 from comity.store.types.elements import TOO_LONG
+from comity.store.types.streams.references import ACKED, DELREF, POLICIES, trim_with_policy
 from comity.store.types.streams.state import (
     LAST_ID,
     ZERO_ID,
@@ -29,8 +38,7 @@ from comity.store.types.streams.state import (
     parse_id_range,
     stream,
 )
-from comity.store.values.tree import Tree
-from comity.store.values.value import STREAM
+from comity.store.values.value import STREAM, Value
 
 NODE_ENTRIES = 100
 """The number of entries in one node of a Redis stream. Approximate (`~`) trimming emulates these nodes."""
@@ -83,11 +91,21 @@ def _parse_trim_options(args: list[bytes], at: int) -> tuple[_Trim, int]:
     return trim, at
 
 
-def _trim_entries(tree: Tree, trim: _Trim, added: int) -> int:
+def _is_policy(ctx: CommandContext, word: bytes) -> bool:
+    return word.upper() in POLICIES and ctx.format >= WITH_DATABASES
+
+
+def _trim_entries(ctx: CommandContext, value: Value, trim: _Trim, policy: bytes, added: int) -> int:
     """Trim a stream that has had `added` entries in total, and return the number removed."""
+    tree = value.trees[0]
     gone = max(0, len(tree) - trim.length if trim.length >= 0 else tree.rank(trim.min_id))
     if trim.limit >= 0:
         gone = min(gone, trim.limit)
+    if policy in (DELREF, ACKED):
+        end = len(tree) if trim.length >= 0 else tree.rank(trim.min_id)
+        gone, examined = trim_with_policy(value, policy, gone, end)
+        ctx.scanned_count += examined  # The caller has checked the limit before changing anything.
+        return gone
     if trim.approximate and gone < len(tree):
         # Redis removes only whole nodes.
         gone = max(0, gone - (added - len(tree) + gone) % NODE_ENTRIES)
@@ -114,7 +132,7 @@ def _new_id(ctx: CommandContext, text: bytes, last: bytes) -> bytes:
 
 def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XADD: add an entry to a stream."""
-    at, creates, trim = 2, True, _NO_TRIM
+    at, creates, trim, policy = 2, True, _NO_TRIM, b""
     while at < len(args) and args[at] != b"*":
         option = args[at].upper()
         if option == b"NOMKSTREAM":
@@ -122,6 +140,10 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
             at += 1
         elif option in (b"MAXLEN", b"MINID"):
             trim, at = _parse_trim_options(args, at)
+        elif not policy and _is_policy(ctx, option):
+            policy = option
+            ctx.charge_visits(0)
+            at += 1
         else:
             break
     fields = args[at + 1 :]
@@ -137,7 +159,7 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     tree.put(place, pack(fields))
     value.metadata = StreamMetadata(place, deleted, added + 1, groups, numbers)
     if trim is not _NO_TRIM:
-        _trim_entries(tree, trim, added + 1)
+        _trim_entries(ctx, value, trim, policy, added + 1)
     ctx.save(args[1], value)
     ctx.signal_ready(args[1])
     return bulk(format_id(place))
@@ -145,15 +167,20 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XTRIM: remove the oldest entries of a stream."""
-    if args[2].upper() not in (b"MAXLEN", b"MINID"):
+    policy, at = (args[2].upper(), 3) if _is_policy(ctx, args[2]) else (b"", 2)
+    if args[at].upper() not in (b"MAXLEN", b"MINID"):
         raise syntax_error()
-    trim, at = _parse_trim_options(args, 2)
+    trim, at = _parse_trim_options(args, at)
+    if at < len(args) and not policy and _is_policy(ctx, args[at]):
+        policy, at = args[at].upper(), at + 1
+    if policy:
+        ctx.charge_visits(0)
     if at < len(args):
         raise syntax_error()
     if ctx.value(args[1], STREAM) is None:
         return ZERO
     value = ctx.for_update(args[1], STREAM)
-    gone = _trim_entries(value.trees[0], trim, metadata_of(value).added)
+    gone = _trim_entries(ctx, value, trim, policy, metadata_of(value).added)
     if gone:
         ctx.save(args[1], value)
     return count_of(gone)
@@ -257,11 +284,22 @@ class ReadArguments(NamedTuple):
     keys: list[bytes]
     ids: list[bytes]
     no_ack: bool = False
+    min_idle_ms: int | None = None
+    """The argument of CLAIM, or None without that option."""
 
 
-def parse_read_arguments(args: list[bytes], at: int) -> ReadArguments:
+def _parse_min_idle_ms(name: bytes, text: bytes) -> int:
+    if name == b"xread":
+        raise CommandError(b"ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.")
+    idle_ms = integer_at_least(text, b"ERR min-idle-time is not an integer or out of range", INTEGER_MIN)
+    if idle_ms < 0:
+        raise CommandError(b"ERR min-idle-time must be a positive integer")
+    return idle_ms
+
+
+def parse_read_arguments(ctx: CommandContext, args: list[bytes], at: int) -> ReadArguments:
     """Parse the arguments of XREAD or XREADGROUP from index `at` on."""
-    count, no_ack = -1, False
+    count, no_ack, min_idle_ms = -1, False, None
     name = args[0].lower()
     while at < len(args):
         option = args[at].upper()
@@ -272,12 +310,15 @@ def parse_read_arguments(args: list[bytes], at: int) -> ReadArguments:
                 wanted = b"'>'" if name == b"xreadgroup" else b"'$'"
                 raise CommandError(UNBALANCED % (name, wanted))
             half = len(rest) // 2
-            return ReadArguments(count, rest[:half], rest[half:], no_ack)
+            return ReadArguments(count, rest[:half], rest[half:], no_ack, min_idle_ms)
         if option == b"COUNT" and at < len(args):
             count = max(0, integer(args[at])) or -1
             at += 1
         elif option == b"NOACK" and name == b"xreadgroup":
             no_ack = True
+        elif option == b"CLAIM" and at < len(args) and ctx.format >= WITH_DATABASES:
+            min_idle_ms = _parse_min_idle_ms(name, args[at])
+            at += 1
         elif option == b"BLOCK" and at < len(args):
             parse_timeout_ms(args[at])
             at += 1
@@ -303,7 +344,7 @@ def streams_reply(ctx: CommandContext, found: list[tuple[bytes, bytes]]) -> byte
 
 def xread(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XREAD: read the entries after the given IDs from streams."""
-    wanted = parse_read_arguments(args, 1)
+    wanted = parse_read_arguments(ctx, args, 1)
     after = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
         stream(ctx, key)  # Raises WRONGTYPE for another type.
@@ -336,12 +377,13 @@ _LOOKUP_COMPLEXITY = "O(log N) in the length of the stream"
 _RANGE_COMPLEXITY = "O(log N + M), M the entries listed"
 COMMANDS = (
     command(
-        "XADD key [NOMKSTREAM] [{MAXLEN|MINID} [=|~] threshold [LIMIT count]] id {field value}...", -5,
+        "XADD key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [{MAXLEN|MINID} [=|~] threshold [LIMIT count]] id "
+        "{field value}...", -5,
         "write denyoom fast", xadd, "stream", "5.0.0", "Add an entry to a stream", key=ONE_KEY,
         access=UPDATE_ACCESS, complexity=_LOOKUP_COMPLEXITY, tips="nondeterministic_output",
     ),
     command(
-        "XTRIM key {MAXLEN|MINID} [=|~] threshold [LIMIT count]", -4, "write removes",
+        "XTRIM key {MAXLEN|MINID} [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]", -4, "write removes",
         xtrim, "stream", "5.0.0",
         "Remove the oldest entries of a stream", key=ONE_KEY, access=("RW delete",),
         complexity="O(N) in the entries removed", tips="nondeterministic_output",

@@ -10,13 +10,15 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ONE, ZERO
 from comity.store.types.elements import charge_returned_elements
-from comity.store.types.streams.entries import parse_read_arguments, streams_reply
+from comity.store.types.streams.entries import ReadArguments, parse_read_arguments, streams_reply
+from comity.store.types.streams.idle_claims import claim, entry_with_history, idle_ids
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
     LAST_ID,
     UNKNOWN_READ_COUNT,
     ZERO_ID,
     Consumer,
+    Entry,
     Group,
     StreamMetadata,
     entries_between,
@@ -186,7 +188,7 @@ def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
     if args[1].upper() != b"GROUP":
         raise syntax_error()
     name, consumer_name = args[2], args[3]
-    wanted = parse_read_arguments(args, 4)
+    wanted = parse_read_arguments(ctx, args, 4)
     places = [None if text == b">" else parse_id(text) for text in wanted.ids]
     for key in wanted.keys:
         held = stream(ctx, key)
@@ -195,24 +197,49 @@ def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
                 b"NOGROUP No such key '%b' or consumer group '%b' in XREADGROUP with GROUP option"
                 % (key, name)
             )
-    fields = [
-        each
-        for key, place in zip(wanted.keys, places, strict=True)
-        for each in _fields_to_deliver(ctx, key, name, consumer_name, place, wanted.limit)
-    ]
+    fields, claims = [], {}
+    for key, place in zip(wanted.keys, places, strict=True):
+        limit, source = wanted.limit, ctx.value(key, STREAM)
+        if source is not None and place is None and wanted.min_idle_ms is not None:
+            claims[key] = idle_ids(ctx, source, metadata_of(source).groups[name], wanted.min_idle_ms, limit)
+            fields += [source.trees[0].get(each) for each in claims[key]]
+            limit = _remaining(limit, claims[key])
+        fields += _fields_to_deliver(ctx, key, name, consumer_name, place, limit)
     charge_returned_elements(ctx, fields)
     found = []
     for key, place in zip(wanted.keys, places, strict=True):
-        value = ctx.for_update(key, STREAM)
-        shown = (
-            _deliver_new(ctx, value, name, consumer_name, wanted.limit, wanted.no_ack)
-            if place is None
-            else _deliver_pending(ctx, value, name, consumer_name, place, wanted.limit)
-        )
+        value, shown = ctx.for_update(key, STREAM), None
+        if place is not None:
+            shown = _deliver_pending(ctx, value, name, consumer_name, place, wanted.limit)
+        elif wanted.min_idle_ms is not None:
+            shown = _deliver_idle_and_new(ctx, value, name, consumer_name, wanted, claims.pop(key, []))
+        elif news := _deliver_new(ctx, value, name, consumer_name, wanted.limit, wanted.no_ack):
+            shown = entries_reply(news, ctx)
         ctx.save(key, value)
         if shown is not None:
             found.append((key, shown))
     return streams_reply(ctx, found)
+
+
+def _remaining(limit: int, claimed: list[bytes]) -> int:
+    return limit if limit < 0 else limit - len(claimed)
+
+
+def _deliver_idle_and_new(
+    ctx: CommandContext,
+    value: Value,
+    name: bytes,
+    consumer_name: bytes,
+    wanted: ReadArguments,
+    idle: list[bytes],
+) -> bytes | None:
+    """Deliver the pending entries `idle` and then new ones. Return their reply, or None if there are none."""
+    metadata = metadata_of(value)
+    value.metadata, consumer = with_consumer(metadata, name, consumer_name, ctx.now_ms, active=bool(idle))
+    replies = claim(ctx, value, metadata.groups[name], consumer, idle)
+    news = _deliver_new(ctx, value, name, consumer_name, _remaining(wanted.limit, idle), wanted.no_ack)
+    replies += [entry_with_history(place, fields) for place, fields in news]
+    return array(replies) if replies else None
 
 
 def _fields_to_deliver(
@@ -238,14 +265,14 @@ def _fields_to_deliver(
 
 def _deliver_new(
     ctx: CommandContext, value: Value, name: bytes, consumer_name: bytes, count: int, no_ack: bool
-) -> bytes | None:
-    """Deliver entries that are new to the group, and return their reply, or None if there are none."""
+) -> list[Entry]:
+    """Deliver entries that are new to the group, and return them."""
     tree, metadata = value.trees[0], metadata_of(value)
     group = metadata.groups[name]
     news = entries_between(tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
     value.metadata, consumer = with_consumer(metadata, name, consumer_name, ctx.now_ms, active=bool(news))
     if not news:
-        return None
+        return []
     pel, read = PendingEntries(value, group), group.read
     before, first = group.last, tree.at(0)[0]
     for place, _ in news:
@@ -258,7 +285,7 @@ def _deliver_new(
             pel.deliver(place, consumer, ctx.now_ms, 1)
     metadata = metadata_of(value)
     value.metadata = with_group(metadata, name, metadata.groups[name]._replace(last=news[-1][0], read=read))
-    return entries_reply(news, ctx)
+    return news
 
 
 def _deliver_pending(
@@ -281,10 +308,11 @@ COMMANDS = (
         "Create, change or delete consumer groups and consumers", key=(2, 2, 1), access=("RW insert",),
     ),
     command(
-        "XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key... id...", -7,
+        "XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] "
+        "STREAMS key... id...", -7,
         "write blocking movablekeys streams", xreadgroup, "stream", "5.0.0",
         "Read entries as a consumer in a group", key=(1, -1, 1), access=READ_ACCESS,
-        complexity="O(M) in the entries delivered",
+        complexity="O(M) in the entries delivered; with CLAIM, also in the pending entries",
     ),
 )
 # fmt: on

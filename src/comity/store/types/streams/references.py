@@ -1,0 +1,151 @@
+"""Deleting stream entries with regard to consumer groups: XDELEX, XACKDEL and trimming.
+
+KEEPREF leaves a deleted entry in the groups' pending lists, and DELREF removes it from them. ACKED deletes
+only entries that every group has read and acknowledged.
+"""
+
+from __future__ import annotations
+
+from comity.formats.resp import array
+from comity.formats.resp import integer as number
+from comity.store.command import ONE_KEY, command
+from comity.store.commands.arguments import integer_at_least, syntax_error
+from comity.store.context import CommandContext
+from comity.store.errors import CommandError
+from comity.store.types.elements import LOOKUPS_PER_VISIT, check_count
+from comity.store.types.streams.pel import PendingEntries
+from comity.store.types.streams.state import LAST_ID, ZERO_ID, metadata_of, parse_id, stream
+from comity.store.values.value import STREAM, Value
+
+KEEPREF, DELREF, ACKED = POLICIES = b"KEEPREF", b"DELREF", b"ACKED"
+
+NOT_FOUND, DELETED, STILL_REFERENCED = -1, 1, 2
+"""The result codes for each ID."""
+
+
+class References:
+    """The references that the consumer groups of a writable stream hold to its entries."""
+
+    def __init__(self, value: Value) -> None:
+        groups = metadata_of(value).groups.values()
+        self.pending_lists = [PendingEntries(value, group) for group in groups]
+        self.last_read_by_all = min([group.last for group in groups], default=LAST_ID)
+
+    def __contains__(self, place: bytes) -> bool:
+        return place > self.last_read_by_all or any(place in pending for pending in self.pending_lists)
+
+    def remove(self, place: bytes) -> bool:
+        """Remove an ID from every pending list, and return True if any had it."""
+        return sum(pending.acknowledge(place) for pending in self.pending_lists) > 0
+
+
+def trim_with_policy(value: Value, policy: bytes, count: int, end: int) -> tuple[int, int]:
+    """Remove up to `count` of the first `end` entries under DELREF or ACKED, oldest first. Return the numbers
+    of entries removed and of elements examined.
+    """
+    tree, references = value.trees[0], References(value)
+    if not count:
+        return 0, 0
+    if policy == DELREF:
+        last, examined = tree.at(count - 1)[0], 0
+        for pending in references.pending_lists:
+            for place in list(pending.scan(None, ZERO_ID, last)):
+                examined += 1
+                if place in tree:
+                    pending.acknowledge(place)
+        tree.cut(0, count)
+        return count, examined
+    end = min(end, tree.rank(references.last_read_by_all + b"\0"))
+    runs: list[list[int]] = []
+    removed = examined = 0
+    for place in (place for places, _ in (tree.spans(0, end) if end else ()) for place in places):
+        if place not in references:
+            if not runs or runs[-1][1] != examined:
+                runs.append([examined, examined])
+            runs[-1][1] += 1
+            removed += 1
+        examined += 1
+        if removed == count:
+            break
+    for start, stop in reversed(runs):
+        tree.cut(start, stop)
+    return removed, examined
+
+
+def _parse(args: list[bytes], at: int) -> tuple[bytes, list[bytes]]:
+    """Parse a policy and `IDS numids id...`, in any order, and return the policy and the unparsed IDs."""
+    policy, ids = b"", []
+    while at < len(args):
+        option = args[at].upper()
+        at += 1
+        if option in POLICIES and not policy:
+            policy = option
+        elif option == b"IDS" and at < len(args):
+            count = integer_at_least(args[at], b"ERR Number of IDs must be a positive integer", minimum=1)
+            ids = args[at + 1 : at + 1 + count]
+            if len(ids) < count:
+                raise CommandError(b"ERR The `numids` parameter must match the number of arguments")
+            at += 1 + count
+        else:
+            raise syntax_error()
+    if not ids:
+        raise CommandError(b"ERR IDS option is required")
+    return policy or KEEPREF, ids
+
+
+def _delete(ctx: CommandContext, args: list[bytes], group_name: bytes | None) -> bytes:
+    """Delete entries. With a group, acknowledge them first, and skip those that are not pending in it."""
+    found = stream(ctx, args[1])
+    policy, ids = _parse(args, 2 if group_name is None else 3)
+    if found is None or (group_name is not None and group_name not in found[1].groups):
+        return array([number(NOT_FOUND)] * len(ids))
+    places, metadata = [parse_id(text) for text in ids], found[1]
+    ctx.charge_visits(check_count(len(places) * len(metadata.groups) // LOOKUPS_PER_VISIT))
+    value = ctx.for_update(args[1], STREAM)
+    references = References(value)
+    own = None if group_name is None else PendingEntries(value, metadata.groups[group_name])
+    results, changed, highest_deleted = [], False, metadata.deleted
+    for place in places:
+        if own is not None and not own.acknowledge(place):
+            results.append(NOT_FOUND)
+            continue
+        changed |= own is not None
+        if policy == ACKED and place in references:
+            results.append(STILL_REFERENCED)
+            continue
+        changed |= policy == DELREF and references.remove(place)
+        existed = value.trees[0].remove(place)
+        if existed:
+            changed, highest_deleted = True, max(highest_deleted, place)
+        results.append(DELETED if existed or own is not None else NOT_FOUND)
+    if changed:
+        value.metadata = metadata._replace(deleted=highest_deleted)
+        ctx.save(args[1], value)
+    return array([number(result) for result in results])
+
+
+def xdelex(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """XDELEX: remove entries of a stream, with a policy for the references of consumer groups."""
+    return _delete(ctx, args, None)
+
+
+def xackdel(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """XACKDEL: acknowledge entries for a consumer group and remove them."""
+    return _delete(ctx, args, args[2])
+
+
+# fmt: off
+_COMPLEXITY = "O(log N) for each ID and consumer group"
+COMMANDS = (
+    command(
+        "XDELEX key [KEEPREF|DELREF|ACKED] IDS numids id...", -5, "write fast removes format_9", xdelex,
+        "stream", "8.2.0", "Remove entries of a stream, with a policy for the references of consumer groups",
+        key=ONE_KEY, access=("RW delete",), complexity=_COMPLEXITY,
+    ),
+    command(
+        "XACKDEL key group [KEEPREF|DELREF|ACKED] IDS numids id...", -6, "write fast removes format_9",
+        xackdel, "stream", "8.2.0", "Acknowledge entries for a consumer group and remove them", key=ONE_KEY,
+        access=("RW update delete",), complexity=_COMPLEXITY,
+    ),
+)
+# fmt: on
