@@ -15,8 +15,9 @@ pytestmark = pytest.mark.soak
 
 END = b"the end"
 LENGTH = 100_000_000
-LONGEST_REQUEST = (16 << 20) - 100
+LARGE_VALUE = 64 << 20
 MAX_MEMORY_MB = 700
+MAX_MEMORY_FOR_THREE_VALUES_MB = 1200
 WAIT_S = 120
 
 
@@ -55,16 +56,18 @@ def test_lagging_node_catches_up_on_value_larger_than_a_frame(
         assert "the storage engine failed" not in late.err.read_text()
 
 
-def test_largest_request_replicates_from_every_node(tmp_path: Path) -> None:
+def test_64_mb_value_replicates_from_every_node_without_an_election(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         for node in nodes.all:
             key = f"from:{node.number}"
-            value = b"x" * (LONGEST_REQUEST - len(END)) + END
+            value = b"x" * (LARGE_VALUE - len(END)) + END
             until(f"{key} written", lambda: node.call("SET", key, value) == b"OK", WAIT_S)  # noqa: B023
             for other in nodes.all:
                 until(
                     f"{key} at node {other.number}",
-                    lambda: has(other, key, length=LONGEST_REQUEST),  # noqa: B023
+                    lambda: has(other, key, length=LARGE_VALUE),  # noqa: B023
                     WAIT_S,
                 )
-        assert all(node.peak_memory_mb() < MAX_MEMORY_MB for node in nodes.all)
+        assert all("keyspace has no leader" not in node.err.read_text() for node in nodes.all)
+        peaks_mb = [node.peak_memory_mb() for node in nodes.all]
+        assert max(peaks_mb) < MAX_MEMORY_FOR_THREE_VALUES_MB, peaks_mb

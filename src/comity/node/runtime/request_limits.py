@@ -37,11 +37,14 @@ class RequestLimits:
 
     def reply_room(self, buffered_bytes: int) -> int:
         """Return how long the next reply may be, for a request that is proxied or spans shards and already
-        has `buffered_bytes` of replies. Behind little else, there is room for the largest value.
+        has `buffered_bytes` of replies. There is room for one value of the largest size among small replies.
         """
         limit = self._bounds.connection_output_bytes
-        if buffered_bytes <= limit // 64:
+        small = limit // 64
+        if buffered_bytes <= small:
             return max(limit, self.request_bytes)
+        if buffered_bytes > limit:
+            return min(small, self.request_bytes - buffered_bytes)
         return limit - buffered_bytes
 
     def apply_to(self, parser: RequestParser) -> None:

@@ -388,8 +388,9 @@ class MultiExec(Commands):
             return rejection
         if len(connection.watches) + len(keys) > bounds.watched_keys:
             return resp.error(f"ERR too many watched keys: at most {bounds.watched_keys}")
-        if sum(map(len, keys)) + connection.multi_bytes > bounds.transaction_bytes:
-            return resp.error(f"ERR watched keys are too large: at most {bounds.transaction_bytes} bytes")
+        max_bytes = self.context.request_limits.transaction_bytes
+        if sum(map(len, keys)) + connection.multi_bytes > max_bytes:
+            return resp.error(f"ERR watched keys are too large: at most {max_bytes} bytes")
         if several:
             requeue = partial(self.clients.requeue_commands, connection, [args], hold=True)
             return self.cross_shard.watch(connection, keys, requeue)

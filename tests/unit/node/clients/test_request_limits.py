@@ -138,6 +138,18 @@ def test_request_without_room_is_rejected_and_connection_stays_open():
     assert cluster.received(1, connection) == OVERLOADED + PONG
 
 
+@pytest.mark.parametrize("large", range(4))
+def test_value_over_the_output_limit_is_returned_among_small_ones_from_other_nodes(large):
+    cluster = settled_cluster(Cluster(3, bounds=NodeLimits(connection_output_bytes=64_000)))
+    create = ("KEYSPACE", "CREATE", "o", "SHARDS", 4, "REPLICAS", 1)
+    assert cluster.call(1, create, within_ms=4000) == OK
+    cluster.run(500)
+    values = {f"o:{number}": bytes(100_000 if number == large else 1) for number in range(8)}
+    for key, value in values.items():
+        assert cluster.call(1, ("SET", key, value), within_ms=1000) == OK
+    assert cluster.call(2, ("MGET", *values), within_ms=1000) == encode(tuple(values.values()))
+
+
 @pytest.mark.slow
 def test_transaction_of_100_000_commands_commits_through_a_follower(cluster):
     node, count = follower_of(cluster), 100_000
