@@ -42,13 +42,15 @@ class ParkedClients:
         waited too long.
         """
         now_ns = self.context.now_ns
-        _, since_ns, last_ns, _ = self._waiting.get(connection.number, (connection, now_ns, now_ns, 0))
-        if now_ns - last_ns > MAX_GAP_NS:
+        _, since_ns, last_ns, answered = self._waiting.get(connection.number, (connection, now_ns, now_ns, 0))
+        if now_ns - last_ns > MAX_GAP_NS or answered != connection.answered_commands:
             since_ns = now_ns  # The earlier wait was for another command.
         if now_ns - since_ns >= self.context.request_timeout_ns:
             del self._waiting[connection.number]
             connection.deferred = False
             connection.queue.popleft()
+            if connection.multi_commands is not None:
+                connection.discard_transaction()  # The rejected command is its EXEC.
             self.answer(connection, PARK_TIMEOUT)
             self.resume(connection)
             return
