@@ -29,6 +29,10 @@ def test_every_feature_works_in_a_numbered_database(scenario):
     check(scenario, list(FEATURES))
 
 
+def test_database_can_be_created_in_an_external_backend():
+    check(Scenario("engine", 1, "fresh", "engine", 1, database=1), ["strings"])
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("scenario", [*all_scenarios(), *database_scenarios()], ids=str)
 def test_all_cells_have_the_documented_outcome(scenario):

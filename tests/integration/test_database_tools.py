@@ -67,7 +67,8 @@ def test_metrics_and_dashboard_data_have_the_database_number(node):
 
 def test_sentinel_client_reads_its_database(node):
     sentinel = Sentinel([("127.0.0.1", node.endpoint.redis_port)])
-    assert sentinel.master_for("default", db=1).get("a") == b"one"
+    assert sentinel.master_for("mymaster", db=1).get("a") == b"one"
+    assert sentinel.slave_for("mymaster", db=1).get("a") == b"one"
 
 
 def test_probe_writes_to_the_database_that_it_checks(node, tmp_path):
@@ -82,7 +83,7 @@ def test_probe_writes_to_the_database_that_it_checks(node, tmp_path):
 def test_import_writes_to_the_database_in_the_url_and_warns_of_others(node):
     output = run(node, "import", f"redis://{node.endpoint.redis_address}/1", database=5)
     assert in_database(node, 5).get("a") == "one"
-    assert "--all-databases" in output
+    assert "other databases (0, 5); pass --all-databases" in output
 
 
 def test_restore_copies_a_database_into_an_empty_one_only(node, tmp_path):
@@ -102,5 +103,9 @@ def test_restore_copies_a_database_into_an_empty_one_only(node, tmp_path):
     assert "database 1 is not empty" in run(node, *words, 3, "--as-database", 1, code=2)
     assert "out of range" in run(node, *words, 3, "--as-database", 99, code=2)
     assert "has databases 0, 3" in run(node, *words, 4, "--as-database", 10, code=2)
+    in_database(node, 0).swapdb(9, 11)
+    assert "database 11 (keyspace :db9)" in run(node, "status", "--database", 11)
+    assert "keeps its replication mode" in run(node, *words, 3, "--as-database", 9)
+    assert in_database(node, 9).get("orders:7") == "saved"
     run(node, *words, 3, "--as", "old")
     assert in_database(node, 0).get("old:orders:7") == "saved"

@@ -54,7 +54,7 @@ def open_offline(settings: ServerConfig) -> Iterator[Host]:
             _apply_whole_log(replica)
         host.start()
         if reason := next(iter(host.router.unsupported.values()), ""):
-            raise BackupError(f"{reason.partition(':')[0]}: pass its source with --protocol")
+            raise BackupError(f"{reason.partition(': ')[0]}: pass its source with --protocol")
         yield host
     finally:
         asyncio.run(node.close())

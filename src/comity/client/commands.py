@@ -80,7 +80,9 @@ class CommandRouter:
             flag_names, title = set(map(str_if_bytes, flags)), str_if_bytes(name).upper()
             self._info_by_name[title] = CommandInfo(
                 idempotent="readonly" in flag_names or title in IDEMPOTENT_COMMANDS,
-                takes_request_id="write" in flag_names and flag_names.isdisjoint({"noscript", "blocking"}),
+                takes_request_id="write" in flag_names
+                and flag_names.isdisjoint({"noscript", "blocking"})
+                and title != "MOVE",  # It writes to two groups.
                 accesses_data=not flag_names.isdisjoint({"readonly", "write", "movablekeys"})
                 or title in ("EXEC", "COMITY.AT"),
                 blocks="blocking" in flag_names or title in BLOCKING_COMMANDS,

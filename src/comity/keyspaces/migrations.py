@@ -222,7 +222,11 @@ def _with_new_database(catalogue: Catalogue, name: str, wanted: DesiredState, me
     """Create a database's keyspace in one step. It needs no migration, because no other keyspace can have its
     keys.
     """
-    catalogue = replace(catalogue, desired=_without(catalogue.desired, name))
+    if wanted.replication == ENGINE and not wanted.drop:
+        # Only a migration sets up an external backend. The desired state stays, so that one follows.
+        wanted = replace(wanted, replication="raft", level=LINEARIZABLE, options={}, part=None)
+    else:
+        catalogue = replace(catalogue, desired=_without(catalogue.desired, name))
     if wanted.drop or wanted.part is not None:
         return catalogue  # The change was meant for a keyspace that has been dropped since.
     catalogue, groups = _with_target_groups(catalogue, name, wanted, members)

@@ -38,7 +38,6 @@ def test_routes_of_database_zero_leave_out_other_databases(connect, node):
 
 def test_url_selects_the_database_and_its_leases_are_separate(node):
     address = node.endpoint.redis_address
-    in_database(node, 2).set("a", 1)
     with (
         comity.Client.from_url(f"redis://{address},{address}/2") as client,
         comity.Client.from_url(f"redis://{address}") as other,
@@ -98,3 +97,27 @@ def test_near_cache_follows_the_writes_of_its_database(connect, node, plain_clie
     until("a read is cached", lambda: client.get("a") == b"old" and client.near.hits)
     writer.set("a", "new")
     until("the cache is invalidated", lambda: client.get("a") == b"new")
+
+
+def test_near_cache_and_routes_follow_a_swap(connect, node, plain_client):
+    for database in (5, 6):
+        in_database(node, database).set("a", database)
+    client = connect(db=5, level="session", near_cache=10)
+    until("a read is cached", lambda: client.get("a") == b"5" and client.near.hits)
+    groups = client.caller.members.default.shards.groups
+    plain_client.swapdb(5, 6)
+    until("the cache is invalidated", lambda: client.get("a") == b"6")
+    until("the routes are updated", lambda: client.caller.members.default.shards.groups != groups)
+
+
+def test_commands_and_transactions_reach_other_databases(connect, node):
+    other = in_database(node, 7)
+    other.flushdb()
+    client = connect(db=1, max_connections=1)
+    client.mset({"a": "moved", "b": "copied", "c": "queued"})
+    assert client.move("a", 7)
+    assert client.copy("b", "b", destination_db=7)
+    assert client.pipeline().move("c", 7).execute() == [True]
+    assert client.pipeline().select(7).set("d", "selected").execute() == [True, True]
+    assert other.mget("a", "b", "c", "d") == [b"moved", b"copied", b"queued", b"selected"]
+    assert client.mget("a", "b", "c", "d") == [None, b"copied", None, None]

@@ -34,15 +34,16 @@ def contents(directory):
 
 
 @pytest.mark.slow
-def test_restored_cluster_has_every_database(tmp_path):
+def test_restored_cluster_has_every_database_under_its_swapped_number(tmp_path):
     backup = backup_of_databases(1)
+    backup.do("SWAPDB", 1, 2)
     backup.moment()
     (tmp_path / "backup").mkdir()
     for name, data in backup.shelf.objects.items():
         (tmp_path / "backup" / name).write_bytes(data)
     verify(str(tmp_path / "backup"))
     restore(str(tmp_path / "backup"), data=tmp_path / "new")
-    assert contents(tmp_path / "new" / "node-1") == [[0, 0], [1, 1], [2, 2], [3, 3]]
+    assert contents(tmp_path / "new" / "node-1") == [[0, 0], [2, 2], [1, 1], [3, 3]]
 
 
 @pytest.mark.slow
@@ -54,3 +55,17 @@ def test_recovered_survivor_has_every_database(tmp_path, monkeypatch, capsys):
     recover.recover([directory], yes=True)
     assert "database 1 " in capsys.readouterr().out
     assert contents(directory) == [[0, 0], [1, 1], [2, 2], [3, 3]]
+
+
+def test_restore_follows_a_swap_of_database_zero(tmp_path):
+    backup = start_backup(count=1)
+    for database in (0, 1):
+        Client(backup.cluster, 1, database)(f"MSET a {database} default:a {database}")
+    backup.do("SWAPDB", 0, 1)
+    backup.moment()
+    (tmp_path / "backup").mkdir()
+    for name, data in backup.shelf.objects.items():
+        (tmp_path / "backup" / name).write_bytes(data)
+    restore(str(tmp_path / "backup"), data=tmp_path / "new")
+    with comity.open(str(tmp_path / "new" / "node-1")) as store:
+        assert [store.redis(db=n).mget("a", "default:a") for n in (0, 1)] == [[b"1", b"1"], [b"0", b"0"]]

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import re
 
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.node.runtime import errors
 from comity.store import client_sessions, context, execution, receipts
 from comity.store.commands import migration, ranges
@@ -112,6 +113,10 @@ _RULES = [
 ]
 
 
+def _keyspace_of(group: bytes) -> bytes:
+    return keyspace_of_group(group.decode("latin-1")).encode("latin-1")
+
+
 def reworded(reply: bytes) -> bytes:
     """Return an error reply in its current wording. Any other reply is returned unchanged."""
     if reply[:1] != b"-":
@@ -121,7 +126,7 @@ def reworded(reply: bytes) -> bytes:
         if found := pattern.match(reply, start):
             parts = [reply[:start], texts[0]]
             for placeholder, value, text in zip(placeholders, found.groups(), texts[1:], strict=True):
-                parts += [value.partition(b":")[0] if placeholder == b"%k" else value, text]
+                parts += [_keyspace_of(value) if placeholder == b"%k" else value, text]
             return b"".join([*parts, reply[found.end() :]])
     return reply
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import re
 import threading
@@ -212,8 +213,16 @@ def _database_of(client: Any) -> int:
 
 
 def databases_with_keys(source: Any) -> set[int]:
-    """Return the numbers of a server's databases that are not empty, according to INFO."""
-    return {int(name[2:]) for name in source.info("keyspace") if re.fullmatch(r"db\d+", name)}
+    """Return the numbers of a server's databases that are not empty."""
+    if "comity_version" not in source.info("server"):
+        return {int(name[2:]) for name in source.info("keyspace") if re.fullmatch(r"db\d+", name)}
+    # A comity node's INFO leaves out the databases of which it has no replica.
+    numbers = list(json.loads(source.execute_command("COMITY.STATUS")).get("databases", {}).values())
+    with source.pipeline(transaction=False) as pipe:
+        for number in numbers:
+            pipe.select(number).dbsize()
+        sizes = pipe.select(_database_of(source)).execute()[1::2]
+    return {number for number, size in zip(numbers, sizes, strict=True) if size}
 
 
 def _batches(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
