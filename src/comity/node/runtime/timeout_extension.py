@@ -18,7 +18,7 @@ from comity.node.runtime.timers import TimerId, TimerQueue
 from comity.replica import NEVER
 
 NS_PER_ARGUMENT = 40_000
-NS_PER_BYTE = 125
+NS_PER_BYTE = 250
 """These two costs cover the whole path of a request on a busy machine, including two-phase commit."""
 MIN_EXTENSION_NS = SECOND_NS
 """A request with a lower estimate fits into the ordinary timeouts."""

@@ -197,6 +197,19 @@ def test_silent_leader_is_replaced_although_large_requests_keep_arriving(cluster
     assert cluster.hosts[follower].default.core.leader not in (0, leader)
 
 
+def test_extension_lasts_until_the_large_write_times_out(cluster):
+    follower = follower_of(cluster)
+    host, connection = cluster.hosts[follower], cluster.connect(follower)
+    cluster.cut = {(follower, node) for node in cluster.hosts}
+    cluster.send(follower, connection, ("SET", "k", bytes(5 * MEBIBYTE)))  # Its estimate is 1.3 s.
+    cluster.run(6000)
+    assert host.context.timeout_extension.ns
+    assert not cluster.received(follower, connection)
+    cluster.run(2000)
+    assert cluster.received(follower, connection).startswith(b"-INDETERMINATE")
+    assert not host.context.timeout_extension.ns
+
+
 def test_batches_wait_at_the_leader_behind_a_large_entry(cluster, monkeypatch):
     monkeypatch.setattr(writes, "LARGE_ENTRY_BYTES", 1000)
     leader, follower = cluster.hosts[1].default.core.leader, follower_of(cluster)

@@ -212,12 +212,21 @@ class WritePipeline:
         self.linger.tick(now_ns, self.waiting_commands)
         if self.inflight_batches or self.closed_batches or self.waiting_commands:
             self._close_batches(leader)
+            if self.context.timeout_extension.ns:
+                self._renew_extension()
         if leader == self.context.node and self.context.groups_at_barrier is not None:
             self.context.groups_at_barrier[self.replica.key] = None
         elif leader == self.context.node:
             self._propose(now_ns)
         elif leader and self.inflight_batches:
             self._forward(leader, now_ns)
+
+    def _renew_extension(self) -> None:
+        """Keep the timeouts extended while a large batch is in flight, which its deadline bounds."""
+        for pending in self.inflight_batches.values():
+            if len(pending.payload) > COUNTED_BATCH_BYTES:
+                arguments = sum(map(len, pending.builder.commands))
+                self.context.timeout_extension.expect_request(arguments, len(pending.payload))
 
     def leader_changed(self) -> None:
         """Reset the retry state and mark all batches in flight for resending, because the leader has changed
