@@ -10,8 +10,9 @@ from typing import Any, cast
 import pytest
 
 from comity.checkers import Status, analyse, open_history
-from comity.ops.probe.keyspace import MAX_HISTORY_OPERATIONS, KeyspaceProbe
+from comity.ops.probe.keyspace import KEYS_PER_HISTORY, MAX_HISTORY_OPERATIONS, KeyspaceProbe
 from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, Session
+from comity.store.probe_keys import is_probe_key
 
 
 class Store:
@@ -40,6 +41,8 @@ class Store:
                     return {"cmdstat_flushall": {"calls": store.flushes}, "evicted_keys": 0}
                 if store.error is not None:
                     raise store.error
+                if words[0] == "DEL":
+                    return int(store.values.pop(words[1], None) is not None)
                 if words[0] == "SET":
                     store.first.setdefault(words[1], words[2])
                     store.values[words[1]] = words[2]
@@ -77,11 +80,13 @@ def test_correct_store_causes_no_false_alarm(pool: ThreadPoolExecutor, tmp_path:
     probe = KeyspaceProbe("default", "linearizable", tmp_path)
     sessions = [store.session(node) for node in (1, 2, 3)]
     operations = 0
-    while operations <= 2 * MAX_HISTORY_OPERATIONS:
+    while operations <= 3 * MAX_HISTORY_OPERATIONS:
         operations += probe.burst(sessions, pool)
         assert probe.check()
     assert probe.verdict.holds
     assert probe.verdict.operations == operations
+    assert all(is_probe_key(key.encode()) for key in store.values)
+    assert len(store.values) <= 2 * KEYS_PER_HISTORY < len(store.first), "old keys are deleted"
     assert not any(":" in key for key in store.values), "probe keys of `default` have no keyspace prefix"
     assert not list(tmp_path.iterdir())
 

@@ -117,6 +117,14 @@ def test_memory_subcommands_work_in_a_pipeline_and_a_transaction(cluster):
     assert "wrong number of arguments" in str(error)
 
 
+def test_acl_rule_allows_one_subcommand_of_memory(cluster):
+    replies(cluster, 1, ("ACL", "SETUSER", "bob", "on", "nopass", "+memory|doctor"))
+    client = cluster.connect(1)
+    replies(cluster, 1, ("AUTH", "bob", "any"), connection=client)
+    advice, denial = replies(cluster, 1, ("MEMORY", "DOCTOR"), ("MEMORY", "STATS"), connection=client)
+    assert (advice[:10], str(denial)[:6]) == (b"No memory ", "NOPERM")
+
+
 def test_real_process_reports_its_own_figures():
     process = LocalProcess(lambda: 7001)
     assert process.server_fields()["process_id"] == os.getpid()
