@@ -28,6 +28,7 @@ from comity.protocols.byzantine.messages import (
 from comity.replica import NodeId, Record, UnusableRecord
 
 SIGNATURE_BYTES = 70
+"""The approximate encoded size of one signature in a certificate, with its node ID."""
 
 
 class Base(Message, frozen=True, tag=0):
@@ -57,12 +58,14 @@ class BlockStore:
 
     def __init__(self, first: Charter) -> None:
         self.base = Base(0, first)
+        """The compaction point. `decisions` holds the heights above it, in order."""
         self.decisions: deque[Decision] = deque()
         self.last_height = 0
         """The height of the last decided block."""
         self.charter = first
         """The charter for the next height."""
         self.size_bytes = 0
+        """The approximate total size of `decisions`."""
         self.double_votes: dict[NodeId, DoubleVote] = {}
         """One proof of equivocation for each replica caught voting twice."""
         self.unwritten_records: list[Record] = []
@@ -162,6 +165,7 @@ class BlockStore:
         self.flush_needed = True
 
     def _append_decision(self, certificate: Certificate) -> list[Request]:
+        """Append the next height's decision, apply its charter amendments, and return its requests."""
         block = read_block(certificate.block)
         requests = block.requests if block is not None else []
         for request in requests:
@@ -193,7 +197,7 @@ class BlockStore:
     def compact(self, height: int, keep_bytes: int) -> None:
         """Drop decisions up to `height` while more than `keep_bytes` are stored.
 
-        The last decision always stays, because no other replica may have its certificate.
+        The last decision always stays, because this replica may be the only one that has its certificate.
         """
         while self.base.height < min(height, self.last_height - 1) and self.size_bytes > keep_bytes:
             decision = self.decisions.popleft()

@@ -23,6 +23,7 @@ class CatchUp:
         self.block_store, self.effects = block_store, effects
         self.options = block_store.charter.options
         self.early_messages: dict[NodeId, deque[ConsensusMessage]] = {}
+        """Each peer's buffered messages for heights that this replica has not reached."""
         self._height_at_last_request: dict[NodeId, int] = {}
         """For each peer, our last decided height when we last asked it."""
         self._last_sent_by_peer: dict[NodeId, tuple[int, int]] = {}
@@ -61,8 +62,9 @@ class CatchUp:
     def send_decisions(self, now_ns: int, peer: NodeId, height: int, *, gone: bool) -> None:
         """Send `peer` the commit certificates of a batch of blocks from `height` on, followed by our status.
 
-        Nothing is sent if that height was sent within the last half retry interval. If the peer was removed
-        from the group (`gone`), it gets no blocks decided after its removal.
+        Nothing is sent if that height was sent within the last half retry interval, and only the status if it
+        has been compacted. A peer that was removed from the group (`gone`) gets no blocks decided after its
+        removal, and no status once the batch reaches them.
         """
         block_store, send = self.block_store, self.effects().send
         last, then_ns = self._last_sent_by_peer.get(peer, (-1, 0))

@@ -32,7 +32,9 @@ class Replica(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     key: Key = msgspec.field(name="key")
     peer: str = msgspec.field(name="peer")
+    """The address for connections from other replicas."""
     redis: str = msgspec.field(name="redis")
+    """The address for Redis clients."""
     open: bool = msgspec.field(name="open", default=False)
     """Whether the replica signs writes for ordinary Redis clients. If so, the node itself and anyone who can
     log in to it may write.

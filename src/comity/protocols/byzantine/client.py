@@ -24,7 +24,9 @@ from comity.protocols.byzantine.messages import (
 from comity.replica import NodeId
 
 COMMAND = b"COMITY.SIGNED"
+"""The Redis command that carries a signed request."""
 MAX_COMMANDS = 10_000
+"""The maximum number of commands in one signed request."""
 
 
 class SignedRequest(Message, frozen=True):
@@ -37,6 +39,7 @@ class SignedRequest(Message, frozen=True):
     to reject replays after they have evicted the session.
     """
     protocol: Literal[2, 3]
+    """The RESP version in which to encode the replies."""
     commands: Annotated[list[list[bytes]], msgspec.Meta(max_length=MAX_COMMANDS)]
 
 
@@ -44,6 +47,7 @@ class SignedReply(Message, frozen=True):
     """One replica's signed reply to a client request."""
 
     request: Short
+    """The digest of the request that this reply answers."""
     height: Natural
     replies: Annotated[list[bytes], msgspec.Meta(max_length=MAX_COMMANDS)] | None
     """The replies, or None if the request was skipped because it may have been executed earlier."""
@@ -88,6 +92,7 @@ class BftClient:
         return signed_args
 
     def _signed(self, order: SignedRequest) -> tuple[bytes, list[bytes]]:
+        """Sign a request, and return its digest and the Redis command that carries it."""
         request = Request(ORDER, 0, self.key, self.session, encode(order))
         digest = request.digest(self.charter.identity)
         request = msgspec.structs.replace(request, signature=signatures.sign(self.secret, digest))

@@ -89,10 +89,17 @@ class ByzantineCore(Core):
         is counted.
         """
         self.reads_by_barrier_digest: dict[bytes, RequestId] = {}
+        """The linearizable reads in progress, by the digest of the empty request (barrier) submitted for
+        each.
+        """
         self.suspected: set[NodeId] = set()
-        """The peers that missed a proposal or exited, and have not voted since. We skip waiting for them."""
+        """The peers that missed a proposal or exited, and have not voted since. In rounds 0 to f, this
+        replica does not wait for their proposals.
+        """
         self.dropped = 0
+        """The number of peer messages dropped as invalid."""
         self._dirty = True
+        """Whether an input since the end of the last turn may have enabled a consensus rule."""
         self._last_retry_ns = self._retries_since_vote = self._retries_at_height = 0
         self._own_requests_at_last_retry: set[bytes] = set()
         self._adopt_charter()
@@ -157,6 +164,9 @@ class ByzantineCore(Core):
         return super().take(now_ns)
 
     def _retry_interval_ns(self) -> int:
+        """Return the retry timer's interval: `retry_ns` while any work is outstanding, otherwise
+        `idle_ns`.
+        """
         waits = (
             self.mempool
             or self.height.latest_step_by_voter
@@ -210,7 +220,8 @@ class ByzantineCore(Core):
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
         """Sign `payload` and submit it for ordering.
 
-        The request is refused unless the charter allows this replica to sign for ordinary Redis clients.
+        The request is refused if the charter does not allow this replica to sign for ordinary Redis clients,
+        if the payload exceeds the block size, or if this replica's mempool queue is full.
         """
         taken = self.submit_signed(messages.BATCHES, payload)
         self.effects.reply.append(Reply(request, Accepted(0) if taken else Refused(REASON_OVERLOADED)))
@@ -355,7 +366,7 @@ class ByzantineCore(Core):
             self.transfer_client.on_offer(now_ns, self.newest_charter, offer)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
-        """Stop waiting for proposals from a peer that has exited."""
+        """Stop waiting for proposals from a peer that has exited, in rounds 0 to f."""
         self.suspected |= {peer} & self.known_peers
         self._dirty = True
 
@@ -395,7 +406,10 @@ class ByzantineCore(Core):
         return True
 
     def step_timed_out(self, now_ns: int, first_ns: int) -> bool:
-        """Return True if the current step has timed out. The first call starts the timer."""
+        """Return True if the current step has timed out. The first call in a step starts the timer.
+
+        `first_ns` is the timeout in round 0. Each later round adds half of it.
+        """
         height = self.height
         if height.deadline_ns == NEVER:
             height.deadline_ns = now_ns + first_ns + height.round * first_ns // 2
@@ -521,6 +535,9 @@ class ByzantineCore(Core):
             self.transfer_server.on_applied(now_ns, self.delivered_height, charter, idle=False)
 
     def _is_apply_paused(self) -> bool:
+        """Return True while a state transfer needs the state machine to stand still: a checkpoint is being
+        opened, or a received snapshot is being installed.
+        """
         return bool(self.transfer_server.opening_height) or self.transfer_client.installing
 
     # -- disk

@@ -37,6 +37,7 @@ class Height:
         self.latest_prevote_certificate: Certificate | None = None
         """The latest known prevote certificate: validValue and validRound."""
         self.decision: Certificate | None = None
+        """The commit certificate for this height, once one is known."""
         self.prevote_round_by_block: dict[bytes, int] = {}
         """For each block digest, the latest round in which a quorum prevoted for it."""
         self.proposals: dict[int, Proposal] = {}

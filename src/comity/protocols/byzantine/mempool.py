@@ -21,6 +21,7 @@ from comity.replica import NodeId
 MAX_QUEUED_BLOCKS = 4
 """The capacity of each source's queue, in blocks."""
 MAX_PAYLOAD_BYTES = {BARRIER: 0, AMENDMENT: MAX_CHARTER_BYTES}
+"""The payload size limit by request kind. Other kinds may fill a whole block."""
 MAX_DECIDED_DIGESTS = 4096
 """The number of decided digests kept to filter duplicates. The state machine deduplicates the rest."""
 

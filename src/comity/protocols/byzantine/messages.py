@@ -43,10 +43,13 @@ class Request(Message, frozen=True, tag=1):
     """A signed request to be ordered in a block."""
 
     kind: Literal[0, 1, 2, 3]
+    """`BATCHES`, `BARRIER`, `AMENDMENT` or `ORDER`."""
     node: Natural
     """The requesting replica, or 0 for a client."""
     key: Short
+    """The signer's public key."""
     nonce: Short
+    """A random value that makes a replica's request unique, or a client's session ID."""
     payload: bytes
     signature: Short = b""
 
@@ -68,6 +71,7 @@ class Vote(Message, frozen=True, tag=2):
     height: Natural
     round: Natural
     step: Literal[1, 2]
+    """`PREVOTE` or `PRECOMMIT`."""
     block: Short
     """The block's digest, or `NIL`."""
     node: Natural
@@ -97,7 +101,9 @@ class Certificate(Message, frozen=True, tag=4):
     round: Natural
     step: Literal[1, 2]
     block: bytes
+    """The encoded block itself, not its digest."""
     signatures: Annotated[list[tuple[Natural, Short]], msgspec.Meta(max_length=MAX_REPLICAS)]
+    """The (replica, signature) pair of each vote."""
 
     def votes(self) -> list[Vote]:
         """Expand the certificate into individual votes."""
@@ -134,8 +140,8 @@ class SnapshotWanted(Message, frozen=True, tag=7):
     """A request to take a state checkpoint at the next height that is a multiple of `stride`, and to offer
     it.
 
-    `height` is the next block that the sender needs. `attempt` is a random ID that distinguishes a new
-    request from a retransmission.
+    A replica that is deciding no new blocks uses its current height instead. `height` is the next block that
+    the sender needs. `attempt` is a random ID that distinguishes a new request from a retransmission.
     """
 
     height: Natural

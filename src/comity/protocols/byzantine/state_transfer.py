@@ -44,9 +44,11 @@ class Checkpoint(msgspec.Struct, eq=False):
     began_ns: int
     cursors: list[bytes] = []
     chunks: list[bytes] = []
+    """The digest of each chunk hashed so far."""
     offer: SnapshotOffer | None = None
     """The signed offer, or None until all chunks have been hashed."""
     took_ns: int = 0
+    """How long it took to read and hash all chunks."""
 
 
 class PeerTransfer(msgspec.Struct, eq=False):
@@ -57,6 +59,7 @@ class PeerTransfer(msgspec.Struct, eq=False):
     last_contact_ns: int
     checkpoint: Checkpoint | None = None
     reading: bool = False
+    """Whether a chunk is being read from storage for this peer."""
 
 
 class StateTransferServer:
@@ -86,6 +89,9 @@ class StateTransferServer:
             self.effects().send_durable.append(Send(peer, transfer.checkpoint.offer))
 
     def _may_replace_transfer(self, now_ns: int, transfer: PeerTransfer) -> bool:
+        """Return True if a peer's new attempt may replace `transfer`. This limits how often a peer can make
+        this replica take a checkpoint.
+        """
         taken = transfer.checkpoint
         if taken is None:
             return True
@@ -172,9 +178,13 @@ class StateTransferClient:
         self.needed_height = 0
         """Our next height, if a peer has reported it as compacted; otherwise 0."""
         self.trusted_offer: SnapshotOffer | None = None
+        """The offer that f+1 replicas have signed, or None until they have."""
         self.staging = self.installing = False
+        """Whether the node is storing a received chunk, and whether that chunk is the last one."""
         self._offers: dict[NodeId, bytes] = {}
+        """The digest of each replica's latest offer."""
         self._sources: list[NodeId] = []
+        """The replicas that signed a matching offer. Chunks are fetched from the first."""
         self._next_chunk_index = self._timeouts = self._attempts = self._attempt_id = 0
         self._retry_deadline_ns = 0
 
@@ -225,6 +235,7 @@ class StateTransferClient:
         return witnesses > charter.max_faulty
 
     def _fetch(self, now_ns: int) -> None:
+        """Request the next chunk from the current source, and start its timeout."""
         assert self.trusted_offer is not None
         self._retry_deadline_ns = now_ns + (1 + self._timeouts) * self.options.retry_ns
         self.effects().send.append(

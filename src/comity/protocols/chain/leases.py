@@ -3,7 +3,7 @@
 Each replica sends numbered heartbeats to all others in its view, and echoes the latest number received from
 each. An echo is a lease grant: for `lease_wait_ns` after receiving that heartbeat, the grantor helps commit
 nothing in a view that excludes the holder. The holder counts `lease_ns` from when it *sent* the heartbeat. It
-needs grants from all other chain nodes and all counted joining nodes.
+needs grants from all other chain nodes, and from the joining nodes that commits must wait for.
 
 A replica that adopts a view without some node neither forwards nor commits until its grants to that node have
 expired (`fence_ns`). README.md has the proof.
@@ -24,6 +24,7 @@ INCARNATION_SHIFT = 32
 a restart is not mistaken for a current one.
 """
 INCARNATION_MASK = (1 << 30) - 1
+"""The mask that limits the random incarnation to 30 bits."""
 MAX_SENT_HEARTBEATS = 256
 """The number of sent heartbeats that can still be matched to an echo."""
 

@@ -15,7 +15,9 @@ class Role(enum.IntEnum):
     """A replica's role in a chain. ALONE is both head and tail."""
 
     OUT = 0
+    """Not in the view."""
     JOINING = 1
+    """Catching up from the tail, and not yet part of the chain."""
     HEAD = 2
     MIDDLE = 3
     TAIL = 4

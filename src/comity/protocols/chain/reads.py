@@ -45,9 +45,10 @@ class VersionQueries:
         self.tail_commit_index = -1
         """The commit index that the tail reported, or -1 until it replies."""
         self.retry_ns = NEVER
+        """The time of the next retransmission or read timeout, or NEVER if no read is pending."""
         self.clean_read_count = self.dirty_read_count = 0
-        """The numbers of queried reads that completed, by whether this replica knew the commit index when
-        they arrived (clean) or not (dirty).
+        """The numbers of completed reads, by whether this replica knew the commit index when they arrived
+        (clean) or not (dirty). The clean count includes reads that a lease allowed without a query.
         """
 
     def enqueue_read(self, now_ns: int, request: RequestId, clean: bool) -> None:

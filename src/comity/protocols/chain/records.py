@@ -43,6 +43,7 @@ class DurableState(msgspec.Struct):
 
     view: View
     counted: tuple[NodeId, ...]
+    """The joining nodes that commits must wait for."""
     replay: LogRecovery
 
 

@@ -1,8 +1,8 @@
 """The interface of an external backend (an "engine"): ordered rows with compare-and-set.
 
 Each replication group has a *space* in the backend, which holds its rows and a fencing epoch, the *fence*.
-Every call carries an epoch, which the backend compares with the fence atomically with the read or write. A
-*place* is the key of a row.
+Every read, scan and write carries an epoch, which the backend compares with the fence in the same atomic
+step. A *place* is the key of a row.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ PATIENCE_S = 3.0
 VALUES, MARKS = b"k", b"m"
 """The row key prefixes of client values, and of the markers for keys changed during a migration."""
 PLACE_BYTES = 9
+"""The length of a row key's prefix and hash, which precede the client's key."""
 
 
 def place_of(key: bytes, area: bytes = VALUES) -> bytes:
@@ -98,6 +99,7 @@ class Abilities(NamedTuple):
     expiry: bool
     """Whether the backend deletes rows at `expires_ms`. If not, the nodes sweep expired rows."""
     key_bytes: int
+    """The maximum size of a client's key."""
     value_bytes: int
     """The maximum size of one value, and of all values in one write."""
 
@@ -163,8 +165,8 @@ class Engine(Protocol):
         """Return the row keys written since the previous call, or None if they are unknown."""
 
     def erase(self, name: str) -> bool:
-        """Delete a batch of the rows of space `name`, keeping its fencing epoch. Return True if
-        none remain.
+        """Delete a batch of the rows of space `name`, keeping its fencing epoch. Call it until it returns
+        True, which means that none remain.
         """
 
     def close(self) -> None:

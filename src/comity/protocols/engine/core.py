@@ -49,7 +49,9 @@ from comity.replica import (
 from comity.replica.keyed import Cells, RegisterSemantics
 
 RETRY_NS = 100_000_000
+"""The pause before further backend calls after a failure that may be temporary."""
 FENCED = Refused("fenced")
+"""The outcome of an operation that the backend refused because this node's epoch is out of date."""
 LARGE_VALUE_BYTES, MAX_LARGE_VALUE_KEYS = 16 << 10, 1000
 """The size above which a value's size is remembered, and the maximum number of keys remembered."""
 
@@ -83,8 +85,11 @@ class EngineCore(KeyedCore):
         self.context, self.options, self.semantics = context, options, semantics
         self.abilities: Abilities | None = None
         self.last_error = ""
-        """The error of the last backend call, or "" if it succeeded."""
+        """The error of the last failed backend call, or "" once a call has succeeded. `Fenced` does not count
+        as a failure.
+        """
         self.large_value_sizes: OrderedDict[bytes, int] = OrderedDict()
+        """The last size above `LARGE_VALUE_BYTES` seen for each key. An entry stays if the value shrinks."""
         self.keys_with_ttl: list[bytes] = []
         """The keys just read from the backend that have a TTL. The node drains this list."""
         self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
@@ -101,6 +106,7 @@ class EngineCore(KeyedCore):
         requests need a fresh read.
         """
         self._sent_requests: set[RequestId] = set()
+        """The requests whose changes are part of a backend write in flight."""
         self._calls_in_flight = 0
         self._needs_backoff = False
 
@@ -167,6 +173,10 @@ class EngineCore(KeyedCore):
         return super().take(now_ns)
 
     def _start_batch(self, keys: list[bytes]) -> None:
+        """Start a backend call for `keys`: a read, or a write at once if no key needs reading.
+
+        Until the backend's features and limits are known, the call asks for those instead.
+        """
         for key in keys:
             del self._ready_keys[key]
             self._keys_in_flight[key] = next(reversed(self._operations_by_key[key]))
@@ -195,6 +205,8 @@ class EngineCore(KeyedCore):
     def _call_backend(
         self, keys: list[bytes], call: Callable[[Any], Any], then: Callable[[Any], None]
     ) -> None:
+        """Run `call` on the backend for `keys`, and pass its result to `then` if it succeeds."""
+
         def done(result: Any) -> None:
             self._calls_in_flight -= 1
             if self.last_error:
@@ -282,6 +294,9 @@ class EngineCore(KeyedCore):
         return value, outcomes, work
 
     def _write(self, rows: list[Row], pending: dict[bytes, Outcomes]) -> None:
+        """Send the changed rows to the backend, with their marker rows during a migration. `pending` holds
+        each key's replies, to be sent if its row is written.
+        """
         space = self.space
         if self.marks_changed_keys:
             rows += [Row(place_of(row.place[PLACE_BYTES:], MARKS), b"", ANY) for row in rows]
@@ -290,6 +305,7 @@ class EngineCore(KeyedCore):
         )
 
     def _on_write_finished(self, pending: dict[bytes, Outcomes], written: list[bool]) -> None:
+        """Answer the operations whose rows were written, and requeue those that lost the compare-and-set."""
         for (key, outcomes), done in zip(pending.items(), written, strict=False):
             if not done:
                 self._sent_requests.difference_update(outcomes)
@@ -297,6 +313,11 @@ class EngineCore(KeyedCore):
             self._finish_key(key, outcomes if done else {})
 
     def _on_call_failed(self, keys: list[bytes], error: EngineError) -> None:
+        """Handle a failed backend call.
+
+        `Fenced` and `Rejected` refuse all operations on `keys`, and `Unavailable` requeues them. After any
+        other error, the operations in the failed write have an unknown outcome, and the rest are requeued.
+        """
         self._calls_in_flight -= 1
         fenced = isinstance(error, Fenced)
         self.counts["fenced" if fenced else "failures"] += 1

@@ -51,6 +51,7 @@ LEVEL_TOO_STRONG_MESSAGE = (
     "primary-backup"
 )
 NODE_BITS = 24
+"""The number of low bits of an origin (the ID under which a replica writes) that hold the node ID."""
 NODE_MASK = (1 << NODE_BITS) - 1
 STATUS_COUNTERS = ("collected", "transfers", "stale_parts", "duplicates", "overflows", "clock_refusals")
 
@@ -99,6 +100,9 @@ class GossipCore(RegisterCore):
         tokens.
         """
         self.bootstrap_deadline_ns = self.retry_deadline_ns = NEVER
+        """When a new replica gives up waiting for a peer with state and starts empty, and when to pull the
+        missing dependencies of buffered batches.
+        """
 
     # -- lifecycle
 
@@ -255,8 +259,8 @@ class GossipCore(RegisterCore):
     def view(self, now_ns: int, view: View) -> None:
         """Adopt a newer view.
 
-        A replica that was removed and readmitted resets its state. A new replica waits for a peer's state, or
-        starts empty if no peer can have any.
+        A replica that was removed and readmitted resets its state. A new replica starts empty if no peer can
+        have any state. Otherwise it waits up to `alone_ns` to hear from a peer that has some.
         """
         self.now_ns = now_ns
         before, metadata, membership = self.metadata.view, self.metadata, self.membership

@@ -1,7 +1,8 @@
 """Push-pull dissemination (Demers et al. 1987), with at most one message per peer and turn.
 
-A turn's writes are pushed to every peer at once. In periodic anti-entropy rounds, a replica sends its version
-vector to some peers to pull the writes that it lacks.
+A turn's writes are pushed at once to every peer, except those that have been sent too much since their last
+message. In periodic anti-entropy rounds, a replica sends its version vector to some peers to pull the writes
+that it lacks.
 """
 
 from __future__ import annotations

@@ -95,8 +95,10 @@ class DeltaLogs:
             self.states.retain(logged.batch)
 
     def append(self, now_ns: int, batch: Batch, max_bytes: int) -> None:
-        """Log an applied batch and advance the version vector. Evict the oldest batches beyond
-        `max_bytes`.
+        """Log an applied batch and advance the version vector.
+
+        The origin's oldest batches are evicted while its log exceeds `max_bytes`, but the newest always
+        stays.
         """
         metadata, origin = self.metadata, batch.origin
         log = self.by_origin.get(origin)
@@ -147,8 +149,8 @@ class DeltaLogs:
     def missing_batches(self, reported: Counts, max_bytes: int) -> tuple[list[Batch], bool, bool]:
         """Return (batches, more, behind) for a peer whose version vector is `reported`.
 
-        The batches are in a valid delivery order. `more` means that `max_bytes` cut the list short, and
-        `behind` that the peer needs batches that are no longer logged.
+        The batches are in a valid delivery order. `more` means that `max_bytes` cut the list short. `behind`
+        means that the peer needs batches that are no longer logged; the list is then empty.
         """
         found: list[list[LogEntry]] = []
         for origin in sorted(self.by_origin):

@@ -23,8 +23,13 @@ class Peer:
     def __init__(self, node: NodeId) -> None:
         self.node = node
         self.epoch = 0
+        """The epoch of the view in the peer's last message."""
         self.joined_epoch = 0
+        """The epoch since which the peer has been a member without a break, or 0 if it has no state or is
+        unheard.
+        """
         self.ready = False
+        """Whether the peer last reported that it is serving, and is not fenced."""
         self.reported_vector: dict[int, int] = {}
         """The version vector in the peer's last message."""
         self.last_contact_ns = -1
@@ -38,6 +43,7 @@ class Peer:
         it, so that stability advances even if this replica always lags.
         """
         self.latest_report: Counts | None = None
+        """The peer's newest reported vector in this view, or None once it has become `delivered_report`."""
         self.pull_received = False
         """Whether the peer has asked for the batches that it lacks."""
         self.chunk_requested = -1
@@ -45,7 +51,9 @@ class Peer:
         self.send_pull = False
         """Whether to ask the peer for the batches that we lack."""
         self.send_status = False
-        """Whether to send the peer a message even if there is nothing to push or pull."""
+        """Whether to send the peer a message even if there is nothing to push or pull. Only such a message
+        can request a chunk of the full state.
+        """
         self.unacked_bytes = 0
         """Bytes of batches sent to the peer since its last message."""
 

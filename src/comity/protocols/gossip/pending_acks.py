@@ -19,7 +19,9 @@ class UnsyncedTurn:
 
     def __init__(self, number: int) -> None:
         self.number = number
+        """The turn's sequence number among the turns that wrote to disk."""
         self.vector: Counts = {}
+        """The replica's version vector at the end of the turn."""
         self.keys: dict[bytes, None] = {}
         self.answers: list[PendingReply] = []
 
@@ -30,6 +32,7 @@ class PendingAcks:
     def __init__(self, disk: DurabilityTracker, vector: Counts) -> None:
         self.disk = disk
         self.open_turn = UnsyncedTurn(1)
+        """The turn in progress."""
         self.unsynced: deque[UnsyncedTurn] = deque()
         self.unsynced_turn_by_key: dict[bytes, int] = {}
         """For each key written by a finished turn that is not yet durable, the number of the last turn that
@@ -44,6 +47,7 @@ class PendingAcks:
         self.durable_vector: Counts = dict(vector)
         """The version vector at the end of the last durable turn."""
         self.token = encode_token(vector)
+        """`durable_vector`, encoded as a session token."""
 
     def hold_reply(
         self, turn: UnsyncedTurn, request: RequestId, reply: bytes, seen: Counts, *, writes: bool

@@ -8,7 +8,9 @@ from comity.protocols.gossip.messages import Batch
 from comity.replica import NodeId, View
 
 BOOKKEEPING = b"m"
+"""The storage key of the `Bookkeeping` record."""
 DELTAS = b"d"
+"""The prefix of the storage keys of logged batches."""
 
 
 class Transfer(msgspec.Struct, array_like=True):
@@ -23,7 +25,9 @@ class Transfer(msgspec.Struct, array_like=True):
     they are all delivered.
     """
     wipe: bool
-    """Whether the transfer replaces the local keys, because they date from an earlier membership."""
+    """Whether the transfer replaces the local keys instead of merging into them, because this replica was
+    reset.
+    """
 
 
 class Bookkeeping(msgspec.Struct, array_like=True):
@@ -50,7 +54,9 @@ class Bookkeeping(msgspec.Struct, array_like=True):
     """The epoch in which each node was last added to the view."""
     transfer: Transfer | None = None
     discarded: int = 0
-    """Number of local writes discarded by resets after this replica was removed."""
+    """The number of local writes that resets of this replica discarded and that no peer had
+    reported having.
+    """
     stable: dict[int, int] = {}
     """The causally stable writes: delivered on every node of the view, with no concurrent write in flight."""
 

@@ -14,8 +14,10 @@ SCAN_LIMIT = 20_000
 
 
 class States:
-    """The local CRDT state of each key. A key's tombstones can be collected once no batch in the delta logs
-    writes that key.
+    """The local CRDT state of each key.
+
+    A key is queued for tombstone collection once no batch in the delta logs writes it. `Stability` decides
+    when collecting is safe.
     """
 
     def __init__(self, disk: DurabilityTracker, turns: PendingAcks, semantics: LatticeSemantics) -> None:

@@ -12,8 +12,10 @@ from functools import lru_cache
 import msgspec
 
 Counts = Mapping[int, int]
+"""A version vector: the number of writes from each origin (the ID under which a replica writes)."""
 
 MAX_TOKEN_NODES = 4096
+"""The maximum number of origins in a session token."""
 TOKEN_CACHE_SIZE = 256
 """A small cache suffices, because the replies of one turn share a token."""
 

@@ -47,9 +47,11 @@ class AcceptorTable:
         self.common = common
         self.disk = common.disk
         self.erased_ballot_floor = common.load_int(BALLOT_FLOOR_KEY)
-        """The highest ballot counter of any erased tombstone. An absent key accepts only higher ballots."""
+        """The floor: the highest ballot counter of any tombstone erased here, or the highest floor that a
+        peer has reported. An absent key accepts only higher ballots.
+        """
         self.known_chosen: KeyCache[Ballot] = KeyCache(common.options.max_cached)
-        """For recently used keys, the highest ballot known to be chosen. Not persisted."""
+        """For keys with a recently chosen value, the highest ballot known to be chosen. Not persisted."""
 
     # -- registers
 

@@ -16,6 +16,7 @@ MAX_COUNTER = 1 << 60
 """The largest counter accepted from a peer, which leaves room for higher ones."""
 
 ABOVE_ALL_NODES: NodeId = 1 << 62
+"""A proposer ID above all real ones. A ballot with it outranks every real ballot with the same counter."""
 
 
 class Counter:
@@ -33,6 +34,7 @@ class Counter:
         self.durable = recovered
         self.block_size = block
         self.unsynced: deque[tuple[int, int]] = deque()
+        """The reservations not yet synced, each as (sequence number of the disk write, upper bound)."""
 
     def allocate(self) -> int:
         """Increment the ballot counter and return it. This node has never used the result before."""

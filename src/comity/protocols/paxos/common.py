@@ -20,9 +20,14 @@ BALLOTS_PER_MS = 1000
 RESERVED_BALLOTS_KEY = b"b"
 """The storage key of the upper bound of the reserved ballot counters. Client keys start with b"k"."""
 BALLOT_FLOOR_KEY = b"f"
+"""The storage key of the ballot counter that a proposal for an absent key must exceed."""
 VIEW_KEY = b"v"
 SETTLED_EPOCH_KEY = b"s"
+"""The storage key of the highest epoch for which this replica has finished migrating its registers."""
 WIPING_EPOCH_KEY = b"w"
+"""The storage key of the epoch in which this replica began to delete the registers of an earlier membership.
+It holds 0 once they are gone.
+"""
 
 encode = msgspec.msgpack.Encoder().encode
 _number = msgspec.msgpack.Decoder(int).decode

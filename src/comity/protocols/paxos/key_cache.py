@@ -12,7 +12,8 @@ T = TypeVar("T")
 class KeyCache(Generic[T]):
     """A two-generation cache that drops its older half when the newer half is full.
 
-    It approximates LRU. An ordered dict of this size would pause for tens of milliseconds when it resizes.
+    Only `put` renews an entry, so the least recently written ones are dropped. An ordered dict of this size
+    would pause for tens of milliseconds when it resizes.
     """
 
     __slots__ = ("_new", "_old", "capacity")
@@ -46,5 +47,5 @@ class KeyCache(Generic[T]):
         self._old, self._new = {}, {}
 
     def latest(self, count: int) -> Iterator[tuple[bytes, T]]:
-        """Return up to `count` of the most recently inserted items."""
+        """Return up to `count` items of the newer generation, the last inserted first."""
         return islice(reversed(self._new.items()), count)

@@ -23,6 +23,7 @@ class Learner:
         self.quorum = quorum
         self.accepted: dict[NodeId, Ballot] = {}
         self.chosen: Ballot | None = None
+        """The first ballot found to be chosen, or None."""
 
     def learn(self, node: NodeId, ballot: Ballot) -> bool:
         """Record that `node` accepted `ballot`. Return True if any ballot is known to be chosen."""

@@ -160,7 +160,9 @@ class Asks(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Answers(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A batch of responses in view `epoch`. `sent_ns` echoes that of the earliest request batch."""
+    """A batch of responses in view `epoch`. `floor` is as in `Asks`, and `sent_ns` echoes that of the
+    earliest request batch.
+    """
 
     epoch: Natural
     floor: Counter
