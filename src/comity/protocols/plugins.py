@@ -24,7 +24,7 @@ GROUP = "comity.protocols"
 """The entry point group of protocol plugins. Each entry point names a module."""
 
 _FILE_NAMES = {"sim_profiles": ("sim_profiles", "trials")}
-"""The names that a file in a plugin's package may have. Earlier releases read only `trials.py`."""
+"""The file names to try, in order, for a submodule of a plugin. Earlier releases read only `trials.py`."""
 
 Declared = TypeVar("Declared")
 

@@ -36,6 +36,7 @@ class Outbox:
         self.request_handlers = answerers
         """The local handler for each request type."""
         self.broadcasts: list[Ask] = []
+        """The requests queued for all peers. `requests` has those for single peers."""
         self.requests: dict[NodeId, list[Ask]] = {}
         self.responses: dict[NodeId, list[Answer]] = {}
         self.echo_ns: dict[NodeId, int] = {}
@@ -125,7 +126,10 @@ class Outbox:
         return self.effects.send_durable
 
     def flush(self, now_ns: int, floor: int) -> None:
-        """Emit all queued messages. Requests wait for the disk if their ballots are not durably reserved."""
+        """Emit all queued messages. Requests wait for the disk if their ballots are not durably reserved.
+
+        Each message carries `floor`, the highest ballot counter among the registers that this replica erased.
+        """
         epoch = self.common.quorums.view.epoch
         if self.broadcasts or self.requests:
             if self.broadcasts and self.unsent_learns:

@@ -42,6 +42,7 @@ class Proposer:
         self.proposed = False
         self.learner = Learner(quorum)
         self.promised_next: dict[NodeId, bool] = {}
+        """For each acceptor that accepted the value, whether it also promised the `following` ballot."""
         self.refused: dict[NodeId, bool] = {}
 
     # -- phase 1

@@ -72,6 +72,7 @@ class ProposerTable:
         self.semantics = semantics
         self.random = common.context.stream("paxos.backoff")
         self.slots: dict[bytes, Slot] = {}
+        """The proposer state of each key that has work to do."""
         self.ready_slots: dict[bytes, Slot] = {}
         """Keys whose next round may start at the end of this turn."""
         self.pending_operations: dict[RequestId, PendingOperation] = {}
@@ -335,8 +336,10 @@ class ProposerTable:
             self.discard_slot(slot)
 
     def end_tombstone_round(self, now_ns: int, slot: Slot, ballot: Ballot | None) -> None:
-        """End the round that replicates a tombstone before its collection. `ballot` is the ballot that all
-        acceptors hold, or None on failure.
+        """End the round that replicates a tombstone before its collection.
+
+        `ballot` is the ballot that all acceptors hold. It is None if the round failed or was aborted, or if
+        the value turned out not to be a tombstone.
         """
         slot.tombstone_round_wanted = slot.in_tombstone_round = False
         self.after_round(slot)
@@ -375,7 +378,10 @@ class ProposerTable:
                 pending.reply_by_attempt.pop(counter, None)
 
     def on_round_lost(self, now_ns: int, slot: Slot) -> None:
-        """Requeue the operations of a round that lost to another ballot, and retry after a random backoff."""
+        """Requeue the operations of a round that lost to another ballot, and retry after a random backoff.
+
+        A first loss in phase 1 is retried at once. A round that replicates a tombstone is ended instead.
+        """
         self.report.count("conflicts")
         if slot.in_tombstone_round:
             self.end_tombstone_round(now_ns, slot, None)
@@ -405,7 +411,11 @@ class ProposerTable:
         return self.random.between(longest // 4, longest)
 
     def on_timer(self, now_ns: int, slot: Slot) -> None:
-        """Handle a key's timer: end the backoff, or resend the request to acceptors that have not replied."""
+        """Handle a key's timer: end the backoff, or resend the request to acceptors that have not replied.
+
+        A ballot that some acceptor has rejected is not resent, but given up for a new one. A round ends if
+        nothing waits for it any more, or if it replicates a tombstone and has been resent too often.
+        """
         if slot.phase is Phase.BACKOFF:
             slot.phase = Phase.IDLE
             self.ready_slots[slot.key] = slot
@@ -441,7 +451,8 @@ class ProposerTable:
     def on_view_change(self) -> None:
         """Requeue the client operations of all rounds, because responses from the old view no longer count.
 
-        Tombstone rounds and key migrations are dropped.
+        Tombstone rounds and key migrations are dropped. So are the cached promises, if the membership may
+        have changed.
         """
         if self.quorums.membership_since_epoch == self.quorums.view.epoch:
             self.forget_promises()

@@ -49,6 +49,7 @@ class QuorumRead(Timed):
         self.values: dict[NodeId, tuple[Ballot, bytes | None]] = {}
         """The latest ballot and value reported by each acceptor."""
         self.interval_ns = interval_ns
+        """The current retransmission timeout, which doubles with each resend."""
         self.disagreed = False
         """Whether a quorum has replied without agreeing on a ballot."""
         self.polls = 0
@@ -72,6 +73,7 @@ class Reads:
         self.new_reads: dict[bytes, list[PendingOperation]] = {}
         """The reads that arrived in this turn, by key."""
         self.inflight: dict[int, QuorumRead] = {}
+        """The quorum reads in progress, by request number."""
 
     # -- through a quorum
 
@@ -126,7 +128,11 @@ class Reads:
         return next((named for named in reading.values.values() if named[0] == chosen), None)
 
     def finish(self, now_ns: int, reading: QuorumRead, ballot: Ballot, value: bytes | None) -> None:
-        """Answer the waiting reads from a chosen value."""
+        """Answer the waiting reads from a chosen value.
+
+        Reads beyond `max_round_bytes` of replies are queued again. A read that changes the value, by expiring
+        it, goes through a Paxos round.
+        """
         self.report.count("quorum_reads", len(reading.operations))
         key = reading.request.key
         if ballot > NONE:

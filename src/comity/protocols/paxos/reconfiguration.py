@@ -15,6 +15,7 @@ from comity.replica import NodeId
 from comity.replica.registers import CLIENT
 
 WIPE_BATCH_KEYS = 4096
+"""The maximum number of old registers deleted in one step."""
 
 
 class WipeTimer(Timed):
@@ -35,7 +36,7 @@ class KeyMigration(Timed):
         self.confirmed: dict[NodeId, bool] = {}
         """The replicas that have confirmed the view."""
         self.position: tuple[int, bytes] = (0, b"")
-        """The (hash, key) scan position of the last key started."""
+        """The (hash, storage key) of the last entry scanned."""
         self.inflight: dict[bytes, int] = {}
         """The keys being migrated, each with the size of its stored acceptor state in bytes."""
         self.scan_finished = False

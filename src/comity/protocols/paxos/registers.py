@@ -10,6 +10,7 @@ from comity.protocols.paxos.acceptor import Acceptance
 from comity.replica import NodeId
 
 Marks = tuple[tuple[NodeId, int], ...]
+"""(proposer, ballot counter of its last change) pairs, sorted by proposer."""
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -16,7 +16,7 @@ from comity.replica import NodeId
 GRANULARITY_NS = 1_000_000
 """The minimum margin added to the smoothed RTT (G in RFC 6298)."""
 MAX_SAMPLE_NS = 60_000_000_000
-"""The largest valid sample. A larger one echoes a clock from before a restart."""
+"""The largest valid sample. A larger one is ignored, as it may echo a clock from before a restart."""
 
 
 class RttEstimate:

@@ -21,11 +21,10 @@ class Phase(enum.IntEnum):
 
 
 class PendingOperation:
-    """A pending client operation or, if `operation` is None, a rewrite of a key's value that migrates it into
-    a new view.
+    """A pending client operation or, if `operation` is None, the migration of a key into a new view.
 
-    The operation keeps, for the ballot counter of each undecided attempt, its reply if that attempt took
-    effect. `epoch` is that of the last attempt.
+    `reply_by_attempt` maps the ballot counter of each undecided attempt to the reply that is due if that
+    attempt took effect. `epoch` is the view epoch of the last attempt.
     """
 
     __slots__ = ("abandoned", "epoch", "operation", "reply_by_attempt", "request")
@@ -36,6 +35,7 @@ class PendingOperation:
         self.reply_by_attempt: dict[int, bytes] = {}
         self.epoch = 0
         self.abandoned = False
+        """Whether the operation was given up, so that later rounds skip it."""
 
 
 class Attempt:
@@ -87,7 +87,9 @@ class Slot(Timed):
         self.proposer: Proposer | None = None
         self.current_request: Prepare | Accept | None = None
         self.proposes_tombstone = False
+        """Whether the value in phase 2 is a tombstone."""
         self.skipped_prepare = False
+        """Whether the current round started in phase 2, with a cached promise."""
         self.tombstone_round_wanted = False
         self.in_tombstone_round = False
         self.consecutive_conflicts = 0

@@ -23,6 +23,7 @@ class Timers:
     def __init__(self) -> None:
         self.heap: list[tuple[int, int, Timed]] = []
         self.armed_count = 0
+        """The number of timers armed so far, which orders those with equal deadlines."""
 
     def arm(self, timed: Timed, due_ns: int) -> None:
         """Schedule `timed`, replacing its previous deadline."""

@@ -1,11 +1,13 @@
 """Garbage collection of tombstones, without letting deleted keys come back (CASPaxos, section 3.1).
 
 1. *Every* acceptor accepts the tombstone (2a).
-2. Every proposer drops its cached promise, passes the tombstone's ballot, and has no undecided write (2b).
-3. Every acceptor that holds this tombstone, with no later promise, erases it and raises its floor (2c, 2d).
+2. Every proposer drops its cached promise, advances its ballot counter past the tombstone's, and confirms
+that it has no undecided write of the key (2b).
+3. Every acceptor that holds this tombstone, with no later promise, erases it and raises its floor: the
+minimum ballot for keys that it does not store (2c, 2d).
 
 The paper rejects delayed messages with per-proposer ages. Here a single floor suffices: a delayed message has
-a ballot below the tombstone's, because a higher promise would have prevented the erasure.
+a ballot no higher than the tombstone's, because a higher promise would have prevented the erasure.
 """
 
 from __future__ import annotations
@@ -22,8 +24,9 @@ from comity.replica import NEVER, NodeId
 from comity.replica.registers import CLIENT
 
 MAX_TOMBSTONE_BYTES = 4096
-"""An upper bound on the stored size of a tombstone."""
+"""The stored size above which a sweep assumes, without decoding it, that a register is not a tombstone."""
 MAX_COLLECT_RESENDS = 3
+"""The number of times that a step of a collection is resent before the collection is aborted."""
 
 
 class Collection(Timed):
@@ -39,6 +42,7 @@ class Collection(Timed):
         self.current_request: Release | Erase | None = None
         """The request of the current step, or None while the tombstone is being replicated."""
         self.answered: dict[NodeId, bool] = {}
+        """The replicas that have agreed to the current step."""
         self.resends = 0
 
 
@@ -69,7 +73,9 @@ class TombstoneCollector:
         self.collect_timer = CollectTimer()
         self.sweep_timer = SweepTimer()
         self.sweep_position: tuple[int, bytes] = (0, b"")
+        """The (hash, storage key) of the last entry that the sweep scanned."""
         self.sweep_again = False
+        """Whether another sweep must follow the current one."""
 
     # -- finding tombstones
 

@@ -301,7 +301,11 @@ class PrimaryBackupCore(LoggedCore):
     # -- the log, as a primary
 
     def propose(self, now_ns: int, request: RequestId, payload: bytes) -> None:
-        """Append `payload` to the log. Reject it on a non-primary, under overload, or at the loss limit."""
+        """Append `payload` to the log.
+
+        Reject it on a non-primary, while a member reports a newer epoch, under overload, or at the loss
+        limit.
+        """
         if self.superseding_epoch:
             self.reply(request, Refused(REASON_NO_LEADER, SUPERSEDED))
         elif self.role is not PRIMARY:
@@ -357,7 +361,10 @@ class PrimaryBackupCore(LoggedCore):
         return min([self.own_match(), *matches])
 
     def commits_blocked_until_ns(self) -> int:
-        """Return the time at which all leases granted to earlier primaries outside this view expire."""
+        """Return the time at which all leases granted to earlier primaries outside this view expire.
+
+        After a restart, that includes any lease that may have been granted before it.
+        """
         return self.leases.latest_expiry_ns((*self.view_state.view.nodes, *self.view_state.required_joiners))
 
     def advance_commit(self, now_ns: int) -> None:
@@ -652,8 +659,10 @@ class PrimaryBackupCore(LoggedCore):
 
     @property
     def leader(self) -> NodeId:
-        """The primary's node ID, or 0 if it is unknown, or is this replica and is superseded or not yet
-        active.
+        """The primary's node ID, or 0 if it is unknown.
+
+        It is also 0 on the primary itself, until it takes up the role and while a member reports a newer
+        epoch.
         """
         primary = self.view_state.primary
         return 0 if self.superseding_epoch or (primary == self.node and self.role is not PRIMARY) else primary

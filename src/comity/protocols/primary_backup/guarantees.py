@@ -169,4 +169,5 @@ def _lagging_backups_phrase(options: PrimaryBackupOptions) -> str:
 
 
 def _commit_lag(options: PrimaryBackupOptions) -> str:
+    """Return a phrase for how long the primary may take to announce a commit to the backups."""
     return "one event-loop iteration" if options.eager_commit else spelled(options.commit_notify_ns)

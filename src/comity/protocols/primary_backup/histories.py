@@ -38,6 +38,7 @@ class IncomingHistory(IncomingSnapshot):
         self.held_last_chunk: SnapshotWrite | None = None
         """The snapshot's last chunk, held back until the WAL records that must precede it are durable."""
         self.records_before_last_chunk = 0
+        """The number of WAL records that must be durable before `held_last_chunk` is released."""
 
     def merge_entries(self, message: Append) -> bool:
         """Merge an Append into the log, overwriting any conflicting uncommitted suffix.

@@ -12,6 +12,7 @@ from comity.replica import NodeId
 from comity.replica.logged import LONG_AGO_NS
 
 MAX_GRANTS = 64
+"""The number of recorded leases at which the expired ones are discarded."""
 
 
 class Leases:
@@ -39,7 +40,8 @@ class Leases:
             self.expiry_ns_by_primary[primary] = now_ns + self.lease_ns
 
     def latest_expiry_ns(self, members: Iterable[NodeId]) -> int:
-        """Return the latest expiry of the leases granted to nodes outside `members`.
+        """Return the latest expiry of the leases granted to nodes outside `members`, or to any node before
+        the last restart.
 
         A member's lease needs no wait: it must acknowledge each commit, and has given up its lease by then.
         """

@@ -20,29 +20,36 @@ class PrimaryBackupOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown
     loss_entries: int = 0
     """Async only: the number of unreplicated entries at which proposals are rejected; 0 for no limit."""
     loss_bytes: int = 0
+    """Async only: the limit on the payload bytes of unreplicated entries; 0 for no limit."""
     loss_counts: str = EVERY
     """The backups to which the loss limits apply. With "every" they hold whichever is promoted, but a dead
     backup blocks writes until it is removed. With "best" they hold only if the best one is promoted.
     """
     reads: str = CONFIRM
-    """How the primary validates reads: "confirm" uses a heartbeat round with every member, and "lease" skips
-    it under a valid lease. Leases are safe only while clock drift is within `clock_drift_ppm`.
+    """Sync only: how the primary validates reads. "confirm" uses a heartbeat round with every member, and
+    "lease" skips it under a valid lease. Leases are safe only while clock drift is within `clock_drift_ppm`.
     """
     lease_ns: int = 500 * MILLISECOND_NS
-    """How long a backup that acknowledged a heartbeat commits nothing without that primary."""
+    """With lease reads: how long a backup that acknowledged a heartbeat commits nothing without
+    that primary.
+    """
     clock_drift_ppm: int = 10_000
+    """The largest clock rate error that lease reads tolerate, in parts per million."""
     read_expiry_ns: int = 1000 * MILLISECOND_NS
     """The minimum timeout of a backup's ReadIndex. It grows to twice the latest response time."""
     silent_ns: int = 1000 * MILLISECOND_NS
-    """The silence after which a replica gets no retransmissions and no longer holds back compaction."""
+    """The silence after which a replica gets no retransmissions and no longer holds back compaction. A
+    member's report of a newer epoch also suspends the primary for this long.
+    """
     eager_commit: bool = True
     """Whether to notify all replicas of a commit in the same turn. If false, replicas without waiting clients
     are notified by the next Append, or within `commit_notify_ns`.
     """
     commit_notify_ns: int = 2 * MILLISECOND_NS
+    """Without `eager_commit`, the longest delay before replicas are notified of a commit."""
     join_lag_entries: int = 100
-    """The lag, in log entries, at which commits start to wait for a joining replica, so that it catches up
-    under load.
+    """The lag, in log entries, within which a joining replica starts to count as a backup. Sync commits then
+    wait for it, so that it catches up under load. In async mode it counts toward the loss limits.
     """
 
     def __post_init__(self) -> None:

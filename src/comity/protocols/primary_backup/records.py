@@ -21,11 +21,12 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, tag=1):
     joining: Nodes
     outgoing: Nodes
     counted: Nodes
+    """The joining nodes that are required for commits."""
 
 
 class Replacing(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """The WAL record written before a snapshot replaces diverged state. The snapshot ends at `index`, in the
-    term `reign`.
+    """The WAL record written before installing a snapshot that may roll back applied entries. The snapshot
+    ends at `index`, in the term `reign`.
     """
 
     index: Natural
@@ -33,8 +34,8 @@ class Replacing(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
 
 
 class Replaced(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """The WAL record written after diverged state was replaced: the log restarts, empty, after the entry at
-    `index` of the term `reign`.
+    """The WAL record written after installing a snapshot that may have rolled back applied entries: the log
+    restarts, empty, after the entry at `index` of the term `reign`.
     """
 
     index: Natural
@@ -68,6 +69,7 @@ class DurableState(msgspec.Struct):
     """The recovered term, or 0 if no view was ever adopted."""
     view: View
     counted: tuple[int, ...]
+    """The joining nodes that are required for commits."""
     replay: LogRecovery
 
 
@@ -103,12 +105,14 @@ class _Replay(LogRecovery):
         super().entry(index, entry)
 
     def replaced(self, index: int, term: int) -> None:
+        """Restart the log, empty, after the entry at `index` of `term`, as a `Replaced` record demands."""
         self.log.reset(index, term)
         self.known = True
         self.recorded = (index, term)
         self.replacing = None
 
     def fit(self, applied: int, applied_term: int) -> None:
+        """Reconcile the log with the state machine. If that is the announced snapshot, discard the log."""
         if self.replacing == (applied, applied_term):
             self.log.reset(applied, applied_term)
         else:

@@ -9,6 +9,7 @@ records call it `reign`.
 from __future__ import annotations
 
 START_BITS = 20
+"""The number of low bits of a term that hold the start count."""
 MAX_START_COUNT = (1 << START_BITS) - 1
 MAX_EPOCH = (1 << 42) - 1
 

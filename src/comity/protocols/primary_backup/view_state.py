@@ -17,7 +17,7 @@ class Role(enum.IntEnum):
     """A replica's role in its adopted view."""
 
     OUTSIDE = 0
-    """Not in the view, or without a view. The replica serves nothing."""
+    """Not in the view, without a view, or named primary but unable to take up that role yet."""
     JOINING = 1
     """Catching up, and not yet a member."""
     BACKUP = 2

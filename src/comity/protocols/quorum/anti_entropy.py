@@ -31,6 +31,7 @@ from comity.replica.registers import CLIENT
 LEVELS_PER_COMPARE = 4
 """Number of tree levels that one `Compare` descends."""
 ROOT = 1
+"""The number of a Merkle tree's root node."""
 
 
 class Round(msgspec.Struct):
@@ -46,7 +47,9 @@ class Round(msgspec.Struct):
     step: int = 0
     """Sequence number of the request in flight."""
     message: Any = None
+    """The request in flight, kept for retransmission."""
     attempts: int = 0
+    """Number of times that the request in flight has timed out."""
     wanted: list[bytes] = []
     """Keys that the peer asked for and that are still to be pushed."""
     nonce: int = 0
@@ -169,6 +172,7 @@ class AntiEntropy:
         self.outbox.send_durable(current.peer, current.message)
 
     def end_round(self) -> None:
+        """Forget the round that this node initiated, and cancel its retransmission timer."""
         self.current_round = None
         self.retry_ns = NEVER
 

@@ -72,7 +72,9 @@ from comity.replica import (
 from comity.replica.registers import CLIENT, Handler, RegisterCore
 
 VIEW_KEY = b"q-view"
+"""The storage key of the adopted view."""
 TOKEN_BYTES = 8
+"""The length of a session token, which is one big-endian timestamp."""
 MAX_CACHED_REJECTIONS = 256
 BACKLOG_KEYS, BACKLOG_SPEEDUP = 250, 100
 """A pass that collects at least `BACKLOG_KEYS` tombstones divides the delay of the next by
@@ -363,6 +365,7 @@ class QuorumCore(RegisterCore):
             self.local_replies.append((self.disk.turn, item.number, None, False))
 
     def is_turn_durable(self, turn: int) -> bool:
+        """Return True if the writes of the turn with this number are durable."""
         return turn <= self.disk.synced
 
     def deliver_local_replies(self, now_ns: int) -> None:

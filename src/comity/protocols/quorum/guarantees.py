@@ -102,7 +102,11 @@ def _linearizable(options: QuorumOptions, quorums: Quorums, replicas: int) -> Le
 
 
 def _blind_write(options: QuorumOptions, quorums: Quorums, replicas: int, need: int) -> RoundTrips:
-    """Return the round trips of a session or eventual write: one phase, or two for a delete."""
+    """Return the round trips of a session or eventual write.
+
+    It has one phase, or two if it first queries `need` replicas. A delete does that, and so does a write with
+    siblings whose coordinator is not a replica of the key.
+    """
     ask, store = _phase_round_trips(need, quorums, replicas), _phase_round_trips(quorums.w, quorums, replicas)
     return (store[0], ask[1] + store[1])
 
@@ -140,6 +144,7 @@ def _eventual(options: QuorumOptions, quorums: Quorums, replicas: int) -> LevelG
 
 
 def _refusals(options: QuorumOptions, quorums: Quorums, strongest: str) -> dict[str, str]:
+    """Return, for each unsupported consistency level, the reason and what to use instead."""
     by_key = "each key is replicated independently, so writes to different keys are not ordered"
     refusals = {
         SEQUENTIAL: f"{by_key}. Use {ATOMIC_ELSEWHERE}"
@@ -198,6 +203,7 @@ def _pacelc_reason(options: QuorumOptions, quorums: Quorums, strongest: str) -> 
 
 
 def _loss(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
+    """Explain when an acknowledged write can be lost."""
     disks = (
         f"an acknowledged write survives as long as fewer than {counted(quorums.w, 'replica')} of its key "
         "permanently lose their disks"
@@ -247,6 +253,7 @@ def _staleness(options: QuorumOptions, quorums: Quorums, strongest: str, replica
 
 
 def _minority(options: QuorumOptions, quorums: Quorums, replicas: int, first: LevelGuarantees) -> str:
+    """Explain what clients can do on the minority side of a partition. `first` is the strongest level."""
     if replicas == 1:
         return "not applicable: the keyspace has only one replica"
     nodes = "nodes of the keyspace" if options.sloppy else f"of a key's {quorums.n} replicas"
@@ -257,6 +264,7 @@ def _minority(options: QuorumOptions, quorums: Quorums, replicas: int, first: Le
 
 
 def _majority(options: QuorumOptions, quorums: Quorums, first: LevelGuarantees) -> str:
+    """Explain what clients can do on the majority side of a partition."""
     text = "the same quorums apply. No failover is needed, because there is no leader"
     if options.sloppy:
         return text + ". Fallback nodes deliver their writes when the partition heals (hinted handoff)"

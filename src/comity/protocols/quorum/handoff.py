@@ -26,6 +26,7 @@ class InflightCopy(msgspec.Struct, frozen=True, gc=False):
     target: NodeId
     key: bytes
     cell: bytes
+    """The encoded versioned value."""
     hint: bool
     """True for a hint, False for a key that a view change assigned to other nodes (a stray)."""
 
@@ -43,6 +44,7 @@ class Handoff:
         self.suspected: dict[NodeId, int] = {}
         """Suspected peers, each with the time when the suspicion began."""
         self.inflight_copies: dict[int, InflightCopy] = {}
+        """The unacknowledged handoffs, by request number."""
         self.number_by_target_and_key: dict[tuple[NodeId, bytes], int] = {}
         """The request number of each unacknowledged handoff, by (target node, key)."""
         self.heartbeat_deadline_ns = NEVER

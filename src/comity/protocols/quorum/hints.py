@@ -12,6 +12,7 @@ from comity.replica import NodeId
 
 HINT_KEY_PREFIX = b"h"
 MAX_EXPIRED_PER_PASS = 1000
+"""Limit on the hints that one pass expires for each target, and among those found at startup."""
 
 
 class Hint(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -20,6 +21,7 @@ class Hint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_ms: int
     """Wall-clock time, because hints survive restarts."""
     cell: bytes
+    """The encoded versioned value."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -117,11 +119,14 @@ class Hints:
         return True
 
     def drop(self, target: NodeId, key: bytes) -> None:
+        """Delete the hint for `target` and `key` from storage and from the index."""
         self.disk.put(hint_key(target, key), None)
         self.unindex(target, key)
 
     def expire(self) -> None:
-        """Drop expired hints. Anti-entropy delivers their writes instead."""
+        """Drop a bounded number of expired hints. Their writes are lost unless some replica has them, from
+        which anti-entropy can spread them.
+        """
         now_ms = self.copies.stamps.wall_ms()
         for target in list(self.by_target):
             for key, (expires_ms, _) in list(islice(self.by_target[target].items(), MAX_EXPIRED_PER_PASS)):

@@ -18,6 +18,7 @@ from comity.replica.registers import CLIENT, DurabilityTracker, Report
 
 MAX_KEY_HASH = (1 << 64) - 1
 BUILD_PAUSE_NS = 1_000_000
+"""The pause between two steps of building the Merkle trees."""
 
 
 class LocalStore:
@@ -51,7 +52,9 @@ class LocalStore:
         it.
         """
         self.tombstones: dict[bytes, int] = {}
-        """Deleted keys, each with the time when this process first had its tombstone."""
+        """Deleted keys, each with the time when this process stored its current tombstone or found it in a
+        scan.
+        """
         self.collect_deadline_ns = NEVER
 
     # -- single keys

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from comity.replica import NodeId
 
 Group = tuple[NodeId, ...]
+"""A replica set: the sorted nodes that replicate a key."""
 
 
 class MerkleTree:
@@ -29,6 +30,7 @@ class MerkleTree:
         self.depth = depth
         self._nodes: dict[int, int] = {}
         self._changes: dict[int, int] = {}
+        """For each changed leaf, the XOR of the digests not yet applied to `_nodes`."""
 
     def toggle(self, position: int, digest: int) -> None:
         """XOR a digest into the leaf for key hash `position`. Toggling it again removes it."""

@@ -1,7 +1,8 @@
 """Wire messages of quorum replication.
 
-A turn's requests and responses for one peer are batched into one `Turn`, or two if only some of them must
-wait for fsync. Copies are sent in their stored encoding. Every message carries the sender's view epoch.
+A turn's requests and responses for one peer are batched into one `Turn`. The batch is split if its values
+exceed `sync_bytes`, or if only part of it must wait for fsync. Copies (a key's versioned values) are sent in
+their stored encoding. Every message carries the sender's view epoch.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ Natural = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 Word = Annotated[int, msgspec.Meta(ge=0)]
 """A 64-bit hash. It needs no upper bound, because msgpack has no larger integers."""
 MAX_ITEMS = 1 << 17
+"""Limit on the length of each list in a `Turn`. A message that exceeds it is dropped."""
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -59,6 +61,7 @@ class Turn(msgspec.Struct, frozen=True, array_like=True, tag=1):
     stores: list[Store] = []
     answers: list[Answer] = []
     stored: list[Natural] = []
+    """The numbers of the `Store` requests that this message acknowledges."""
 
 
 class Stale(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):

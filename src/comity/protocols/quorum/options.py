@@ -26,7 +26,7 @@ class QuorumOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     `n` nodes.
     """
     w: int = 0
-    """Write quorum; 0 for a majority."""
+    """Write quorum; 0 for a majority. Capped like `r`."""
     sloppy: bool = False
     """Whether the next node in the preference list substitutes for an unresponsive replica (Dynamo 4.6)."""
     conflicts: str = LAST_WRITER_WINS
@@ -46,13 +46,15 @@ class QuorumOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     hint_entries: int = 100_000
     """Maximum number of hints stored on a node."""
     hint_bytes: int = 64 * MIB
-    """Maximum total size of the hints stored on a node."""
+    """Limit on the total size of a node's hints. An update to an existing hint may exceed it."""
     hint_expiry_ns: int = 30 * MINUTE_NS
     """Age at which an undelivered hint is dropped."""
     handoff_batch: int = 128
-    """Maximum hints or stray keys in flight to one peer."""
+    """Limit on handoffs in flight. It applies per peer when sending hints, and to all peers together when
+    sending keys that a view change assigned to other nodes.
+    """
     anti_entropy_ns: int = 10 * SECOND_NS
-    """Interval between anti-entropy rounds. Each round is with one peer."""
+    """Interval between anti-entropy rounds, plus up to 25% of jitter. Each round is with one peer."""
     settle_ns: int = 20 * MILLISECOND_NS
     """Interval between anti-entropy rounds while rebalancing after a view change."""
     round_attempts: int = 5
@@ -64,13 +66,15 @@ class QuorumOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     sync_keys: int = 256
     """Maximum keys per anti-entropy message."""
     sync_bytes: int = 1 * MIB
-    """Size limit for the copies in one message, and for handoffs in flight."""
+    """Size limit for the copies in one message, and for handoffs in flight. The last copy may exceed it."""
     build_keys: int = 1000
     """Keys hashed per step while rebuilding the Merkle trees after a restart or view change."""
     tombstone_grace_ns: int = 60 * MINUTE_NS
-    """Minimum lifetime of a tombstone. It must exceed message delay, clock skew and the lifetime of hints."""
+    """Minimum lifetime of a tombstone, counted from its timestamp. It must exceed message delay, clock skew
+    and the lifetime of hints.
+    """
     collect_ns: int = 10 * SECOND_NS
-    """Interval between tombstone collection passes."""
+    """Interval between tombstone collection passes. It is shortened while there is a backlog."""
     collect_keys: int = 1000
     """Tombstones examined per collection pass."""
 

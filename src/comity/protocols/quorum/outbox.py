@@ -20,6 +20,7 @@ class PeerBatch:
         self.stores: list[Store] = []
         self.answers: list[Answer] = []
         self.stored: list[int] = []
+        """The numbers of the `Store` requests to acknowledge."""
 
     def split(self, max_bytes: int) -> list[PeerBatch]:
         """Split the batch into parts that each carry at most `max_bytes` of encoded values. A larger value
@@ -34,6 +35,7 @@ class PeerBatch:
         taken = 0
 
         def part_for(cell: bytes | None) -> PeerBatch:
+            """Return the part that `cell` goes into, starting a new one if it does not fit into the last."""
             nonlocal taken
             length = len(cell or b"")
             if taken and taken + length > max_bytes:

@@ -33,6 +33,7 @@ class Phase(msgspec.Struct):
     number: int
     """ID that matches responses to this phase."""
     parts: list[RequiredQuorum]
+    """The quorum needed from each membership: one, or two during a membership change."""
     store: bytes | None = None
     """The encoded copy to store, or None in a query phase."""
     values: bool = False
@@ -88,6 +89,7 @@ class Phase(msgspec.Struct):
 
 
 NOT_STARTED = Phase(0, [])
+"""The placeholder phase of an operation whose first phase has not begun."""
 
 
 class PendingOperation(msgspec.Struct):
@@ -131,11 +133,15 @@ class Phases:
         self.resends.append((now_ns + self.options.retry_ns, phase.number))
 
     def end(self, pending: PendingOperation) -> None:
+        """Stop tracking an operation, so that later responses to its phase no longer count."""
         self.by_number.pop(pending.phase.number, None)
         self.pending.pop(pending.request, None)
 
     def overdue(self, now_ns: int) -> Iterator[PendingOperation]:
-        """Yield the operations whose phase needs retransmitting. Large copies get a longer timeout."""
+        """Yield the operations whose phase needs retransmitting. Large copies get a longer timeout.
+
+        An operation older than half of `tombstone_grace_ns` is no longer retransmitted.
+        """
         while self.resends and self.resends[0][0] <= now_ns:
             _, number = self.resends.popleft()
             pending = self.by_number.get(number)

@@ -45,8 +45,10 @@ class Placement:
         ]
         self.nodes = tuple(sorted({*view.nodes, *view.outgoing}))
         self.fully_replicated = all(quorums.n >= len(nodes) for nodes, quorums in self.memberships)
+        """Whether every node replicates every key, in each membership."""
         self.full_preference_lists = [(tuple(sorted(nodes)), quorums) for nodes, quorums in self.memberships]
         self.cache: dict[bytes, tuple[NodeId, ...]] = {}
+        """Cached results of `replicas`, by key."""
         self.rejection_cache: dict[tuple[str, int, int], Refused | None] = {}
         """Validation results by (level, read quorum, write quorum). Used only when `fully_replicated`."""
 

@@ -5,8 +5,8 @@ A tag is (hybrid timestamp, node) and is unique to one write. Both policies use 
 that the node coordinated, and `values` holds its value unless a later write superseded it. A value of None is
 a tombstone.
 
-The dots' counters are timestamps, so they have gaps. That is sound because a coordinator's write supersedes
-all its earlier writes to the key, so only its last dot matters.
+Tags serve as the dots of a dotted version vector, so a node's dots have gaps. That is sound because a
+coordinator's write supersedes all its earlier writes to the key, so only its last dot matters.
 """
 
 from __future__ import annotations
@@ -24,11 +24,13 @@ from comity.protocols.quorum.arithmetic import LAST_WRITER_WINS
 Tag = tuple[int, int]
 """A write's version, (packed hybrid timestamp, node). Tags are totally ordered."""
 Entry = tuple[int, int, tuple[bytes | None, ...]]
+"""(node, timestamp of its last write, that write's value as a 1-tuple, or () if it was superseded)."""
 
 ZERO_TAG: Tag = (0, 0)
 MAX_STAMP = 1 << 62
 """Upper bound on timestamps, which a correct clock reaches in 2116."""
 MAX_ENTRIES = 1024
+"""Limit on the entries of a decoded copy, which has at most one per coordinating node."""
 MAX_SIBLING_BYTES = 32 << 20
 """Limit on a key's total sibling size, because a copy is sent whole. The newest sibling is always kept."""
 

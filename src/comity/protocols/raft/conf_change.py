@@ -26,6 +26,7 @@ class ConfChanges:
         self.configurations = configurations
         self.followers = followers
         self.request: RequestId | None = None
+        """The membership change request that awaits its reply, if any."""
 
     def begin(self, now_ns: int, request: RequestId, change: Change) -> Members | None:
         """Return the first configuration to append for `change`, or None if the request was

@@ -120,6 +120,7 @@ class Configurations:
 
 
 def _majority_floor(values: list[int]) -> int:
+    """Return the largest value that a majority of `values` has reached, or 0 if empty. Sorts in place."""
     values.sort()
     return values[(len(values) - 1) // 2] if values else 0
 

@@ -208,8 +208,8 @@ class RaftCore(LoggedCore):
     def on_higher_term_response(self, now_ns: int, term: int) -> None:
         """Step down because a response carried a higher term (5.1).
 
-        Often that term has no leader: its candidate lost or crashed. A deposed leader therefore campaigns at
-        once, and its followers may vote for it (see `Elections.refuses_votes`).
+        Often that term has no leader: its candidate lost or crashed. With pre-vote enabled, a deposed leader
+        therefore campaigns at once, and its followers may vote for it (see `Elections.refuses_votes`).
         """
         led = self.elections.role is LEADER
         self.elections.become_follower(now_ns, term, 0)
