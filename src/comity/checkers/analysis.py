@@ -42,6 +42,7 @@ class Analysis(msgspec.Struct, frozen=True, kw_only=True):
     """Verdicts that are not valid: violations first, then undecided checks."""
     operations: int
     keys: int
+    """The number of keys checked separately for linearizability, or 1 if that check did not run."""
     seconds: float
     """Time spent checking, excluding parsing, as measured by `Limits.clock_ns`."""
     established: str
@@ -53,7 +54,9 @@ class Analysis(msgspec.Struct, frozen=True, kw_only=True):
     None if a read returned a value not yet written, or if a size or time limit prevented the measurement.
     """
     tested: bool = True
-    """False if no operation received a response, in which case every model holds vacuously."""
+    """False if no operation succeeded or was otherwise informative (see `is_informative`), in which case
+    every model holds vacuously.
+    """
 
     @property
     def status(self) -> Status:
@@ -114,8 +117,9 @@ def analyse(
 ) -> Analysis:
     """Check which consistency models `history` satisfies, treating it as operations on `data_type`.
 
-    `models` restricts the check to the named models. `jobs` worker processes of `backend` check keys in
-    parallel. Raises `UnsuitableHistory` if the data type or a model does not apply to the history.
+    `models` restricts the check to the named models. For linearizability, `jobs` worker processes of
+    `backend` check keys in parallel; with "loky", only from `MIN_PARALLEL_OPERATIONS` operations on. Raises
+    `UnsuitableHistory` if the data type or a model does not apply to the history.
     """
     chosen = _Analysis(history, data_type, semantics or Semantics(), limits or Limits(), jobs, backend)
     return chosen.run(models)
@@ -146,6 +150,7 @@ class _Analysis:
         self.staleness: Staleness | None = None
 
     def run(self, models: Sequence[str] | None) -> Analysis:
+        """Check the named models, or all applicable ones if `models` is None."""
         applying = models_for(self.history, self.data_type, self.semantics)
         self.models_requested = models is not None
         wanted = applying if models is None else tuple(dict.fromkeys(models))
@@ -180,6 +185,9 @@ class _Analysis:
         return self._report(name, models, verdicts, 1)
 
     def _analyse_objects(self, wanted: Sequence[str], applying: Sequence[str]) -> Analysis:
+        """Check the `wanted` models of a non-transactional history. `applying` is the result of
+        `models_for`.
+        """
         data_type = (
             data_type_named(self.data_type, self.semantics)
             if isinstance(self.data_type, str)

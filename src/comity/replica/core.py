@@ -60,8 +60,8 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     - `note`: logs an event name and fields. It must not influence any decision.
     - `view`: the initial view, for protocols whose membership is set by the metadata group.
     - `wall_ms`: returns this turn's wall-clock time in Unix milliseconds, which may jump.
-    - `silent`: the nodes that the failure detector considers down, or None without a detector.
-      `Core.node_changed` reports each change.
+    - `silent`: the nodes that the failure detector considers down. `Core.node_changed` reports each change.
+      It is None if the group must not rely on a detector, as for the `default` keyspace.
     - `charter`, `secret`: for a Byzantine group, all versions of its charter (the operator's definition of
       the group) and this node's signing key.
     - `timeout_extension_ns`: returns the time to add to failure detection, because nodes may be busy with a
@@ -167,7 +167,9 @@ class Core(abc.ABC):
 
     @property
     def steady(self) -> bool:
-        """Whether no membership change is in progress, as far as the leader knows."""
+        """Whether no membership change is in progress. A replica that cannot tell, such as a Raft follower,
+        returns False. The default is True, for protocols that make no such changes themselves.
+        """
         return True
 
     @property

@@ -8,8 +8,9 @@ each turn (event-loop iteration). Each list of effects has its own rule:
 - `write`: WAL records, made durable in order and then reported through `Core.persisted`.
 - `send_durable`: messages held until all records so far, including this turn's, are durable. A crash before
   then discards them.
-- `apply`: committed entries, in index order, without gaps, and once each per process start.
-- `reply`: outcomes of `propose`, `read` and `administer`.
+- `apply`: committed entries, in index order and once each per process start. Only entries that an installed
+  snapshot covers are skipped.
+- `reply`: outcomes of `propose`, `read`, `administer` and `KeyedCore.execute`.
 - `snapshot`: snapshot chunks to read for a peer, or to install from one.
 
 This follows etcd's `Ready`, and lets a leader replicate in parallel with its own disk write (Ongaro's thesis
@@ -38,7 +39,7 @@ class EntryKind(enum.IntEnum):
     COMMAND = 0
     """A payload for the state machine."""
     NOOP = 1
-    """An empty entry: a leader's first entry, or a barrier."""
+    """An entry without a payload, such as a new leader's first entry."""
     MEMBERS = 2
     """An encoded membership (see `replica.members`)."""
 

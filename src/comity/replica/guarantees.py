@@ -130,6 +130,9 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def _availability(self, level: str, sizes: range, replicas: int, writes: bool, *, majority: bool) -> str:
+        """Return `YES`, `NO` or `SOME`: whether a side of a partition serves the request, over all `sizes`
+        (in nodes) that the side may have.
+        """
         service = self.at(level)
         place, quorum = (
             (service.writes, service.write_quorum) if writes else (service.reads, service.read_quorum)
@@ -173,7 +176,10 @@ def weaker_reads(write_quorum: int, write_round_trips: RoundTrips) -> dict[str, 
 def of_majorities(
     replicas: int, *, round_trips: RoundTrips, log: bool = False, failover_ns: int = 0
 ) -> Guarantees:
-    """Return the guarantees of a linearizable protocol whose reads and writes all wait for a majority."""
+    """Return the guarantees of a linearizable protocol whose reads and writes all wait for a majority.
+
+    `log` means that the protocol replicates a log, and so also offers the levels of `weaker_reads`.
+    """
     majority = replicas // 2 + 1
     trips = round_trips if replicas > 1 else (0, 0)
     weaker = weaker_reads(majority, trips) if log else {}

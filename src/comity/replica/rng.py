@@ -16,7 +16,7 @@ _FLOAT_STEPS = 1 << 53
 class SeededRng:
     """A random generator determined by (seed, label), identical in every process and Python version.
 
-    Each 64-byte block is blake2b(key=seed, label || counter). Not suitable for secrets.
+    Each 64-byte block is blake2b(key=seed, label || 0x00 || counter). Not suitable for secrets.
     """
 
     __slots__ = ("_counter", "_label", "_seed", "_words")

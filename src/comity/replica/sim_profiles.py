@@ -42,7 +42,9 @@ class SimProfile(msgspec.Struct, frozen=True, kw_only=True):
     of the simulator.
     """
     counters: bool | None = None
-    """Whether the workload includes INCR and APPEND. None includes them if the protocol supports them."""
+    """Whether the workload includes INCR, APPEND and commands on collections. None includes them if the
+    protocol supports them.
+    """
     levels: tuple[str, ...] = ()
     """The consistency levels from which each client picks one. If empty, all use the keyspace's level."""
     converges: bool = True
@@ -56,7 +58,9 @@ class SimProfile(msgspec.Struct, frozen=True, kw_only=True):
     shared: int = 3
     """The number of keys shared by the clients of each weaker consistency level."""
     totals: bool = False
-    """Whether all clients share counters, whose totals are checked at the end."""
+    """Whether the clients of weaker consistency levels share counters, whose totals are checked at
+    the end.
+    """
     removals: bool = False
     """Whether counters are deleted during increments. Such counters are checked only for convergence."""
     kin: tuple[str, ...] = ()

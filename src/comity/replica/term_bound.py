@@ -3,10 +3,10 @@
 A replica adopts any higher term that it sees. One corrupt message with a value near the maximum would
 therefore exhaust the range, and permanently, because these values are durable.
 
-The bound is the wall clock. Each increment takes an election or a write, so honest values stay far below the
-milliseconds since 1970 and grow more slowly. A new or lagging replica can still catch up in one step, and
-after a bogus value at the bound there is room above it a moment later. Clock accuracy matters only after such
-a value.
+The bound is the wall clock: the milliseconds since 1970, times the most that such a value can grow in a
+millisecond. Honest values stay below it. A new or lagging replica can still catch up in one step, and after a
+bogus value at the bound there is room above it a moment later. For counters such as terms, which are far
+below the bound, clock accuracy matters only after such a value.
 """
 
 from __future__ import annotations

@@ -75,6 +75,7 @@ class ByKey:
         self.limits = replace(limits, memory_bytes=limits.memory_bytes // jobs)
         self.jobs = jobs
         self.outcomes = Counter({outcome.value: 0 for outcome in Outcome})
+        """The number of operations read, by outcome."""
         self._has_informative_operation = False
         self._tally = Tally(statistics=Counter(statistics_of(())))
         self._parts: list[list[Bucket]] = []
@@ -143,6 +144,7 @@ class ByKey:
             room -= bucket.memory_bytes
 
     def _report_oversized_key(self, bucket: Bucket) -> None:
+        """Record a key that does not fit in memory as undecided."""
         where = (
             "the history has no keys and contains" if bucket.key is None else f"key {bucket.key!r} alone has"
         )
@@ -161,6 +163,7 @@ class ByKey:
         self._tally.add(Tally(keys=Counter([Status.UNKNOWN]), unknown=[finding]))
 
     def _limits_of(self, number: int) -> Limits:
+        """Return the limits of part `number`, less the memory that its operations take."""
         taken = sum(bucket.memory_bytes for bucket in self._parts[number])
         return replace(self.limits, memory_bytes=self.limits.memory_bytes - taken)
 
@@ -176,6 +179,9 @@ class ByKey:
         spent_ns: Counter[int] = Counter()
 
         def load(number: int) -> Part:
+            """Read part `number` from disk, with this round's limits and only the keys still to be
+            decided.
+            """
             limits = replace(self._limits_of(number), states=states)
             if limits.time_ns is not None:
                 limits = replace(limits, time_ns=max(0, limits.time_ns - spent_ns[number]))

@@ -39,6 +39,7 @@ class Finding(NamedTuple):
     rank: tuple[int, int]
     """(operation count, index of the first operation): the order in which the in-memory check visits keys."""
     part: int
+    """The number of the worker task that holds the key, or -1 if the key was too large to check."""
     verdict: Verdict
     beside_violation: Verdict
     """The verdict to report instead of `verdict` if any key is not linearizable. It differs only for an
@@ -52,6 +53,7 @@ class Tally(msgspec.Struct):
     """Aggregated results of checking a set of keys."""
 
     keys: Counter[Status] = msgspec.field(default_factory=Counter)
+    """The number of keys with each status."""
     statistics: Counter[str] = msgspec.field(default_factory=Counter)
     violated: list[Finding] = []
     unknown: list[Finding] = []
@@ -78,7 +80,9 @@ class PartResult(NamedTuple):
 def objects_in(
     chunks: Iterable[bytes], data_type: DataType, only: Collection[Hashable] | None
 ) -> list[tuple[tuple[int, int], Hashable, list[Operation]]]:
-    """Return (rank, key, relevant operations) for each key in `chunks`, sorted by rank."""
+    """Return (rank, key, relevant operations) for each key in `chunks`, or only for those in `only` if it is
+    given. The list is sorted by rank; see `Finding.rank`.
+    """
     split = data_type.split
     operations = [o for chunk in chunks for o in unpack_chunk(chunk) if only is None or split(o) in only]
     operations.sort(key=attrgetter("index"))

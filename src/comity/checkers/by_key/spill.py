@@ -14,12 +14,15 @@ from comity.checkers.errors import CheckerError
 from comity.checkers.history import Operation
 
 BUCKETS = 512
+"""The number of buckets in one round of hash partitioning."""
 HASHED_ROUNDS = 3
-"""Rounds of hash partitioning. Keys that still share a bucket have equal hashes and get one bucket each."""
+"""Rounds of hash partitioning. A bucket that is still too large after them is split into one bucket
+per key.
+"""
 OPERATION_BYTES = 900
 """Estimated memory per operation for checking and explaining, excluding its values."""
 MEMORY_EXPANSION = 10
-"""Worst-case ratio of a value's size in memory to its serialized size."""
+"""The assumed ratio of a value's size in memory to its serialized size."""
 
 
 class Bucket:

@@ -60,6 +60,7 @@ class Anything(enum.Enum):
     """The type of `ANYTHING`."""
 
     ANYTHING = "anything"
+    """The value of `Use.needs` for an operation that may be legal in several states."""
 
 
 ANYTHING: Final = Anything.ANYTHING
@@ -209,6 +210,7 @@ class DataType(abc.ABC):
 
 
 SHOWN_CHARACTERS = 60
+"""The length above which `show` abbreviates a value."""
 
 
 def show(value: Any) -> str:

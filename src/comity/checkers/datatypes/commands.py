@@ -200,3 +200,4 @@ _COMMANDS: dict[str, tuple[Callable[[list[str]], Apply], int, int]] = {
     "UNLINK": (_delete, 0, 0),
     "EXISTS": (_exists, 0, 0),
 }
+"""For each command: its compiler, and the minimum and maximum number of arguments after the key."""

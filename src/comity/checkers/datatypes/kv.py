@@ -150,6 +150,7 @@ class KeyValue(DataType):
             raise self.unsuitable(operation, str(error)) from None
 
     def _command_action(self, operation: Operation) -> Action:
+        """Return the action of an upper-case operation, that is, a Redis command. Raises `BadArguments`."""
         known = operation.outcome is Outcome.OK
         arguments = arguments_of(operation)
         if operation.f == "EXEC":
@@ -181,6 +182,7 @@ class KeyValue(DataType):
         )
 
     def _micro_operations(self, operation: Operation) -> tuple[tuple[str, Any, Any], ...]:
+        """Return the (f, key, value) steps of a `txn`, after validating their shape."""
         micros = operation.value
         if not isinstance(micros, tuple) or not all(
             isinstance(micro, tuple) and len(micro) == 3 and micro[0] in {"r", "w", "append"}
@@ -260,6 +262,10 @@ def _write(value: Any) -> Action:
 
 
 def _concatenate(tail: Any, known: bool) -> Step:
+    """Return the step that appends `tail`. If it cannot be appended, the step refuses an ok (`known`)
+    operation.
+    """
+
     def step(state: Any) -> Any:
         if state is None:
             return tail
@@ -271,6 +277,8 @@ def _concatenate(tail: Any, known: bool) -> Step:
 
 
 def _expect_reply(apply: Apply, reply: Any) -> Step:
+    """Return the step of a command that must have produced `reply`."""
+
     def step(state: Any) -> Any:
         try:
             after, answer = apply(state)
@@ -282,6 +290,8 @@ def _expect_reply(apply: Apply, reply: Any) -> Step:
 
 
 def _expect_error(apply: Apply) -> Step:
+    """Return the step of a command that must have produced an error reply."""
+
     def step(state: Any) -> Any:
         try:
             apply(state)
@@ -293,6 +303,8 @@ def _expect_error(apply: Apply) -> Step:
 
 
 def _ignore_reply(apply: Apply) -> Step:
+    """Return the step of a command whose reply is unknown."""
+
     def step(state: Any) -> Any:
         try:
             return apply(state)[0]

@@ -20,6 +20,7 @@ INCREMENTS = frozenset({"INCR", "DECR", "INCRBY", "DECRBY"})
 APPENDS = frozenset({"append", "APPEND"})
 COMMANDS_RETURNING_OLD_VALUE = frozenset({"GET", "GETSET", "GETDEL"})
 MAX_SUBSTRING_SEARCH_COST = 2_000_000
+"""The limit on indeterminate operations times observed characters; see `Observations.within_budget`."""
 
 
 def arguments_of(operation: Operation) -> tuple[Any, ...]:
@@ -144,6 +145,10 @@ def _can_become_value(value: Any) -> Goal:
 
 
 def _can_reach_length(length: int) -> Goal:
+    """Return a predicate that rejects only non-numeric strings longer than `length` bytes, which appends
+    cannot shorten.
+    """
+
     def goal(state: Any) -> bool:
         return not isinstance(state, str) or len(state.encode()) <= length or _is_integer_text(state)
 

@@ -129,6 +129,9 @@ class Bank(DataType):
         return self._transfer(state, moved["from"], moved["to"], moved["amount"], known)
 
     def _transfer(self, state: Any, source: Any, target: Any, amount: Any, known: bool) -> Any:
+        """Return the state after a transfer. While the balances are unknown, the state is ("moved", net
+        change by account).
+        """
         if state is None or (state and state[0] == "moved"):
             moves = dict(state[1]) if state else {}
             moves[source] = moves.get(source, 0) - amount
@@ -162,6 +165,7 @@ def _balances(value: Any) -> tuple[tuple[Any, Any], ...] | None:
 
 
 def _canonical(balances: dict[Any, Any]) -> tuple[tuple[Any, Any], ...]:
+    """Return the balances as sorted (account, balance) pairs, which can be hashed and compared."""
     return tuple(sorted(balances.items(), key=lambda pair: (str(type(pair[0])), pair[0])))
 
 
@@ -189,8 +193,9 @@ class Kafka(DataType):
     """A Kafka-style append-only log per key, with send [key, value] and poll.
 
     A send returns its offset or [key, [offset, value]]. A poll returns a map from keys to lists of [offset,
-    value]. Each offset holds one value, offsets increase, and a poll must not skip a known offset between the
-    first and last ones it returns.
+    value]. Offsets increase. An offset is known once an ok send has returned it. A poll must return the sent
+    value at each known offset, and must not skip a known offset between the first and last ones it returns.
+    Values at other offsets are not checked.
     """
 
     name = "kafka"
@@ -227,6 +232,7 @@ class Kafka(DataType):
         return tuple((key, tuple(sorted(entries.items()))) for key, entries in sorted(log.items()))
 
     def _sent_entry(self, operation: Operation) -> tuple[Any, int, Any] | None:
+        """Return the (key, offset, value) that an ok send appended, or None if the send was not ok."""
         if operation.outcome is not Outcome.OK:
             return None
         argument, result = operation.value, operation.result
@@ -283,6 +289,7 @@ class MultiRegister(DataType):
         return None
 
     def _steps(self, operation: Operation) -> tuple[tuple[str, Any, Any], ...]:
+        """Return the operation's (f, key, value) steps, with the values read if it is ok."""
         steps = operation.result if operation.outcome is Outcome.OK else operation.value
         if operation.f in {"read", "write"} and operation.key is not None:
             return ((operation.f, operation.key, steps),)

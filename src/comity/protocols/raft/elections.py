@@ -1,4 +1,8 @@
-"""Elections: terms, votes, roles (paper 5.1, 5.2, 5.4.1; thesis 3.10, 4.2.3, 9.6)."""
+"""Elections: terms, votes and roles.
+
+Section numbers refer to the Raft paper (5.1, 5.2, 5.4.1) or, where marked, to Ongaro's thesis (3.10, 4.2.3,
+9.6).
+"""
 
 from __future__ import annotations
 
@@ -96,7 +100,9 @@ class Elections:
         """Whether a leadership transfer is under way and the new leader is not known yet."""
         self.changed = False
         self.leader_contact_ns = LONG_AGO_NS
-        """The time of the last message from the leader."""
+        """The time of the last message from the leader. Waking from quiescence under a live leader counts as
+        one. It is reset to `LONG_AGO_NS` when the leader seems to have exited or has handed over leadership.
+        """
         self.last_leader: NodeId = 0
         """The leader last heard from, even if the term has advanced since."""
         self.max_leader_gap_ns = 0
@@ -106,7 +112,9 @@ class Elections:
         self.timeout_rng = context.stream("raft.election")
         self.timeout_ns = self.random_timeout()
         self.deadline_ns = NEVER
-        """The election deadline. Heartbeats do not move it; `on_timer` extends it when it expires."""
+        """The election deadline, or `NEVER` while leading or quiesced. Heartbeats do not move it; `on_timer`
+        extends it when it expires.
+        """
         self.campaign_count = 0
         """The number of campaigns since a leader was last known."""
         self.yielded_to_rival = False
@@ -116,7 +124,9 @@ class Elections:
         because of that.
         """
         self.votes: dict[NodeId, bool] = {}
+        """The answers in the current pre-vote or election, by voter: True if granted."""
         self.no_votes_until_ns = LONG_AGO_NS
+        """The time until which votes are refused after a restart, because a read lease may still be valid."""
 
     def soft_state(self) -> SoftState:
         return SoftState(self.role, self.leader, self.term)
@@ -227,6 +237,7 @@ class Elections:
             self.become_follower(now_ns, self.term, 0)
 
     def other_voters(self) -> list[NodeId]:
+        """Return the voters of both voter sets except this replica, sorted."""
         members = self.configurations.members
         return sorted({*members.voters, *members.outgoing} - {self.node})
 

@@ -21,18 +21,20 @@ class RaftOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     """The delay before the lowest-numbered voter of a new group campaigns."""
     hint_min_ns: int = 10 * MILLISECOND_NS
     """The minimum delay before a follower campaigns after a hint that the leader's process has exited. The
-    maximum is `hint_max_ns`.
+    maximum is `hint_max_ns`. With `lease_reads`, such hints start no early campaign.
     """
     hint_max_ns: int = 60 * MILLISECOND_NS
     eager_commit: bool = True
-    """Whether to notify all followers of a commit in the same turn. If false, followers without waiting
-    clients are notified by the next Append, or within `commit_notify_ns`.
+    """Whether to notify all followers of a commit in the same event-loop iteration. If false, followers
+    without waiting clients are notified by the next Append, or within `commit_notify_ns`.
     """
     commit_notify_ns: int = 2 * MILLISECOND_NS
     pre_vote: bool = True
     """Whether to run a pre-vote before each election (thesis 9.6)."""
     check_quorum: bool = True
-    """Whether a leader steps down after twice `election_max_ns` without a quorum (thesis 6.2)."""
+    """Whether a leader steps down after twice `election_max_ns` without a quorum (CheckQuorum, thesis 6.2).
+    It waits longer after a pause of its process, and while nodes may be busy with a very large request.
+    """
     quiet_ns: int = 1000 * MILLISECOND_NS
     """The idle time after which a group quiesces, stopping its heartbeats and timers; 0 for never. Requires
     `pre_vote` and `check_quorum`. The `default` keyspace never quiesces.
@@ -42,6 +44,7 @@ class RaftOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     while every clock's rate is within a fraction `clock_drift` of real time.
     """
     clock_drift: float = 0.01
+    """The largest assumed error of a clock's rate, as a fraction. Only `lease_reads` depends on it."""
     promote_lag: int = 1000
     """The maximum number of entries by which a learner may lag when it is promoted."""
 

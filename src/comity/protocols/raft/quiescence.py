@@ -34,7 +34,9 @@ class Quiescence:
         self.allowed = (
             context.silent is not None and options.quiet_ns > 0 and options.pre_vote and options.check_quorum
         )
+        """Whether this group may quiesce at all."""
         self.silent_nodes = () if context.silent is None else context.silent
+        """The nodes that the failure detector considers down. The host updates this collection."""
         self.configurations, self.elections = configurations, elections
         self.followers, self.rounds, self.log = followers, rounds, followers.log
         self.quiesced = False

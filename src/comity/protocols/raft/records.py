@@ -31,6 +31,7 @@ class DurableState(msgspec.Struct):
     term: int
     vote: int
     replay: LogRecovery
+    """The result of replaying the WAL, which holds the log."""
     recorded_term: int
     """The term found in the WAL. If `term` differs, it must be written before any other record."""
 

@@ -40,7 +40,7 @@ class LeadershipTransfer:
         """The time at which the transfer is aborted."""
 
     def best_target(self, now_ns: int, members: Members) -> Progress | None:
-        """Return the most up-to-date voter among those heard from recently, or None."""
+        """Return the most up-to-date other voter among those heard from within `timeout_ns`, or None."""
         alive = [
             peer
             for peer in self.followers.peers
@@ -49,7 +49,9 @@ class LeadershipTransfer:
         return max(alive, key=lambda peer: peer.match, default=None)
 
     def begin(self, now_ns: int, request: RequestId, node: NodeId, members: Members) -> None:
-        """Start a transfer to `node`, or to the most up-to-date voter if `node` is 0."""
+        """Start a transfer to `node`, or to `best_target` if `node` is 0. Reply at once if the target is this
+        replica or is not a voter.
+        """
         own = self.followers.node
         if node == 0 and (best := self.best_target(now_ns, members)) is not None:
             node = best.node
@@ -95,7 +97,10 @@ class LeadershipTransfer:
         self.end()
 
     def end(self, leader: NodeId = 0) -> None:
-        """Clear the transfer and answer its request. `leader` is the node that deposed us, or 0."""
+        """Clear the transfer and answer its request, with success if `leader` is the target.
+
+        `leader` is the new leader if it is known, otherwise the candidate that this replica voted for, or 0.
+        """
         done = self.target and self.target == leader
         self.reply(Done(leader) if done else Unknown("leadership was lost during the request"))
         self.target, self.timeout_now_sent, self.deadline_ns = 0, False, NEVER

@@ -89,7 +89,9 @@ class Participant:
         return bool(self.voted) and self.committed is None
 
     def prepare(self, participants: Collection[int]) -> Vote:
-        """Return this participant's vote. It is no if an Inquiry arrived before the Prepare."""
+        """Return this participant's vote. It is no if the participant cannot commit, or if an Inquiry or the
+        outcome arrived before the Prepare.
+        """
         if self.voted is None:
             self.voted = self.can_commit and self.committed is None
             self.others = tuple(other for other in participants if other != self.node)

@@ -14,7 +14,9 @@ from comity.replica import NEVER
 
 MILLISECOND_NS = 1_000_000
 RETRY_NS = 20 * MILLISECOND_NS
-"""The initial retry delay of a failed request. It doubles with each failure."""
+"""The initial retry delay of a failed request. It doubles with each failure in the same transaction, up to
+`MAX_RETRY_NS`.
+"""
 MAX_RETRY_NS = 500 * MILLISECOND_NS
 FLOOR_INTERVAL_NS = 500 * MILLISECOND_NS
 """The interval at which participants are told which transactions have finished, if no request has
@@ -68,13 +70,15 @@ class CommitProtocol:
         self.incarnation = incarnation
         self.transactions: dict[Name, TxnState] = {}
         self.requests: list[Request] = []
+        """The requests that the caller has yet to send."""
         self.decided: list[Decided] = []
+        """The outcomes that the caller has yet to collect."""
         self._last_txn_number = 0
         self._unfinished_numbers: dict[int, None] = {}
         """The numbers of this node's unfinished transactions, in ascending order."""
         self._floor_sent: dict[int, int] = {}
-        """For each participant, the number up to which it was last told that our transactions have
-        finished.
+        """For each participant, the `floor` that it was last sent. `on_timer` removes the entries that are up
+        to date.
         """
         self._floor_deadline_ns = NEVER
         self._retry_deadline_ns = NEVER

@@ -24,9 +24,11 @@ class Step(enum.IntEnum):
 
 
 class Request(msgspec.Struct, frozen=True):
-    """An idempotent request to a participant, retried until it is answered.
+    """An idempotent request to a participant. It is retried while the transaction needs its answer. A FORGET
+    that only announces a new `floor` is sent once.
 
     All transactions of the same coordinator incarnation up to number `floor` have finished everywhere.
+    `committed` is the outcome, once it is decided.
     """
 
     name: Name

@@ -1,12 +1,13 @@
 """Building blocks shared by the log-based protocols: Raft, chain replication and primary-backup.
 
-A `LoggedCore` owns these components, none of which refers back to it:
+A `LoggedCore` is built from these components, none of which refers back to it:
 
 - `DurableLog` holds the entries and the durable, matched and commit indexes. `LogRecovery` rebuilds it from
   the WAL. `DurabilityTracker` holds messages back until the state they depend on is durable.
 - `Replicator` sends entries and snapshots to followers, with one `Progress` each. `IncomingSnapshot` receives
   a snapshot.
-- `HeartbeatRounds` confirms leadership for reads. `ReadIndexClient` is the follower's side of a read.
+- In Raft and primary-backup, `HeartbeatRounds` confirms leadership for reads, and `ReadIndexClient` is the
+  follower's side of a read.
 
 Each protocol derives its message types from those in `messages`.
 """

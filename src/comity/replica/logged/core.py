@@ -19,7 +19,7 @@ Handler = Callable[[int, NodeId, Any], None]
 """A message handler, called with (now_ns, sender, message)."""
 
 LARGE_ENTRY_BYTES = 16 << 20
-"""An entry above this size holds a single very large request."""
+"""The most that a new proposal counts towards `max_uncommitted_bytes` when deciding whether to accept it."""
 
 
 class LoggedCore(Core):
@@ -46,6 +46,7 @@ class LoggedCore(Core):
         self.disk = DurabilityTracker(self.effects, self.history)
         self.log = self.log_type(replay.log, recovered.applied, replay.recorded[0], self.disk)
         self.recorded_base = replay.recorded
+        """The highest compaction point (index, term) found in the WAL at startup."""
         self.dropped: dict[str, int] = {}
         """Messages dropped, by reason."""
 

@@ -9,6 +9,7 @@ from comity.replica.effects import Effects, NodeId, Record, Send
 from comity.replica.errors import Contradiction, InvariantBroken
 
 HISTORY_EVENTS = 40
+"""The number of recent events that are attached to an invariant failure."""
 
 
 class DebugTrail:
@@ -62,8 +63,8 @@ class DurabilityTracker:
         self.written += 1
 
     def write_hard_state(self, record: Record) -> None:
-        """Queue the record of the hard state (term and vote, or view). Later messages are held until it is
-        durable.
+        """Queue the record of the hard state (term and vote, or view). `send` holds later messages until it
+        is durable.
         """
         self.write(record)
         self.hard_state_written = self.written

@@ -11,7 +11,9 @@ from comity.replica.core import NEVER
 
 MIN_WINDOW_BYTES, MAX_WINDOW_BYTES = 64 << 10, 8 << 20
 BACKLOG_DIVISOR = 16
-"""Each Append may carry at least 1/16 of the backlog, so that even a slow follower catches up."""
+"""Each Append may carry 1/16 of the backlog even if the window is smaller, so that a slow follower catches
+up. The option `max_append_bytes` still applies.
+"""
 TARGET_DELAY_NS = 10_000_000
 """The tolerated round-trip time above the minimum observed."""
 

@@ -39,6 +39,7 @@ class ReadIndexClient:
         self.sent_ns = 0
         """The time at which the ReadIndex request in flight was first sent."""
         self.interval_ns = 0
+        """The current delay between resends of the request in flight."""
         self.retry_ns = self.expiry_ns = NEVER
         """The times at which the ReadIndex request in flight is resent, and at which its reads are
         rejected.

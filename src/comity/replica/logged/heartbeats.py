@@ -21,6 +21,7 @@ LONG_AGO_NS = -(1 << 62)
 """The timestamp of an event that has never happened."""
 
 MAX_RECORDED_ROUNDS = 256
+"""The number of recent rounds whose send times are kept."""
 
 
 def next_aligned_ns(now_ns: int, interval_ns: int) -> int:
@@ -74,7 +75,9 @@ class HeartbeatRounds:
         self.read_round = self.read_index = 0
         """The round that will confirm `reads` and `peer_reads` (0 for none), and their read index."""
         self.reads: list[RequestId] = []
+        """The reads of this node that wait for the round `read_round`."""
         self.peer_reads: dict[NodeId, int] = {}
+        """For each follower, the ID of its ReadIndex batch that waits for the round `read_round`."""
         self.deadline_ns = next_aligned_ns(now_ns, self.interval_ns)
 
     def reject_peer_reads(self) -> None:
@@ -144,7 +147,8 @@ class HeartbeatRounds:
             peer.commit_sent = commit
 
     def announce_commit(self, now_ns: int, eager: bool) -> None:
-        """Notify followers of a new commit index, which they need to answer their own clients.
+        """Notify the followers in the REPLICATE state of a new commit index, which they need to answer their
+        own clients.
 
         Unless `eager` is set, followers without waiting clients are notified after up to
         `commit_notice_delay_ns`.

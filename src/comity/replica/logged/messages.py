@@ -90,6 +90,7 @@ class InstallSnapshot(Message, frozen=True):
     data: bytes
 
     def chunk(self) -> SnapshotChunk:
+        """Return this message's chunk in the form that the host stores."""
         return SnapshotChunk(
             self.index, self.last_term, self.members, self.cursor, self.next_cursor, self.data
         )
@@ -106,7 +107,9 @@ class ReadIndex(Message, frozen=True):
     """A follower's request for a log index at which a batch of reads is linearizable."""
 
     number: Natural
-    """The ID of the batch, unique across restarts of the sender."""
+    """The ID of the batch. IDs count up from a random value, so they are unlikely to repeat after a
+    restart.
+    """
 
 
 class ReadIndexReply(Message, frozen=True):

@@ -64,7 +64,9 @@ class Progress:
         """The index of the next entry to send."""
         self.state = PROBE
         self.last_contact_ns = now_ns
-        """The time of the follower's last message."""
+        """The time of the follower's last message. It starts as the time at which this record was created,
+        and a Raft leader that wakes from quiescence renews it.
+        """
         self.received = 0
         """The index that the follower last reported as received, durable or not."""
         self.has_lost_entries = False
@@ -80,6 +82,7 @@ class Progress:
         """The size of the probe in flight."""
         self.catch_up_window = CatchUpWindow()
         self.transfer: Transfer | None = None
+        """The snapshot transfer to the follower. Only set in SNAPSHOT."""
         self.round = 0
         """The latest heartbeat round that the follower acknowledged."""
         self.commit_sent = 0

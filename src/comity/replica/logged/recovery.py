@@ -107,6 +107,9 @@ class LogRecovery:
         self._rebase(index, term)
 
     def _rebase(self, index: int, term: int) -> None:
+        """Make the log start after (index, term), unless it starts later. Keep the later entries unless they
+        may conflict with that entry.
+        """
         log = self.log
         if index < log.base:
             return

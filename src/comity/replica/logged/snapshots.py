@@ -15,6 +15,7 @@ from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.messages import InstallSnapshot, SnapshotReply
 
 MAX_BACKOFF_FACTOR = 8
+"""The largest factor by which the retransmission timeout of a chunk grows."""
 MAX_STAGING_CHUNKS = 64
 """The limit on received chunks that wait for the disk. At the limit, no further chunk is requested."""
 

@@ -10,6 +10,7 @@ from comity.replica.effects import NodeId
 from comity.replica.errors import InvariantBroken
 
 HISTORY_EVENTS = 40
+"""The number of recent events that are attached to an invariant failure."""
 
 
 class Report:
