@@ -62,7 +62,7 @@ def open_workers(backend: str, jobs: int, notify: Notify = silent) -> Iterator[W
 
 
 def _decide_each(task: tuple[DataType, Objects, Limits]) -> dict[Hashable, KeyResult]:
-    """Run `decide_each` in a worker, dropping the `Problem` objects, which cannot be serialized."""
+    """Run `decide_each` in a worker. The `Problem` objects are dropped rather than sent back."""
     answers = decide_each(*task)
     return {key: answer._replace(problem=None) for key, answer in answers.items()}
 

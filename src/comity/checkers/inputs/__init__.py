@@ -46,6 +46,7 @@ ALIASES = {"maelstrom": "jepsen-edn", "json": "json-lines", "porcupine": "porcup
 ALIASES |= {"knossos": "knossos-edn", "jepsen": "jepsen-edn"}
 
 SNIFF_BYTES = 16384
+"""The number of bytes at the start of a file from which its format is detected."""
 BATCH_BYTES = 8 << 20
 """Input bytes per batch when a history is streamed."""
 PROGRESS_INTERVAL_EVENTS = 10_000
@@ -162,6 +163,7 @@ def _numbered_events(
 
 
 def _position(stream: BinaryIO) -> int:
+    """Return the offset in the underlying file (for gzip, in compressed bytes), or 0 if it is unknown."""
     raw = getattr(stream, "fileobj", None) or stream
     try:
         return int(raw.tell())
@@ -201,7 +203,8 @@ def stream_history(
 ) -> Iterator[tuple[Reading, Iterator[list[Operation]]]]:
     """Open a history file for reading in bounded memory.
 
-    Yields a `Reading` of the first batch, and an iterator over all operations in batches, in completion
+    Yields a `Reading` of the first batch, and an iterator over all operations in batches. Each batch is in
+    completion order, except the last, which also has the operations that never completed and is in invocation
     order.
     """
     source = os.fspath(path)
@@ -210,6 +213,7 @@ def stream_history(
         builder = HistoryBuilder(reuse=chosen.reuse)
 
         def completed() -> Iterator[list[Operation]]:
+            """Yield the operations that complete in each `BATCH_BYTES` of input, then all remaining ones."""
             for number, event in _numbered_events(chosen, peeked, stream, source, progress):
                 try:
                     builder.add(event)

@@ -1,8 +1,9 @@
 """A streaming reader of EDN, Clojure's data notation, as far as histories use it.
 
 https://github.com/edn-format/edn. Keywords and symbols become their names as text (without the colon),
-characters one-letter texts, sets frozensets, vectors and lists tuples, maps `Table`s. A tagged literal is
-the value behind its tag. Ratios stay texts, for JSON has no place for them.
+characters become one-letter strings, sets frozensets, and vectors and lists tuples. A map becomes a dict if
+it is at the top level or directly inside a top-level vector or list, and a `Table` otherwise. A tagged
+literal is the value behind its tag. Ratios stay strings, because JSON cannot represent them.
 """
 
 from __future__ import annotations
@@ -177,6 +178,7 @@ class EdnReader:
         return ""
 
     def _is_event(self, begun: _OpenCollection) -> bool:
+        """Return True if the collection just closed is a map directly inside a top-level vector or list."""
         return begun.kind == "{" and len(self._stack) == 2 and self._stack[1].kind in "[("
 
     def _drop_pending(self) -> bool:

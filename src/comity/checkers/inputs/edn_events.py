@@ -86,6 +86,8 @@ def _is_transaction(value: Any) -> bool:
 
 
 def _events(strict: bool) -> Any:
+    """Return a parser for `Format.events`. With `strict`, it rejects an event without :process."""
+
     def events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
         maker = _EventConverter(strict)
         for form in EdnReader().forms(text_lines(stream)):

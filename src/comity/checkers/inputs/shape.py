@@ -48,6 +48,9 @@ _TYPE_SIGNATURES: tuple[tuple[frozenset[str], frozenset[str], str], ...] = (
     (frozenset({"inc", "incr", "decr", "dec"}), frozenset({"add", "read"}), "counter"),
     (frozenset({"read"}), frozenset(), "register"),
 )
+"""(operation names of which at least one must occur, other allowed names, data type). The first match
+wins.
+"""
 
 
 def _transaction_type(history: History) -> str | None:

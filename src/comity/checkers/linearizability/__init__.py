@@ -59,7 +59,7 @@ __all__ = [
 
 
 def split_by_object(data_type: DataType, history: History) -> dict[Hashable, list[Operation]]:
-    """Group the relevant operations by object, in invocation order."""
+    """Group the operations that can affect the verdict (`DataType.counts`) by object, in invocation order."""
     objects: dict[Hashable, list[Operation]] = {}
     for operation in history.operations:
         key = data_type.split(operation)
@@ -142,6 +142,7 @@ def explain_violation(
     hints = {o.index: o.result for o in operations if o.outcome is Outcome.OK} if by_rules else _NO_HINTS
 
     def has_one(some: Sequence[Operation], hints: Mapping[int, Any] = _NO_HINTS) -> bool | None:
+        """Return whether the operations `some` have a linearization, or None if a limit was reached."""
         nonlocal left
         if by_rules:
             fits = decide_by_rules(problem_of(data_type, some, bare=True), hints)
@@ -163,6 +164,7 @@ def explain_violation(
     smallest = True
 
     def fails(place: int) -> bool:
+        """Return True if the prefix of `ends[place]` events is shown not to be linearizable."""
         nonlocal probes, smallest
         if deadline_ns is not None and limits.clock_ns() >= deadline_ns:
             smallest = False
@@ -288,8 +290,8 @@ def _next_candidates(witness: Sequence[Operation], order: Sequence[Operation]) -
 def unknown_verdict(
     data_type: DataType, key: Any, operations: Sequence[Operation], found: SearchResult, violated: bool
 ) -> Verdict:
-    """Build the verdict for an undecided key. `violated` means that another key's violation cut the search
-    short.
+    """Build the verdict for an undecided key. `violated` means that another key is not linearizable; that is
+    then given as the reason for stopping at the limit on cached states.
     """
     completed = [o.completed for o in operations if o.outcome is not Outcome.INFO and o.completed is not None]
     reached = sum(end < found.furthest_event for end in completed)

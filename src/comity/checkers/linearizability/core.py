@@ -57,6 +57,9 @@ def minimize_witness(
     ]
 
     def left(kept: set[Hashable]) -> list[Operation]:
+        """Return the operations that remain if only the items and read-only operations in `kept` are
+        retained.
+        """
         chosen = [o for o, parts in zip(operations, belongs, strict=True) if kept.issuperset(parts)]
         if isinstance(data_type, Set) and not kept.issuperset(others):
             return [_filter_read(operation, kept) for operation in chosen]

@@ -33,6 +33,7 @@ class KeyResult(NamedTuple):
 
     linearizable: bool | None
     method: str
+    """The algorithm: "zones" (registers), "rules" (other type-specific algorithms) or "search"."""
     search_result: SearchResult | None = None
     """The search result, if the search ran."""
     failing_operations: Sequence[Operation] | None = None

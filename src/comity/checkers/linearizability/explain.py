@@ -10,7 +10,9 @@ from comity.checkers.datatypes import REFUSED, DataType
 from comity.checkers.history import Operation, Outcome
 
 MAX_ORDER_TAIL_SHOWN = 6
+"""The most operations printed from the end of the longest valid order, and of those that cannot come next."""
 MAX_SUBSET_SHOWN = 20
+"""A minimized witness with more operations than this is counted but not listed."""
 
 
 class Reason(enum.Enum):

@@ -49,8 +49,9 @@ class Lifetimes(msgspec.Struct, frozen=True):
     """A queue or stack history with distinct values, grouped by value."""
 
     taken: list[ItemLifetime]
+    """Values that a take returned, in order of put invocation."""
     untaken: list[ItemLifetime]
-    """Values that no take returned, in order of put invocation."""
+    """Values that were certainly put and that no take returned, in order of put invocation."""
     empty_takes: list[Span]
     """The spans of the takes that found the collection empty."""
     indeterminate_takes: list[int]

@@ -26,6 +26,7 @@ class Lookahead:
         self._needed_states = [use.needs for use in required]
         self._optional_from = len(required)
         self.overwrites = [use.kind in {"value", "nothing"} for use in required]
+        """For each required operation, True if it sets a fixed state or leaves the state unchanged."""
         self._need_counts: dict[Any, int] = {}
         self._producers_by_value: dict[Any, int] = {}
         self._producers_by_suffix: dict[str, int] = {}

@@ -26,13 +26,16 @@ class Problem(msgspec.Struct, frozen=True):
     """
     actions: list[Action]
     invoked: list[int]
+    """The event index of each required operation's invocation."""
     returned: list[int]
+    """The event index of each required operation's completion."""
     optional: list[Operation]
-    """Indeterminate operations whose effect may have been observed, in invocation order. `optional_actions`
-    is parallel to it, and the field after that groups the positions of those with equal effects.
+    """Indeterminate operations whose effect may have been observed, in invocation order.
+    `optional_actions` is parallel to it.
     """
     optional_actions: list[Action]
     same_effect_groups: list[list[int]]
+    """The positions in `optional`, grouped by equal effect (`DataType.effect`)."""
     dropped: int
     """Number of indeterminate operations dropped because their effect cannot have been observed."""
 
@@ -72,8 +75,8 @@ def problem_of(data_type: DataType, operations: Sequence[Operation], bare: bool 
 
 
 def prefix_of(data_type: DataType, operations: Sequence[Operation], events: int) -> list[Operation]:
-    """Return the history as of its first `events` events. Operations still pending then become
-    indeterminate.
+    """Return the history as of its first `events` events. Operations still pending then become indeterminate,
+    and are omitted if they can no longer affect the verdict (`DataType.counts`).
     """
     known: list[Operation] = []
     for operation in operations:

@@ -91,6 +91,9 @@ def _spans_never_empty(waiting: list[tuple[int, int]], late: list[int]) -> list[
         first, others = waiting[:count], sorted(d for _, d in waiting[count:] if d < NEVER)
 
         def possible(moment: int, first: list[tuple[int, int]] = first, others: list[int] = others) -> bool:
+            """Return True if all values in `first` can be removed by event `moment` while every deadline is
+            met.
+            """
             return meets_deadlines(late, sorted([*(min(d, moment + 1) for _, d in first), *others]))
 
         # The earliest feasible instant is a dequeue's invocation, and it only moves later as more values must

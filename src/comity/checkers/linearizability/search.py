@@ -41,8 +41,11 @@ from comity.checkers.linearizability.problem import NEVER, Problem
 from comity.checkers.verdict import Limits
 
 LIMIT_CHECK_INTERVAL = 1024
+"""The number of configurations visited between checks of the time and memory limits."""
 MAX_FORCED_STEPS = 64
+"""The most operations placed in a row, each as the only choice, before a configuration is created anyway."""
 MAX_UNHASHED_LENGTH = 200
+"""A string state longer than this is cached as a digest."""
 CONFIGURATION_BYTES = 250
 """Approximate memory per cached configuration, excluding its state and bit set."""
 
@@ -64,8 +67,9 @@ class SearchResult(msgspec.Struct, frozen=True):
     furthest_event: int
     """The history before this event index is linearizable, however the search ended."""
     nodes: int
+    """Number of configurations visited."""
     states: int
-    """Number of configurations cached as failed. `nodes` is the number visited."""
+    """Number of configurations cached as failed."""
     order: tuple[Operation, ...] = ()
     """The longest valid partial order, if it was requested and no full order was found."""
     impossible_operation: Operation | None = None
@@ -83,14 +87,21 @@ class _Frame(msgspec.Struct, gc=False):
     state: Any
     first_unplaced: int
     placed_mask: int
+    """Bit i is set if the required operation at position `first_unplaced + i` is linearized."""
     used_optional: int
+    """The bit set of the linearized optional operations, by position."""
     horizon: int
     depth: int
     options: list[tuple[int, Any]]
+    """The untried choices as (entry for `_Search.order`, next state); the last is tried first."""
     optional_tried: bool
     state_before_optional: Any
+    """If an optional operation (at position `last_optional`) led here, the state before it; otherwise
+    `REFUSED`.
+    """
     last_optional: int
     candidates: list[int]
+    """The positions of the required operations that real time allows to come next."""
 
 
 def search(
@@ -415,6 +426,7 @@ class _Search:
         return self.enter_configuration(state, low, mask, frame.used_optional)
 
     def known_to_fail(self, frame: _Frame) -> bool:
+        """Return True if this configuration has already failed with a subset of its optional operations."""
         if not self.failed_configurations:
             return False
         earlier = self.failed_configurations.get(
@@ -454,6 +466,9 @@ class _Search:
         return tuple(named)
 
     def over_limit(self, frames: int) -> StopReason | None:
+        """Return the time or memory limit that has been reached, if any. `frames` is the depth of
+        the stack.
+        """
         if self.deadline_ns is not None and self.limits.clock_ns() >= self.deadline_ns:
             return StopReason.TIME
         if self.bytes + frames * CONFIGURATION_BYTES >= self.limits.memory_bytes:

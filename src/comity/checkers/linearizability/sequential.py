@@ -20,6 +20,7 @@ from comity.checkers.verdict import Limits, Status, Verdict
 MODEL = "sequential"
 DEADLINE_CHECK_INTERVAL = 512
 STATE_BYTES = 400
+"""Approximate memory per cached configuration, in addition to the measured size of its parts."""
 MIN_ATTEMPT_STATES = 16
 MAX_ATTEMPT_STATES = 2_000
 """Maximum configurations visited in each of the short searches that precede the full one."""
@@ -142,6 +143,9 @@ class _Search:
         tried = 0
 
         def place(number: int, node: int, after: Any) -> None:
+            """Append the operation at position `node` to the order, leaving its object in state `after`.
+            `number` is its process's number, or -1 minus its position in `optional` if it is indeterminate.
+            """
             nonlocal done, used
             key = objects[node]
             order.append((number, node, states.get(key, initial)))
@@ -153,6 +157,7 @@ class _Search:
                 used |= 1 << (-1 - number)
 
         def take_back(length: int) -> None:
+            """Shorten the order to `length` operations."""
             nonlocal done, used
             while len(order) > length:
                 number, node, before = order.pop()
@@ -164,6 +169,7 @@ class _Search:
                     used &= ~(1 << (-1 - number))
 
         def settle() -> None:
+            """Append every read-only operation that is next in its process and legal now."""
             moved = True
             while moved:
                 moved = False
@@ -201,6 +207,7 @@ class _Search:
                         yield -1 - which, node, after
 
         def key_of() -> Any:
+            """Return the cache key of the current configuration."""
             return (tuple([at[number] for number in acting]), used, frozenset(states.items()))
 
         stack: list[tuple[int, Iterator[tuple[int, int, Any]]]] = []

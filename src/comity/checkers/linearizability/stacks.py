@@ -33,8 +33,8 @@ from comity.checkers.linearizability.problem import NEVER, Problem
 
 
 def has_stack_order(problem: Problem, hints: Mapping[int, Any]) -> bool | None:
-    """Return whether the stack history is linearizable, or None if values repeat or the result is
-    inconclusive.
+    """Return whether the stack history is linearizable, or None if a value is null or pushed twice, or the
+    result is inconclusive.
 
     `hints` maps the indices of indeterminate pops to their eventual results.
     """
@@ -79,6 +79,9 @@ def _with_pop_invoked_at(value: ItemLifetime, invoked: int) -> ItemLifetime:
 
 
 def _is_linearizable_with(lifetimes: Lifetimes, untaken: list[ItemLifetime]) -> bool:
+    """Return True if the history is linearizable when its never-returned values have the lifetimes
+    `untaken`.
+    """
     values = [*lifetimes.taken, *untaken]
     room = (
         each_span_has_gap(lifetimes.empty_takes, (value.present_span() for value in values))

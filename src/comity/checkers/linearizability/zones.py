@@ -31,7 +31,9 @@ class _Cluster(msgspec.Struct, gc=False):
 
     write_invoked: int
     first_return: int
+    """The earliest completion of the write or any of its reads, as an event index."""
     last_invocation: int
+    """The latest invocation of the write or any of its reads, as an event index."""
     known_at_event: int
     """The event index from which `last_invocation` is known to belong to this cluster."""
 

@@ -43,7 +43,7 @@ from comity.checkers.verdict import Edge, Limits, Status, Verdict
 MODELS = SINGLE_OBJECT[1:]
 """The models that apply to plain registers by default, except linearizability."""
 QUIESCENT = frozenset({"quiesce", "quiescent", "final"})
-"""Names of nemesis events that mark quiescence: reads invoked afterwards are final reads."""
+"""Names of nemesis events that mark quiescence: reads invoked after the last such event are final reads."""
 
 __all__ = ["MODELS", "QUIESCENT", "Staleness", "applies", "check", "measure_staleness"]
 
@@ -172,7 +172,9 @@ class _Check:
         return None
 
     def check_eventual(self) -> Verdict:
-        """Check that all final reads of each key agree, if the history marks quiescence."""
+        """Check that, for each key, the last reads of all processes agree. Only reads invoked after the last
+        quiescence mark count, so a history without one passes.
+        """
         marks = [place for place, event in self.history.faults if event.f in QUIESCENT]
         if not marks:
             return self.verdict("eventual", Status.VALID)

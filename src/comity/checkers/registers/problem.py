@@ -44,6 +44,7 @@ class RegisterHistory:
         self.positions: list[int] = []
         self.by_process: dict[Process, list[int]] = {}
         self.readers: dict[int, list[int]] = {}
+        """Maps the position of each write that was read to the positions of its reads."""
         self.thin_air_read: ThinAirRead | None = None
         self.writes: list[int] = []
         self.deleted: dict[int, Operation] = {}
@@ -140,7 +141,7 @@ class RegisterHistory:
 
 def applies(history: History, semantics: Semantics) -> bool:
     """Return True if the history has only reads and writes, and each key's written and initial values are
-    distinct.
+    distinct. Failed writes are ignored.
     """
     seen: set[tuple[Hashable, Any]] = set()
     initial = comparison_key(semantics.initial)

@@ -69,6 +69,7 @@ def search(problem: RegisterHistory, closure: Closure, budget: Budget, states: i
     undo: list[tuple[int, int]] = []
 
     def place(node: int) -> None:
+        """Append the operation at position `node` to the order."""
         ready.discard(node)
         order.append(node)
         previous = holds.get(problem.keys[node], INITIAL)
@@ -83,6 +84,7 @@ def search(problem: RegisterHistory, closure: Closure, budget: Budget, states: i
                 ready.add(later)
 
     def take_back(length: int) -> None:
+        """Shorten the order to `length` operations."""
         while len(order) > length:
             order.pop()
             node, previous = undo.pop()
@@ -110,6 +112,7 @@ def search(problem: RegisterHistory, closure: Closure, budget: Budget, states: i
                     moved = True
 
     def choices() -> list[int]:
+        """Return the writes that can come next without overwriting a write whose reads are not all placed."""
         possible = []
         for node in sorted(ready, reverse=True):
             if problem.is_write[node]:

@@ -30,10 +30,11 @@ class Timeline(msgspec.Struct, gc=False):
     reads: list[Operation]
     """Ok reads, in invocation order."""
     write_by_value: dict[Any, Operation]
-    """Maps each value to the write that wrote it."""
+    """Maps the `comparison_key` of each value to the write that wrote it."""
     failed_write_by_value: dict[Any, Operation]
-    """Maps each value to a failed write of it."""
+    """Maps the `comparison_key` of each value to a failed write of it."""
     initial: Any
+    """The `comparison_key` of the initial value."""
 
     def source_of(self, read: Operation) -> Operation | None:
         """Return the write that `read` observed, or None for the initial value. Raises `KeyError` if there is

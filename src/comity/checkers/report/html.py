@@ -22,7 +22,9 @@ finding names are drawn in addition.
 """
 VALUE_CHARACTERS = 120
 MAX_ELEMENTS = 24
-"""Maximum collection elements printed: the first four, plus the last ones, which distinguish versions."""
+"""Maximum collection elements printed. A longer list or set shows its first four and its last ones,
+which distinguish versions; a longer mapping shows its first ones.
+"""
 MAX_MICRO_OPERATIONS = 40
 MAX_VERDICTS = 30
 MAX_WITNESS_OPERATIONS = 5_000
@@ -33,6 +35,7 @@ DATA_PLACEHOLDER: Final = "/*DATA*/"
 
 _OUTCOME_LETTERS: Final = {Outcome.OK: "o", Outcome.FAIL: "f", Outcome.INFO: "i"}
 _GENERAL_ANOMALY: Final = {"write-skew": "G2-item", "long-fork": "G-nonadjacent"}
+"""Maps a specific anomaly to the class of cycles of which it is a special case."""
 _READS: Final = {"r", "read", "get"}
 
 
@@ -146,10 +149,11 @@ def _columns(
 ) -> dict[str, Any]:
     """Return the operations as one list per field, in invocation order.
 
-    "f" and "key" index into "names" and "keys". "asked" is the formatted argument, a list of formatted
-    micro-operations for a transaction, or 0 for none. "answer" is the formatted result, or 0 if it adds
-    nothing. "outcomes" has one letter per operation. "completed" is an event index or -1. "begun" and "ended"
-    are microseconds since the first invocation, or -1. "index" is None unless operations were omitted.
+    "row" is the position of the process in `processes`. "f" and "key" index into "names" and "keys"; -1 means
+    no key. "asked" is the formatted argument, a list of formatted micro-operations for a transaction, or 0
+    for none. "answer" is the formatted result, or 0 if it adds nothing. "outcomes" has one letter per
+    operation. "completed" is an event index or -1. "begun" and "ended" are microseconds since `began_ns`, or
+    -1; both are absent if `began_ns` is None. "index" is None unless operations were omitted.
     """
     rows = {process: row for row, process in enumerate(processes)}
     names: dict[str, int] = {}

@@ -74,6 +74,7 @@ class _Curve(NamedTuple):
     control_points: tuple[tuple[float, float], ...]
     points: list[tuple[float, float]]
     attachments: tuple[tuple[int, bool, float], tuple[int, bool, float]]
+    """For the start and the end: (key of the box, True for its top edge, x coordinate)."""
 
 
 def route(arrows: Sequence[Arrow], boxes: Mapping[int, Box]) -> list[RoutedArrow]:

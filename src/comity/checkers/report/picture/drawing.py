@@ -82,8 +82,8 @@ class _Drawing:
         return document(self.width, height, self.selection.title, parts, STYLE, DARK)
 
     def _pill_rows(self) -> list[list[tuple[str, str, float, float]]]:
-        """Wrap the header badges into rows of (text, colour, x, width). A group that does not fit starts a
-        new row.
+        """Wrap the header badges into rows of (text, colour, x, width). An entry without a colour is a
+        caption; it starts a new row unless the coloured badges after it fit too.
         """
         rows: list[list[tuple[str, str, float, float]]] = [[]]
         x = MARGIN
@@ -282,7 +282,9 @@ def _arrow_label(left: float, top: float, label: str) -> list[Markup]:
 
 
 def _kind_of(edge: Edge) -> str:
-    """Return an edge's label, mapping derived constraints to the dependency names rw and ww."""
+    """Return an edge's label. Program order is called session, and constraints derived from reads get the
+    dependency names rw and ww.
+    """
     if edge.kind == "process":
         return "session"
     if edge.kind == "initial":

@@ -13,6 +13,7 @@ CHARACTER_WIDTH = 7.85
 PADDING = 12.0
 LINE_CHARACTERS = 26
 NARROW_CHARACTERS = 16
+"""Replaces `LINE_CHARACTERS` as the line length of a transaction's label in a picture that is too wide."""
 MAX_LINES = 3
 VALUE_CHARACTERS = 20
 NAME_CHARACTERS = 16

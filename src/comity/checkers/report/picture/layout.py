@@ -61,6 +61,7 @@ class Layout:
         self.lane_labels: list[tuple[str, float]] = []
         self.fault_x: list[tuple[float, Event]] = []
         self.omission_x: list[float] = []
+        """The x coordinates of the break lines that mark omitted events."""
         self.width = MIN_WIDTH
         self.left = MARGIN
         self.bottom = 0.0
@@ -203,6 +204,7 @@ class Layout:
 
 
 def is_open_ended(o: Operation) -> bool:
+    """Return True if the operation is indeterminate, so that its bar extends to the right edge."""
     return o.outcome is Outcome.INFO or o.completed is None
 
 
