@@ -36,7 +36,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     states: int = 5_000_000
     """The maximum number of dead-end search states that each search may cache."""
     memory_bytes: int = 1 << 30
-    """The maximum estimated memory for the states that the search has visited."""
+    """The maximum estimated memory for a search's cached states, or for the register checkers' bit sets."""
     clock_ns: Callable[[], int] = time.monotonic_ns
     """A monotonic clock in nanoseconds. A constant clock makes the check deterministic, bounded only by
     states and memory.
@@ -75,13 +75,16 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     reduced, if possible, to a few operations that fail on their own.
     """
     smallest: bool = True
-    """Whether the witness is known to be minimal. False if a limit was reached first, or if the key is only
-    listed, without a witness. The verdict is a violation either way.
+    """For a linearizability violation, whether the failing prefix is known to be the shortest. False if
+    a limit was reached first, or if the key is only listed, without a witness. The checkers of other
+    models leave it True without minimizing their witnesses.
     """
     linearization: tuple[Operation, ...] = ()
     """The longest valid partial order of the witness."""
     stuck: tuple[Operation, ...] = ()
-    """The operations that must come next after `linearization` but are illegal there."""
+    """The operations that could come next after `linearization`, but are illegal there or make a later
+    response impossible; or else one operation whose result nothing could have produced.
+    """
     statistics: Mapping[str, int | str] = {}
     """The algorithm used, and its counts of states, nodes and probes."""
     anomaly: str = ""

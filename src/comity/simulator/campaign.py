@@ -43,10 +43,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     bug: bool = True
     """If False, run the mutant's scenario without inserting its bug."""
     liars: int = 0
+    """The number of Byzantine nodes."""
     lies: tuple[str, ...] = ()
-    """The misbehaviors of the Byzantine nodes, whose number is `liars`; see `with_liars`."""
+    """The misbehaviors of the Byzantine nodes; see `with_liars`."""
     mixed: bool = False
-    """Whether every case includes a rolling upgrade; see `faults.mixed_versions`."""
+    """Whether every case includes a rolling upgrade; see `faults.mixed_versions`. It has no effect with
+    a mutant, an external backend or a Byzantine keyspace.
+    """
     choice: Choice = Choice()
     """The user's restrictions on the faults, topology and schedule."""
 

@@ -1,9 +1,9 @@
 """Protocol coverage of a test run, and the confidence that it gives. Measuring it does not affect a
 simulation.
 
-A *state* is an abstraction of one replication group that ignores node IDs: each replica's role, the counters
-in which it lags, and whether it is paused or partitioned. A *behaviour* is one replica's action: a pair of
-received and sent message types, or a role transition.
+A *state* is an abstraction of one replication group that ignores node IDs: each running replica's role, the
+counters in which it lags, whether it is paused, and how many of its outgoing links are cut. A *behaviour* is
+one replica's action: a pair of received and sent message types, or a role transition.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ SAMPLE_INTERVAL_NS = 200_000_000
 LAG_COUNTERS = ("term", "ballot", "commit", "last")
 """Status counters in which a replica can lag behind the others."""
 MAX_COVERAGE_ENTRIES = 1_000_000
+"""The most distinct states, and the most distinct behaviours, that a run keeps track of."""
 SIGNIFICANCE_LEVEL = 0.05
 
 
@@ -116,7 +117,9 @@ class Novelty(msgspec.Struct, frozen=True):
     seen: int
     """The number of distinct states or behaviours found."""
     last_new_seed: int | None
+    """The highest seed that found something which no lower seed did, or None if nothing was found."""
     seeds_since: int
+    """The number of seeds run above `last_new_seed`."""
     unique_seeds: int
     """Seeds that found something no other seed did. Their share estimates the chance that the next seed finds
     something new (Good 1953).

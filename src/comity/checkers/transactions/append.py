@@ -23,6 +23,8 @@ def append_facts(history: History) -> HistoryFacts:
 
 
 class _AppendInference:
+    """Computes the `HistoryFacts` of a list-append history when constructed."""
+
     def __init__(self, transactions: Transactions) -> None:
         self.facts = HistoryFacts(transactions)
         self.author: dict[tuple[Hashable, Any], Transaction] = {}

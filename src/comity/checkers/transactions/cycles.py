@@ -23,6 +23,7 @@ from comity.checkers.transactions.graph import (
 )
 
 VARIANT_SUFFIXES = {0: "", PROCESS: "-process", PROCESS | REAL_TIME: "-realtime"}
+"""Maps the kinds of order edges that a cycle may use to the suffix of its anomaly's name."""
 CYCLE_CLASSES = ("G0", "G1c", "G-single", "G-nonadjacent", "G2-item")
 """The cycle classes, most severe first."""
 MAX_START_EDGES = 200
@@ -138,6 +139,9 @@ def _without_barriers(graph: Graph, places: list[int], kinds: list[int]) -> Cycl
 
 
 def _find_g_single(graph: Graph, component: list[int], base: int, order: int) -> Cycle | None:
+    """Return a shortest cycle with one rw edge and otherwise edges of the kinds `base`, or None. If `order`
+    is not 0, the cycle must use a process or real-time edge.
+    """
     inside = set(component)
     best: Cycle | None = None
 

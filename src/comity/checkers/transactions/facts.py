@@ -26,9 +26,12 @@ class ExternalRead(NamedTuple):
     """A transaction's read of state written by other transactions."""
 
     transaction: int
+    """The reader's position in `HistoryFacts.all`."""
     key: Hashable
     version: Any
-    """The version read (for lists, the last element), or None for the initial version."""
+    """The version read (for lists, the last element), or None for the initial version. A read of a
+    register's intermediate value counts as a read of that writer's final value.
+    """
     step: int
     """The index of the read among the transaction's micro-operations."""
 
@@ -36,7 +39,9 @@ class ExternalRead(NamedTuple):
 MAX_REAL_TIME_EDGES = 16
 """Maximum real-time edges into a transaction before a barrier node replaces them."""
 ROOT = -1
-"""A pseudo-transaction that stands for the writer of the last version before a key's unordered versions."""
+"""A pseudo-transaction that stands for the writer of the last version before a key's unordered versions.
+For registers, that is always the initial version.
+"""
 
 
 class VersionGroup(NamedTuple):
@@ -64,14 +69,15 @@ class HistoryFacts:
         self.reads: list[ExternalRead] = []
         self.findings: list[Finding] = []
         self.last_write: dict[tuple[int, Hashable], Any] = {}
+        """Maps (a transaction's position, key) to the last value that it wrote or appended to the key."""
         self.unorderable_keys: set[Hashable] = set()
         """Keys whose reads fit no single version order."""
 
     unordered_versions_unread = True
-    """True if no version of unknown order was read."""
+    """True if versions of unknown order are never read. That holds for lists, but not for registers."""
 
     def groups(self) -> list[VersionGroup]:
-        """Return the groups of versions whose order is unknown, one per key."""
+        """Return a group for each key whose versions of unknown order have more than one writer."""
         found = []
         readers: dict[Hashable, list[int]] = {}
         for read in self.reads:

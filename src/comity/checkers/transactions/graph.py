@@ -1,9 +1,9 @@
-"""Dependency graphs of transactions, their strongly connected parts, and short cycles in them.
+"""Dependency graphs of transactions, their strongly connected components, and shortest paths.
 
 Atul Adya, "Weak Consistency: A Generalized Theory and Optimistic Implementations for Distributed
-Transactions", PhD thesis, MIT 1999, chapter 4 (direct serialization graphs); Peter Alvaro and Kyle
-Kingsbury, "Elle: Inferring Isolation Anomalies from Experimental Observations", VLDB 2020. The search for
-components is Robert Tarjan's, "Depth-First Search and Linear Graph Algorithms", SIAM J. Computing 1972.
+Transactions", PhD thesis, MIT 1999, chapter 4 (direct serialization graphs); Peter Alvaro and Kyle Kingsbury,
+"Elle: Inferring Isolation Anomalies from Experimental Observations", VLDB 2020. The search for components is
+Robert Tarjan's, "Depth-First Search and Linear Graph Algorithms", SIAM J. Computing 1972.
 """
 
 from __future__ import annotations

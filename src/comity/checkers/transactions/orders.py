@@ -39,6 +39,7 @@ class Step(NamedTuple):
     key: Hashable = None
     """The key, for an edge that results from a chosen version order."""
     chosen: bool = False
+    """True if the edge follows from a version order that the search chose, not from the history alone."""
 
 
 class LimitReached(Exception):
@@ -101,6 +102,7 @@ class VersionOrderSearch:
         self.decisions: list[_Choice] = []
         self.changed_groups: list[tuple[int, int]] = []
         self.dirty_groups: set[int] = set(range(len(groups)))
+        """The indices of the version groups that must be checked again for conflicts."""
         self.deferred_pairs: list[_Pair] = []
         self.deferred_set: set[_Pair] = set()
         self.skipped_pairs: set[_Pair] = set()
@@ -217,6 +219,9 @@ class VersionOrderSearch:
         return found
 
     def _violated(self, pair: _Pair) -> bool:
+        """Return True if ordering the two versions as their writers currently commit implies an edge that
+        goes backwards in the topological order.
+        """
         place = self.topology.position_of
         first, second = pair.first, pair.second
         if first != ROOT and place[self.commit(second)] < place[self.commit(first)]:

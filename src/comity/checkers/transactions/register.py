@@ -24,6 +24,7 @@ from comity.checkers.transactions.graph import RW, WR, WW, Evidence, Graph
 from comity.checkers.transactions.problem import READ, WRITE, Transaction, Transactions, unsuitable
 
 MAX_INITIAL_RW_EDGES_PER_KEY = 10_000
+"""A key that would need more rw edges than this from readers of its initial version gets none of them."""
 
 
 class RegisterFacts(HistoryFacts):
@@ -77,6 +78,7 @@ class RegisterFacts(HistoryFacts):
     unordered_versions_unread = False
 
     def groups(self) -> list[VersionGroup]:
+        """Return one group per written key, with all its writers and the readers of each version."""
         readers: dict[Hashable, dict[int, list[int]]] = {}
         for read in self.reads:
             version = ROOT if read.version is None else self.writer.get((read.key, read.version))
@@ -104,6 +106,8 @@ def register_facts(history: History, initial: Any = None) -> RegisterFacts:
 
 
 class _RegisterInference:
+    """Computes the `RegisterFacts` of an rw-register history when constructed."""
+
     def __init__(self, transactions: Transactions, initial: Any) -> None:
         self.facts = RegisterFacts(transactions)
         self.initial = initial

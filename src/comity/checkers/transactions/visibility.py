@@ -109,9 +109,11 @@ class VisibilitySearch:
             unseen.setdefault(reader, []).append(writer)
 
         def depends(node: int) -> list[int]:
+            """Return the successors of `node` by ww and wr edges, including guessed ones."""
             return [*after[node], *more[node]] if node in more else after[node]
 
         def every(node: int) -> list[int]:
+            """Return the successors of `node` by ww, wr and rw edges."""
             return [*depends(node), *unseen[node]] if node in unseen else depends(node)
 
         for part in components(range(len(after)), every):

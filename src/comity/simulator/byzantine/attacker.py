@@ -48,8 +48,8 @@ YEAR_MS = 365 * 86_400_000
 class ProtocolAttacker(FaultyNode):
     """A Byzantine node that attacks the BFT protocol with validly signed messages.
 
-    `secrets` has the signing keys of all colluding nodes. The last argument returns all replicas' signatures
-    for a vote in a different keyspace, for cross-keyspace replay attacks.
+    `secrets` has the signing keys of all colluding nodes. `elsewhere` returns all replicas' signatures for a
+    vote in a different keyspace, for cross-keyspace replay attacks.
     """
 
     def __init__(

@@ -45,6 +45,7 @@ def faulty_node_for(case: Case, host: Host, control: bool) -> FaultyNode:
         return FaultyNode(host, stream, case.lies, control)
 
     def elsewhere(vote: Vote) -> list[tuple[int, bytes]]:
+        """Return every node's signature of `vote` for a different keyspace."""
         digest = vote.digest(b"another keyspace")
         return [(node, signatures.sign(signing_key_of(node), digest)) for node in range(1, case.nodes + 1)]
 

@@ -27,7 +27,7 @@ MISBEHAVIORS = {
 }
 """The protocol-independent misbehaviors, with their descriptions."""
 FAVOUR_PERIOD_NS = 400_000_000
-"""How long a Byzantine node keeps treating the same peers correctly."""
+"""How long a Byzantine node keeps treating the same peers correctly, and the bound on its message delays."""
 MAX_REMEMBERED_MESSAGES = 256
 _VALUE = re.compile(rb"(?<![a-z])[sgap](?=\d\d)")
 """Matches the first letter of a value written by a simulated client."""

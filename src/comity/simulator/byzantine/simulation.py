@@ -35,9 +35,9 @@ DAY_MS = 86_400_000
 def as_byzantine_case(case: Case, usurped: bool) -> Case:
     """Adapt a case to a Byzantine keyspace, and add a charter amendment to its faults.
 
-    Rolling upgrades are removed, and so is disk corruption, which would add a faulty replica. If `usurped`, a
-    Byzantine node takes over the metadata group. It can then lock out ordinary clients, so all clients become
-    BFT clients.
+    Rolling upgrades are removed, and so is disk corruption, which would add a faulty replica. Every fourth
+    client becomes a BFT client. If `usurped`, a Byzantine node takes over the metadata group. It can then
+    lock out ordinary clients, so all clients become BFT clients.
     """
     stream = SeededRng(case.seed, "siege")
     clients = tuple(
@@ -46,6 +46,7 @@ def as_byzantine_case(case: Case, usurped: bool) -> Case:
     )
 
     def ordered(operation: Operation) -> Operation:
+        """Adapt an operation to a BFT client: it is not pipelined, and an unsupported kind becomes a get."""
         if operation.kind not in BFT_CLIENT_KINDS:
             operation = replace(operation, kind="get", key=f"{NAME}:register{operation.at_ms % 4}")
         return replace(operation, pipelined=False)

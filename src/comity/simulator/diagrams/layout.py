@@ -43,6 +43,7 @@ def window_of(recording: Recording, length_ms: int = 1_000) -> Window:
     case, violation = recording.case, recording.result.violation
 
     def between(start_ns: float, end_ns: float) -> Window:
+        """Return the window between two virtual times, with a margin of 1 ms on each side."""
         start_ms = max(0.0, (start_ns - recording.began_ns) / MILLISECOND_NS - 1)
         return Window(start_ms, max(start_ms, (end_ns - recording.began_ns) / MILLISECOND_NS) + 1)
 

@@ -154,6 +154,8 @@ def record(case: Case) -> Recording:
 
 
 class _Recorder:
+    """Hooks into a simulation's network, replicas and clients, and collects the parts of a `Recording`."""
+
     cluster: Cluster
 
     def __init__(self) -> None:

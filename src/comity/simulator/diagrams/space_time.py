@@ -80,9 +80,9 @@ def client_name(client: int) -> str:
 class Drawing:
     """The layout and rendering of one space-time diagram.
 
-    An explicit `window` is drawn to scale. Without one, a run with few operations is drawn as a close-up,
-    with space for every event. `wide` makes a close-up as wide as its messages need, for the interactive
-    page.
+    A diagram is either drawn to scale or as a close-up, with space for every event. Without a `window`, a run
+    with few operations is a close-up. `wide`, for the interactive page, always gives a close-up, as wide as
+    its messages need.
     """
 
     def __init__(self, recording: Recording, window: Window | None, title: str, wide: bool = False) -> None:

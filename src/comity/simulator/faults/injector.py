@@ -61,7 +61,9 @@ KINDS = (
     "isolate-leader",
     "freeze-links",
 )
-"""The fault kinds that random cases draw from. `Nemesis` implements more, for specific scenarios."""
+"""The fault kinds that `plan_settings_and_faults` draws from. `Nemesis` implements more, which
+`generate.case_of` plans separately or which only specific scenarios use.
+"""
 
 
 def random_settings(stream: SeededRng, kinds: set[str]) -> Settings:
@@ -148,7 +150,8 @@ def random_fault(stream: SeededRng, kind: str, nodes: int, at_ms: int) -> Fault:
 
 
 class Nemesis:
-    """Injects planned faults into a cluster, and heals them all at the end.
+    """Injects planned faults into a cluster. `heal` ends them, except for changes to clocks, members and
+    keyspaces.
 
     A fault of kind "a-b" is implemented by the method `_a_b`, which may return a function that undoes it.
     """

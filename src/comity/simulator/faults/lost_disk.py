@@ -13,8 +13,11 @@ from comity.simulator.settings import Fault
 from comity.store.engines.memory import MemoryEngine
 
 FIRST_SEED, EVERY_SEEDS = 14, 16
-"""The seeds with a lost disk are those equal to `FIRST_SEED` modulo `EVERY_SEEDS`."""
+"""A seed equal to `FIRST_SEED` modulo `EVERY_SEEDS` gets a lost disk, if its case has at least three nodes
+and lasts long enough.
+"""
 MISSED_WRITES_MS = 700
+"""How long the minority is down, missing writes, before the power failure."""
 DISK_LOST_MS = 2000
 
 

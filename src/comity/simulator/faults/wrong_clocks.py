@@ -13,6 +13,7 @@ HOUR_MS = 3_600_000
 STEP_NS = 20_000_000
 PROBE_KEY, PROBE_TTL_MS = "clock-probe", 200
 PROBE_STEPS = 250
+"""The number of steps of `STEP_NS` in which the probe key must expire."""
 
 
 def plan_clock_faults(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fault, ...]:

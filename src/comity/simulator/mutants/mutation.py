@@ -26,7 +26,7 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     wrong: str
     """A description of the bug."""
     rule: str
-    """The rule that the bug breaks, with its source."""
+    """The rule that the bug breaks, with its source if it has one."""
     replacements: tuple[Replacement, ...]
     unaudited: type | None = None
     """A protocol core class whose invariant checks are disabled, so that only its external behavior can
@@ -35,7 +35,9 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     plan: Plan | None = None
     """The fault plan that exposes the bug, or None for the default random faults."""
     delays: Callable[[Sequence[Fault]], tuple[Delay, ...]] | None = None
-    """Returns scripted message delays for the planned faults, for a race that random timing rarely hits."""
+    """Returns scripted message delays for the faults of `plan`, for a race that random timing rarely
+    hits. Ignored without a `plan`.
+    """
     nodes: int = 5
     duration_ms: int = 6_000
     per_second: int = 60

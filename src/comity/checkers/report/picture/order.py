@@ -45,6 +45,9 @@ def _order_of_object(problem: Problem) -> list[Operation] | None:
     steps = 0
 
     def explained(state: Any, placed: int) -> bool:
+        """Return True if `order` can be completed from `state`. `placed` is the bit set of the operations in
+        it.
+        """
         nonlocal steps
         if placed & needed == needed:
             return True

@@ -88,9 +88,9 @@ class Selection:
     def _stuck(self) -> set[int]:
         """Return the indices of the operations to mark as impossible to order.
 
-        If the verdict names none and has no cycle, these are the last ok read in the witness of a
-        non-transactional model, or else the witness's ok operations if it also has failed or indeterminate
-        ones.
+        If a violation names none and has no cycle, they are guessed from its witness. For a model in
+        `SINGLE_OBJECT`, that is the last ok read. For any other model, it is the ok operations, provided that
+        the witness also has failed or indeterminate ones.
         """
         verdict = self.verdict
         if verdict is None or not self.violation or self.cycle or verdict.stuck:
@@ -131,6 +131,9 @@ class Selection:
         known = {o.index for o in about}
 
         def distance(o: Operation) -> tuple[bool, int, int]:
+            """Return a sort key that prefers the violation's keys, then operations invoked close to its
+            events.
+            """
             after = bisect_left(places, o.invoked)
             near = min(abs(place - o.invoked) for place in places[max(0, after - 1) : after + 1])
             return o.key not in keys, near, o.index
@@ -209,6 +212,7 @@ class Selection:
         return pills
 
     def omission_note(self) -> str:
+        """Return a note on which operations are drawn, or "" if all are."""
         if len(self.operations) == len(self.history):
             return ""
         about = "the earliest" if self.verdict is None else "the witness and nearby operations"
