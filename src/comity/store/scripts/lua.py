@@ -59,6 +59,8 @@ COMPILED_BYTES = 4 << 20
 """The limit on the total source size of cached compiled scripts."""
 MAX_VARARGS = 100
 """Up to this many keys and arguments are passed as Lua varargs. More go in tables, to spare the Lua stack."""
+MAX_UNSLICED_ELEMENTS, ELEMENTS_PER_SLICE = 5000, 250
+"""The longest array that is passed to a script in one step, and the size of the parts of a longer one."""
 ELEMENT_OVERHEAD_BYTES = 16
 """The overhead charged for each element of a script's reply, on top of its length."""
 
@@ -442,6 +444,8 @@ class Lua:
         if value is None:
             return None if self._protocol == 3 else False
         if isinstance(value, list):
+            if len(value) > MAX_UNSLICED_ELEMENTS:
+                return self._to_lua_in_slices(value)
             return table([each if each.__class__ is bytes else self._to_lua(each) for each in value])
         if isinstance(value, dict):
             pairs = {self._to_lua(key): self._to_lua(each) for key, each in value.items()}
@@ -451,6 +455,17 @@ class Lua:
         if isinstance(value, float):
             return table({b"double": value})
         return value
+
+    def _to_lua_in_slices(self, values: list[Any]) -> Any:
+        """Convert a long array, ending a slice after each part. Lua 5.1 hashes only a sample of a long
+        string's bytes, so creating many similar strings can take quadratic time.
+        """
+        table = self._runtime.table()
+        for position, value in enumerate(values):
+            if not position % ELEMENTS_PER_SLICE and self._on_slice_ended():
+                return self._interruption[1:-2], False
+            table[position + 1] = self._to_lua(value)
+        return table
 
     # -- replies
 

@@ -188,3 +188,11 @@ def test_all_nodes_extend_their_timeouts_before_many_writes_are_committed(cluste
     assert all(host.context.timeout_extension.ns > 3_000_000_000 for host in cluster.hosts.values())
     assert cluster.call(1, ("SCRIPT", "KILL")) == OK
     cluster.run(5)
+
+
+def test_long_array_is_passed_to_a_script_in_slices(cluster):
+    cluster.call(1, ("RPUSH", "l", *range(6000)))
+    client = start(cluster, 1, ("EVAL", "local l = redis.call('LRANGE', 'l', 0, -1) return #l + l[6000]", 0))
+    cluster.run(10)
+    assert cluster.received(1, client) == b""
+    assert reply_of(cluster, 1, client) == b":11999\r\n"
