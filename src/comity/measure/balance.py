@@ -2,7 +2,8 @@
 rebalancing.
 
 Every node writes to a sharded keyspace at a steady rate. Load is measured with the balancer off, and again
-after it has run until it makes no more decisions. A node's work is its CPU time multiplied by its speed.
+after it has stopped making decisions or has run for `MAX_BALANCING_MS`. A node's work is its CPU time
+multiplied by its speed.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ KEYS = 512
 PERIOD_MS = 50
 """Interval between writes on each node."""
 SAMPLE_MS = 10_000
+"""How long each measurement of the load lasts."""
 QUIET_MS = 20_000
 """Rebalancing counts as finished after this long without a decision."""
 MAX_BALANCING_MS = 300_000

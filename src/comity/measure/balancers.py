@@ -26,6 +26,7 @@ SERVICE_NS = 1 * MS
 SLOW_NODE_SPEED = 1 / 3
 DURATION_NS = 30_000 * MS
 WARMUP_NS = 2_000 * MS
+"""The initial period that the results leave out."""
 EWMA_WEIGHT = 0.1
 """Weight of the newest sample in the moving average of latencies."""
 BACKOFF_NS = 1_000 * MS
@@ -120,6 +121,7 @@ class _Client:
         chosen.in_flight += 1
 
         def answered(takes: float) -> None:
+            """Record the reply, in which the node reports its average latency `takes`."""
             chosen.in_flight -= 1
             chosen.reported_latency, chosen.observed_latency = (
                 takes,
@@ -144,6 +146,7 @@ def simulate_balancer(balancer: str, scene: str, seed: int = 0) -> BalancerResul
     pause_ns = SERVICE_NS / (LOAD_FACTOR * NODES)
 
     def come() -> None:
+        """Send one request from a random client, and schedule the next arrival."""
         client = clients[draws.below(CLIENTS)]
         cost = -math.log(1 - draws.unit())
         client.send(b"%d" % int(KEYS * draws.unit()), cost, world.now_ns)

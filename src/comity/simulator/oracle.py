@@ -1,4 +1,7 @@
-"""Safety checks that observe every log replica's applied entries and leadership during a run."""
+"""Safety checks that observe the applied entries and the leadership of log replicas during a run.
+
+`Environment.watch_replica` exempts keyspaces that are allowed to lose acknowledged writes.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ class Oracle:
     def __init__(self) -> None:
         self.committed: dict[str, dict[int, tuple[int, bytes]]] = {}
         self.leaders: dict[tuple[str, int], int] = {}
+        """(group name, term) -> the node that was first seen to lead in that term."""
         self.election_count = 0
         self.applied_entry_count = 0
 
@@ -31,6 +35,7 @@ class Oracle:
         name = group.name if not group.number else f"{group.name} ({group.number})"
 
         def taken(now_ns: int) -> Effects:
+            """Take the core's effects as usual, and check them before they are carried out."""
             effects: Effects = take(now_ns)
             if effects.apply:
                 self._check_applied(node, name, effects)

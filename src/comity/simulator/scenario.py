@@ -128,9 +128,10 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _with_random_faults(case: Case, allowed: frozenset[str]) -> Case:
-    """Regenerate the faults from a random subset of `allowed`, or from all of it if the subset is empty.
+    """Regenerate the faults from a random subset of the applicable kinds in `allowed`, or from all of them if
+    the subset is empty.
 
-    The case's rolling upgrade, if any, is kept whole or dropped.
+    The case's Byzantine faults are kept. Its rolling upgrade, if any, is kept whole or dropped.
     """
     stream = SeededRng(case.seed, "chosen faults")
     kinds = [kind for kind in applicable_fault_kinds(trial_of(case.protocol), case.nodes) if kind in allowed]

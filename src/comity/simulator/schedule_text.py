@@ -36,6 +36,7 @@ FAULT_TEMPLATES = {
     "suspend": "node {node} is suspended for {duration}",
     "drift": "the clock of node {node} drifts by {amount} ppm",
 }
+"""Fault kind -> its sentence in a schedule, without the time."""
 DELAY_TEMPLATES: dict[DelayKind, str] = {
     "loss": "every {message} from node {node} to {nodes} is lost",
     "delay": "every {message} from node {node} to {nodes} is held up until {until}",
@@ -47,6 +48,7 @@ DELAY_TEMPLATES: dict[DelayKind, str] = {
     "dial": "a call from node {node} to {nodes} takes until {until}",
     "time-out": "a broken link from node {node} to {nodes} is not noticed until {until}",
 }
+"""Delay kind -> its sentence in a schedule, without the time window."""
 STATEMENT_TEMPLATES = {
     "nodes": "there are {count} nodes",
     "steady": "the world is steady",
@@ -65,6 +67,7 @@ _FIELD_PATTERNS = {
     "command": r".+",
 }
 ANY_MESSAGE = "message"
+"""The word that stands in place of a message type when a delay affects all types."""
 KINDS_WITH_VALUE = ("set", "cas", "setnx", "getset", "append", "pair", "put")
 """Operation kinds that take a value."""
 MAX_DURATION_MS = 600_000
@@ -82,6 +85,7 @@ class Schedule(msgspec.Struct, kw_only=True):
 
     nodes: int
     steady: bool = False
+    """Whether random timing is off; see `Settings.steady`."""
     end_ms: int = 0
     """The time at which the last event ends."""
     faults: list[Fault] = []
@@ -102,6 +106,7 @@ def describe_case(case: Case) -> list[str]:
     lines: list[tuple[float, str]] = []
 
     def say(kind: str, at_ms: float, nodes: tuple[int, ...] = (), **gaps: Any) -> None:
+        """Add the line for one event, filling its template with `gaps`."""
         several = f"node{'s' * (len(nodes) != 1)} {', '.join(map(str, nodes))}" if nodes else "the cluster"
         sentence = STATEMENT_TEMPLATES.get(kind, "at {at} the fault {kind} strikes {nodes}")
         lines.append((at_ms, sentence.format(kind=kind, at=_time(at_ms), nodes=several, **gaps)))

@@ -36,13 +36,17 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     misdirect: float = 0.0
     """Probability that a crash misdirects the write in progress."""
     lease: bool = False
-    """Whether lease reads are enabled. Their drift bound is then derived from `drift_ppm`."""
+    """Whether the keyspaces that exist from the first boot use lease reads. Their drift bound is then derived
+    from `drift_ppm`. A keyspace created for the test gets its lease from `options` instead.
+    """
     bounds: dict[str, int] = {}
     """Overrides of the simulator's small node limits."""
     options: dict[str, Any] = {}
     """Overrides of the protocol's options."""
     groups: int = 1
-    """Number of keyspaces."""
+    """Number of keyspaces that exist from the first boot, including `default`. A keyspace created for the
+    test is not counted.
+    """
     replicas: int = 0
     """Replicas of the keyspace under test; 0 for all nodes."""
     remembered: int = 0
@@ -86,6 +90,7 @@ class Delay(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
     node: int
     peers: tuple[int, ...] = ()
+    """The target nodes of the affected frames or links. Empty for an action of the node alone."""
     message: str = ""
     """If set, only frames that carry a message of this type are affected."""
     from_ms: Milliseconds
@@ -141,10 +146,12 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
 
     seed: int
     protocol: str = "raft"
+    """The name of the simulation profile, such as "raft" or "quorum-eventual"."""
     source: str = ""
     """The file, directory or entry point of an external protocol; empty for a built-in one."""
     nodes: int = 5
     duration_ms: int = 20_000
+    """Length of the phase in which the workload and the faults run."""
     recovery_ms: int = 45_000
     """Virtual time that the cluster gets to converge after the faults end."""
     settings: Settings = Settings()

@@ -22,6 +22,7 @@ NAME = "t"
 
 RAFT = "raft"
 LOG_CLIENT_LEVELS = ("linearizable", "linearizable", "linearizable", "session", "sequential", "eventual")
+"""The default read levels of the full workload. The first is the one that most clients use."""
 
 
 class Trial(Declared, frozen=True, kw_only=True):

@@ -28,9 +28,11 @@ from comity.simulator.workloads.tracking_clients import TrackingClient
 
 MILLISECOND_NS = 1_000_000
 STEP_NS = 200 * MILLISECOND_NS
+"""The virtual time between two checks of a condition that the run waits for, such as convergence."""
 MAX_CHECKER_STATES = 400_000
 """The most states that a history checker searches before it gives up without a verdict."""
 RESTORE_EVERY_STEPS = 15
+"""During recovery, a removed member is asked to become a voter again once in this many steps."""
 FINAL_READER = 10_000
 """ID of the client that reads every key after the cluster has recovered."""
 
@@ -47,11 +49,15 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     operations: dict[str, int]
     """The number of client operations by outcome: "ok", "fail" or "info" (indeterminate)."""
     faults: dict[str, int]
-    """The number of injected faults and applied delays, by kind."""
+    """The number of injected faults by kind, and of the actions that the case's delays affected, by delay
+    kind and message type.
+    """
     elections: int
+    """The number of (group, term) pairs in which a leader was seen."""
     entries: int
     """The number of log entries applied, summed over all replicas."""
     messages: int
+    """The number of frames that nodes sent to each other, including lost ones."""
     restarts: int
     refused_logs: int
     """Number of nodes that failed permanently because recovery rejected their corrupted WAL."""
@@ -204,7 +210,11 @@ class Simulation:
             ]
 
     def _recover(self) -> None:
-        """Heal all faults, and check that the cluster converges and serves requests within `recovery_ms`."""
+        """Heal all faults, check that the cluster converges within `recovery_ms`, and then that it serves
+        requests.
+
+        The final requests get another `recovery_ms` beyond that deadline.
+        """
         self.nemesis.heal()
         deadline = self.world.now_ns + self.case.recovery_ms * MILLISECOND_NS
         while True:
@@ -242,7 +252,10 @@ class Simulation:
         return True
 
     def _convergence_blocker(self) -> str | None:
-        """Return why the cluster has not converged yet, or None if it has."""
+        """Return why the cluster has not converged yet, or None if it has.
+
+        Raises `ViolationFound` if log replicas at the same applied index hold different data.
+        """
         live = [process for process in self.cluster.processes.values() if not process.permanently_failed]
         for process in live:
             if process.host is None:
@@ -475,9 +488,11 @@ class Simulation:
 FINAL_READ_KINDS = frozenset(
     {"set", "get", "cas", "setnx", "getset", "del", "delete", "incr", "append", "once"}
 )
+"""The operation kinds whose keys are read once more after recovery."""
 
 
 def _witness_of(verdicts: tuple[Verdict, ...]) -> Witness | None:
+    """Return the key and time span of the operations that the first verdict blames, if it blames any."""
     for verdict in verdicts[:1]:
         if guilty := verdict.stuck or tuple(edge.source for edge in verdict.cycle) or verdict.witness[-1:]:
             around = (*guilty, *(verdict.linearization or verdict.witness)[-3:])

@@ -28,9 +28,11 @@ MILLISECOND_NS = 1_000_000
 CLASSIC, COMITY = "two-phase-classic", "two-phase"
 NODES = 4
 BEGINS_MS = 20
+"""When the transaction starts."""
 LINK_MS = (15, 25)
 """Range of message latencies, long enough to be visible in a diagram."""
 WRITE_MS = (5, 15)
+"""Range of durations of a durable write by the coordinator."""
 CRASHES_WITHIN_MS = 80
 """The coordinator crashes at a random time within this period after the transaction starts."""
 DOWNTIME_MS = 1000
@@ -40,6 +42,7 @@ READS_AT_MS = 120
 PARTICIPANT_TIMEOUT_MS = 300
 """How long a prepared participant waits for the decision before querying for it."""
 ENDS_MS = 1400
+"""When the simulation ends."""
 
 TITLES = {
     CLASSIC: "Classic two-phase commit: a coordinator crash blocks the participants",
@@ -54,7 +57,9 @@ class TxnOutcome(msgspec.Struct, frozen=True):
 
     seed: int
     committed: bool | None
-    """Whether the transaction committed. None if the participants disagree, which is a bug."""
+    """Whether the transaction committed; False also if no participant decided. None if the participants
+    disagree, which is a bug.
+    """
     waited_ms: float
     """The longest time that another client waited for a locked key."""
 
@@ -260,6 +265,7 @@ class _ComityScenario(_Scenario):
         return [self.decisions.get(node) for node in self.txn_tables]
 
     def _drain(self, node: int) -> None:
+        """Send the pending requests of a node's core, and pass the coordinator's decision to the client."""
         core = self.cores[node]
         while core.requests or core.decided:
             decided, core.decided = core.decided, []

@@ -15,10 +15,12 @@ from comity.simulator.faults.injector import random_fault
 from comity.simulator.settings import Fault, Settings
 
 MS = 1_000_000
+"""Nanoseconds per millisecond."""
 MARGIN_MS = 300
 """Time at the start and at the end of a run in which no `FaultSeries` begins an episode."""
 
 World = tuple[Settings, tuple[Fault, ...]]
+"""The settings and the faults of one run."""
 Plan = Callable[[SeededRng, int, int], World]
 """A function from (random generator, node count, duration in ms) to a run's settings and faults."""
 Episode = Callable[[SeededRng, int, int], Iterable[Fault]]
@@ -77,7 +79,7 @@ storm = world(
         "crash-leader crash-leader crash crash-in-turn crash-all isolate slow-disk split", 150, 5, 20, 60, 300
     ),
 )
-"""A scenario with frequent crashes, mostly of leaders, on slow disks and with fast restarts."""
+"""A scenario with frequent crashes and fast restarts on slow disks, and some partitions."""
 
 LEADERS_CUT_OFF = often("isolate-leader isolate-leader crash-leader transfer", 500, 700, 1200, 2000)
 """A fault series that repeatedly isolates, crashes or replaces the leader while its clients continue."""
@@ -101,6 +103,7 @@ lossy_false_suspicions = world(
 
 
 def _bounce(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+    """Crash a node briefly, and in most episodes make the controller consider all other nodes dead."""
     node = 1 + stream.below(nodes)
     yield Fault(at_ms=at_ms, kind="crash", nodes=(node,), duration_ms=stream.pick((3, 20)))
     if stream.chance(0.6):
@@ -136,6 +139,7 @@ lossy = world(bad_links(), BRIEF_PARTITIONS)
 
 
 def _lose_unsynced_write(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+    """Slow one node's disk and isolate a second node. Then isolate the third and crash the first."""
     slow, cut, behind = stream.shuffled([1, 2, 3])
     return (
         Fault(at_ms=at_ms, kind="slow-disk", nodes=(slow,), duration_ms=250, amount=300),

@@ -84,6 +84,7 @@ def truncate_applied(self: IncomingHistory, message: Append, index: int) -> None
 
 
 def _crash_before_rejoin(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+    """Make the controller consider a node dead, and crash all nodes at about the time that this ends."""
     lasting = 300 + stream.below(300)
     crash_ms = at_ms + lasting + 20 - stream.below(150)
     return (
@@ -113,6 +114,7 @@ late_view_changes = world(Settings(jitter_us=100, replicas=3), often("mislead", 
 
 
 def _abandon(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+    """Suspect node 1 or 2 briefly, cut the links between them, and then suspect the primary."""
     cut_ms = at_ms + stream.between(150, 600)
     left_ms = cut_ms + stream.between(50, 400)
     return (

@@ -104,6 +104,7 @@ links.
 
 
 def _come_back_late(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+    """Isolate one node, and isolate another just before the first returns."""
     away, _, other = stream.shuffled([1, 2, 3])
     return (
         Fault(at_ms=at_ms, kind="isolate", nodes=(away,), duration_ms=500),
@@ -185,6 +186,9 @@ def restart_after_move(stream: SeededRng, nodes: int, duration_ms: int) -> World
 
 
 def _rewind(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+    """Crash a node twice, and set its wall clock back by the time between the crashes. One of its links is
+    slow meanwhile.
+    """
     node, late = stream.shuffled([2, 3])
     life_ms = 400  # A multiple of the heartbeat that tells a node of its keyspaces.
     slow, amount = 2 * life_ms + 100, stream.pick((1100, 1300))

@@ -78,6 +78,7 @@ def quorum_value_with_non_voters(self: Configurations, values: Mapping[NodeId, i
 
 
 split_leaders = world(Settings(), LEADERS_CUT_OFF)
+"""A scenario in which the leader is repeatedly isolated, crashed or replaced."""
 
 voter_and_leader_crashes = world(
     Settings(options={"pre_vote": False}),

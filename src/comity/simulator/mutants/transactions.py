@@ -83,6 +83,7 @@ def abort_after_timeout(self: CommitProtocol, name: Name, affair: TxnState, comm
 CRASHES = world(Settings(jitter_us=1000), often("crash crash-leader isolate pause", 500, 50, 400))
 """A scenario in which nodes crash, pause or are isolated at any step of a transaction."""
 LOSSES = world(Settings(jitter_us=2000, loss=0.02, duplicate=0.05), often("crash crash-leader", 400, 50, 300))
+"""A scenario with crashes, and with lost and duplicated frames."""
 
 
 def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement, plan: Any = CRASHES) -> Mutant:

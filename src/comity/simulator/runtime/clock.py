@@ -7,6 +7,7 @@ from comity import elapsed
 PPM_SCALE = 1_000_000
 """Drift is in parts per million."""
 WALL_PPM_SCALE = PPM_SCALE * 1_000_000
+"""Converts nanoseconds times a rate in parts per million to milliseconds."""
 
 
 class NodeClock:
@@ -52,8 +53,10 @@ class NodeClock:
         self._rate = PPM_SCALE + drift_ppm
 
     def resume(self, suspended_ns: int) -> None:
-        """Account for a machine suspend: the monotonic clock does not count that time, unless it is
-        CLOCK_BOOTTIME.
+        """Account for a machine suspend that lasted `suspended_ns`.
+
+        If the server uses CLOCK_BOOTTIME on Linux, the monotonic clock counts that time. Otherwise it is set
+        back by it.
         """
         if elapsed.clock_name("linux") != "CLOCK_BOOTTIME":
             self._monotonic_ns -= suspended_ns * self._rate // PPM_SCALE

@@ -97,7 +97,9 @@ class Cluster(Environment):
         return 2 * len(left) > len(found.view.nodes)
 
     def _is_reachable(self, number: int) -> bool:
-        """Return True if a node is running and has working links to at least half of the others."""
+        """Return True if a node is running, is not paused, and has uncut links to and from at least half of
+        the others.
+        """
         process = self.processes[number]
         links = self.network.links
         joined = [

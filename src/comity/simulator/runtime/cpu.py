@@ -9,6 +9,7 @@ from __future__ import annotations
 from comity.node.groups.router import KeyRouter
 
 TURN_NS = 10_000
+"""Fixed cost of an event loop turn at speed 1."""
 COMMAND_NS = 2_500_000
 """Cost per command at speed 1. Deliberately high, so that a load small enough to simulate saturates
 a node.

@@ -7,6 +7,7 @@ from comity.replica import SeededRng
 
 SECTOR_BYTES = 512
 RESERVE_BYTES = 16 << 10
+"""Size of the reserve file, whose space the WAL may use once the disk is full."""
 
 
 class Disk:
@@ -29,7 +30,9 @@ class Disk:
         self.last_durable_sequence = 0
         """Sequence number of the last durable write."""
         self._durable_bytes: dict[str, int] = {}
+        """File name -> its length after its last synced write."""
         self._unsynced_removals: list[tuple[str, bytearray]] = []
+        """(name, contents) of the deleted files that a crash may bring back."""
         self._stream = stream
 
     def fits(self, write: WalWrite) -> bool:
@@ -157,6 +160,7 @@ class Disk:
         return bytes(result)
 
     def _misdirect(self, data: bytes) -> bool:
+        """Write `data` over a random part of an existing file. Return False if that changed nothing."""
         names = [name for name in sorted(self.files) if self.files[name]]
         if not names or not data:
             return False

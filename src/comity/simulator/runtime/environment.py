@@ -26,6 +26,7 @@ from comity.simulator.sim_profiles import NAME, trial_of
 from comity.store.limits import ReplicatedLimits, StoreLimits
 
 CLIENT_DELAY_NS = 40_000
+"""One-way latency between a client and its node."""
 Protocols = dict[str, Protocol | KeyedProtocol]
 """Replication protocols by name."""
 
@@ -68,6 +69,7 @@ class Environment(ABC):
         self.honest_nodes = [member.node for member in self.members if member.node not in case.liars]
         """The non-Byzantine nodes, the only ones that ordinary clients connect to."""
         self.world = EventLoop()
+        """The event loop, which keeps virtual time."""
         self.oracle = Oracle()
         self.backend_link = BackendLink(self.world, case.seed)
         """The link to the simulated external backend, for keyspaces stored there."""

@@ -9,6 +9,7 @@ from heapq import heappop, heappush
 from typing import Any
 
 TRACE_BUFFER_BYTES = 16 << 10
+"""Trace data is hashed in chunks of about this size."""
 _EVENT = struct.Struct("<QQ")
 
 

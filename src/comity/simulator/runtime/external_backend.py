@@ -36,9 +36,11 @@ class SimulatedEngine:
 
     abilities = Abilities(True, True, 6, watch=False, expiry=False, key_bytes=200, value_bytes=1 << 16)
     answer_rows = 2
+    """The most rows that one read or scan returns."""
 
     def __init__(self) -> None:
         self.fences: dict[str, int] = {}
+        """Storage namespace -> its fencing epoch."""
         self.rows: dict[str, dict[bytes, Row]] = {}
         self.version = 0
 

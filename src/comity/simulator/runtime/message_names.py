@@ -20,8 +20,11 @@ NODE_MESSAGE_TYPES: dict[int, Any] = {
 }
 """Node-level messages that carry a group's commands, by envelope kind."""
 MAX_ITEMS = 12
+"""The most list items that `to_display_json` keeps. It keeps three times as many fields."""
 MAX_CHARACTERS = 60
+"""The length to which `to_display_json` truncates text."""
 MAX_DEPTH = 6
+"""The nesting depth at which `to_display_json` shows a value as text."""
 
 
 def decode_messages(codecs: Mapping[int, Codec], envelopes: Sequence[Envelope]) -> list[Any]:

@@ -84,6 +84,7 @@ class Link:
         self.latency_ns = latency_ns
         self.stream = stream
         self.up = False
+        """Whether the connection is established. It can stay so for a while after the link is cut."""
         self.wanted = False
         """Whether the source node has the target among its peers, and so keeps reconnecting."""
         self.dialled = False
@@ -92,7 +93,11 @@ class Link:
         """The number of active faults that cut this link."""
         self.slowdown_factor = 1
         self.generation = 0
+        """Grows with each close and each scheduled connection attempt, so that older timers are ignored."""
         self.last_arrival_ns = 0
+        """The arrival time of the last frame that was not reordered. Later ones that keep their order wait
+        for it.
+        """
 
 
 class Network:
@@ -114,7 +119,11 @@ class Network:
         self.lost_frames = 0
         self.duplicated_frames = 0
         self.on_frame: Callable[[int, int, int, int, Sequence[Envelope]], None] | None = None
+        """If set, called with (source, target, send time, arrival time or `LOST`, envelopes) for each frame
+        sent on an established connection, and again for a duplicate.
+        """
         self.check_sampled_frame: Callable[[list[Envelope]], None] | None = None
+        """If set, called with about one frame in 64."""
         self.timing: Timing | None = None
         self._seed = seed
         self._jitter_ns = settings.jitter_us * MICROSECOND_NS

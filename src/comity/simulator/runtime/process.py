@@ -31,6 +31,7 @@ from comity.store.engines.memory import MemoryEngine
 MICROSECOND_NS = 1_000
 MILLISECOND_NS = 1_000_000
 DISK_RETRY_NS = 1_000 * MILLISECOND_NS
+"""Time until a WAL write that found the disk full is retried, and until a freed disk regains its reserve."""
 NO_SPACE = "No space left on device"
 CHECK_EVERY_TURNS = 4
 """A broken invariant stays broken, so checking every few turns finds it at a lower cost."""
@@ -40,6 +41,7 @@ because leases break at the extremes.
 """
 NEVER_NS = 1 << 62
 WALL_START_MS = 1_700_000_000_000
+"""The earliest initial reading of a wall clock, in Unix milliseconds."""
 
 SMALL_NODE_LIMITS: dict[str, int] = {
     "batches_in_flight": 2,
@@ -62,6 +64,9 @@ SMALL_OPTIONS: dict[str, Any] = {
     "max_append_bytes": 4 << 10,
     "max_inflight_bytes": 32 << 10,
 }
+"""Log options small enough that compaction and flow control happen constantly, for the keyspaces that exist
+from the first boot.
+"""
 
 
 class Process:
@@ -97,17 +102,23 @@ class Process:
         self.formats = PREVIOUS_FORMATS if number in settings.earlier else SUPPORTED
         """The cluster format versions that the installed release supports."""
         self.crash_in_turn = False
+        """Whether to crash partway through the next turn that sends a frame or a reply, or writes
+        to the WAL.
+        """
         self.restart_when_stopped = False
         self.joining = False
         self.byzantine_only = False
         """Whether the node hit a fatal error and restarted to serve only its Byzantine keyspace."""
         self.faulty_node: FaultyNode | None = None
+        """What tampers with the node's output, if the node is Byzantine."""
         self._events_while_paused: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self._turn_due = False
         self._wake_ns = -1
+        """The virtual time for which a wake-up timer is set, or -1."""
         self._turns = 0
         self._loop_us = settings.loop_us
         self._election_state: tuple[int, int, bool] = (0, 0, False)
+        """(term, vote, is leader) in the `default` group when the crash triggers were last checked."""
         self.processor = Processor(settings.speeds[number - 1]) if settings.speeds else None
         self._machine = Machine({"zone": settings.zones[number - 1]}) if settings.zones else UNLABELLED
 

@@ -20,8 +20,11 @@ Reduction = Callable[[Case, Result], Iterator[Case]]
 """A function that yields candidates, given a failing case and its result."""
 
 MAX_INDIVIDUAL_ITEMS = 16
-"""Reductions that try items one by one or in pairs apply only up to this many items."""
+"""Limits the costlier reductions: most that try items one by one or in pairs skip a case with more items than
+this.
+"""
 SLACK_MS = 5
+"""The margin that a cut in time leaves after a violation or an operation."""
 CUT_UNIT_MS = 300
 """Time is cut in multiples of this, so that periodic timers keep their phase."""
 MILDEST_SETTINGS = Settings(torn=False, drift_ppm=0, job_late=0.0)
@@ -38,12 +41,14 @@ SIMPLER_FAULTS = {
     **dict.fromkeys(("crash-in-turn", "crash-all", "restart", "rot", "upgrade", "downgrade"), "crash"),
     "flap": "isolate",
 }
+"""Fault kind -> a simpler kind to try in its place."""
 TRIGGERED_FAULTS = {
     "crash at a delicate moment": ("crash-voters", "crash-young-leaders"),
     "crash in turn": ("crash-in-turn",),
 }
 """Crash event -> the fault kinds that trigger it at a time of their own choosing."""
 INTERNAL_VIOLATIONS = ("invariant", "state-machine-safety", "election-safety", "digest")
+"""Violation kinds that are found in the nodes' state, not in what clients see."""
 SELF_TARGETING_FAULTS = (
     "crash-leader",
     "crash-all",
@@ -169,9 +174,11 @@ def _cut_interval(case: Case, start_ms: int, end_ms: int) -> Case:
     """Remove a time interval and the events wholly inside it, and shift later events back."""
 
     def moved(time_ms: Any) -> Any:
+        """Return where a time lies after the cut. Times inside the interval move to its start."""
         return time_ms if time_ms < start_ms else max(start_ms, round(time_ms - end_ms + start_ms, 6))
 
     def stays(from_ms: float, to_ms: float) -> bool:
+        """Return True unless the span lies wholly inside the interval."""
         return from_ms < start_ms or to_ms >= end_ms
 
     return replace(
@@ -222,7 +229,9 @@ def no_delays(case: Case, result: Result) -> Iterator[Case]:
 
 
 def fewer_delays(case: Case, result: Result) -> Iterator[Case]:
-    """Keep only the delays near the violation, or remove all delays of one kind."""
+    """Keep only the delays near the violation, or remove all delays of one kind or of a few minor kinds
+    together.
+    """
     start_ms, end_ms = _violation_span_ms(result)
     near = (
         each for each in case.delays if each.from_ms <= end_ms and max(each.to_ms, each.until_ms) >= start_ms
@@ -342,9 +351,11 @@ def _restricted_to_nodes(case: Case, kept: Sequence[int]) -> Case:
     numbers = {node: number for number, node in enumerate((0, *kept))}
 
     def left(nodes: Sequence[int]) -> tuple[int, ...]:
+        """Return the new IDs of those of `nodes` that are kept."""
         return tuple(numbers[node] for node in nodes if node in numbers)
 
     def instead(node: int) -> int:
+        """Return a node's new ID, or that of a substitute if it is not kept."""
         return numbers.get(node, (node - 1) % len(kept) + 1)
 
     return replace(

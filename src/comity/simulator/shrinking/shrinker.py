@@ -17,6 +17,7 @@ from comity.simulator.simulation import Result, Simulation
 
 Item = TypeVar("Item")
 Run = Callable[[Case, Callable[[Simulation], None] | None], Result]
+"""A function that runs a case, after passing its simulation to the optional callback."""
 
 
 class Shrunk(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,6 +27,7 @@ class Shrunk(msgspec.Struct, frozen=True, kw_only=True):
     violation: Violation
     trace_hash: str
     runs: int
+    """The number of runs charged to the budget."""
     complete: bool
     """True if nothing more could be removed; False if the run or time budget ran out first."""
 
@@ -181,7 +183,8 @@ class _Shrinker:
     def _try_lateral_changes(self) -> bool:
         """Try changes that do not shrink the case, and return True if one lets a fault or delay be removed.
 
-        Otherwise undo them all.
+        Otherwise undo them all. Nothing is tried if at most two faults and delays are left, or if the case is
+        still large.
         """
         before = self.case, self.result, list(self.failing_cases)
         faults, operations, _ = _size(self.case)

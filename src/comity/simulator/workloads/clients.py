@@ -20,6 +20,7 @@ from comity.simulator.workloads.request_ids import OnceNumbering
 
 MILLISECOND_NS = 1_000_000
 TIMEOUT_NS = 6_000 * MILLISECOND_NS
+"""How long a client waits for a reply before it closes the connection."""
 RECONNECT_NS = 20 * MILLISECOND_NS
 EXPECTED_ERRORS = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", "CROSSSLOT", "EXECABORT")
 """Prefixes of the errors with which a correct node may reject these clients' commands."""
@@ -27,6 +28,7 @@ HARMLESS_ERROR_SUFFIXES = ("no such key", "this version of comity", "raft or pax
 """Suffixes of the errors that commands on collections may legitimately get."""
 INDETERMINATE = "INDETERMINATE"
 ONCE_ATTEMPTS = 12
+"""The most times that one CLIENT ONCE request is sent."""
 
 
 def encode_command(*words: str | int) -> bytes:
@@ -52,11 +54,15 @@ class Request:
     def __init__(self, operation: Operation, process: int, commands: list[bytes]) -> None:
         self.operation = operation
         self.history_process = process
+        """The process ID under which the request may be recorded, or -1 for a request that only manages the
+        connection.
+        """
         self.data = b"".join(commands)
         self.expected_replies = len(commands)
         self.replies: list[Any] = []
         self.attempt = 1
         self.context: Any = None
+        """What is needed to judge the reply, such as the value that a compare-and-set read."""
         self.weak_history_process = -1
         """The process ID under which the request is recorded in a weaker consistency level's
         history, or -1.
@@ -79,9 +85,11 @@ class SimulatedClient(RespConnection):
         self.connect_attempts = 0
         self.once_numbering = OnceNumbering(cluster, plan.number)
         self.session_counter_values: dict[str, int] = {}
+        """The last value seen of each counter in the current session."""
         self.last_counter_values: dict[str, int] = {}
         """The last value seen of each counter, in any of this client's sessions."""
         self.outcomes: dict[str, int] = {}
+        """The number of completed operations by outcome: "ok", "fail" or "info" (indeterminate)."""
         self.last_reply: Any = None
         """The most recent reply."""
         self.history_process = -1
@@ -89,6 +97,7 @@ class SimulatedClient(RespConnection):
         self.token = ""
         """The session token to present to the next node, or "" to start a new session."""
         self.switching_node = False
+        """Whether the client is waiting for its session token in order to move to another node."""
         self.started_operations: list[tuple[Operation, int, int]] = []
         """(operation, start time, node) of every operation started."""
 
@@ -361,7 +370,8 @@ class SimulatedClient(RespConnection):
     def _errors(self, request: Request) -> list[str]:
         """Return the errors among a request's replies, including those nested in an EXEC reply.
 
-        Raises `ViolationFound` for an error that a correct node never returns for these commands.
+        Raises `ViolationFound` for an error that a correct node never returns for these commands. Errors that
+        say only that the keyspace already exists, or that a collection command does not apply, are left out.
         """
         judged = request.replies[-1:] if request.operation.kind == "behind" else request.replies
         replies = [each for reply in judged for each in (reply if isinstance(reply, list) else [reply])]

@@ -8,7 +8,9 @@ from comity.simulator.sim_profiles import Trial
 from comity.simulator.workloads import collections, transactions
 
 REGISTER_KINDS = (("set", 34), ("get", 40), ("cas", 14), ("setnx", 3), ("getset", 5), ("del", 4))
-"""Weighted operation kinds on the keys whose history is checked for linearizability."""
+"""The full workload's weighted operation kinds on register keys, whose history is checked for
+linearizability.
+"""
 OTHER_KINDS = (("pair", 4), ("both", 5), ("ttl", 5), ("gone", 4))
 """Weighted operation kinds that no history records: an MSET of two keys, an MGET of both, a SET with a TTL,
 and a GET.
@@ -16,6 +18,7 @@ and a GET.
 
 LONG_VALUE_BYTES = 5000
 LONG_VALUE_EVERY = 7
+"""In the per-key workload, one operation in this many has a value padded by `LONG_VALUE_BYTES`."""
 
 
 def clients_of(stream: SeededRng, nodes: int, count: int, trial: Trial) -> tuple[Client, ...]:
@@ -90,8 +93,8 @@ def _value(stream: SeededRng, kind: str, key: str, number: int, trial: Trial) ->
 
 
 def _padding(number: int, trial: Trial) -> str:
-    """Return padding that makes some leaderless writes exceed the node's byte limits, to exercise
-    backpressure.
+    """Return padding that makes some values of the per-key workload long, to exercise backpressure. The full
+    workload gets none.
     """
     return "." * LONG_VALUE_BYTES if not trial.runs_full_workload and number % LONG_VALUE_EVERY == 0 else ""
 

@@ -19,6 +19,7 @@ from comity.simulator.workloads.connection import RespConnection
 MILLISECOND_NS = 1_000_000
 TICK_NS = 40 * MILLISECOND_NS
 TIMEOUT_TICKS = 160
+"""The number of ticks with a reply outstanding after which the client closes its connection."""
 CHANNEL = "news"
 CACHED_KEY_COUNT = 4
 """Number of keys cached. Other clients write them constantly."""
@@ -55,6 +56,8 @@ class TrackingClient(RespConnection):
     def _tick(self) -> None:
         """Reconnect or time out if needed. If no reply is outstanding, start a BLPOP that will be abandoned,
         publish a message, and read the next key unless it is cached.
+
+        In a case with zones, the ticks stop when the faults end.
         """
         if self.cluster.healed and self.cluster.case.settings.zones:
             return  # With latencies above a tick, constant traffic would keep the replicas from converging.
