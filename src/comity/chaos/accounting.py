@@ -163,8 +163,8 @@ def longest_outage_ns(history: History, since_ns: int = 0) -> tuple[int, int]:
 def slowest_recovery_ns(history: History, faults: Sequence[tuple[int, int]]) -> int:
     """Return the longest time from the end of a fault to the next acknowledged write.
 
-    `faults` holds (start, heal) times in monotonic nanoseconds. A fault is ignored if the next one began
-    before any write was acknowledged.
+    `faults` holds (start, heal) times in monotonic nanoseconds. A fault is ignored if no write was
+    acknowledged after it, or if the next fault began first.
     """
     times = write_ack_times_ns(history)
     slowest = 0

@@ -195,7 +195,9 @@ class Cluster(Servers):
         self.wait_ready(timeout_s)
 
     def wait_ready(self, timeout_s: float = 30.0, nodes: Iterable[Node] | None = None) -> None:
-        """Wait until the given nodes (default: all) are healthy. Raise `NotConverged` on timeout."""
+        """Wait until the given nodes (default: all) are healthy. Raise `NotConverged` on timeout, or
+        `ProcessFailed` if one exits.
+        """
         waited = list(nodes if nodes is not None else self.nodes)
 
         def ready() -> bool:
@@ -266,7 +268,7 @@ class Cluster(Servers):
             return int(index), digest.decode() if isinstance(digest, bytes) else str(digest)
 
     def stop(self) -> list[str]:
-        """Stop every node gracefully, and return a message for each one that did not exit cleanly."""
+        """Stop every running node gracefully, and return a message for each one that did not exit cleanly."""
         self.restore_paused()
         errors = []
         for node in self.nodes:

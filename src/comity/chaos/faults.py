@@ -1,8 +1,8 @@
 """The nemesis, which injects faults into a running cluster and heals them.
 
 Each fault is injected, left in place for a random time, and healed. The nemesis then usually waits for the
-cluster to recover. Choices come from a seeded generator, so a seed determines the sequence of faults and
-victims; their timing depends on the machine.
+cluster to recover. Choices come from a seeded generator, but a seed does not fix a run: the victims depend on
+which node leads, and later choices can shift with the machine's timing.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from comity.chaos.servers import Server, Servers
 from comity.ops.processes import ProcessFailed
 
 READY_TIMEOUT_S = 30.0
+"""How long the cluster gets to become healthy after a fault."""
 FLAP_PAUSE_S = 0.25
+"""How long a flapping fault leaves the network cut, and then healed, in each cycle."""
 COOLDOWN_S = 3.0
 """How long clients keep running after the last fault is healed, to show that the cluster recovered."""
 
@@ -39,7 +41,9 @@ class FaultEvent:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A type of fault that the nemesis can inject. `Servers.restore` heals every type."""
+    """A type of fault that the nemesis can inject. `Servers.restore` heals every type, but does not undo a
+    resharding.
+    """
 
     kind: str
     inject: Callable[[Servers, random.Random], str]
@@ -211,9 +215,9 @@ def _ignore(event: FaultEvent) -> None:
 class Nemesis(threading.Thread):
     """A thread that injects and heals faults, one or two at a time, until `finish` is called.
 
-    `events` lists the injected faults, `crashes` the nodes that exited unexpectedly, and `recoveries_missed`
-    the recoveries that timed out. `on_event` is called in this thread when a fault starts and when it is
-    healed. `known` replaces the default fault families.
+    `events` lists the injected faults, `crashes` the nodes that exited unexpectedly or failed to stop, and
+    `recoveries_missed` the recoveries that timed out. `on_event` is called in this thread when a fault starts
+    and when it is healed. `known` replaces the default fault families.
     """
 
     def __init__(
@@ -229,6 +233,7 @@ class Nemesis(threading.Thread):
         self.crashes: list[str] = []
         self.recoveries_missed: list[str] = []
         self.error: Exception | None = None
+        """The exception that ended the thread, if any. The caller must re-raise it."""
         self._cluster = cluster
         self._families = list(families)
         self._faults_by_family = known or FAULT_FAMILIES

@@ -28,11 +28,17 @@ from comity.ops.outcomes import outcome_of
 from comity.simulator.sim_profiles import TRIALS
 
 KEY_COUNT = 6
+"""The number of keys in each register history."""
 CLIENTS = 3
+"""The number of clients per history, and of counter clients per keyspace that may lose writes."""
 MEAN_PAUSE_S = 0.025
+"""A client's mean pause between operations."""
 LEVEL_TIMEOUT_S = 4.0
+"""The socket timeout of the clients that test a consistency level."""
 KEYSPACE_TIMEOUT_S = 7.0
+"""The socket timeout of the clients that test a keyspace."""
 CHECK_LIMIT_NS = 60_000_000_000
+"""The time limit for checking a history."""
 CREATE_TIMEOUT_S = 30.0
 CONVERGE_TIMEOUT_S = 60.0
 

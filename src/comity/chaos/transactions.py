@@ -17,6 +17,7 @@ from comity.ops.outcomes import outcome_of
 HISTORY_NAME = "transactions"
 CLIENTS = 8
 REPLICATION_BY_KEYSPACE = {"bank": ("raft", "SHARDS", "4"), "till": ("chain",), "safe": ("primary-backup",)}
+"""Keyspace name -> the arguments that follow REPLICATION in its KEYSPACE CREATE command."""
 ACCOUNTS = tuple(f"{name}:account{number}" for name in REPLICATION_BY_KEYSPACE for number in range(4))
 LISTS = tuple(f"{name}:list{number}" for name in REPLICATION_BY_KEYSPACE for number in range(3))
 RESOLVED_EVENT = '"event": "transaction left undecided"'

@@ -22,6 +22,9 @@ FINALIZE_TIMEOUT_S = 10.0
 RESTART_PAUSE_S = 0.5
 """The minimum pause between node restarts, so that clients can reconnect to the restarted node."""
 CLIENT_PAUSE_MS = 15_000
+"""The duration of the CLIENT PAUSE that is sent before stopping a node that would reject commands during its
+shutdown.
+"""
 TRANSIENT_ERROR = "LOADING"
 """The error code that a starting node returns, as Redis does. Clients treat it as a failed connection."""
 
@@ -32,7 +35,7 @@ class NoSuchVersion(ValueError):
 
 def unpack_release(source: str, directory: Path) -> Path:
     """Unpack a wheel file, or a wheel built from a git revision, and return the directory that holds the
-    package.
+    package. Raise `NoSuchVersion` if that fails or the release is too old for a rolling upgrade.
     """
     wheel, target = Path(source), directory / "earlier"
     if wheel.suffix != ".whl":
@@ -92,7 +95,9 @@ class UpgradeNemesis(Nemesis):
             super()._one_round()
 
     def finish(self) -> None:
-        """Stop injecting faults, complete the remaining passes, and finalize the upgrade."""
+        """Stop injecting faults, complete the remaining passes, and finalize the upgrade. Give up after an
+        error, a crash or a missed recovery.
+        """
         super().finish()
         self._wait_for_recovery(self.events[-1:])
         while not (self.error or self.crashes or self.recoveries_missed):

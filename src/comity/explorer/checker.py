@@ -68,6 +68,7 @@ class SafetyMonitor(NamedTuple):
     """The immutable state of the online linearizability and agreement monitor."""
 
     pending: frozenset[Operation] = frozenset()
+    """The operations that may still take effect. A write with an unknown outcome stays here forever."""
     register_states: frozenset[RegisterState] = frozenset({(0, frozenset[tuple[Operation, int]]())})
     """Every register state that is consistent with the responses so far. The initial value is 0."""
     decisions: frozenset[tuple[Decision, Hashable]] = frozenset()

@@ -47,6 +47,7 @@ from comity.replica import (
 
 DEADLINE_TIMER = "deadline"
 WALL_MS = 1_700_000_000_000
+"""The wall clock's reading at time 0, in Unix milliseconds."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -69,6 +70,7 @@ class HostState:
     requests: int
     """Number of request IDs assigned since the last restart."""
     calls: tuple[tuple[Any, ...], ...] = field(compare=False)
+    """The `Host` calls that lead to this state, each as (method name, *arguments)."""
     timers: tuple[str, ...] = field(compare=False)
     writing: bool = field(compare=False)
     """Whether a disk write is in flight."""
@@ -327,6 +329,7 @@ class CoreModel(Model[HostState]):
         self.fingerprints = Fingerprints()
 
     def _replay(self, turn: Turn, *calls: tuple[Any, ...]) -> HostState:
+        """Run `calls` on a new host and return its state. `turn` keeps only the output of the last call."""
         host = (LogHost if is_log_replicated(self.protocol) else RegisterHost)(self, turn)
         try:
             for method, *arguments in calls:

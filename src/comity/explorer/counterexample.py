@@ -31,6 +31,9 @@ STYLE_BY_EVENT = {
     CRASH: ("crashes and restarts", RED),
 }
 LANE, ROW, TOP, COLUMNS, LETTER = 90, 16, 80, 100, 7
+"""Layout: the distance between nodes, the line height and the top margin in pixels, the characters per line,
+and a character's width in pixels.
+"""
 
 
 @dataclass

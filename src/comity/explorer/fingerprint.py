@@ -29,13 +29,17 @@ class Fingerprints:
         """IDs assigned to classes, functions, modules and enum members."""
 
     def digest_of(self, root: object) -> bytes:
-        """Return a 128-bit digest of everything reachable from `root`.
+        """Return a 128-bit digest of everything reachable from `root`, except the contents of
+        `IGNORED_TYPES`.
 
         The digest depends on dict and set iteration order, and on aliasing between mutable objects.
         """
         names, met = self.object_ids, dict[int, tuple[int, object]]()
 
         def plain(value: Any) -> object:
+            """Convert a value to nested lists of atomic values. A mutable object that was met before becomes
+            a back reference.
+            """
             kind = type(value)
             parts: Iterable[Any]
             if kind is tuple or kind is frozenset:

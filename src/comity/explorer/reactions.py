@@ -23,6 +23,7 @@ DETERMINISM_CHECKS = 50
 """Number of initial transitions that are computed twice to detect a nondeterministic model."""
 
 Renaming = Mapping[Node, Node]
+"""A permutation of node IDs."""
 
 
 class Asymmetric(Exception):
@@ -67,7 +68,9 @@ class LocalState:
     node_state: NodeState
     images: tuple[LocalState, ...] = ()
     reactions: dict[InputEvent, Reaction | None] = field(default_factory=dict)
+    """The cached reaction to each event; None if the node ignores it."""
     successors: dict[LocalState, None] = field(default_factory=dict)
+    """The states to which the search has moved a node from this one, as an ordered set."""
     dropped: dict[InputEvent, None] = field(default_factory=dict)
     """In-flight messages that the search discarded because the node ignores them in this state or ignored
     them in an earlier one.

@@ -25,6 +25,7 @@ PROGRESS_EVERY_STATES = 64
 """Number of states expanded between two calls of the progress callback."""
 
 Trail = tuple["Trail", Step] | None
+"""A trace as a linked list: (the trace before the last step, the last step), or None if it is empty."""
 
 
 @dataclass
@@ -55,7 +56,13 @@ class VisitedStates:
     def __init__(self, compared: int) -> None:
         self.max_subsumption_checks = compared
         self.inbox_masks_by_key: dict[int, tuple[int, ...]] = {}
+        """The encoding of a state without its messages -> the sets of in-flight messages, as bit masks, with
+        which it was visited.
+        """
         self.overflow_states: set[tuple[int, int]] = set()
+        """The (encoding, mask) pairs that did not fit in `inbox_masks_by_key`. They are matched
+        only exactly.
+        """
 
     def add(self, components: Sequence[Component], shared: SharedState) -> bool:
         """Add a global state, and return True if it is new.

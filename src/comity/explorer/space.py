@@ -30,6 +30,9 @@ from comity.explorer.reactions import (
 )
 
 STATE_ID_BITS = 32
+"""Width of the bit field that each node's state, and the shared state, has in the encoding of a
+global state.
+"""
 BOUND_NAMES = OPERATIONS, CRASHES, TIMEOUTS, DUPLICATES = "operations", "crashes", "timeouts", "duplicates"
 
 Offer = tuple[str, int]
@@ -65,6 +68,7 @@ class Component:
     masks: tuple[int, ...]
     """For each node permutation, the bit set of in-flight messages."""
     steps: dict[Offer, list[Step]] = field(default_factory=dict)
+    """The node's enabled steps, cached by their class."""
     after: dict[Step | InputEvent, Component] = field(default_factory=dict)
     """Cached successors, after one of the node's own steps or after a message is sent to it."""
 

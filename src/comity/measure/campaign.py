@@ -46,8 +46,8 @@ def measure_all(
 ) -> Iterator[Measurement | None]:
     """Yield None after each finished simulation, then one `Measurement` per plan, in the order of `plans`.
 
-    Raises `MeasurementFailed`. If workers were lost, skips the affected plans and raises `Unfinished` at the
-    end.
+    Raises `MeasurementFailed` on a violation. If a simulation has no result, because it raised another
+    exception or its workers were lost, skips its plan and raises `Unfinished` at the end.
     """
     rulers: dict[int, RoundTripCounts] = {}
     runs: dict[int, list[Run]] = {position: [] for position in range(len(plans))}
@@ -93,7 +93,7 @@ def measure_failovers(
 ) -> Iterator[FailoverTrial | list[FailoverSummary]]:
     """Yield each failover trial as it ends, then one list of summaries in the order of `kinds`.
 
-    Raises `Unfinished` if workers were lost.
+    Raises `Unfinished`, without the summaries, if a trial raised an exception or its workers were lost.
     """
     tasks = [
         (kind, topology, victim, way, seed, deadline_ms)

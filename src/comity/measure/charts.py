@@ -16,6 +16,7 @@ from comity.svg import Markup, circle, document, path, rect, text
 
 READ_COLOUR, WRITE_COLOUR, GAP_COLOURS = "#1971c2", "#e8590c", {PROCESS: "#74b816", MACHINE: "#ae3ec9"}
 NAME_X, LEFT, TOP, ROW = 24, 236, 132, 58
+"""Layout in pixels: the x of the row names, the left and top edges of the plot, and the height of a row."""
 SCENARIO_COLOURS = ("#74b816", "#e8590c", "#f59f00", "#ae3ec9")
 REMAPPED_COLUMN_X = 860
 STALE_COLOURS = {"minority": "#c2255c", "majority": "#845ef7"}

@@ -155,6 +155,9 @@ class Probes:
         self._round_robin_counts: dict[tuple[str, int], int] = {}
         self._keys_created = 0
         self.reading = self.writing = self.writes_one_time_keys = True
+        """Switches for the periodic reads, the periodic writes, and making every second write a one-time
+        write.
+        """
         for node in cluster.processes:
             self.keys[node] = [self._new_key(node) for _ in range(keys)]
 

@@ -37,12 +37,15 @@ class FailoverTrial(msgspec.Struct, frozen=True, kw_only=True):
     """The failure mode: "process" or "machine"."""
     seed: int
     victim: int
+    """The ID of the killed node."""
     gap_ms: float
-    """The longest time that any client went without an acknowledged write."""
+    """The longest time that any client went without an acknowledged write, from its last one before the
+    failure to the end of the trial.
+    """
     usual_ms: float
-    """The median interval between acknowledgements before the failure."""
+    """The median interval between acknowledgements before the failure, or -1 if there was none."""
     errors: int
-    """Number of writes that failed or had an unknown outcome."""
+    """Number of writes in the whole trial, including its warm-up, that failed or had an unknown outcome."""
 
 
 class FailoverSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,6 +66,10 @@ class FailoverSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Writer:
+    """A client that writes through one node in a closed loop, and records when its writes are
+    acknowledged.
+    """
+
     def __init__(self, cluster: MeasuredCluster, node: int) -> None:
         self.cluster = cluster
         self.node = node

@@ -31,6 +31,7 @@ CALIBRATION_DELAY_US = 20_000
 costs.
 """
 CALIBRATION_ROUNDS = 3
+"""The number of reads and of writes that are timed at each node, after one of each that is not."""
 STEP_NS = 50 * MILLISECOND_NS
 
 STEADY = "steady"
@@ -116,6 +117,7 @@ class Observation(msgspec.Struct, frozen=True, array_like=True):
     since_us: int
     """The send time, relative to the start of the phase."""
     took_us: int
+    """The latency, or -1 if the request got no reply."""
     age_us: int = 0
     behind: int = 0
     """For a stale read, the number of acknowledged versions missed. `age_us` is the age of the oldest of
@@ -135,8 +137,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     never did.
     """
     acknowledged: int
+    """Number of writes that were acknowledged."""
     lost: int
-    """Number of the `acknowledged` writes that no node returned at the end."""
+    """Number of the `acknowledged` writes that are newer than the newest version that any node returned for
+    their key at the end. Keys that are `unreadable` are not counted.
+    """
     unreadable: int
     """Number of keys that no node could read at the end."""
     trace_hash: str
@@ -332,7 +337,7 @@ def _matches_final(read: Sample, final: dict[str, set[int]]) -> bool:
 
 
 def _count_lost(cluster: MeasuredCluster, probes: Probes, plan: Plan) -> tuple[int, int]:
-    """Return the number of acknowledged writes that no node returns, and of keys that no node can read."""
+    """Return the number of lost writes and of unreadable keys; see `Run.lost` and `Run.unreadable`."""
     probes.reading = False
     _wait(cluster, plan, lambda: not probes.in_flight_count)
     wanted = [name for name, sample in probes.one_time_writes.items() if sample.outcome == OK]

@@ -25,7 +25,7 @@ class NodeLatency(msgspec.Struct, frozen=True, kw_only=True):
     node: int
     zone: str
     holds: bool
-    """Whether the node has a replica."""
+    """Whether the node has a replica in the run of at least one seed."""
     reads: dict[str, float]
     """Read latency by consistency level."""
     write: float

@@ -14,6 +14,7 @@ MINORITY = "minority"
 MAJORITY = "majority"
 
 ROUND_TRIP_SLACK = 0.2
+"""How far a measured number of round trips may differ from the declared one."""
 MIN_AVAILABILITY = 0.99
 """A side of a partition is available at this success rate or above, and unavailable at up to 1 minus this
 rate.
@@ -25,6 +26,7 @@ updates.
 RETRY_MS = 1_000
 """Time after which a request sent to a failed leader is retried."""
 MARGIN_MS = 500
+"""The tolerance added to each time limit that a measurement is compared with."""
 
 
 class RequestStats(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,14 +36,18 @@ class RequestStats(msgspec.Struct, frozen=True, kw_only=True):
     available: float
     """Fraction of requests that succeeded."""
     refused: float
-    """Fraction of requests that got an error."""
+    """Fraction of requests that got an error or lost their connection, including those with an unknown
+    outcome.
+    """
     silent: float
     """Fraction of requests that got no reply."""
     median_ms: float
     p99_ms: float
     """The latencies cover successful requests only, and are -1 if there were none."""
     round_trips: float
-    """Median latency, in units of the round trip from the request's node to its nearest majority."""
+    """Median latency of the successful requests, in units of the round trip from the request's node to its
+    nearest majority; -1 if there were none.
+    """
     stale: float = 0.0
     """Fraction of successful reads that missed a write acknowledged before they started."""
     age_ms: float = 0.0
@@ -66,13 +72,13 @@ class Side(msgspec.Struct, frozen=True, kw_only=True):
     runs: tuple[float, ...]
     """Each run's write success rate in the settled period."""
     first_answer_ms: float
-    """Time from the partition until every node had completed a read and a write, in the worst run; -1 if
-    never.
+    """Time from the partition until a read and a write had succeeded at every node of this side, in the worst
+    run; -1 if that never happened in some run.
     """
     first_refusal_ms: float
     """Time from the partition to the earliest error reply; -1 if there was none."""
     slowest_refusal_ms: float
-    """The longest latency of an error reply."""
+    """The longest latency of an error reply; -1 if there was none."""
 
 
 class Measurement(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,6 +104,7 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
     converged_ms: float
     """The longest time to converge after healing, or -1 if some run never converged."""
     acknowledged: int
+    """The number of acknowledged writes, summed over all runs."""
     lost: int
     """The most acknowledged writes lost in one run."""
     unreadable: int
@@ -113,6 +120,7 @@ def summarise(plan: Plan, ruler: RoundTripCounts, runs: Sequence[Run]) -> Measur
     unit_us = {node: topology.majority_round_trip_us(node) for node in range(1, plan.replicas + 1)}
 
     def pair(chosen: Callable[[Observation], bool]) -> ReadWriteStats:
+        """Return the statistics of the reads and of the writes that `chosen` selects."""
         found = [each for each in everything if chosen(each)]
         return ReadWriteStats(
             reads=_request_stats([each for each in found if each.kind == READ], unit_us),
@@ -133,9 +141,11 @@ def summarise(plan: Plan, ruler: RoundTripCounts, runs: Sequence[Run]) -> Measur
                 regions[region][side] = here
 
     def side_of(minority: bool) -> Side:
+        """Return the statistics of the minority or the majority side."""
         settled_us = plan.settle_ms * 1000
 
         def cut(each: Observation) -> bool:
+            """Return True for a request that was sent on this side during the partition."""
             return each.phase == PARTITION and each.minority == minority
 
         refusals = [each for each in everything if cut(each) and each.outcome not in (OK, SILENT)]

@@ -42,6 +42,7 @@ WORKER_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 1.0
 """Interval at which the workers' capacity is polled."""
 MAX_BATCH = 1_000
+"""The default limit on the tasks in one call to a worker."""
 DURATION_WINDOW = 100
 """Number of recent task durations used to size the next batch."""
 

@@ -7,6 +7,7 @@ from concurrent.futures import Future
 from typing import Any, Protocol
 
 Notify = Callable[[str], None]
+"""A function that shows a progress message to the user."""
 
 
 def silent(sentence: str) -> None:

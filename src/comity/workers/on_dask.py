@@ -92,6 +92,7 @@ class Dask:
         self.incompatible_workers: dict[str, str] = {}
         """Maps each worker that runs different code to its code version."""
         self.has_succeeded = False
+        """Whether some worker has completed a call with the right code version."""
         self.cluster: Any = None
         with ExitStack() as stack:
             # History parts are embedded in their calls, so that they survive a worker's death.

@@ -18,6 +18,7 @@ ANOMALIES = {
     "stale": "reads that missed an acknowledged, surviving write",
     "backward": "other reads that missed a surviving write seen by an earlier read",
 }
+"""Kind of anomaly -> its description in the report."""
 
 
 def anomalies(history: History, final: Mapping[str, str | None]) -> dict[str, int]:

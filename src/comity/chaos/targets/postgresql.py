@@ -110,6 +110,7 @@ class PostgreSQL(Target):
     _former_primary: Member | None = None
     """The former primary, until it has been rebuilt as a standby."""
     _cut_off_standbys: frozenset[Member] = frozenset()
+    """The standbys whose replication is stopped, until they are pointed at a primary again."""
 
     @classmethod
     def missing_dependency(cls) -> str:

@@ -11,7 +11,9 @@ class Party(NamedTuple):
     """The state of the coordinator or a participant. Only `stage` is durable."""
 
     stage: str
+    """"working" or "prepared" on a participant, "collecting" on the coordinator, or the outcome."""
     prepared: frozenset[Node] = frozenset()
+    """The participants that have told the coordinator that they are prepared."""
 
 
 class Commit(Model[Party]):

@@ -13,6 +13,7 @@ class Voter(NamedTuple):
     term: int = 0
     vote: Node | None = None
     supporters: frozenset[Node] = frozenset()
+    """The nodes whose votes this node has received in `term`."""
 
 
 class Election(Model[Voter]):

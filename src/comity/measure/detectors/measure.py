@@ -22,6 +22,7 @@ from comity.measure.detectors.world import DetectorCluster, StatusChange
 from comity.replica import NodeId, SeededRng
 
 SIZES = (3, 10, 100, 300, 1000)
+"""The cluster sizes that are measured by default."""
 HOUR_NS = 3600 * SECOND_NS
 MAX_OBSERVERS, MAX_SUBJECTS = 40, 25
 """Sample sizes for false suspicions in all-to-all detectors: observers, and subjects per observer."""
@@ -92,6 +93,7 @@ class Effort(msgspec.Struct, frozen=True):
 
 
 CRASH_RUN_NS = 54 * SECOND_NS
+"""Length of each run that measures detection time."""
 
 
 WARMUP_NS = 18 * SECOND_NS

@@ -73,7 +73,7 @@ CONTENDERS = (
     Contender("SWIM", lambda node, members, stream: Swim(node, members, stream, PLAIN_SWIM), False),
     Contender("SWIM + Lifeguard", Swim, False),
 )
-"""The detectors with their default period of one second. All measured times scale with the period."""
+"""The detectors with their default period of one second."""
 
 Windows = tuple[list[int], list[int]]
 """The start times and end times of sorted, disjoint intervals."""
@@ -138,6 +138,7 @@ def _pauses(stream: SeededRng, duration_ns: int, scenario: Scenario) -> Windows:
 
 
 def _blocks(stream: SeededRng, duration_ns: int, scenario: Scenario) -> Windows:
+    """Generate the intervals in which the slow node's messages are held back."""
     begins: list[int] = []
     ends: list[int] = []
     at_ns = stream.between(*scenario.open_ns)

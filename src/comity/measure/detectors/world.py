@@ -32,7 +32,9 @@ class Run(msgspec.Struct):
 
 
 DELIVER, WAKE = 0, 1
+"""The kinds of event: a message arrives, or a timer fires. At equal times the lower runs first."""
 _Event = tuple[int, int, int, int, NodeId, NodeId, object]
+"""(time, kind, arrival time as a tie-breaker, sequence number, node, sender, message)."""
 
 
 class DetectorCluster:
