@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
+import re
+
 NAMES = "`OBJECT ENCODING` depends only on the current value, not on its history"
 ORDER = "Hash fields are ordered by hash, not by insertion"
 
 SKIPPED = (
-    "PFSELFTEST",
-    "self test",
-    "MIGRATE",
-    "Linked LMOVEs|should not awake|same stream name multiple|multiple XADD inside",
-    "stream events test",
-    "Timedout",
-    "script timeout",
-    "function kill|script kill not working",
+    ("PFSELFTEST|self test", "`PFSELFTEST` is not supported"),
+    ("MIGRATE", "`MIGRATE` is not supported"),
+    ("stream events test", "A consumer that `XREADGROUP` or `XCLAIM` creates causes no notification"),
+    ("eviction keys should be", "Keys are evicted in the background, so the invalidation follows the reply"),
 )
-"""Patterns of tests that are skipped because they leave the connection in a state that fails all later tests.
-
-They use unsupported commands, expect a running script to block the whole server, or check
-what blocked clients see in the middle of a transaction.
-"""
+"""Patterns of tests that are skipped because their failure disturbs all later tests, with the reasons."""
 
 REASONS = (
     ("encoding|raw to int|integer-encoded", NAMES),
@@ -62,8 +56,6 @@ REASONS = (
 )
 
 
-def reason_of(name: str) -> str:
+def reason_of(name: str, reasons: tuple[tuple[str, str], ...] = REASONS) -> str:
     """Return the reason that the named test fails, or "" if none is recorded."""
-    import re
-
-    return next((reason for pattern, reason in REASONS if re.search(pattern, name)), "")
+    return next((reason for pattern, reason in reasons if re.search(pattern, name)), "")
