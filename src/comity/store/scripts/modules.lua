@@ -187,7 +187,7 @@ local function pack(held, into, depth)
     else
       into[#into + 1] = held >= -32 and char(256 + held) or held >= -128 and char(0xD0, 256 + held)
         or held >= -32768 and "\209" .. whole(65536 + held, 2) or held >= -2 ^ 31 and "\210" .. whole(2 ^ 32 + held, 4)
-        or "\211" .. (cross() or numbers.long(held))
+        or "\211" .. (cross() and numbers.long(held))
     end
   elseif kind == "table" and depth <= 16 then
     local size = 0

@@ -235,7 +235,7 @@ local redis = {
     if select("#", ...) < 1 then error("Please specify at least one argument for this redis.acl_check_cmd() call", 2) end
     cross(...)
     local found = call(nil, ...)
-    if found == nil then error("Invalid command passed to redis.acl_check_cmd()", 2) end
+    if found == nil then error("Invalid command passed to server.acl_check_cmd()", 2) end
     return found
   end,
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,

@@ -68,6 +68,7 @@ def test_script_reads_its_own_writes_and_is_replicated(cluster: Cluster) -> None
         ('return cjson.decode(\'[1, "\\\\u00e9", {"a": -2e1}]\')[3].a', b":-20\r\n"),
         ("return cjson.decode('[1')", b"-ERR"),
         ("return {cmsgpack.unpack(cmsgpack.pack({1,-200,'x',1.5,{a=true}}))}", None),
+        ("return cmsgpack.pack(-2^40)", b"$9\r\n\xd3\xff\xff\xff\0\0\0\0\0\r\n"),
         ("return {bit.band(255, 15), bit.tohex(-1, 4), bit.bnot(0), bit.lshift(1, 31)}", None),
         ("return {struct.unpack('>I2<i4s', struct.pack('>I2<i4s', 258, -2, 'ab'))}", None),
         ("return redis.sha1hex('')", b"$40\r\nda39a3ee5e6b4b0d3255bfef95601890afd80709\r\n"),
