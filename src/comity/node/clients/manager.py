@@ -28,7 +28,7 @@ from comity.node.clients.pause import Pause
 from comity.node.clients.probe_traffic import is_probe_command
 from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.trace_sampler import TraceSampler
-from comity.node.clients.wording import reworded, reworded_within
+from comity.node.clients.wording import naming_database, reworded, reworded_within
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED
 from comity.node.runtime.turn import Turn
@@ -277,6 +277,8 @@ class ClientManager:
                 continue
             request.done = True
             own_replies = replies[start:position] if several else replies
+            if failed:
+                own_replies = naming_database(getattr(request.executor, "keyspace_name", ""), own_replies)
             if request.finish is not None:
                 finished = request.finish(own_replies)
                 if finished is None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 
-from comity.formats.keyspace_names import keyspace_of_group
+from comity.formats.keyspace_names import is_database_keyspace, keyspace_of_group
 from comity.node.runtime import errors
 from comity.store import client_sessions, context, execution, receipts
 from comity.store.commands import migration, ranges
@@ -99,6 +99,7 @@ values from the original, in order. `%k` copies a replication group's name, shor
 
 _PLACEHOLDER = re.compile(rb"%[bdk]")
 _ABORTED = b"-EXECABORT Transaction discarded because of: "
+_NOT_RANGE_PARTITIONED = b"-" + ranges.NOT_RANGE_PARTITIONED_ERROR.partition(b"%b")[0]
 _LENGTH_PREFIXED_TYPES = b"$=!"
 """The RESP types whose header gives the length of a payload."""
 
@@ -129,6 +130,16 @@ def reworded(reply: bytes) -> bytes:
                 parts += [_keyspace_of(value) if placeholder == b"%k" else value, text]
             return b"".join([*parts, reply[found.end() :]])
     return reply
+
+
+def naming_database(keyspace: str, replies: list[bytes]) -> list[bytes]:
+    """Put a numbered database's keyspace into the errors of COMITY.RANGE. The state machine derives the name
+    from the key's prefix, which such a keyspace does not have.
+    """
+    if not is_database_keyspace(keyspace):
+        return replies
+    error = b"-%b\r\n" % (ranges.NOT_RANGE_PARTITIONED_ERROR % ((keyspace.encode(),) * 3))
+    return [error if reply.startswith(_NOT_RANGE_PARTITIONED) else reply for reply in replies]
 
 
 def reworded_within(reply: bytes) -> bytes:
