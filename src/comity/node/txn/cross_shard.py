@@ -27,6 +27,7 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.coordinator import CONTENTION_ERROR, TxnCoordinator
+from comity.node.txn.databases import groups_of_flush
 from comity.node.txn.long_scripts import LongScript, LongScripts
 from comity.node.txn.model import Txn, TxnParticipant
 from comity.node.txn.read_only import ReadOnlyTxns
@@ -358,7 +359,13 @@ class CrossShardExecutor(Commands):
 
     def _run(self, state: CrossShardRequest, fetched: FetchedDatabases) -> Attempt:
         connection = state.request.connection
-        overlay = DatabaseOverlay(fetched, state.database, partial(self.databases.parse_index, connection))
+        overlay = DatabaseOverlay(
+            fetched,
+            state.database,
+            partial(self.databases.parse_index, connection),
+            partial(groups_of_flush, self.router),
+            lambda database, key: self.router.tables[database].route_key(key).number,
+        )
         overlay.set_protocol(connection.protocol)
         reply = state.execute(overlay)
         return overlay, reply, overlay.outcomes()
@@ -403,6 +410,10 @@ class CrossShardExecutor(Commands):
         parts: dict[int, TxnParticipant] = {}
         groups: dict[int, GroupHandle] = {}
         growing: list[GroupHandle] = []
+        for number in sorted(overlay.flushed_groups):
+            groups[number] = self.router.serving_handle(number)
+            parts[number] = TxnParticipant()
+            parts[number].commands.append([b"FLUSHDB"])
         # The watched keys are validated at the commit too, even if no command has read them.
         accesses = [(database, read[0], read, list[list[bytes]]()) for database, read in state.watches]
         accesses += [(database, *access) for database, outcome in outcomes.items() for access in outcome]

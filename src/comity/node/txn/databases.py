@@ -28,6 +28,14 @@ def databases_of(databases: Databases, connection: Connection, commands: QueuedC
     return found
 
 
+def groups_of_flush(router: KeyRouter, database: int, name: bytes) -> dict[int, GroupHandle]:
+    """Return the groups, by number, that FLUSHALL or FLUSHDB empties while `database` is selected."""
+    if name == b"FLUSHALL":
+        return {group.number: group for group in router.flushed_groups()}
+    table = router.tables[database]
+    return {group.number: group for group in table.default_owner.groups} if table.exists else {}
+
+
 def groups_of_keyless_commands(
     router: KeyRouter, commands: QueuedCommands, databases: list[int], resolved: list[list[bytes] | bytes]
 ) -> dict[int, Sequence[GroupHandle]] | None:

@@ -40,7 +40,7 @@ from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of
 from comity.store.commands.databases import names_database
 from comity.store.commands.transactions import encode_exec
-from comity.store.commands.two_phase import decode_versions_reply
+from comity.store.commands.two_phase import FLUSH_COMMANDS, decode_versions_reply
 from comity.store.scripts.database_overlay import DatabaseOverlay
 from comity.store.scripts.effects import Read
 
@@ -49,6 +49,7 @@ ARGUMENT_OVERHEAD_BYTES = 50
 
 QUEUED = b"+QUEUED\r\n"
 ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
+DISCARDED_BECAUSE = b"-EXECABORT Transaction discarded because of: "
 LEADERLESS_UNSUPPORTED = (
     b"-ERR keyspace '%b' is leaderless and does not support transactions: nothing was done; use a "
     b"raft, chain or primary-backup keyspace\r\n"
@@ -135,6 +136,9 @@ class MultiExec(Commands):
         ):
             connection.multi_failed = True
             return rejection
+        if self.context.script_rejections and (busy := self._busy_error(connection, info, args)):
+            connection.multi_failed = True
+            return busy
         size = sum(map(len, args)) + ARGUMENT_OVERHEAD_BYTES * len(args)
         before = connection.multi_bytes
         connection.multi_bytes += size
@@ -155,6 +159,13 @@ class MultiExec(Commands):
         connection.multi_bytes = 0
         return error
 
+    def _busy_error(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+        """Return BUSY if a script on this node has kept a data command's group busy past the threshold."""
+        if info.kind == LOCAL:
+            return None
+        group = self._route(connection.next_database, info, args)
+        return self.context.script_rejections.get(group.number, (None,))[0]
+
     def _too_large_error(self) -> bytes:
         limits = self.context.request_limits
         return TOO_LARGE % (limits.transaction_commands, limits.transaction_bytes)
@@ -172,6 +183,10 @@ class MultiExec(Commands):
             self.context.timeout_extension.expect_request(arguments, connection.multi_bytes)
         connection.discard_transaction()
         if failed:
+            if self.context.script_rejections:
+                for queued, args in commands:
+                    if busy := self._busy_error(connection, queued, args):
+                        return DISCARDED_BECAUSE + busy[1:]
             return ABORTED
         connection.executing_commands = commands
         self.node_commands.run_after_commit(connection, commands)
@@ -233,7 +248,7 @@ class MultiExec(Commands):
             requeue()
             return None
         if rejection is not None:
-            return rejection
+            return DISCARDED_BECAUSE + rejection[1:] if rejection.startswith(b"-BUSY ") else rejection
         if any(not self.router.still_owns(number, key) for number, key in watches):
             # A watched key has migrated, so its versions are not comparable.
             return resp.null_array(connection.protocol)
@@ -241,7 +256,7 @@ class MultiExec(Commands):
             any(info.admission_class == ADDS for info, _ in commands)
             and (rejection := group.oom_rejection()) is not None
         ):
-            return b"-EXECABORT Transaction discarded because of: " + rejection[1:]
+            return DISCARDED_BECAUSE + rejection[1:]
         resolved = self._resolve_local_commands(connection, commands, databases)
         if resolved is None:
             return self._too_large_error()
@@ -299,7 +314,7 @@ class MultiExec(Commands):
                 continue
             if once:
                 return ONCE_UNSUPPORTED % queued.name.encode()
-            if whole_groups:
+            if any(commands[at][0].command.name not in FLUSH_COMMANDS for at in whole_groups):
                 return ALL_KEYS_UNSUPPORTED
             keys = [
                 (number, key)

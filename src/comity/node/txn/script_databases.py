@@ -1,4 +1,4 @@
-"""SELECT, MOVE and COPY in a script that runs on one group.
+"""SELECT, MOVE, COPY, FLUSHDB and FLUSHALL in a script that runs on one group.
 
 A script starts on the group that owns its keys. If it turns out to need another database, that attempt is
 discarded, and `CrossShardExecutor` runs the script again.
@@ -9,8 +9,11 @@ from __future__ import annotations
 from functools import partial
 
 from comity.formats import resp
+from comity.formats.versions import WITH_DATABASES
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.databases import Databases
+from comity.node.groups.base import GroupHandle
+from comity.node.txn.databases import groups_of_flush
 from comity.store.commands.databases import names_database
 from comity.store.scripts.database_overlay import parse_transfer
 from comity.store.scripts.overlay import Overlay
@@ -19,6 +22,9 @@ DATABASE_COMMANDS = frozenset({b"SELECT", b"MOVE", b"COPY"})
 
 NEEDS_OTHER_DATABASE = b"-ERR the script needs another database, and will run again\r\n"
 """The `Overlay.abort_reason` of a discarded attempt. No client sees it."""
+FLUSHALL_UNSUPPORTED = (
+    b"-ERR a script on a named keyspace cannot run FLUSHALL across databases or keyspaces; use FLUSHDB\r\n"
+)
 
 
 def call_on_one_group(
@@ -35,5 +41,23 @@ def call_on_one_group(
         return None
     elif isinstance(error := parse_transfer(args, selected, parse_index), bytes):
         return error
+    overlay.abort_reason = NEEDS_OTHER_DATABASE
+    return NEEDS_OTHER_DATABASE
+
+
+def flush_on_one_group(
+    databases: Databases, group: GroupHandle, overlay: Overlay, name: bytes
+) -> bytes | None:
+    """Return the reply to FLUSHDB or FLUSHALL, or None if the overlay can execute it.
+
+    In a named keyspace that flushes spare, a script's flush empties the script's own group.
+    """
+    router = databases.router
+    database = router.database_of(group.number)
+    groups = groups_of_flush(router, database, name)
+    if group.number not in groups or databases.context.format < WITH_DATABASES:
+        return FLUSHALL_UNSUPPORTED if name == b"FLUSHALL" and router.flushall_exceeds(database) else None
+    if len(groups) == 1:
+        return None
     overlay.abort_reason = NEEDS_OTHER_DATABASE
     return NEEDS_OTHER_DATABASE

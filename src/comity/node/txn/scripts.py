@@ -34,13 +34,19 @@ from comity.node.txn.long_scripts import LongScript, LongScripts, new_interprete
 from comity.node.txn.publisher import ScriptPublisher
 from comity.node.txn.script_cache import ScriptCache
 from comity.node.txn.script_clock import ScriptClock
-from comity.node.txn.script_databases import DATABASE_COMMANDS, NEEDS_OTHER_DATABASE, call_on_one_group
+from comity.node.txn.script_databases import (
+    DATABASE_COMMANDS,
+    NEEDS_OTHER_DATABASE,
+    call_on_one_group,
+    flush_on_one_group,
+)
 from comity.node.txn.script_pipeline import peek_script, return_script, take_script
 from comity.node.txn.speculation import ConflictSet, SpeculationQueue, SpeculativeRequest, merge_overlapping
 from comity.replica import LINEARIZABLE
 from comity.store import replies
 from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.commands.arguments import integer
+from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.errors import CommandError
 from comity.store.scripts.effects import Read, encode_effects, ignoring_deletions
 from comity.store.scripts.fast_calls import with_fast_path
@@ -62,7 +68,6 @@ SCRIPT_CONTENTION_ERROR = (
     b"-TRYAGAIN the script kept conflicting with concurrent writes to its keys: nothing was done; "
     b"try again\r\n"
 )
-FLUSHALL_UNSUPPORTED = b"-ERR a script cannot run FLUSHALL across databases or keyspaces; use FLUSHDB\r\n"
 KEY_OUTSIDE_SHARD = (
     b"-CROSSSLOT the script accessed an undeclared key outside its shard of keyspace '%b': pass the "
     b"key in KEYS\r\n"
@@ -282,8 +287,6 @@ class ScriptExecutor(Commands):
                 return (
                     self.run_local(connection, self.admission.command_index.by_name[name], words) or resp.OK
                 )
-            if name == b"FLUSHALL" and self.router.flushall_exceeds(database):
-                return FLUSHALL_UNSUPPORTED
             if name in WAIT_REPLIES:
                 return WAIT_REPLIES[name]
             if "write" in command.flags or name in PUBLISH_COMMANDS:
@@ -301,6 +304,10 @@ class ScriptExecutor(Commands):
                 connection.tracking.script_reads.update(keys_read(words))
             if name in DATABASE_COMMANDS and on_one_group:
                 reply = call_on_one_group(self.cross_shard.databases, connection, database, overlay, words)
+                if reply is not None:
+                    return reply
+            if name in FLUSH_COMMANDS and on_one_group:
+                reply = flush_on_one_group(self.cross_shard.databases, group, overlay, name)
                 if reply is not None:
                     return reply
             if only is None and on_one_group:

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from comity.formats.resp import OK
+from comity.formats.versions import WITH_DATABASES
 from comity.store import replies
 from comity.store.command import Command
 from comity.store.commands.arguments import syntax_error
 from comity.store.commands.databases import names_database
 from comity.store.commands.migration import copy_commands
+from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome, OutcomeRecorder
 from comity.store.scripts.overlay import Overlay
 
 ParseIndex = Callable[[bytes], int | bytes]
 """Returns the database that an argument names, or an error reply."""
+
+FlushedGroups = Callable[[int, bytes], Collection[int]]
+"""Returns the groups that a flush empties, given the selected database and the command's name."""
+GroupOfKey = Callable[[int, bytes], int]
+"""Returns the number of the group that owns a key, given its database and its name."""
 
 SAME_OBJECT = b"-ERR source and destination objects are the same\r\n"
 
@@ -56,12 +63,32 @@ class DatabaseOverlay(Overlay):
     It holds no keys itself, only what belongs to the whole request: its publications and its limits.
     """
 
-    __slots__ = ("_fetched", "_parse_index", "_recorders", "_selected", "command_database")
+    __slots__ = (
+        "_fetched",
+        "_group_of_key",
+        "_groups_of_flush",
+        "_parse_index",
+        "_recorders",
+        "_selected",
+        "command_database",
+        "flushed_groups",
+    )
 
-    def __init__(self, fetched: FetchedDatabases, database: int, parse_index: ParseIndex) -> None:
+    def __init__(
+        self,
+        fetched: FetchedDatabases,
+        database: int,
+        parse_index: ParseIndex,
+        groups_of_flush: FlushedGroups,
+        group_of_key: GroupOfKey,
+    ) -> None:
         super().__init__(FetchedKeys(fetched.now_ms, 0, fetched.format))
         self._fetched = fetched
         self._parse_index = parse_index
+        self._groups_of_flush = groups_of_flush
+        self._group_of_key = group_of_key
+        self.flushed_groups: set[int] = set()
+        """The groups that the commit must empty before it applies the `outcomes`."""
         self._recorders: dict[int, OutcomeRecorder] = {}
         self._selected = self.command_database = database
         """The database in which the next command of the transaction starts."""
@@ -88,12 +115,36 @@ class DatabaseOverlay(Overlay):
             return OK
         if args[0].upper() != b"CLIENT" and names_database(args, self._selected):
             return self._transfer(args)
+        if self._is_flush(args):
+            return self._flush(args)
         return self._overlay_of(self._selected).call(args, command)
 
     def execute_in_transaction(self, args: list[bytes]) -> bytes:
         if args[0].upper() != b"CLIENT" and names_database(args, self._selected):
             return self._transfer(args)
+        if self._is_flush(args):
+            return self._flush(args)
         return self._overlay_of(self._selected).execute_in_transaction(args)
+
+    def _is_flush(self, args: list[bytes]) -> bool:
+        """Return whether a command is a flush that two-phase commit can isolate in this cluster format."""
+        return args[0].upper() in FLUSH_COMMANDS and self.format >= WITH_DATABASES
+
+    def _flush(self, args: list[bytes]) -> bytes:
+        """Execute FLUSHDB or FLUSHALL, and return its reply.
+
+        Deleting the fetched keys is enough here: if a later command uses another key, that key is fetched and
+        the request runs again.
+        """
+        if [word.upper() for word in args[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
+            return replies.error(syntax_error().text)
+        groups = self._groups_of_flush(self._selected, args[0].upper())
+        self.flushed_groups.update(groups)
+        for database, fetched in self._fetched.items():
+            for key in fetched.versions:
+                if self._group_of_key(database, key) in groups:
+                    self._overlay_of(database).execute_in_transaction([b"DEL", key])
+        return OK
 
     def _transfer(self, args: list[bytes]) -> bytes:
         """Execute MOVE or COPY, and return its reply."""

@@ -123,10 +123,11 @@ def test_before_finalize_only_database_0_exists():
         assert "comity upgrade finalize" in client(command)
 
 
-def test_flushall_in_a_script_is_rejected_if_it_would_miss_a_database():
+def test_flushall_in_a_script_empties_the_other_databases():
     client = Client(started(1), database=1)
     assert client("SET k v") == OK
-    assert "FLUSHALL" in client("EVAL return(redis.call('flushall')) 0")
+    assert client.pipeline("SELECT 0", "EVAL return(redis.call('flushall')) 0", "SELECT 1") == [OK] * 3
+    assert client.pipeline("DBSIZE", "SET k v") == [0, OK]
     assert client.pipeline("DBSIZE", "MULTI", "FLUSHDB", "EXEC", "DBSIZE") == [1, OK, b"QUEUED", [OK], 0]
 
 

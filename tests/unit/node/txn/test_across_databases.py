@@ -79,6 +79,52 @@ def test_transaction_flushes_and_counts_several_databases(cluster, client):
     assert [Client(cluster, 1, database)("DBSIZE") for database in (0, 1)] == [1, 0]
 
 
+def sizes(cluster):
+    return [Client(cluster, 1, database)("DBSIZE") for database in range(4)]
+
+
+def fill(cluster):
+    for database in range(4):
+        assert Client(cluster, 1, database)("MSET a 1 b 1 c 1 k 1") == OK
+
+
+@pytest.mark.parametrize("database", [0, 1, 2, 3])
+def test_flushall_in_a_script_keeps_only_the_later_writes(cluster, client, database):
+    fill(cluster)
+    script = """
+        local before = redis.call('GET', 'a')
+        redis.call('SET', 'early', 1)
+        redis.call('FLUSHALL')
+        return {before, redis.call('EXISTS', 'a', 'b', 'early'), redis.call('INCR', 'k')}"""
+    assert evaluate(Client(cluster, 2, database), script, 4, "a", "b", "early", "k") == [b"1", 0, 1]
+    assert sizes(cluster) == [int(each == database) for each in range(4)]
+    assert get(cluster, database) == b"1"
+
+
+def test_flushdb_in_a_script_empties_only_the_selected_database(cluster, client):
+    fill(cluster)
+    script = "for _, db in ipairs(ARGV) do redis.call('SELECT', db) redis.call('FLUSHDB', 'async') end"
+    assert evaluate(client, script, 0, 2, 12) is None
+    assert sizes(cluster) == [4, 4, 0, 4]
+    assert "syntax" in evaluate(client, "return redis.call('FLUSHALL', 'now')")
+    assert "read-only" in client("EVAL_RO return(redis.call('flushall')) 0")
+    assert sizes(cluster) == [4, 4, 0, 4]
+
+
+def test_flushall_in_a_script_spares_named_keyspaces(cluster, client):
+    assert client("KEYSPACE CREATE named") == OK
+    assert client.pipeline("SET named:k 1", "SET k 1") == [OK, OK]
+    script = "redis.call('FLUSHALL') return redis.call('MGET', KEYS[1], KEYS[2])"
+    assert evaluate(client, script, 2, "k", "named:k") == [None, b"1"]
+    assert client.pipeline("GET k", "DEL named:k") == [None, 1]
+
+
+def test_transaction_combines_a_flush_with_move(cluster, client):
+    fill(cluster)
+    assert transaction(client, "FLUSHALL", "SET k new", "MOVE k 1") == [OK, OK, 1]
+    assert (sizes(cluster), get(cluster, 1)) == ([0, 1, 0, 0], b"new")
+
+
 @pytest.mark.parametrize(
     ("command", "entry_format", "blocked"),
     [

@@ -74,6 +74,23 @@ def test_reply_too_large_for_a_short_script_is_read_by_a_long_one(cluster):
     assert reply_of(cluster, 1, client) == b":%d\r\n" % (SHORT_SCRIPT_LIMITS.reply_bytes + 1)
 
 
+def test_busy_script_aborts_transactions_while_they_are_queued_or_executed(cluster):
+    assert cluster.call(1, ("CONFIG", "SET", "busy-reply-threshold", 20)) == OK
+    executing, queueing = (start(cluster, 1, ("MULTI",), ("INCR", "k")) for _ in range(2))
+    start(cluster, 1, ("EVAL", FOREVER, 1, "k"))
+    cluster.run(40)
+    cluster.send(1, executing, ("EXEC",))
+    cluster.send(1, queueing, ("INCR", "k"))
+    assert cluster.call(1, ("SCRIPT", "KILL")) == OK
+    cluster.run(20)
+    cluster.send(1, queueing, ("EXEC",))
+    cluster.run(20)
+    assert b"-EXECABORT Transaction discarded because of: BUSY" in cluster.received(1, executing)
+    busy, aborted = cluster.received(1, queueing).splitlines()[2:]
+    assert (busy[:5], aborted[:10]) == (b"-BUSY", b"-EXECABORT")
+    assert cluster.call(1, ("EXISTS", "k")) == b":0\r\n"
+
+
 @pytest.mark.parametrize("setting", ["busy-reply-threshold", "lua-time-limit"])
 def test_busy_script_rejects_its_shard_only_and_is_killed_without_effect(cluster, setting):
     create_keyspace(cluster, "q")
