@@ -164,7 +164,9 @@ class ConfigCommands(Commands):
                 if name in wanted:
                     raise SettingError("duplicate parameter")
                 self._check_scope(name, node, text)
-                wanted[name] = None if node == ALL_NODES and text == setting_of(name).default else text
+                # A database inherits the values without a prefix, so for it the default is a value too.
+                inherits = node != ALL_NODES or is_database_keyspace(name.rpartition(":")[0])
+                wanted[name] = None if text == setting_of(name).default and not inherits else text
             except (SettingError, UnicodeDecodeError) as error:
                 fixed = self._all_settings().get(printable(word).lower())
                 if not str(error) and value is not None and fixed == value.decode("latin-1"):

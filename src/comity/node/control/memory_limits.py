@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
+from comity.formats.keyspace_names import is_database_keyspace
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
 from comity.keyspaces.migrations import COPYING, METADATA_SHARDS
 from comity.node.groups.keyed.eviction import PAUSE_NS, LeaderlessEviction
@@ -88,7 +89,11 @@ class MemoryLimits:
         pair comes from a more specific setting, and overrides an earlier one.
         """
         settings = self.context.settings
-        for setting in sorted(settings.overrides, key=lambda name: name.count(":")):
+        names = list(settings.overrides)
+        if "maxmemory" in names:
+            inheriting = filter(is_database_keyspace, catalogue.shard_maps())
+            names += [name for each in inheriting if (name := f"{each}:maxmemory") not in settings.overrides]
+        for setting in sorted(names, key=lambda name: name.count(":")):
             name, _, plain = setting.rpartition(":")
             if plain != "maxmemory" or not (limit := settings.number(plain, name)):
                 continue

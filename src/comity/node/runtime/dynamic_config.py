@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
+from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_SETTINGS_HISTORY
 from comity.node.runtime.alert_rules import RULES, parse_silences
 from comity.security.redaction import redact_url
@@ -160,7 +161,7 @@ SETTINGS = {
         "0",
         parse_memory,
         "Approximate size limit of a keyspace in bytes; 0 means no limit. Without a keyspace "
-        "prefix, it applies to `default`.",
+        "prefix, it applies to `default`, and separately to each database without a limit of its own.",
         per_keyspace=True,
     ),
     "maxmemory-policy": Setting(
@@ -372,8 +373,10 @@ class DynamicConfig:
         return True
 
     def text(self, name: str, keyspace: str = "") -> str:
-        """Return the value of a setting."""
+        """Return the value of a setting. A numbered database inherits the values without a prefix."""
         full = f"{keyspace}:{name}" if keyspace else name
+        if keyspace and full not in self.overrides and is_database_keyspace(keyspace):
+            full = name
         return self.overrides.get(full, SETTINGS[name].default)
 
     def number(self, name: str, keyspace: str = "") -> int:

@@ -73,6 +73,27 @@ def test_memory_limit_set_before_the_first_write_applies_only_to_that_database()
     assert replies[-1].startswith("OOM")
 
 
+def test_memory_limit_without_a_prefix_applies_to_databases_without_their_own():
+    cluster = started(1)
+    one, two = Client(cluster, database=1), Client(cluster, database=2)
+    assert one("CONFIG SET maxmemory 10kb :db2:maxmemory 0") == OK
+    writes = [f"SET k{number} {'x' * 2000}" for number in range(20)]
+    assert [two(write) for write in writes] == [OK] * 20
+    assert [one(write) for write in writes][-1].startswith("OOM")
+    assert one("CONFIG SET maxmemory-policy allkeys-lru") == OK
+    cluster.run(200)
+    assert one(writes[-1]) == OK
+    assert one("DBSIZE") < 10
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_range_error_names_the_keyspace_of_the_database(shards):
+    client = Client(started(1), database=1)
+    assert client(f"KEYSPACE CREATE :db1 PARTITION hash SHARDS {shards}") == OK
+    for bounds in ("a z", "user: user;"):
+        assert "KEYSPACE ALTER :db1 PARTITION range" in client(f"COMITY.RANGE {bounds}")
+
+
 def test_alter_or_node_settings_define_a_database_before_its_first_write():
     cluster = started(1, wanted={1: (KeyspaceSpec(name=":db2", replication="chain", shards=2),)})
     client = Client(cluster, database=2)
