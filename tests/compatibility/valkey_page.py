@@ -48,9 +48,7 @@ def page(units: list[Unit]) -> str:
     for unit in units:
         lines += [_row(unit.name, name, reason_of(name)) for name in unit.failed]
         lines += [_row(unit.name, EARLY, unit.broken)] if unit.broken else []
-    lines.append(
-        f"\n{SKIPPING}\n\nThese tests would fail and then disturb later tests.\n\n{COLUMNS}"
-    )
+    lines.append(f"\n{SKIPPING}\n\nThese tests would fail and then disturb later tests.\n\n{COLUMNS}")
     lines += [_row(unit.name, name, reason_of(name, SKIPPED)) for unit in units for name in unit.skipped]
     return "".join(lines)
 
