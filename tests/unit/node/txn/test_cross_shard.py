@@ -257,10 +257,17 @@ def test_commands_forbidden_in_a_transaction_are_also_rejected_across_keyspaces(
     replies = call_each(cluster, *multi(once, ("SET", "a:y", 1), ("SET", "b:x", 2)))
     assert b"'client' cannot be inside another command" in replies
     assert call_each(cluster, once, ("GET", "x")) == OK + b"$1\r\n1\r\n"
-    for command in ("FLUSHALL", "DBSIZE", "RANDOMKEY"):
+    for command in ("DBSIZE", "RANDOMKEY"):
         script = f"redis.call('SET', KEYS[1], 1) return redis.call('{command}')"
         assert b"-CROSSSLOT a command on all keys" in call_each(cluster, ("EVAL", script, 2, "a:x", "b:x"))
     assert call_each(cluster, ("GET", "a:y")) == b"$1\r\n1\r\n"
+
+
+def test_flushall_in_a_script_across_keyspaces_empties_only_default() -> None:
+    cluster = cluster_of(*NAMES)
+    script = "redis.call('SET', KEYS[1], 1) return redis.call('FLUSHALL')"
+    assert call_each(cluster, ("SET", "x", 1), ("EVAL", script, 2, "a:x", "b:x")) == OK + OK
+    assert call_each(cluster, ("EXISTS", "x"), ("EXISTS", "a:x")) == b":0\r\n:1\r\n"
 
 
 def test_sort_waits_for_locks_on_the_keys_that_it_looks_up() -> None:
