@@ -85,7 +85,7 @@ READING = {
 }
 
 
-@pytest.mark.parametrize("kind", [kind for kind in GRAMMAR if kind != "fields that expire"])
+@pytest.mark.parametrize("kind", list(GRAMMAR))
 def test_dump_and_restore_interoperate_with_valkey(port: int, kind: str) -> None:
     chooser = random.Random(kind)
     theirs, ours = Redis(port, 2), ComityMachine(2)

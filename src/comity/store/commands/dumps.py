@@ -10,19 +10,25 @@ from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import TOO_LONG, CommandContext
 from comity.store.errors import CommandError
 from comity.store.rdb.crc64 import crc64
-from comity.store.rdb.reading import decode_value
+from comity.store.rdb.flavors import Flavor, flavor_of_version
+from comity.store.rdb.payloads import FOOTER_BYTES, with_footer
+from comity.store.rdb.reading import EXPIRING_HASH, decode_value, expiring_fields, stream_revision
 from comity.store.rdb.writing import encode_value
 from comity.store.replies import bulk
 from comity.store.types.elements import check_count, member_key, parse_double
 from comity.store.types.sorted_sets.order import tree_contents
 from comity.store.types.streams import dumping
+from comity.store.values.field_ttl import first_expiry_ms, set_deadline
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, STREAM, Value, new_value
 
 VERSION = 9
 """The RDB version that DUMP writes, which Redis 5 and later can read."""
 MAX_VERSION = 80
-FOOTER_BYTES = 10
+FLAVOR = Flavor.VALKEY
+"""The flavor in which DUMP writes a hash with field TTLs. No encoding of those suits both projects."""
+TYPES_BEFORE_FORMAT_9 = frozenset((*range(6), *range(10, 22)))
+"""The RDB types that RESTORE accepts in log entries of earlier cluster formats."""
 CHECKSUM_BYTES_PER_VISIT = 16
 """Checksumming this many bytes counts as scanning one key, towards a log entry's work limit."""
 MAX_DUMP_BYTES = 8 << 20
@@ -51,11 +57,41 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR the value is too large for DUMP; read it with its own commands")
     ctx.charge_visits(len(cell[0]) // CHECKSUM_BYTES_PER_VISIT)
     is_stream = cell[0].__class__ is Value and cell[0].kind is STREAM
-    data = dumping.encode_stream(cell[0]) if is_stream else encode_value(cell[0], ctx.now_ms)
+    flavor = FLAVOR if ctx.format >= WITH_DATABASES else None
+    data = dumping.encode_stream(cell[0]) if is_stream else encode_value(cell[0], ctx.now_ms, flavor)
     if len(data) > limit:
         raise CommandError(b"ERR the value is too large for DUMP; read it with its own commands")
-    data += (dumping.VERSION if is_stream else VERSION).to_bytes(2, "little")
-    return bulk(data + crc64(data).to_bytes(8, "little"))
+    if data[0] == FLAVOR.field_ttl_type:
+        return bulk(with_footer(data, FLAVOR.field_ttl_version))
+    return bulk(with_footer(data, dumping.VERSION if is_stream else VERSION))
+
+
+def _decode(ctx: CommandContext, data: bytes, flavor: Flavor) -> bytes | Value | None:
+    """Decode a payload without its footer. Return None for a hash whose fields have all expired."""
+    if ctx.format < WITH_DATABASES and data[0] not in TYPES_BEFORE_FORMAT_9:
+        raise CommandError(BAD_FORMAT)
+    if revision := stream_revision(data[0], flavor):
+        return dumping.decode_stream(ctx, data, revision)
+    kind, found = decode_value(data, flavor)
+    return _build_expiring_hash(ctx, found) if kind == EXPIRING_HASH else _build_value(ctx, kind, found)
+
+
+def _build_expiring_hash(ctx: CommandContext, found: list[bytes]) -> Value | None:
+    fields = expiring_fields(found)
+    if len(set(found[::3])) < len(fields):
+        raise CommandError(BAD_FORMAT)
+    ctx.charge_visits(check_count(2 * len(fields)))
+    ctx.charge_bytes(sum(map(len, found)) + ENTRY_BYTES * len(found))
+    kept = sorted(
+        (member_key(name), held, at_ms) for name, held, at_ms in fields if not 0 < at_ms <= ctx.now_ms
+    )
+    if not kept:
+        return None
+    value = new_value(HASH, ctx.rows).fill(([each[0] for each in kept], [each[1] for each in kept]))
+    for place, _, at_ms in kept:
+        set_deadline(value, place, at_ms)
+    value.metadata = first_expiry_ms(value) or None
+    return value.fill()  # Filling with nothing recomputes the sizes.
 
 
 def _build_value(ctx: CommandContext, kind: str, found: list[bytes]) -> bytes | Value:
@@ -111,15 +147,13 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
     if checksum and crc64(data[:-8]) != checksum:  # A checksum of 0 means none, as in RDB files.
         raise CommandError(BAD_FOOTER)
     try:
-        found = data[:-FOOTER_BYTES]
-        value = (
-            dumping.decode_stream(ctx, found)
-            if found[0] in dumping.STREAM_RDB_TYPES
-            else _build_value(ctx, *decode_value(found))
-        )
+        value = _decode(ctx, data[:-FOOTER_BYTES], flavor_of_version(version))
     except FormatError:
         raise CommandError(BAD_FORMAT) from None
-    ctx.put(key, value, expires_ms)
+    if value is None:
+        ctx.delete(key)
+    else:
+        ctx.put(key, value, expires_ms)
     return OK
 
 

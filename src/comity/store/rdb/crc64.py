@@ -37,11 +37,15 @@ def _shortened(data: bytes, block_bytes: int) -> bytes:
     return b"".join([block.to_bytes(block_bytes, "little") for block in window])
 
 
-def crc64(data: bytes) -> int:
+def crc64(data: bytes, previous: int = 0) -> int:
+    """Return the checksum of `data`, continuing from the checksum `previous` of the bytes before it."""
+    if previous and len(data) >= 8:
+        data = (int.from_bytes(data[:8], "little") ^ previous).to_bytes(8, "little") + data[8:]
+        previous = 0
     for block_bytes in _BLOCK_SIZES:
         if len(data) > 128 * block_bytes:
             data = _shortened(data, block_bytes)
-    found = 0
+    found = previous
     table = _TABLE
     for byte in data:
         found = table[(found ^ byte) & 255] ^ found >> 8

@@ -1,4 +1,4 @@
-"""Redis's packed containers: listpacks, ziplists and intsets."""
+"""Redis's packed containers: listpacks, ziplists, zipmaps and intsets."""
 
 from __future__ import annotations
 
@@ -129,3 +129,25 @@ def decode_intset(data: bytes) -> list[bytes]:
     if width not in (2, 4, 8) or len(data) != 8 + width * count:
         raise FormatError("invalid intset")
     return [_signed(data, at, width) for at in range(8, len(data), width)]
+
+
+def zipmap(data: bytes) -> list[bytes]:
+    """Decode the alternating fields and values of a zipmap, the small hash of Redis 2.4 and earlier."""
+    found: list[bytes] = []
+    at = 1
+    try:
+        while data[at] != END:
+            size = data[at]
+            at += 1
+            if size == 254:
+                size = int.from_bytes(data[at : at + 4], "little")
+                at += 4
+            padding = 0
+            if len(found) % 2:  # Unused bytes may follow a value.
+                padding = data[at]
+                at += 1
+            found.append(_string(data, at, size))
+            at += size + padding
+    except IndexError:
+        raise FormatError("truncated zipmap") from None
+    return found

@@ -48,6 +48,15 @@ def first_expiry_ms(value: Value) -> int:
     return int.from_bytes(value.trees[2].at(0)[0][:TIME_BYTES], "big")
 
 
+def next_expiry_ms(value: Value, now_ms: int) -> int:
+    """Return the earliest expiry time of any field that is unexpired at `now_ms`, or 0 if there is none."""
+    if len(value.trees) == 1:
+        return 0
+    order = value.trees[2]
+    position = order.rank(_sortable_time(now_ms + 1))
+    return int.from_bytes(order.at(position)[0][:TIME_BYTES], "big") if position < len(order) else 0
+
+
 def last_expiry_ms(value: Value) -> int:
     """Return the time at which all fields will have expired, or 0 if some field has no TTL."""
     if not first_expiry_ms(value) or len(value.trees[2]) < len(value.trees[0]):

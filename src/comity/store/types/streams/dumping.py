@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from comity.formats.errors import FormatError
 from comity.store.context import CommandContext
 from comity.store.rdb.listpack import encode_listpack, listpack
-from comity.store.rdb.reading import Reader
+from comity.store.rdb.reading import Reader, skip_producers
 from comity.store.rdb.writing import length, string
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
@@ -23,17 +23,22 @@ from comity.store.types.streams.state import (
 )
 from comity.store.values.value import STREAM, Value, new_value
 
-RDB_STREAM_V1, RDB_STREAM_V2, RDB_STREAM_V3 = 15, 19, 21
-STREAM_RDB_TYPES = (RDB_STREAM_V1, RDB_STREAM_V2, RDB_STREAM_V3)
-"""The RDB type bytes of streams. Later ones have more fields."""
+STREAM_RDB_TYPES = (15, 19, 21, 26, 27)
+"""The RDB types of streams. Only Redis has the last two."""
+RDB_STREAM_V3 = 21
+"""The RDB type in which streams are written."""
 VERSION = 11
-"""The RDB version of the newest stream encoding, which Redis 7.2 and later can read."""
+"""The RDB version of that type, which Redis 7.2 and later can read."""
 
 ENTRIES_PER_LISTPACK = 100
 """The number of entries written to each listpack."""
 DELETED, SAME_FIELDS = 1, 2
 """The flags of a stream entry in a listpack."""
 INT64_LIMIT = 1 << 63
+OWNER_OF_RELEASED = b""
+"""The consumer that receives the pending entries that Redis's XNACK has released. XPENDING in Redis shows the
+same name for them.
+"""
 
 
 def _encode_id(place: bytes) -> bytes:
@@ -104,7 +109,7 @@ def encode_stream(value: Value) -> bytes:
     return b"".join(parts)
 
 
-def _entries(master: bytes, elements: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
+def node_entries(master: bytes, elements: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
     """Yield (ID, alternating fields and values) for each undeleted entry of a listpack node."""
     numbers = iter(elements)
 
@@ -145,26 +150,22 @@ class _StreamReader(Reader):
             raise FormatError("a count that is none")
         return found
 
-    def time(self) -> int:
-        """Read a time in Unix milliseconds."""
-        return int.from_bytes(self.take(8), "little", signed=True)
 
-
-def decode_stream(ctx: CommandContext, data: bytes) -> Value:
+def decode_stream(ctx: CommandContext, data: bytes, revision: int) -> Value:
     """Decode a stream from a DUMP payload without its footer, or raise `FormatError`."""
     value = new_value(STREAM, ctx.rows)
     try:
-        return _read_stream(value, _StreamReader(data[1:]), data[0])
+        return _read_stream(value, _StreamReader(data[1:]), revision)
     except (FormatError, ValueError, OverflowError, StopIteration, RuntimeError, KeyError) as error:
         ctx.discard(value)
         raise FormatError(f"a stream that is none: {error!r}") from None
 
 
-def _read_stream(value: Value, reader: _StreamReader, form: int) -> Value:
+def _read_stream(value: Value, reader: _StreamReader, revision: int) -> Value:
     tree, last = value.trees[0], b""
     for _ in range(reader.length()[0]):
         master = reader.string()
-        for place, fields in _entries(master, listpack(reader.string())):
+        for place, fields in node_entries(master, listpack(reader.string())):
             if place <= last or len(master) != len(ZERO_ID):
                 raise FormatError("ids that do not rise")
             last = place
@@ -172,25 +173,29 @@ def _read_stream(value: Value, reader: _StreamReader, form: int) -> Value:
     if reader.length()[0] != len(tree):
         raise FormatError("another number of entries than it says")
     metadata = StreamMetadata(last=reader.id(), added=len(tree))
-    if form > RDB_STREAM_V1:
+    if revision >= 2:
         reader.id()
         metadata = metadata._replace(deleted=reader.id(), added=reader.count())
     if metadata.last < last:
         raise FormatError("entries behind the last one")
     for _ in range(reader.length()[0]):
-        metadata = _read_group(reader, value, metadata, form)
+        metadata = _read_group(reader, value, metadata, revision)
+    if revision >= 4:
+        skip_producers(reader)
     if reader.offset != len(reader.data):
         raise FormatError("more than a stream")
     value.metadata = metadata
     return value
 
 
-def _read_group(reader: _StreamReader, value: Value, metadata: StreamMetadata, form: int) -> StreamMetadata:
+def _read_group(
+    reader: _StreamReader, value: Value, metadata: StreamMetadata, revision: int
+) -> StreamMetadata:
     """Read one consumer group into the stream, and return the updated metadata."""
     name, last = reader.string(), reader.id()
     if name in metadata.groups:
         raise FormatError("a group that is there twice")
-    read = reader.length()[0] if form > RDB_STREAM_V1 else INT64_LIMIT
+    read = reader.length()[0] if revision >= 2 else INT64_LIMIT
     number = metadata.numbers + 1
     group = Group(number, last, read if read < INT64_LIMIT else UNKNOWN_READ_COUNT, {})
     pending = {reader.take(16): (reader.time(), reader.count()) for _ in range(reader.length()[0])}
@@ -198,12 +203,18 @@ def _read_group(reader: _StreamReader, value: Value, metadata: StreamMetadata, f
     for _ in range(reader.length()[0]):
         number += 1
         consumer_name, seen_ms = reader.string(), reader.time()
-        consumer = Consumer(number, seen_ms, reader.time() if form == RDB_STREAM_V3 else seen_ms)
+        consumer = Consumer(number, seen_ms, reader.time() if revision >= 3 else seen_ms)
         if group.consumers.setdefault(consumer_name, consumer) is not consumer:
             raise FormatError("a consumer that is there twice")
         for _ in range(reader.length()[0]):
             place = reader.take(16)
             pel.deliver(place, consumer, *pending.pop(place))
+    for _ in range(reader.length()[0] if revision >= 5 else 0):
+        if OWNER_OF_RELEASED not in group.consumers:
+            number += 1
+            group.consumers[OWNER_OF_RELEASED] = Consumer(number, 0, -1)
+        place = reader.take(16)
+        pel.deliver(place, group.consumers[OWNER_OF_RELEASED], *pending.pop(place))
     if pending:
         raise FormatError("entries that are pending for nobody")
     return metadata._replace(groups={**metadata.groups, name: group}, numbers=number)
