@@ -29,6 +29,7 @@ class CommandInfo:
         "failed",
         "first_key",
         "has_nested_replies",
+        "is_flush",
         "is_range_command",
         "kind",
         "looks_up_keys",
@@ -82,6 +83,7 @@ class CommandInfo:
         policies = [tip for tip in command.tips if tip.startswith("request_policy")]
         self.all_shards = bool(policies) and not command.first_key and self.kind != LOCAL
         """Whether the command names no key and applies to all shards, such as DBSIZE."""
+        self.is_flush = command.name in (b"FLUSHALL", b"FLUSHDB")
         self.all_databases = command.name == b"FLUSHALL"
         """Whether the command applies to all databases, whichever one the client has selected."""
         self.admission_class = ADDS if self.kind == LOG and "denyoom" in command.flags else self.kind

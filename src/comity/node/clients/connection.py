@@ -150,6 +150,8 @@ class Connection(msgspec.Struct, eq=False):
     """The database of the last valid SELECT that was queued since MULTI, or None if there is none."""
     watch_epoch: int = 0
     """The newest swap epoch at the time of the first WATCH. See `KeyRouter.swap_epochs`."""
+    exec_must_catch_up: bool = False
+    """Whether FLUSHALL is queued, and EXEC has yet to learn of the databases that other nodes created."""
     multi_late_changes: set[bytes] = set()
     """The names of the commands queued since MULTI that change the login or the function libraries."""
     reply_filter: Callable[[ClientRequest, bytes], bytes | None] | None = None
@@ -275,7 +277,7 @@ class Connection(msgspec.Struct, eq=False):
         """Leave MULTI and unwatch all keys."""
         self.multi_commands = None
         self.multi_bytes = 0
-        self.multi_failed = False
+        self.multi_failed = self.exec_must_catch_up = False
         self.multi_database = None
         self.multi_late_changes.clear()
         self.watches.clear()

@@ -46,7 +46,7 @@ class Admission:
             info is None
             or info.may_block
             or info.runs_script
-            or info.all_databases
+            or info.is_flush
             or (info.node_subcommands and info.is_node_subcommand(args))
             or (info.may_name_database and names_database(args, connection.database))
             or not info.min_args <= len(args) <= info.max_args

@@ -13,14 +13,17 @@ from functools import partial
 from comity.formats import resp
 from comity.formats.versions import REQUIRES_FINALIZE, WITH_DATABASES
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
-from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection, Executor
+from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.admission import account_dequeued_bytes, is_client_once
+from comity.node.dispatch.batched_flush import BatchedFlush
 from comity.node.dispatch.local import Commands
+from comity.node.dispatch.scatter_gather import ScatterGather
+from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session
 from comity.node.runtime.errors import HELD
 from comity.replica import LINEARIZABLE
 from comity.store import replies
-from comity.store.commands.arguments import NOT_AN_INTEGER, WRONG_DATABASE, integer
+from comity.store.commands.arguments import NOT_AN_INTEGER, WRONG_DATABASE, integer, syntax_error
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError
 from comity.store.execution import execute_guarded
@@ -29,8 +32,8 @@ from comity.store.state_machine import StateMachine
 NOT_IN_CLUSTER_MODE = b"-ERR SELECT is not allowed in cluster mode\r\n"
 NOT_FINALIZED = resp.error(f"ERR a database other than 0 {REQUIRES_FINALIZE}")
 FLUSHALL_UNSUPPORTED = (
-    b"-ERR FLUSHALL is not supported in keyspace '%b' (%b): nothing was done; use FLUSHDB in the other "
-    b"databases, and DEL or KEYSPACE DROP for this keyspace\r\n"
+    b"-ERR FLUSHALL with CLIENT ONCE is not supported in keyspace '%b' (%b): nothing was done; send it "
+    b"without CLIENT ONCE\r\n"
 )
 
 DELETIONS = frozenset({"del", "unlink", "flushdb"})
@@ -44,7 +47,7 @@ class Databases(Commands):
     create: Callable[[int, Callable[[bytes], None]], None]
     """Starts to create a database, and calls back with the reply."""
     refresh_catalogue: Callable[[], None]
-    scatter_gather: Executor
+    scatter_gather: ScatterGather
     _creating: set[int] = field(default_factory=set)
     _creation_errors: dict[int, bytes] = field(default_factory=dict)
     """Why the last attempt to create each database failed, until a client has been told."""
@@ -125,6 +128,18 @@ class Databases(Commands):
             and self.context.format >= WITH_DATABASES
         )
 
+    def executes_flush(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
+        """Return whether a command is a client's FLUSHALL, or its FLUSHDB in a database that has no log."""
+        if info.name != "flushdb":
+            return self.flushes_all(connection, info, args)
+        table = self.router.tables[connection.database]
+        return (
+            table.exists
+            and connection.proxied_group == NO_GROUP
+            and self.context.format >= WITH_DATABASES
+            and any(map(_lacks_log, table.default_owner.groups))
+        )
+
     def dequeue_reads(self, connection: Connection, info: CommandInfo) -> ClientRequest | None:
         """Dequeue the leading commands that a missing database can answer, or return None until all earlier
         commands are answered.
@@ -148,17 +163,42 @@ class Databases(Commands):
     # -- execution
 
     def submit(self, request: ClientRequest) -> None:
-        """Catch up with the metadata group, and then execute FLUSHALL or the reads of a missing database."""
+        """Execute a flush, or the reads of a missing database."""
+        if request.mode == LOG and request.info.name == "flushdb":
+            request.connection.add_outstanding(LOG, NO_GROUP)
+            self._flush_in_batches(request)
+        else:
+            self._catch_up(request, partial(self._on_caught_up, request))
+
+    def catch_up_before_exec(self, request: ClientRequest) -> None:
+        """Catch up with the metadata group and then requeue an EXEC, so that a FLUSHALL in its transaction
+        covers every database.
+        """
+        connection = request.connection
+
+        def done(answers: list[bytes]) -> None:
+            if answers[0][:1] == b"-" and answers[0] != HELD:
+                connection.discard_transaction()
+                self.clients.deliver_error([request], answers[0])
+                return
+            self.refresh_catalogue()
+            connection.exec_must_catch_up = held = answers[0] == HELD
+            self.clients.requeue_commands(connection, request.commands, hold=held)
+
+        self._catch_up(request, done)
+
+    def _catch_up(self, request: ClientRequest, done: Callable[[list[bytes]], None]) -> None:
+        """Make a request outstanding, and call `done` after a linearizable read in the metadata group."""
         request.connection.add_outstanding(LOG, NO_GROUP, request.count)
         metadata = self.router.default
         if (rejection := self.admission.rejection(metadata, write=False)) is not None:
-            self._on_caught_up(request, [rejection])
+            done([rejection])
             return
         info, session = self.admission.command_index.by_name[b"WATCH"], new_session(self.context)
         read = ClientRequest(
             session, metadata, info, READ, LINEARIZABLE, [[b"WATCH", b""]], request.arrived_ns
         )
-        read.finish = partial(self._on_caught_up, request)
+        read.finish = done
         metadata.submit(read)
 
     def _on_caught_up(self, request: ClientRequest, answers: list[bytes]) -> None:
@@ -180,15 +220,30 @@ class Databases(Commands):
             self.clients.deliver([request], [execute_guarded(empty, args) for args in request.commands])
 
     def _flush_all(self, request: ClientRequest) -> None:
-        """Send FLUSHALL to every group that it covers, or to none if one of them cannot execute it."""
+        """Empty every group that FLUSHALL covers."""
         for group in self.router.flushed_groups():
-            if not group.has_log:
+            if _lacks_log(group):
+                if request.info.all_databases:
+                    self._flush_in_batches(request)
+                    return
                 names = group.keyspace_name.encode(), group.protocol.name.encode()
                 self.clients.deliver([request], [FLUSHALL_UNSUPPORTED % names])
                 return
         request.connection.outstanding -= 1  # Submitting counts the command as outstanding again.
         request.info = self.admission.command_index.by_name[b"FLUSHALL"]
         self.scatter_gather.submit(request)
+
+    def _flush_in_batches(self, request: ClientRequest) -> None:
+        options = [word.upper() for word in request.commands[0][1:]]
+        if options in ([], [b"ASYNC"], [b"SYNC"]):
+            BatchedFlush(self.scatter_gather, request).flush_next_group()
+        else:
+            self.clients.deliver([request], [replies.error(syntax_error().text)])
+
+
+def _lacks_log(group: GroupHandle) -> bool:
+    """Return whether a group serves keys without a log. A placeholder serves none."""
+    return not (group.has_log or group.frozen or group.closed_reason)
 
 
 def _leaves_empty(info: CommandInfo, args: list[bytes]) -> bool:

@@ -53,7 +53,7 @@ class Executors:
     scatter_gather: ScatterGather
     """Splits a command or a pipeline into independent parts, one for each group."""
     databases: Databases
-    """Runs FLUSHALL, and the reads of databases that do not exist."""
+    """Runs FLUSHALL, FLUSHDB in a database without a log, and the reads of databases that do not exist."""
 
 
 class Dispatcher:
@@ -114,7 +114,7 @@ class Dispatcher:
                 if connection.proxied_group == NO_GROUP:
                     return self._dequeue_alone(connection, self.executors.local, info)
                 error = MALFORMED_RELAY
-            elif (info.all_databases or info.kind == LOCAL) and databases.flushes_all(connection, info, args):
+            elif (info.is_flush or info.kind == LOCAL) and databases.executes_flush(connection, info, args):
                 return self._dequeue_alone(connection, databases, info)
             elif info.may_name_database and names_database(args, connection.database):
                 return self._dequeue_alone(connection, self.executors.cross_shard, info)

@@ -221,7 +221,7 @@ class ScatterGather(GroupHandle):
             )
             found.setdefault(group.number, (group, []))[1].append(position)
         return [
-            self._sub_request(
+            self.sub_request(
                 request, group, [request.commands[position] for position in positions], positions
             )
             for group, positions in found.values()
@@ -240,7 +240,7 @@ class ScatterGather(GroupHandle):
         for group, positions in found.values():
             chosen = [keys[position] for position in positions]
             commands = [[name, *chosen]] if group.has_log else [[name, key] for key in chosen]
-            parts.append(self._sub_request(request, group, commands, positions))
+            parts.append(self.sub_request(request, group, commands, positions))
         return parts
 
     def _split_by_range(self, request: ClientRequest) -> list[SubRequest]:
@@ -249,7 +249,7 @@ class ScatterGather(GroupHandle):
         """
         name, start, end, *options = request.commands[0]
         found = [
-            self._sub_request(request, group, [[name, first, last, *options]], [])
+            self.sub_request(request, group, [[name, first, last, *options]], [])
             for group, first, last in self.router.tables[request.connection.database].split_range(start, end)
         ]
         return found[::-1] if b"REV" in [word.upper() for word in options] else found
@@ -264,15 +264,16 @@ class ScatterGather(GroupHandle):
         for group in self.router.tables[request.connection.database].groups_covered(
             request.info, request.commands[0]
         ):
-            part = self._sub_request(request, group, [args], [])
+            part = self.sub_request(request, group, [args], [])
             part.connection.database = self.router.database_of(group.number)
             part.connection.proxied_group = group.key  # This part must not be rerouted to another group.
             parts.append(part)
         return parts
 
-    def _sub_request(
+    def sub_request(
         self, request: ClientRequest, group: GroupHandle, commands: list[list[bytes]], positions: list[int]
     ) -> SubRequest:
+        """Return a part of a request, queued on a new connection that has the client's settings."""
         client = request.connection
         connection = Connection(
             -self.context.next_request_id(), client.address, resp.RequestParser(), self.context.now_ns
@@ -471,6 +472,13 @@ def _merge_ranges(fan_out: FanOut, router: KeyRouter) -> bytes:
         if following not in NULL_REPLIES:
             break
     return resp.array([following, resp.array(found)])
+
+
+def parse_scan_page(reply: bytes) -> tuple[bytes, list[bytes]]:
+    """Return the cursor and the keys in a reply to SCAN."""
+    _, _, body = reply.partition(b"\r\n")
+    end = _bulk_end(body, 0)
+    return _bulk_payload(body[:end]), [_bulk_payload(item) for item in _array_items(body[end:])]
 
 
 def _scan_position(group: GroupHandle, key: bytes) -> int:

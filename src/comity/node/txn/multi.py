@@ -13,6 +13,7 @@ from functools import partial
 from typing import cast
 
 from comity.formats import resp
+from comity.formats.versions import WITH_DATABASES
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import UNCOUNTED_INPUT_BYTES
@@ -103,6 +104,9 @@ class MultiExec(Commands):
     def submit(self, request: ClientRequest) -> None:
         """Handle a command that arrives after MULTI: queue it, reject it, or end the transaction."""
         connection, info, args = request.connection, request.info, request.commands[0]
+        if connection.exec_must_catch_up and _is_exec(info, args) and not connection.multi_failed:
+            self.databases.catch_up_before_exec(request)
+            return
         if info.name == "exec":
             reply = self._execute(connection, info)
         elif is_client_once(args) and len(args) == 5 and args[4].upper() == b"EXEC" and info.name == "client":
@@ -149,6 +153,8 @@ class MultiExec(Commands):
             error = OVERLOADED
         else:
             queued.append((info, args))
+            if info.all_databases and self.context.format >= WITH_DATABASES:
+                connection.exec_must_catch_up = True
             if info.name == "select" and isinstance(
                 index := self.databases.parse_index(connection, args[1]), int
             ):
@@ -516,6 +522,11 @@ class MultiExec(Commands):
                 connection.watches[number, key] = version
                 connection.multi_bytes += len(key)
         return [resp.OK]
+
+
+def _is_exec(info: CommandInfo, args: list[bytes]) -> bool:
+    once = info.name == "client" and len(args) == 5 and is_client_once(args) and args[4].upper() == b"EXEC"
+    return once or info.name == "exec"
 
 
 def _join_without(positions: set[int], replies: list[bytes]) -> bytes:

@@ -120,5 +120,5 @@ def test_other_names_with_a_colon_stay_invalid(name):
 def test_flushall_with_a_leaderless_database_is_rejected_and_deletes_nothing():
     zero = Client(started(1))
     assert zero.pipeline("KEYSPACE CREATE :db1 REPLICATION quorum", "SET k v") == [OK, OK]
-    assert zero("FLUSHALL").startswith("ERR FLUSHALL is not supported in keyspace ':db1' (quorum)")
+    assert "not supported in keyspace ':db1' (quorum)" in zero("CLIENT ONCE me 1 FLUSHALL")
     assert zero("GET k") == b"v"

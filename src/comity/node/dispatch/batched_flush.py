@@ -1,0 +1,106 @@
+"""FLUSHDB and FLUSHALL over groups that have no log, whose keys are listed and then deleted in batches.
+
+The flush is not atomic: a key that is written while it runs may remain.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from comity.formats import resp
+from comity.node.clients.connection import ClientRequest
+from comity.node.dispatch.scatter_gather import ScatterGather, parse_scan_page
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.keyed.requests import error_of
+from comity.node.runtime.errors import MOVED
+
+BATCH_KEYS = 256
+
+
+class BatchedFlush:
+    """One flush in progress. It empties one group after another, and its request counts as outstanding."""
+
+    def __init__(self, scatter_gather: ScatterGather, request: ClientRequest) -> None:
+        self.scatter_gather = scatter_gather
+        self.router = scatter_gather.router
+        self.clients = scatter_gather.clients
+        self.request = request
+        self._groups = list(self._covered_groups())
+        self._remaining = deque(self._groups)
+        self._has_deleted = False
+
+    def _covered_groups(self) -> Sequence[GroupHandle]:
+        request = self.request
+        table = self.router.tables[request.connection.database]
+        return table.groups_covered(request.info, request.commands[0])
+
+    def flush_next_group(self) -> None:
+        """Start to empty the next group, or answer the client if none is left."""
+        if not self._remaining:
+            if self._groups == list(self._covered_groups()):
+                self.clients.deliver([self.request], [resp.OK])
+            else:
+                self._restart()
+        elif self._remaining[0].has_log:
+            self._send(self.request.commands, partial(self._on_deleted, b"0"), pinned=True)
+        else:
+            self._scan(b"0")
+
+    def _restart(self) -> None:
+        """Repeat the whole command, because keys have migrated to other groups."""
+        self.clients.requeue_commands(self.request.connection, self.request.commands, hold=True)
+
+    def _scan(self, cursor: bytes) -> None:
+        self._send([[b"SCAN", cursor, b"COUNT", b"%d" % BATCH_KEYS]], self._on_page, pinned=True)
+
+    def _on_page(self, replies: list[bytes]) -> None:
+        cursor, keys = parse_scan_page(replies[0])
+        number = self._remaining[0].number
+        deletions = [[b"DEL", key] for key in keys if self.router.still_owns(number, key)]
+        if deletions:
+            self._send(deletions, partial(self._on_deleted, cursor), pinned=False)
+        else:
+            self._continue_at(cursor)
+
+    def _on_deleted(self, cursor: bytes, replies: list[bytes]) -> None:
+        self._has_deleted = True
+        self._continue_at(cursor)
+
+    def _continue_at(self, cursor: bytes) -> None:
+        if cursor == b"0":
+            self._remaining.popleft()
+            self.flush_next_group()
+        else:
+            self._scan(cursor)
+
+    def _send(self, commands: list[list[bytes]], done: Callable[[list[bytes]], None], pinned: bool) -> None:
+        """Run commands in the next turn, and call `done` if all of them succeed. Commands that are `pinned`
+        go to the current group, and the others are routed by their keys.
+        """
+        group = self._remaining[0]
+        connection = self.scatter_gather.sub_request(self.request, group, commands, []).connection
+        connection.needs_acl_check = False  # The permission to flush includes listing and deleting.
+        connection.database = self.router.database_of(group.number)
+        if connection.level not in group.guarantees.levels:
+            connection.level = ""
+        if pinned:
+            connection.proxied_group = group.key
+        replies: list[bytes] = []
+
+        def on_output() -> None:
+            replies.extend(connection.output)
+            connection.output = []
+            if len(replies) < len(commands):
+                return
+            connection.close_internal()
+            if MOVED in replies:
+                self._restart()
+            elif error := error_of([resp.OK, *replies] if self._has_deleted else replies, writes=True):
+                self.clients.deliver([self.request], [error])
+            else:
+                done(replies)
+
+        connection.on_output = on_output
+        self.clients.defer(connection)

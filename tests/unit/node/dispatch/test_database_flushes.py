@@ -1,0 +1,53 @@
+"""FLUSHDB and FLUSHALL in leaderless databases, and FLUSHALL in a transaction on a lagging node."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_client import OK, Client, started
+
+from comity.node.dispatch import batched_flush
+
+
+@pytest.mark.parametrize(
+    "definition", ["gossip", "quorum PARTITION hash SHARDS 2", "quorum REPLICAS 1", "paxos"]
+)
+def test_flushes_delete_all_keys_of_a_leaderless_database(definition, monkeypatch):
+    monkeypatch.setattr(batched_flush, "BATCH_KEYS", 4)
+    cluster = started()
+    zero = Client(cluster)
+    assert zero.pipeline(f"KEYSPACE CREATE :db1 REPLICATION {definition}", "SET job 1") == [OK, OK]
+    assert zero("ACL SETUSER flusher on nopass ~* +flushall +flushdb +select") == OK
+    for node, command in ((2, "FLUSHDB"), (3, "FLUSHDB ASYNC"), (1, "FLUSHALL")):
+        assert zero("DBSIZE") == 1
+        cache = Client(cluster, node, 1)
+        assert cache.pipeline(*[f"SET k{number} v" for number in range(10)]) == [OK] * 10
+        cluster.run(200)
+        assert cache.pipeline("FLUSHDB NEVER", "DBSIZE") == ["ERR syntax error", 10]
+        replies = cache.pipeline("AUTH flusher x", command, "AUTH default x", "SET later v", "KEYS *")
+        assert replies == [OK, OK, OK, OK, [b"later"]]
+        assert cache("DEL later") == 1
+    assert zero("DBSIZE") == 0
+
+
+def test_flushdb_of_a_leaderless_database_without_a_quorum_reports_an_error():
+    cluster = started()
+    cache = Client(cluster, 1, 1)
+    assert cache.pipeline("KEYSPACE CREATE :db1 REPLICATION quorum", "SET k v") == [OK, OK]
+    cluster.kill(2)
+    cluster.kill(3)
+    assert cache("FLUSHDB", within_ms=8000).startswith(("CLUSTERDOWN", "TRYAGAIN"))
+
+
+def test_flushall_in_a_transaction_covers_a_database_that_the_node_has_not_heard_of():
+    cluster = started()
+    leader = cluster.elect()
+    behind = leader % 3 + 1
+    writer, late = Client(cluster, leader, 1), Client(cluster, behind)
+    assert late.pipeline("MULTI", "FLUSHALL") == [OK, b"QUEUED"]
+    cluster.cut |= {(node, behind) for node in cluster.hosts}
+    assert writer("SET k new") == OK
+    late.send("EXEC", "PING")
+    cluster.run(50)
+    cluster.cut.clear()
+    assert late.receive(2) == [[OK], b"PONG"]
+    assert writer("EXISTS k") == 0
