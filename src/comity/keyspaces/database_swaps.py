@@ -4,6 +4,7 @@ A swap takes two catalogue updates, like the last stages of a migration:
 
 1. `begin`: nodes that know of the swap hold all commands for the two databases. The controller then freezes
    each of their groups, whose log from then on rejects commands that were routed by an older catalogue.
+   It copies the client sessions of each database to the other, so that retries are still recognized.
 2. `finish`: once all groups are frozen, no node can use the old mapping, and the new one takes effect. If a
    group does not respond, the swap is cancelled instead.
 """

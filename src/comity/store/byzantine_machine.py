@@ -17,6 +17,7 @@ from comity.store.change_feed import ChangeFeed
 from comity.store.command_table import INTERNAL
 from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
+from comity.store.commands.transfers import ARRIVE, DEPART
 from comity.store.context import CommandContext
 from comity.store.engines import Engine
 from comity.store.execution import execute_nested
@@ -40,7 +41,10 @@ _FORBIDDEN_COMMAND_PLACEHOLDER = [b"(only nodes give this command)"]
 
 def _execute_within(context: CommandContext, args: list[bytes]) -> bytes:
     return execute_nested(
-        context, _FORBIDDEN_COMMAND_PLACEHOLDER if args and args[0].upper() in (IMPORT_PART, PATCH) else args
+        context,
+        _FORBIDDEN_COMMAND_PLACEHOLDER
+        if args and args[0].upper() in (IMPORT_PART, PATCH, ARRIVE, DEPART)
+        else args,
     )
 
 

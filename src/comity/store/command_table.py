@@ -25,8 +25,10 @@ from comity.store.commands import (
     objects,
     patches,
     ranges,
+    session_export,
     sorting,
     transactions,
+    transfers,
     two_phase,
 )
 from comity.store.scripts import effects
@@ -106,6 +108,8 @@ INTERNAL: Mapping[bytes, Command] = MappingProxyType(
             *excerpts.COMMANDS,
             *migration.COMMANDS,
             *patches.COMMANDS,
+            *session_export.COMMANDS,
+            *transfers.COMMANDS,
             *two_phase.COMMANDS,
         )
     }

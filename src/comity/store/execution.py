@@ -19,6 +19,7 @@ from comity.store.command_table import (
 )
 from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
+from comity.store.commands.transfers import ARRIVE, DEPART
 from comity.store.commands.two_phase import KEEP
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError, StoreError
@@ -66,7 +67,13 @@ READ_DISPATCH = _dispatch_table(
 )
 
 
-_NON_NESTABLE_COMMANDS = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {IMPORT_PART, PATCH, KEEP}
+_NON_NESTABLE_COMMANDS = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {
+    IMPORT_PART,
+    PATCH,
+    KEEP,
+    ARRIVE,
+    DEPART,
+}
 _NESTABLE_WRITES = {
     name: entry
     for name, entry in LOG_DISPATCH.items()

@@ -12,6 +12,7 @@ from itertools import takewhile
 from comity.store.change_feed import EXPIRED, Touched
 from comity.store.command_table import find
 from comity.store.commands.migration import DELETE_MIGRATED
+from comity.store.commands.transfers import ARRIVE, DEPART
 from comity.store.layout import Cell
 from comity.store.types.write_options import EXPIRY_OPTIONS
 
@@ -97,6 +98,10 @@ def events_of(args: list[bytes], touched: Touched) -> Iterator[Event]:
             continue
         if before[0] is None and now[0] is not None:
             yield "n", "new", key
+        if name in (ARRIVE, DEPART):
+            if event := "move_from" if name == DEPART else args[5].decode("latin-1"):
+                yield "g", event, key
+            continue
         event = _event(name, args, key, now)
         if event in ("expire", "persist", "copy_to", "del") or name in (b"RENAME", b"RENAMENX"):
             kind = "g"

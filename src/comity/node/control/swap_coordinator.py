@@ -1,4 +1,5 @@
-"""The controller's side of SWAPDB: freezes the groups of both databases, and then finishes the swap.
+"""The controller's side of SWAPDB: freezes the groups of both databases, gives each database the other's
+client sessions, and then finishes the swap.
 
 See `comity.keyspaces.database_swaps`. A new controller simply freezes the groups again.
 """
@@ -11,8 +12,9 @@ from functools import partial
 
 from comity.formats import resp
 from comity.keyspaces import database_swaps
-from comity.keyspaces.catalogue import Catalogue
+from comity.keyspaces.catalogue import Catalogue, DatabaseSwap
 from comity.node.control.metadata_group import MetadataGroup
+from comity.node.control.session_copy import SessionCopy
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import SECOND_NS
@@ -31,6 +33,8 @@ class _Progress:
     deadline_ns: int
     frozen_groups: set[int] = field(default_factory=set)
     pending_groups: set[int] = field(default_factory=set)
+    copied_groups: set[int] = field(default_factory=set)
+    """The groups whose client sessions the other database has."""
 
 
 @dataclass(eq=False)
@@ -57,8 +61,9 @@ class SwapCoordinator:
             for number in swap.groups
             if number not in progress.frozen_groups and not self.metadata.was_dropped(number)
         ]
-        if not remaining or self.context.now_ns >= progress.deadline_ns:
-            return database_swaps.finish(catalogue, succeeded=not remaining)
+        succeeded = not remaining and self._copy_sessions(catalogue, swap, progress)
+        if succeeded or self.context.now_ns >= progress.deadline_ns:
+            return database_swaps.finish(catalogue, succeeded=succeeded)
         for number in remaining:
             group = self.router.serving_handle(number)
             if number not in progress.pending_groups and group is not self.router.unknown_placeholder:
@@ -66,6 +71,27 @@ class SwapCoordinator:
                 command = [FREEZE, b"%d" % self.metadata.version]
                 submit_or_fail(group, [command], partial(self._on_reply, progress, number))
         return None
+
+    def _copy_sessions(self, catalogue: Catalogue, swap: DatabaseSwap, progress: _Progress) -> bool:
+        """Start the copies of client sessions that are missing. Return whether none is missing."""
+        first, second = (database_swaps.group_numbers(catalogue, each) for each in (swap.first, swap.second))
+
+        def is_wanted() -> bool:
+            return self._progress is progress and self.context.now_ns < progress.deadline_ns
+
+        for sources, targets in ((first, second), (second, first)):
+            for number in sources:
+                if number not in progress.copied_groups and number not in progress.pending_groups:
+                    progress.pending_groups.add(number)
+                    done = partial(self._on_copied, progress, number)
+                    SessionCopy(self.router, number, targets, is_wanted, done).read_page()
+        return progress.copied_groups.issuperset((*first, *second))
+
+    def _on_copied(self, progress: _Progress, number: int, succeeded: bool) -> None:
+        progress.pending_groups.discard(number)
+        if succeeded:
+            progress.copied_groups.add(number)
+            self.on_progress()
 
     def _on_reply(self, progress: _Progress, number: int, replies: list[bytes]) -> None:
         progress.pending_groups.discard(number)

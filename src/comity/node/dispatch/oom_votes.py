@@ -12,6 +12,7 @@ from comity.node.groups.local import Replica
 from comity.store.commands import two_phase
 from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
+from comity.store.commands.transfers import ARRIVE
 
 
 def reject_prepares_if_full(group: Replica, commands: list[list[bytes]]) -> dict[int, bytes]:
@@ -30,7 +31,7 @@ def reject_prepares_if_full(group: Replica, commands: list[list[bytes]]) -> dict
         name, participants, writes = prepared
         if name in group.machine.context.txns.votes:
             continue  # A retry: the shard voted before it filled up, and the coordinator needs the replies.
-        if any(write[0] in (IMPORT_PART, PATCH) or adds_data(write) for write in writes):
+        if any(write[0] in (IMPORT_PART, PATCH, ARRIVE) or adds_data(write) for write in writes):
             commands[position] = two_phase.encode_vote_query(name, participants)
             votes[position] = two_phase.CLIENT_ERROR + error[1:]
     return votes

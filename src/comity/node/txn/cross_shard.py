@@ -35,6 +35,7 @@ from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of, names_with_flag
 from comity.store.commands import excerpts, migration, two_phase
 from comity.store.commands.databases import names_database
+from comity.store.commands.transfers import DEPART
 from comity.store.scripts.database_overlay import DatabaseOverlay, parse_transfer
 from comity.store.scripts.effects import Read
 from comity.store.scripts.fetched_keys import FetchedDatabases, Outcome
@@ -423,7 +424,7 @@ class CrossShardExecutor(Commands):
             part = parts.setdefault(group.number, TxnParticipant())
             part.watches.append(read)
             part.commands += commands
-            if commands and commands[0][0] != b"DEL":
+            if commands and commands[0][0] not in (b"DEL", DEPART):
                 growing.append(group)
         published = [args for args in overlay.effects if args[0].upper() in PUBLISH_COMMANDS]
 

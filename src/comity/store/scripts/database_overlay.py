@@ -12,6 +12,7 @@ from comity.store.command import Command
 from comity.store.commands.arguments import syntax_error
 from comity.store.commands.databases import names_database
 from comity.store.commands.migration import copy_commands
+from comity.store.commands.transfers import MOVE_FROM
 from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome, OutcomeRecorder
 from comity.store.scripts.overlay import Overlay
@@ -166,6 +167,9 @@ class DatabaseOverlay(Overlay):
                 return reply
         if transfer.deletes_source:
             source.execute_in_transaction([b"DEL", transfer.source_key])
+            self._recorders[self._selected].record_transfer(transfer.source_key, MOVE_FROM)
+        event = b"move_to" if transfer.deletes_source else b"copy_to"
+        self._recorders[transfer.target_database].record_transfer(transfer.target_key, event)
         return replies.ONE
 
     def outcomes(self) -> dict[int, Outcome]:

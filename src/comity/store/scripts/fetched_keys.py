@@ -12,6 +12,7 @@ from comity.store.client_sessions import SessionTable
 from comity.store.commands.excerpts import Fetched
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender
+from comity.store.commands.transfers import with_event
 from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
@@ -154,11 +155,16 @@ class OutcomeRecorder:
 
     def __init__(self, fetched: FetchedKeys) -> None:
         self.overlay = Overlay(fetched)
+        self._transfers: dict[bytes, tuple[bytes, Cell | None]] = {}
         self._senders = {
             key: PatchSender(self.overlay.copy_on_write(cell[0]), copied=True)
             for key in fetched.excerpts
             if (cell := fetched.cell(key)) is not None
         }
+
+    def record_transfer(self, key: bytes, event: bytes) -> None:
+        """Notify the key's change as `event`, unless a later command replaces or deletes its value."""
+        self._transfers[key] = event, self.overlay.dirty.get(key)
 
     def outcome(self) -> Outcome:
         """Return what the commands have read and written. It is valid only if no keys are missing."""
@@ -174,5 +180,8 @@ class OutcomeRecorder:
                 commands = senders[key].commands(key, cell[0], cell[2])
             else:
                 commands = copy_commands(key, cell)
+            event, transferred = self._transfers.get(key, (b"", None))
+            if cell is not None and cell is transferred:
+                commands = with_event(commands, event)
             outcome.append((key, read, commands))
         return outcome

@@ -1,0 +1,55 @@
+"""The writes of MOVE and COPY ... DB, which differ from DEL, SET and COMITY.TAKE only in their notifications.
+
+Nodes log them since cluster format 9.
+"""
+
+from __future__ import annotations
+
+from comity.formats.resp import OK
+from comity.store.command import command
+from comity.store.commands.arguments import integer
+from comity.store.commands.migration import IMPORT_PART, delete_migrated, import_part
+from comity.store.context import CommandContext
+
+DEPART = b"COMITY.DEPART"
+ARRIVE = b"COMITY.ARRIVE"
+MOVE_FROM = b"move_from"
+_STRING, _PART = b"string", b"part"
+
+
+def with_event(commands: list[list[bytes]], event: bytes) -> list[list[bytes]]:
+    """Convert the result of `copy_commands` into commands that are notified as one `event`."""
+    converted = []
+    for args in commands:
+        key, own_event = args[1], event if args is commands[-1] else b""
+        if args[0] == b"DEL":
+            converted.append([DEPART, key] if event == MOVE_FROM else args)
+        elif args[0] == IMPORT_PART:
+            converted.append([ARRIVE, key, args[2], args[3], _PART, own_event])
+        elif args[0] == b"SET":
+            converted.append([ARRIVE, key, args[4] if len(args) > 3 else b"0", args[2], _STRING, own_event])
+        else:
+            converted.append(args)
+    return converted
+
+
+def arrive(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.ARRIVE key expires data string|part event: store a string, or a part of a collection."""
+    if args[4] == _PART:
+        return import_part(ctx, args)
+    ctx.put(args[1], args[3], integer(args[2]))
+    return OK
+
+
+# fmt: off
+COMMANDS = (
+    command(
+        "COMITY.DEPART key", 2, "write internal", delete_migrated, "comity", "7.0.0",
+        "Delete a key that moves to another database", key=(1, 1, 1),
+    ),
+    command(
+        "COMITY.ARRIVE key expires data string|part event", 6, "write internal", arrive, "comity", "7.0.0",
+        "Store a value from another database", key=(1, 1, 1),
+    ),
+)
+# fmt: on

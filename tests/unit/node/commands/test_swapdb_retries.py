@@ -1,0 +1,31 @@
+"""CLIENT ONCE executes a request once, even if the client retries it after SWAPDB."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_client import OK, Client, started
+
+from comity.store.commands import session_export
+
+
+@pytest.mark.parametrize(("other", "definition"), [(0, ""), (2, "PARTITION hash SHARDS 3 REPLICAS 1")])
+def test_retry_after_a_swap_gets_the_first_reply(other, definition, monkeypatch):
+    monkeypatch.setattr(session_export, "PAGE_SESSIONS", 2)
+    cluster = started()
+    if definition:
+        assert Client(cluster)(f"KEYSPACE CREATE :db{other} {definition}") == OK
+    clients = {database: Client(cluster, 2, database) for database in (1, other)}
+
+    def send_requests():
+        for database, client in clients.items():
+            requests = [f"CLIENT ONCE c{database}-{name} 1 INCR {name}{database}" for name in "abc"]
+            assert client.pipeline(*requests) == [1, 1, 1]
+            transaction = client.pipeline("MULTI", f"INCR t{database}", f"CLIENT ONCE t{database} 1 EXEC")
+            assert transaction[-1] == [1]
+
+    send_requests()
+    assert Client(cluster, 3)(f"SWAPDB 1 {other}") == OK
+    send_requests()
+    assert sorted(clients[other]("KEYS *")) == [b"a1", b"b1", b"c1", b"t1"]
+    assert clients[1]("DBSIZE") == 4
+    assert clients[1]("CLIENT ONCE c1-a 2 INCRBY new 5") == 5
