@@ -189,6 +189,18 @@ def test_leader_keeps_leading_while_both_followers_are_stalled_by_a_large_reques
     assert not cluster.hosts[leader].default.is_leader
 
 
+def test_leader_that_stalled_during_a_large_request_waits_as_long_for_its_followers(cluster):
+    leader = cluster.hosts[1].default.core.leader
+    begin_large_request(cluster, leader)
+    stall(cluster, leader, 2500)
+    cluster.cut = {(node, leader) for node in cluster.hosts}
+    cluster.run(3500)
+    assert cluster.hosts[leader].default.is_leader
+    cluster.run(5000)
+    assert not cluster.hosts[leader].default.is_leader
+    assert not cluster.hosts[leader].context.timeout_extension.ns
+
+
 def test_silent_leader_is_replaced_although_large_requests_keep_arriving(cluster):
     leader, follower = cluster.hosts[1].default.core.leader, follower_of(cluster)
     for _ in range(7):
