@@ -15,11 +15,18 @@ class PrintNumber implements Illuminate\Contracts\Queue\ShouldQueue
     }
 }
 
-// A worker would log an error and carry on, which would hide the error from the test.
+// A worker would log an error and carry on, which would hide the error from the test. Only BUSY is
+// expected: as in Redis, other clients get it once a script has run for 5 s.
 class ExitingHandler implements ExceptionHandler
 {
+    public static bool $wasBusy = false;
+
     public function report(Throwable $error)
     {
+        if (str_starts_with($error->getMessage(), 'BUSY ')) {
+            self::$wasBusy = true;
+            return;
+        }
         fwrite(STDERR, "$error\n");
         exit(1);
     }
@@ -72,7 +79,11 @@ switch ($action) {
     case 'work': // What `artisan queue:work --stop-when-empty` runs.
         $options = new Illuminate\Queue\WorkerOptions();
         $options->stopWhenEmpty = true;
-        exit($app['queue.worker']->setCache($cache)->daemon('redis', 'default', $options));
+        do { // The worker takes an error for an empty queue.
+            ExitingHandler::$wasBusy = false;
+            $status = $app['queue.worker']->setCache($cache)->daemon('redis', 'default', $options);
+        } while ($status === 0 && ExitingHandler::$wasBusy);
+        exit($status);
     case 'size':
         echo $queue->size();
         break;
