@@ -73,6 +73,7 @@ def no_election(cluster):
             (number, name): group["term"]
             for number, status in enumerate(statuses)
             for name, group in status["groups"].items()
+            if name != ":db1"  # The balancer may transfer the leadership of a new database.
         }
 
     before = terms()
