@@ -10,7 +10,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.ops.bench import TESTS, BenchResult, LoadGenerator
-from comity.ops.redis_connection import database_in, resolve_url
+from comity.ops.redis_connection import database_in, reject_connection_options, resolve_url
 
 
 def bench(
@@ -40,6 +40,7 @@ def bench(
             raise typer.BadParameter(f"unknown test {name!r}; choose from {', '.join(TESTS)}")
     try:
         host, _, port = resolve_url(url)[0].rpartition(":")
+        reject_connection_options(url)
         if database := database_in(url):
             raise ValueError(f"the benchmark runs in database 0; remove '/{database}' from --url")
     except ValueError as error:

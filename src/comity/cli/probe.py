@@ -15,6 +15,7 @@ from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.ops.local.child import Parent
 from comity.ops.node_status import NoNodeReachableError
+from comity.ops.redis_connection import reject_connection_options
 
 if TYPE_CHECKING:
     from comity.ops.probe.keyspace import KeyspaceProbe
@@ -54,6 +55,7 @@ def watch(
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
+        reject_connection_options(url)
         runner = ProbeRunner(url, rate, keyspace or [], keep, lambda probe: _print_violation(probe, as_json))
     except ValueError as error:
         fail("probe", str(error), 2)

@@ -16,7 +16,7 @@ from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.ops.keyspace_status import addresses
 from comity.ops.node_status import NoNodeReachableError
-from comity.ops.redis_connection import connect
+from comity.ops.redis_connection import connect, database_in
 
 POLLS, POLL_S = 4, 0.25
 """How many times, and at what interval, to fetch the spans. Once is not enough: a node fetches its peers'
@@ -48,6 +48,8 @@ def trace(
     try:
         with closing(connect(next(iter(addresses(url).values())))) as client:
             client.response_callbacks.clear()
+            if database := database_in(url):
+                client.execute_command("SELECT", database)
             client.execute_command("COMITY.TRACE", f"00-{name}-{token_hex(8)}-01")
             try:
                 client.execute_command(*command, NEVER_DECODE=True)

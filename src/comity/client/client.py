@@ -16,8 +16,9 @@ from comity.client.blocking import run_blocking
 from comity.client.connections import FAILOVER_CLASSES, ConnectionPool
 from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
-from comity.client.options import Options, options_from_url
+from comity.client.options import Options
 from comity.client.pipeline import PipelineMixin
+from comity.client.urls import keywords_from_url
 from comity.client.verified import apply_trust_options
 
 
@@ -65,10 +66,12 @@ class Client(ExecutorMixin, redis.Redis):
     def from_url(cls, url: str, **given: Any) -> Self:
         """Create a client from a URL that lists one or more nodes.
 
-        For example: `redis://user:password@one:7001,two:7002/0`. Use `rediss://` for TLS. Other keywords go
-        to the constructor. If both give the same option, the URL takes precedence.
+        For example: `redis://user:password@one:7001,two:7002/0`. `valkey://` means the same, and
+        `rediss://` or `valkeys://` selects TLS. The query takes the constructor's keywords, as in
+        `?socket_timeout=2&level=session`; an unknown one raises `ValueError`. Other keywords go to the
+        constructor. If both give the same option, the URL takes precedence.
         """
-        return cls(**{**given, **options_from_url(url, parse_url)})
+        return cls(**keywords_from_url(url, given, redis.Redis, parse_url))
 
     @property
     def session(self) -> str:

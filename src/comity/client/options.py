@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from typing import Any
+
+from comity.values.fields import parse_field
+from comity.values.scalars import InvalidValueError
+
+_NUMBER_TYPES = {"call_s": float, "wait_s": float, "near_cache": int, "near_cache_bytes": int}
+"""The numeric options. They may be given as text, as they are in a URL."""
 
 
 @dataclass(frozen=True)
@@ -38,6 +44,8 @@ class Options:
         shared = {name: given.get(name) for name in ("retry", "socket_timeout")}
         own = {field.name for field in fields(cls)} - shared.keys()
         found: dict[str, Any] = {name: given.pop(name) for name in own & given.keys()} | shared
+        for name in found.keys() & _NUMBER_TYPES.keys():
+            found[name] = _parse_number(name, found[name])
         nodes = found.get("nodes", ())
         nodes = tuple(nodes.split(",") if isinstance(nodes, str) else nodes)
         if not all(isinstance(node, str) for node in nodes):
@@ -53,18 +61,11 @@ class Options:
             )
 
 
-def options_from_url(url: str, parse: Callable[[str], Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the client keywords for a URL with one or more nodes. `parse` is redis-py's URL parser."""
-    scheme, _, rest = url.partition("://")
-    where = rest.partition("/")[0].partition("?")[0]
-    login, at, hosts = where.rpartition("@")
-    nodes = hosts.split(",")
-    found = dict(parse(f"{scheme}://{login}{at}{nodes[0]}{rest.removeprefix(where)}"))
-    found.pop("connection_class", None)
-    if scheme == "rediss":
-        found["ssl"] = True
-    if scheme == "unix":
-        found["unix_socket_path"] = found.pop("path")
-    if len(nodes) > 1:
-        found["nodes"] = nodes
-    return found
+def _parse_number(name: str, value: Any) -> Any:
+    try:
+        value = parse_field(name, _NUMBER_TYPES[name], value)
+        if isinstance(value, str) and not value.isdecimal():
+            raise InvalidValueError(value, "a whole number such as 1000")
+    except InvalidValueError as error:
+        raise ValueError(error.about(name)) from None
+    return int(value) if isinstance(value, str) else value

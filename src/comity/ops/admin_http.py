@@ -28,6 +28,7 @@ def ask(address: str, path: str, timeout_s: float = 2.0) -> dict[str, Any] | Non
 def _open(address: str, path: str, body: bytes | None, timeout_s: float) -> Any:
     """Send a request with this process's credentials and return the open response."""
     login = current()
+    timeout_s = login.connection_options.get("socket_timeout", timeout_s)
     headers = {**login.for_http, **({"Content-Type": "application/json"} if body is not None else {})}
     return open_url(f"http{'s' * login.secure}://{address}{path}", body, headers, timeout_s, login.context)
 

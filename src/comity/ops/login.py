@@ -7,10 +7,21 @@ from __future__ import annotations
 import base64
 import os
 import ssl
+from collections.abc import Mapping
 from typing import Any, NamedTuple
-from urllib.parse import quote, unquote
+from urllib.parse import quote, urlencode
 
 from comity.security.redaction import redact_url
+from comity.values.urls import RedisUrl, UrlError, parse_url
+
+MAX_TIMEOUT_S = 7 * 86_400
+TLS_FILE_OPTIONS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
+TLS_OPTIONS = (*TLS_FILE_OPTIONS, "ssl_cert_reqs", "ssl_check_hostname")
+CONNECTION_OPTIONS = (
+    *("socket_timeout", "socket_connect_timeout", "socket_keepalive"),
+    *("health_check_interval", "client_name"),
+)
+"""With `TLS_OPTIONS`, the query options of redis-py that --url honors."""
 
 
 class Login(NamedTuple):
@@ -22,6 +33,13 @@ class Login(NamedTuple):
     user: str = ""
     password: str = ""
     ca: str = ""
+    options: tuple[tuple[str, Any], ...] = ()
+    """The query options of the URL, as (name, value)."""
+
+    @property
+    def connection_options(self) -> dict[str, Any]:
+        """The keyword arguments for `redis.Redis` that override a command's own, such as its timeouts."""
+        return {name: value for name, value in self.options if name in CONNECTION_OPTIONS}
 
     @property
     def for_redis(self) -> dict[str, Any]:
@@ -31,6 +49,7 @@ class Login(NamedTuple):
             found = {"username": self.user or None, "password": self.password}
         if self.secure:
             found |= {"ssl": True, "ssl_ca_certs": self.ca or None, "ssl_check_hostname": False}
+            found |= {name: value for name, value in self.options if name in TLS_OPTIONS}
         return found
 
     def url(self, hosts: str) -> str:
@@ -38,7 +57,8 @@ class Login(NamedTuple):
         `login_in`.
         """
         userinfo = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}@" if self.password else ""
-        return f"redis{'s' * self.secure}://{userinfo}{hosts}"
+        query = f"?{urlencode(self.options)}" if self.options else ""
+        return f"redis{'s' * self.secure}://{userinfo}{hosts}{query}"
 
     @property
     def for_http(self) -> dict[str, str]:
@@ -54,7 +74,13 @@ class Login(NamedTuple):
         if not self.secure:
             return None
         context = ssl.create_default_context(cafile=self.ca or None)
-        context.check_hostname = False  # A node's certificate identifies it by node ID, not by address.
+        options = dict(self.options)
+        # A node's certificate identifies it by node ID, so by default its address is not checked.
+        context.check_hostname = options.get("ssl_check_hostname", False)
+        if options.get("ssl_cert_reqs") == "none":
+            context.verify_mode = ssl.CERT_NONE
+        if "ssl_certfile" in options:
+            context.load_cert_chain(options["ssl_certfile"], options.get("ssl_keyfile"))
         return context
 
 
@@ -77,17 +103,40 @@ def login_in(url: str) -> tuple[Login, str]:
     """Split a Redis URL into its credentials and its HOST:PORT,... part. Raise `ValueError` if it
     is invalid.
     """
-    scheme, _, rest = url.strip().rpartition("://")
-    if scheme.lower() not in ("", "redis", "rediss"):
-        engine = "; pass an external backend as --option url=..." * scheme.startswith(("etcd", "postgres"))
-        raise ValueError(
-            f"--url is {redact_url(url)!r}; it must be redis://HOST:PORT, or rediss:// with TLS{engine}"
-        )
-    userinfo, at, hosts = rest.rpartition("@")
-    user, colon, password = userinfo.partition(":")
-    if at and not colon:
-        raise ValueError("--url has a user without a password; use rediss://USER:PASSWORD@HOST:PORT")
-    ca = os.environ.get("COMITY_CA", "")
+    found = parse_url_option(url)
+    ca = found.options.get("ssl_ca_certs") or os.environ.get("COMITY_CA", "")
     if ca and not os.path.exists(ca):
         raise ValueError(f"COMITY_CA names the file {ca}, which does not exist")
-    return Login(scheme.lower() == "rediss", unquote(user), unquote(password), ca), hosts
+    login = Login(found.secure, found.user, found.password, ca, tuple(found.options.items()))
+    return login, ",".join(found.addresses)
+
+
+def parse_url_option(url: str) -> RedisUrl:
+    """Parse the value of --url. Raise `ValueError` if it is invalid or has an unsupported option."""
+    try:
+        found = parse_url(url, (*TLS_OPTIONS, *CONNECTION_OPTIONS))
+        _check_options(found.options)
+    except UrlError as error:
+        engine = "; pass an external backend as --option url=..." * url.startswith(("etcd", "postgres"))
+        raise ValueError(f"--url is {redact_url(url)!r}; {error}{engine}") from None
+    return found
+
+
+def _check_options(options: Mapping[str, Any]) -> None:
+    for name in TLS_FILE_OPTIONS:
+        if name in options and not os.path.isfile(options[name]):
+            raise UrlError(f"{name} names the file {options[name]!r}, which does not exist")
+    for name in ("socket_timeout", "socket_connect_timeout"):
+        if not 0 < options.get(name, 1) <= MAX_TIMEOUT_S:
+            raise UrlError(f"{name} must be above 0 and at most 7d, such as 5s")
+    if "ssl_keyfile" in options and "ssl_certfile" not in options:
+        raise UrlError("ssl_keyfile needs ssl_certfile")
+    if options.get("ssl_check_hostname") and options.get("ssl_cert_reqs") == "none":
+        raise UrlError("ssl_check_hostname needs a verified certificate; remove ssl_cert_reqs=none")
+    if "ssl_certfile" in options:
+        try:
+            ssl.create_default_context().load_cert_chain(
+                options["ssl_certfile"], options.get("ssl_keyfile"), password=""
+            )
+        except OSError:
+            raise UrlError("ssl_certfile and ssl_keyfile must be a PEM certificate and its key") from None

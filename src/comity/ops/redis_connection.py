@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import os
-import re
 from pathlib import Path
 from typing import Any
 
 from comity.ops import admin_http
 from comity.ops.admin_http import ADMIN_SCHEME
 from comity.ops.errors import CommandError
-from comity.ops.login import current, login_in, use
+from comity.ops.login import current, login_in, parse_url_option, use
 from comity.security.redaction import redact_url
 
 DEFAULT_NODES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
 """The default Redis addresses of `comity up`."""
 DEFAULT_DATA = Path("comity-data")
 """The default --data of `comity up`."""
-REDIS_PORT = 6379
-"""The port for an address that has none."""
 CONNECT_TIMEOUT_S = 2.0
 REPLY_TIMEOUT_S = 20.0
 COMPLETION_TIMEOUT_S = 1.0
-_DATABASE_NUMBER = re.compile("[0-9]{1,9}")
 
 
 def parse_options(options: list[str] | None) -> dict[str, str]:
@@ -56,24 +52,26 @@ def resolve_url(url: str) -> list[str]:
         return list(DEFAULT_NODES)
     if url.startswith(ADMIN_SCHEME):
         return _resolve_admin_addresses(url.removeprefix(ADMIN_SCHEME))
-    login, rest = login_in(url)
+    login, hosts = login_in(url)
     use(login)
-    rest, _, database = rest.partition("/")
-    url = redact_url(url)
-    if "?" in url:
-        raise ValueError(f"--url is {url!r}; it takes no options, so use redis://USER:PASSWORD@HOST:PORT")
-    if database and not _DATABASE_NUMBER.fullmatch(database):
-        raise ValueError(f"--url is {url!r}; '/{database}' is not a database number")
-    addresses = [_address(url, part.strip()) for part in rest.split(",") if part.strip()]
-    if not addresses:
-        raise ValueError(f"--url is {url!r}; it must be redis://HOST:PORT")
-    return addresses
+    return hosts.split(",")
 
 
 def database_in(url: str) -> int:
-    """Return the database number at the end of a --url, or 0 if it has none."""
-    last = url.strip().split("://", 1)[-1].rpartition("@")[2].partition("/")[2]
-    return int(last) if _DATABASE_NUMBER.fullmatch(last) else 0
+    """Return the database number in a --url, or 0 if it has none. Raise `ValueError` if it is invalid."""
+    return parse_url_option(url).database if _is_redis_url(url) else 0
+
+
+def reject_connection_options(url: str) -> None:
+    """Raise `ValueError` if a --url has an option such as `socket_timeout`. This is for commands that measure
+    a cluster, and so set up their connections themselves.
+    """
+    if _is_redis_url(url) and (options := login_in(url)[0].connection_options):
+        raise ValueError(f"this command does not support {', '.join(options)} in --url; remove it")
+
+
+def _is_redis_url(url: str) -> bool:
+    return bool(url.strip()) and not url.strip().startswith(ADMIN_SCHEME)
 
 
 def _local_url() -> str:
@@ -85,15 +83,6 @@ def _local_url() -> str:
     from comity.ops.local.data_dir import supervisor_pid, url_of
 
     return url_of(DEFAULT_DATA) if supervisor_pid(DEFAULT_DATA) else ""
-
-
-def _address(url: str, part: str) -> str:
-    host, colon, port = part.rpartition(":")
-    if not colon or part.endswith("]"):
-        host, port = part, str(REDIS_PORT)
-    if not host or not (port.isascii() and port.isdigit()) or not 0 < int(port) < 65536:
-        raise ValueError(f"--url is {url!r}; it must be redis://HOST:PORT, and {part!r} is not HOST:PORT")
-    return f"{host}:{port}"
 
 
 def _resolve_admin_addresses(admins: str) -> list[str]:
@@ -119,15 +108,17 @@ def connect(address: str, answer_timeout_s: float = REPLY_TIMEOUT_S) -> Any:
     from redis.retry import Retry
 
     host, _, port = address.rpartition(":")
+    timeouts = {
+        "socket_connect_timeout": min(CONNECT_TIMEOUT_S, answer_timeout_s),
+        "socket_timeout": answer_timeout_s,
+    }
     return redis.Redis(
         host=host.strip("[]"),
         port=int(port),
         protocol=2,
         decode_responses=True,
-        socket_connect_timeout=min(CONNECT_TIMEOUT_S, answer_timeout_s),
-        socket_timeout=answer_timeout_s,
         retry=Retry(NoBackoff(), 0),
-        **current().for_redis,
+        **(timeouts | current().connection_options | current().for_redis),
     )
 
 

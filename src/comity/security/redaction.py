@@ -3,7 +3,7 @@
 import re
 
 _SCHEME = re.compile(r"\s*[A-Za-z][\w+.-]*:/+")
-_QUERY_SECRET = re.compile(r"([?&](?:password|secret|token))=[^&]*", re.IGNORECASE)
+_QUERY_SECRET = re.compile(r"([?&](?:password|ssl_password|secret|token))=[^&]*", re.IGNORECASE)
 
 
 def redact_url(url: str) -> str:

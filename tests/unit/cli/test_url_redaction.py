@@ -25,12 +25,13 @@ def restored_login():
         "redis://admin:hunter2@host:1/x",
         "redis://admin:hunter2@",
         "redis://:a@hunter2@host:99999",
-        "redis://admin:a://hunter2@host:1",
+        "redis://admin:a://hunter2@host:x",
         "redis://admin:a?b/hunter2@host:0",
         "redis:/admin:hunter2@host:x",
         "admin:hunter2@host:x",
-        "redis://host:1?password=hunter2",
-        "redis://host:1/0?password=a@hunter2",
+        "rediss://host:1?ssl_password=hunter2",
+        "redis://host:x?password=hunter2",
+        "redis://host:1/0?password=a@hunter2&unknown=1",
     ],
 )
 def test_error_about_url_option_hides_the_password(url):

@@ -1,0 +1,83 @@
+"""Turns a URL into the keywords of a client."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import fields
+from typing import Any
+from urllib.parse import urlencode
+
+from comity.client.options import Options
+from comity.values.urls import (
+    TLS_BY_SCHEME,
+    UrlError,
+    parse_database,
+    parse_query,
+    require_supported,
+    require_tls_for,
+)
+
+_TRUST_OPTIONS = ("trust", "charter", "key")
+_OBJECT_OPTIONS = frozenset(
+    {"self", "retry", "connection_pool", "credential_provider", "redis_connect_func", "cache", "cache_config"}
+    | {"socket_keepalive_options", "event_dispatcher", "driver_info", "ssl_ocsp_context", "metadata_resolver"}
+    | {"maint_notifications_config", "oss_cluster_maint_notifications_handler"}
+)
+"""The keywords of redis-py whose values are Python objects, which a URL cannot express."""
+_LIST_OPTIONS = ("retry_on_error", "ssl_include_verify_flags", "ssl_exclude_verify_flags")
+"""The options that only some versions of redis-py can read from a URL."""
+
+
+def keywords_from_url(
+    url: str, given: Mapping[str, Any], base: type, parse: Callable[[str], Mapping[str, Any]]
+) -> dict[str, Any]:
+    """Return the keywords `given`, overridden by those in a URL with one or more nodes. Raises `ValueError`.
+
+    `base` is redis-py's client class, and `parse` its URL parser.
+    """
+    scheme, _, rest = url.strip().partition("://")
+    scheme = scheme.lower()
+    if scheme not in (*TLS_BY_SCHEME, "unix"):
+        raise UrlError(
+            "the URL must start with redis://, rediss://, valkey://, valkeys:// or unix://, "
+            "as in redis://localhost:6379/0"
+        )
+    location, _, query = rest.partition("#")[0].partition("?")
+    options = _query_keywords(query, base, parse)
+    if scheme == "unix":
+        found = dict(parse(f"unix://{location}"))
+        if "path" not in found:
+            raise UrlError("the URL has no socket path, as in unix:///run/redis.sock")
+        found["unix_socket_path"] = found.pop("path")
+    else:
+        where, _, path = location.partition("/")
+        login, at, hosts = where.rpartition("@")
+        nodes = hosts.split(",")
+        database = {"db": parse_database(path)} if path.strip("/") else {}
+        options = database | options
+        found = dict(parse(f"redis://{login}{at}{nodes[0]}"))
+        if len(nodes) > 1:
+            found["nodes"] = nodes
+        if TLS_BY_SCHEME[scheme]:
+            if options.get("ssl") is False:
+                raise UrlError("the option ssl contradicts the scheme; use redis:// without TLS")
+            found["ssl"] = True
+    found.pop("connection_class", None)
+    keywords = {**given, **options, **found}
+    require_tls_for(options, secure=bool(keywords.get("ssl")))
+    return keywords
+
+
+def _query_keywords(query: str, base: type, parse: Callable[[str], Mapping[str, Any]]) -> dict[str, Any]:
+    options = parse_query(query)
+    if "timeout" in options:  # In redis-py, the longest wait for a connection of a blocking pool.
+        options["wait_s"] = options.pop("timeout")
+    known = {*inspect.signature(base).parameters, *(field.name for field in fields(Options)), *_TRUST_OPTIONS}
+    require_supported(options, known - _OBJECT_OPTIONS)
+    for name in options.keys() & _LIST_OPTIONS:
+        value = parse(f"redis://?{urlencode({name: options[name]})}")[name]
+        if any(isinstance(each, str) for each in value):
+            raise UrlError(f"this redis-py cannot read {name!r} from a URL; pass it as a keyword")
+        options[name] = value
+    return options
