@@ -27,7 +27,7 @@ from tests.compatibility.valkey_units import UNTAGGED, Unit, run
 PAGE = Path(__file__).parents[2] / "docs/reference/compatibility.md"
 TYPES = ("incr", "string", "hash", "list", "list-2", "list-3", "set", "zset", "stream", "stream-cgroups")
 OTHERS = ("expire", "keyspace", "scan", "sort", "bitops", "bitfield", "geo", "hyperloglog", "dump", "multi")
-NODE = ("scripting", "functions", "pubsub", "pubsubshard", "tracking", "introspection", "info", "querybuf")
+NODE = ("scripting", "functions", "pubsub", "tracking", "introspection", "info", "querybuf")
 UNITS = (*(f"type/{name}" for name in TYPES), *OTHERS, "protocol", *NODE, "maxmemory", *UNTAGGED)
 PORTS_PER_UNIT = 250
 """A cluster listens at offsets 0, 100 and 200, and `runtest` just below the cluster."""

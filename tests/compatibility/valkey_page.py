@@ -22,9 +22,9 @@ This page lists the results of Valkey's command tests against a three-node comit
 The runner calls `./runtest --host --port` with the tags
 `{tags}`. Most tests run in database 9.
 
-- Valkey leaves out the tests that inspect its own process (`external:skip`). These are all of `info`,
-  `querybuf` and `maxmemory`, and parts of other units.
-- In `acl`, `acl-v2` and `auth`, only the blocks that need no ACL file are run.
+- Valkey leaves out the tests that inspect its own process (`external:skip`). These are all of `info` and
+  `maxmemory`, and parts of other units. All of `querybuf` and `type/list-2` is tagged `slow`.
+- In `pubsubshard`, `acl`, `acl-v2` and `auth`, only the blocks that need no replica or ACL file are run.
 - If a unit ends early, the runner counts its tests on `valkey-server`. Those not reached count as failures.
 
 ## Results by unit
@@ -48,7 +48,7 @@ def page(units: list[Unit]) -> str:
     for unit in units:
         lines += [_row(unit.name, name, reason_of(name)) for name in unit.failed]
         lines += [_row(unit.name, EARLY, unit.broken)] if unit.broken else []
-    lines.append(f"\n{SKIPPING}\n\nThese tests would fail and then disturb later tests.\n\n{COLUMNS}")
+    lines.append(f"\n{SKIPPING}\n\nThese tests cannot pass, and could disturb later tests.\n\n{COLUMNS}")
     lines += [_row(unit.name, name, reason_of(name, SKIPPED)) for unit in units for name in unit.skipped]
     return "".join(lines)
 

@@ -14,7 +14,7 @@ from tests.compatibility.reasons import SKIPPED
 
 TAGS = "-needs:debug -needs:repl -needs:save -slow -large-memory"
 UNIT_S = 1800
-UNTAGGED = {"acl": 1, "acl-v2": 1, "auth": 2}
+UNTAGGED = {"pubsubshard": 1, "acl": 1, "acl-v2": 1, "auth": 2}
 """Files that Valkey leaves out here as a whole -> how many of their blocks need no other server, or file."""
 COLOURS = re.compile(r"\x1b\[[0-9;]*m")
 FAILURE = re.compile(r"^\[err\]: (.*?)( in tests/\S+)?$", re.MULTILINE)
