@@ -121,7 +121,7 @@ def parse_url(url: str, supported: Collection[str]) -> RedisUrl:
     if not separator:
         scheme, rest = "redis", scheme
     if scheme.lower() not in TLS_BY_SCHEME:
-        raise UrlError("it must be redis://HOST:PORT or valkey://, or rediss:// or valkeys:// with TLS")
+        raise UrlError("it must be redis://HOST:PORT, or rediss:// with TLS (or valkey:// and valkeys://)")
     userinfo, location, query = _split(rest)
     hosts, _, path = location.partition("/")
     options = parse_query(query)
@@ -164,5 +164,5 @@ def _address(part: str) -> str:
     if not colon or part.endswith("]"):
         host, port = part, str(REDIS_PORT)
     if not host or not re.fullmatch("[0-9]{1,9}", port) or not 0 < int(port) < 65536:
-        raise UrlError("it must be redis://HOST:PORT, with a port from 1 to 65535")
+        raise UrlError(f"it must be redis://HOST:PORT, and {part!r} is not HOST:PORT")
     return f"{host}:{port}"
