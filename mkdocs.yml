@@ -111,7 +111,7 @@ nav:
       - Configuration: reference/configuration.md
       - Python API: reference/python-api.md
       - Errors: reference/errors.md
-      - Large requests: reference/limits.md
+      - Limits: reference/limits.md
       - Node errors: reference/node-errors.md
       - INFO and MEMORY: reference/info.md
       - Metrics: reference/metrics.md

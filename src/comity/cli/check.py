@@ -16,6 +16,7 @@ from rich.console import Console
 from comity.chaos import exit_codes
 from comity.cli.options import Address, AsJson, Backend, Jobs
 from comity.cli.progress import progress_with_eta
+from comity.text_input import TOO_DEEP, is_json_too_deep
 
 if TYPE_CHECKING:
     from comity.checkers import Analysis, Limits, Reading
@@ -235,6 +236,8 @@ def _semantics(reading: Reading, options: dict[str, str | None]) -> Any:
     changes: dict[str, Any] = {}
     given = options["initial"]
     if given is not None:
+        if is_json_too_deep(os.fsencode(given)):
+            raise UnsuitableHistory(f"--initial: {TOO_DEEP}")
         try:
             changes["initial"] = freeze(json.loads(given))
         except ValueError:

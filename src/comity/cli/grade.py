@@ -18,6 +18,7 @@ from comity.learn.course import grading
 from comity.learn.course.exercises import EXERCISES, exercise_named
 from comity.learn.course.picture import draw, format_steps
 from comity.learn.course.sandboxes import Sandboxes
+from comity.text_input import read_utf8
 
 EXIT_CODE_BY_VERDICT = {"passed": HELD, "failed": BROKEN, "undecided": UNDECIDED}
 MAX_SOLUTION_BYTES = 200_000
@@ -94,7 +95,8 @@ def _read_solution(sheet: str, path: Path) -> bytes:
             fail("grade", f"file {path} not found; create it with `comity new exercise {sheet}`", UNUSABLE)
         if path.stat().st_size > MAX_SOLUTION_BYTES:
             fail("grade", f"{path} exceeds the size limit of {MAX_SOLUTION_BYTES:,} bytes", UNUSABLE)
-        return path.read_bytes()
+        # Python source may declare another encoding.
+        return read_utf8(path, MAX_SOLUTION_BYTES, allow_binary=True)
     except OSError as error:
         fail("grade", f"cannot read {path}: {error.strerror}", UNUSABLE)
 

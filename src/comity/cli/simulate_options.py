@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from comity.text_input import MAX_SETTINGS_BYTES, read_json, read_text, read_toml
+from comity.text_input.files import FileTooLarge
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan
@@ -24,15 +28,16 @@ def topology_of(name: str) -> Topology:
     suffix = Path(name).suffix.lower()
     if suffix not in (".toml", ".json"):
         return topology_named(name)
-    return parse(Path(name).read_bytes(), name, json=suffix == ".json")
+    read = read_json if suffix == ".json" else read_toml
+    return parse(read(name, MAX_SETTINGS_BYTES), name, json=suffix == ".json")
 
 
 def _read_schedule(path: Path) -> str:
-    with path.open(encoding="utf-8-sig") as file:
-        text = file.read(MAX_SCHEDULE_CHARS + 1)
-    if len(text) > MAX_SCHEDULE_CHARS:
-        raise ValueError(f"a schedule may have at most {MAX_SCHEDULE_CHARS:,} characters")
-    return text
+    with suppress(FileTooLarge):
+        text = read_text(path, MAX_SETTINGS_BYTES)
+        if len(text) <= MAX_SCHEDULE_CHARS:
+            return text
+    raise ValueError(f"a schedule may have at most {MAX_SCHEDULE_CHARS:,} characters")
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,7 @@ from comity.chaos import exit_codes
 from comity.cli.progress import pluralize, progress_with_eta, seed_summary
 from comity.cli.simulate_files import write_case, write_diagram, write_histories
 from comity.cli.simulate_options import ScenarioOptions, confidence_rows
+from comity.text_input import MAX_CASE_BYTES, read_json
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
@@ -197,7 +198,7 @@ class Simulations:
         from comity.simulator.settings import decode_case
 
         try:
-            case = decode_case(path.read_bytes())
+            case = decode_case(read_json(path, MAX_CASE_BYTES))
         except OSError as error:
             self.usage_error(f"{path}: {error.strerror}")
         except msgspec.DecodeError as error:

@@ -14,6 +14,7 @@ from comity.cli.options import Config, ConfiguredKeyspaces, Engine, ProtocolSour
 from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE_EXIT_CODE, LocalCluster, print_status
 from comity.ops.local.data_dir import DISK_KEY, LOG, current_node_id, node_directories, supervisor_pid
 from comity.ops.login import Login, use
+from comity.text_input import read_password
 
 if TYPE_CHECKING:
     from comity.server.config import ServerConfig
@@ -225,7 +226,7 @@ def _prepare_tls_secrets(data: Path, numbers: list[int], host: str) -> Path:
                 )
         if not (data / DISK_KEY).exists():
             print_status(f"the data in {data} is NOT encrypted at rest, because it was created without a key")
-        password = (path / pki_dir.ADMIN_PASSWORD_FILE).read_text(encoding="ascii")
+        password = read_password(path / pki_dir.ADMIN_PASSWORD_FILE)
     except (SettingsError, OSError) as error:
         print_status(str(error))
         raise typer.Exit(USAGE_EXIT_CODE) from None

@@ -26,6 +26,7 @@ from comity.protocols.byzantine.signatures import public_key_of
 from comity.store.command import Command
 from comity.store.command_table import TABLE, arity_fits, keys_of, unknown_command, wrong_arity
 from comity.store.commands.transactions import encode_exec
+from comity.text_input import MAX_KEY_BYTES, MAX_LIST_BYTES, read_json, read_utf8
 
 READ_BYTES = 64 << 10
 MAX_PIPELINED = 64
@@ -158,7 +159,8 @@ def load_quorum(charter: str | Path, key: str | Path, call_s: float, ca: str = "
 
     Raises `OSError` and `CharterError`.
     """
-    newest, secret = read_charters(Path(charter).read_bytes())[-1], read_secret(Path(key).read_bytes())
+    newest = read_charters(read_json(charter, MAX_LIST_BYTES))[-1]
+    secret = read_secret(read_utf8(key, MAX_KEY_BYTES))
     if public_key_of(secret) not in newest.clients.values():
         raise CharterError(
             f"{charter} does not list the client key {key}; add it with comity charter amend --add-client"

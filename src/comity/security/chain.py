@@ -67,7 +67,10 @@ def append_to_chain(before: tuple[int, str], lines: Iterable[Line]) -> tuple[lis
 
 def read(text: bytes) -> ChainedLine:
     """Decode a stored line. Raises `ValueError`."""
-    return _decode(text)
+    try:
+        return _decode(text)
+    except RecursionError:
+        raise ValueError("the line is nested too deeply") from None
 
 
 def check(lines: Iterable[ChainedLine]) -> Iterable[Problem]:

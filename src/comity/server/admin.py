@@ -40,6 +40,8 @@ from comity.server.http import HttpServer, Request, Response, error_response, js
 from comity.server.listener import split_address
 from comity.server.tls import Tls
 from comity.store.command_table import find
+from comity.text_input import TOO_DEEP, UnreadableText, is_json_too_deep
+from comity.text_input.decoding import to_utf8
 
 if TYPE_CHECKING:
     from comity.server.driver import AsyncioDriver
@@ -222,8 +224,8 @@ class AdminPort:
     async def keyspaces(self, request: Request, rights: Permissions) -> Response:
         """Run a KEYSPACE command, such as `{"words": ["ALTER", "orders", "SHARDS", "8"]}`, as this user."""
         try:
-            args = msgspec.json.decode(request.body, type=KeyspaceRequest).words
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            args = msgspec.json.decode(_json_body(request), type=KeyspaceRequest).words
+        except (msgspec.DecodeError, ValueError) as error:
             return error_response(400, f"invalid request: {error}")
         reader = hiredis.Reader()
         answered: asyncio.Future[object] = self.driver.loop.create_future()
@@ -255,7 +257,7 @@ class AdminPort:
         The body is `{"action": add|promote|remove|replace|transfer, "node": N, "peer": ..., "redis": ...}`.
         """
         try:
-            body: dict[str, Any] = msgspec.json.decode(request.body, type=dict[str, Any])
+            body: dict[str, Any] = msgspec.json.decode(_json_body(request), type=dict[str, Any])
             operation = _parse_member_operation(body)
             group = str(body.get("keyspace", "default"))
             outcome = await self._administer(group, operation)
@@ -350,6 +352,17 @@ def _is_not_a_domain(host: str) -> bool:
     except ValueError:
         return "." not in name.removesuffix(".localhost")
     return True
+
+
+def _json_body(request: Request) -> bytes:
+    """Return a request's body as UTF-8 that is safe to parse as JSON. Raises `ValueError`."""
+    try:
+        body = to_utf8(request.body)
+    except UnreadableText:
+        raise ValueError("the body is not UTF-8 text") from None
+    if is_json_too_deep(body):
+        raise ValueError(TOO_DEEP)
+    return body
 
 
 def _parse_member_operation(body: dict[str, Any]) -> Operation:

@@ -17,12 +17,13 @@ from comity.protocols.byzantine.charter import (
 )
 from comity.protocols.byzantine.signatures import public_key_of
 from comity.server.errors import SettingsError
+from comity.text_input import MAX_KEY_BYTES, MAX_LIST_BYTES, read_json, read_utf8
 
 
 def read_charter_file(path: Path) -> list[Charter]:
     """Read all versions of a charter from a file. Raises `SettingsError`."""
     try:
-        return read_charters(path.read_bytes())
+        return read_charters(read_json(path, MAX_LIST_BYTES))
     except (OSError, CharterError) as error:
         raise _unusable(path, error) from None
 
@@ -30,7 +31,7 @@ def read_charter_file(path: Path) -> list[Charter]:
 def read_signing_key_file(path: Path) -> bytes:
     """Read a private signing key from a file. Raises `SettingsError`."""
     try:
-        return read_secret(path.read_bytes())
+        return read_secret(read_utf8(path, MAX_KEY_BYTES))
     except (OSError, CharterError) as error:
         raise _unusable(path, error) from None
 

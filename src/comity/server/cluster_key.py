@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 
 from comity.server.errors import SettingsError
+from comity.text_input import MAX_KEY_BYTES, read_utf8
 
 KEY_FILE_NAME = "cluster.key"
 MIN_KEY_LENGTH = 32
@@ -58,11 +59,11 @@ class ClusterKeyFile:
 
 def _from_settings(file: str) -> str:
     try:
-        with open(file, encoding="ascii") as opened:
-            text = opened.read().strip()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "it is not ASCII text"
-        raise SettingsError(f"cluster key file {file} cannot be read: {reason}") from error
+        text = read_utf8(file, MAX_KEY_BYTES, allow_binary=True).decode("ascii", "replace").strip()
+    except OSError as error:
+        raise SettingsError(f"cluster key file {file} cannot be read: {error.strerror}") from error
+    if not text.isascii():
+        raise SettingsError(f"cluster key file {file} cannot be read: it is not ASCII text")
     if len(text) < MIN_KEY_LENGTH:
         raise SettingsError(
             f"cluster key file {file} has {len(text)} characters; the minimum is {MIN_KEY_LENGTH}",

@@ -6,7 +6,6 @@ import difflib
 import ipaddress
 import os
 import re
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -20,12 +19,14 @@ from comity.replica import Member
 from comity.security.users import RuleError, User, apply_rules, serialize
 from comity.server.ballast import RESERVE_BYTES
 from comity.server.charters import charters_in
+from comity.server.config_file import read_config_file
 from comity.server.datadir import Bootstrap
 from comity.server.errors import SettingsError
 from comity.server.keyspace_config import keyspace_spec, parse_keyspace_tables
 from comity.server.listener import split_address
 from comity.server.replacement import read_replacement
 from comity.server.tls import CLUSTER_KEY_FILE, USERS_FILE
+from comity.text_input import MAX_LIST_BYTES, read_utf8
 
 ENGINES = ("rocksdb", "memory")
 ANY_PORT = -1
@@ -252,16 +253,15 @@ def read_users_file(path: str) -> dict[bytes, bytes]:
     """Read ACL users from a file in the format of ACL LIST. Raises `SettingsError`."""
     found: dict[bytes, bytes] = {}
     try:
-        with open(path, "rb") as file:
-            lines = file.read().splitlines()
+        # Names, passwords and key patterns are byte strings, as in Redis.
+        lines = read_utf8(path, MAX_LIST_BYTES, allow_binary=True).splitlines()
     except OSError as error:
         raise SettingsError(
             f"secrets: the users in {path} cannot be read: {error.strerror}",
             "create the file with `comity init`",
         ) from error
     for number, line in enumerate(lines, 1):
-        word, _, rest = line.strip().partition(b" ")
-        name, _, rules = rest.partition(b" ")
+        word, name, rules = [*line.split(None, 2), b"", b"", b""][:3]
         if not word or word.startswith(b"#"):
             continue
         try:
@@ -300,7 +300,7 @@ def load(
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     for source, found in (
-        (f"the file {file}", _from_file(file) if file else {}),
+        (f"the file {file}", read_config_file(file) if file else {}),
         ("the environment", _from_environment(environment)),
         ("the command line", {name: value for name, value in flags.items() if value is not None}),
     ):
@@ -344,16 +344,6 @@ def _resolve_aliases(found: Mapping[str, Any]) -> dict[str, Any]:
 def _spelling_hint(name: str) -> str:
     close = difflib.get_close_matches(name, [*ServerConfig.__struct_fields__, *ALIASES], 1)
     return f"; did you mean {close[0]!r}?" if close else ""
-
-
-def _from_file(path: str) -> dict[str, Any]:
-    try:
-        with open(path, "rb") as file:
-            return tomllib.load(file)
-    except OSError as error:
-        raise SettingsError(f"the file {path} cannot be read: {error.strerror}") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise SettingsError(f"the file {path} is not valid TOML: {error}") from error
 
 
 def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from typing import Any
 
 from comity.security.ciphers import KEY_BYTES, MAX_KEYS, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
 from comity.server.errors import DataDirectoryError, SettingsError, StartError
+from comity.text_input import MAX_KEY_BYTES, read_text
 
 KEYS_FILE = "keys.json"
 NAMES_KEY_BYTES = 64
@@ -33,8 +34,7 @@ def load_master_key(source: str) -> bytes:
     kind, _, rest = source.partition(":")
     try:
         if kind == "file":
-            with open(rest, encoding="ascii") as file:
-                text = file.read()
+            text = read_text(rest, MAX_KEY_BYTES)
         elif kind == "env":
             text = os.environ.get(rest, "")
         elif kind == "command":

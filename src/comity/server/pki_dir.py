@@ -21,6 +21,7 @@ from comity.security.passwords import argon2_hash
 from comity.server import certificates, tls
 from comity.server.certificates import DEFAULT_DAYS, NODE, USER, CertificatePair, Identity
 from comity.server.errors import SettingsError
+from comity.text_input import MAX_LIST_BYTES, read_json, read_pem
 
 CA_KEY_FILE = "ca.key"
 ISSUED_FILE = "issued.json"
@@ -50,9 +51,9 @@ class PkiDirectory:
         self.path = path
         try:
             self.authority = CertificatePair(
-                (path / tls.CA_CERTIFICATE_FILE).read_bytes(), (path / CA_KEY_FILE).read_bytes()
+                read_pem(path / tls.CA_CERTIFICATE_FILE), read_pem(path / CA_KEY_FILE)
             )
-            found = json.loads((path / ISSUED_FILE).read_text(encoding="utf-8"))
+            found = json.loads(read_json(path / ISSUED_FILE, MAX_LIST_BYTES))
             self.cluster = str(found["cluster"])
             self.issued = [
                 IssuedCertificate(kind, name, serial, ends_s, revoked, tuple(hosts))

@@ -21,6 +21,7 @@ from typing import Any
 from comity.server import certificates
 from comity.server.certificates import NODE, USER, Identity
 from comity.server.errors import SettingsError
+from comity.text_input import read_pem
 
 CA_CERTIFICATE_FILE, CERTIFICATE_FILE, PRIVATE_KEY_FILE, REVOCATION_LIST_FILE = (
     "ca.crt",
@@ -73,14 +74,14 @@ class Tls:
         """Load the certificate files. On `SettingsError`, the previous ones stay in use."""
         stamp = self._file_stamp()
         try:
-            with open(self.path(CA_CERTIFICATE_FILE), "rb") as file:
-                authority = file.read()
-            with open(self.path(CERTIFICATE_FILE), "rb") as file:
-                found = certificates.describe(file.read())
+            authority = read_pem(self.path(CA_CERTIFICATE_FILE))
+            found = certificates.describe(read_pem(self.path(CERTIFICATE_FILE)))
+            read_pem(self.path(PRIVATE_KEY_FILE))  # OpenSSL's own error would not name the cause.
             revoked: frozenset[str] = frozenset()
             if os.path.exists(self.path(REVOCATION_LIST_FILE)):
-                with open(self.path(REVOCATION_LIST_FILE), "rb") as file:
-                    revoked = certificates.revoked_serials_in(file.read(), authority)
+                revoked = certificates.revoked_serials_in(
+                    read_pem(self.path(REVOCATION_LIST_FILE)), authority
+                )
             made = [self._context(verify) for verify in (ssl.CERT_OPTIONAL, ssl.CERT_REQUIRED, ssl.CERT_NONE)]
             dials = self._context(ssl.CERT_REQUIRED, ssl.PROTOCOL_TLS_CLIENT)
         except (OSError, ssl.SSLError, ValueError) as error:

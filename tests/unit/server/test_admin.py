@@ -127,6 +127,17 @@ def test_request_gets_expected_status_and_body(sent: bytes, status: int, output:
     run(body)
 
 
+@pytest.mark.parametrize("path", ["/members", "/keyspaces"])
+def test_deeply_nested_body_is_rejected_with_the_limit(path: str) -> None:
+    async def body(admin: Admin) -> None:
+        sent = request(f"POST {path}", b'{"a":' + b"[" * 50_000, Content_Type="application/json")
+        status, _, output = await admin.request(sent)
+        assert status == 400
+        assert b"more than 100 levels" in output
+
+    run(body)
+
+
 def test_head_request_gets_no_body() -> None:
     async def body(admin: Admin) -> None:
         assert await admin.request(request("HEAD /health")) == (

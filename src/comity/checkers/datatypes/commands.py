@@ -145,18 +145,27 @@ def _getdel(_: list[str]) -> Apply:
     return lambda state: (None, state)
 
 
+def _stored_text(state: Any) -> str:
+    """Return the state as a string. A lower-case operation such as `put` may have stored any value."""
+    try:
+        text: str = text_of(state or "")
+    except BadArguments:
+        raise ErrorReply from None
+    return text
+
+
 def _append(arguments: list[str]) -> Apply:
     tail = arguments[0]
 
     def apply(state: Any) -> tuple[Any, Any]:
-        whole = (state or "") + tail
+        whole = _stored_text(state) + tail
         return whole, len(whole.encode())
 
     return apply
 
 
 def _strlen(_: list[str]) -> Apply:
-    return lambda state: (state, len((state or "").encode()))
+    return lambda state: (state, len(_stored_text(state).encode()))
 
 
 def _delete(_: list[str]) -> Apply:

@@ -154,7 +154,7 @@ class KeyValue(DataType):
         known = operation.outcome is Outcome.OK
         arguments = arguments_of(operation)
         if operation.f == "EXEC":
-            if operation.value is None:
+            if not isinstance(operation.value, tuple):
                 raise BadArguments("EXEC takes [[name, argument, ...], ...]")
             apply = transaction(operation.value)
             replies = operation.result
@@ -195,7 +195,11 @@ class KeyValue(DataType):
         known = operation.outcome is Outcome.OK
         invoked = self._micro_operations(operation)
         filled = operation.result if known else invoked
-        if not isinstance(filled, tuple) or [m[:2] for m in filled] != [m[:2] for m in invoked]:
+        if (
+            not isinstance(filled, tuple)
+            or not all(isinstance(m, tuple) and len(m) == 3 for m in filled)
+            or [m[:2] for m in filled] != [m[:2] for m in invoked]
+        ):
             raise self.unsuitable(
                 operation, "the ok value must repeat the transaction with its reads filled in"
             )

@@ -40,7 +40,7 @@ def set_options(operation: Operation) -> set[str]:
 def use_of(operation: Operation) -> Use:
     """Return the precondition and effects of a key-value operation; see `DataType.use`."""
     f, result, known = operation.f, operation.result, operation.outcome is Outcome.OK
-    if f in READS or f == "GET":
+    if f in READS or (f == "GET" and not is_error(result)):
         return Use(text_of(result) if f == "GET" else result, "nothing")
     if f in WRITES:
         return Use(ANYTHING, "value", operation.value)
@@ -110,7 +110,7 @@ def goal_of(operation: Operation) -> Goal | None:
     if f == "SET" and not options & {"NX", "XX"}:
         return None
     if f == "APPEND":
-        return _can_reach_length(result - len(arguments_of(operation)[0].encode()))
+        return _can_reach_length(result - len(text_of(arguments_of(operation)[0]).encode()))
     if f == "STRLEN":
         return _can_reach_length(result)
     if f in INCREMENTS:
@@ -198,7 +198,7 @@ class Observations(msgspec.Struct):
                 seen.presence_observed_until = float("inf")
             elif known:
                 if f in READS or f in COMMANDS_RETURNING_OLD_VALUE or "GET" in set_options(operation):
-                    seen.add(operation.result, until)
+                    seen.add(_as_stored(operation, operation.result), until)
                 if not _observes_only_whole_value(operation):
                     seen.presence_observed_until = max(seen.presence_observed_until, until)
         if seen.has_appends:
@@ -208,7 +208,7 @@ class Observations(msgspec.Struct):
 
     def add(self, value: Any, until: int | float) -> None:
         """Record that `value` may have been observed up to event index `until`."""
-        text = str(value) if isinstance(value, int) else value
+        text = _comparable(value)
         self.values[text] = max(self.values.get(text, -1), until)
 
     def is_unobserved(self, operation: Operation) -> bool:
@@ -216,7 +216,7 @@ class Observations(msgspec.Struct):
         left = _written_value(operation)
         if left is None or self.presence_observed_until > operation.invoked or not self.within_budget:
             return False
-        text = str(left) if isinstance(left, int) else left
+        text = _comparable(left)
         if self.has_increments and (text == "" or as_integer(text) is not None or self.has_appends):
             return False
         if not self.has_appends:
@@ -268,5 +268,17 @@ def _written_value(operation: Operation) -> Any:
         return operation.value[1]
     if operation.f in {"SET", "SETNX", "GETSET", "APPEND"}:
         arguments = arguments_of(operation)
-        return arguments[0] if arguments else None
+        return _as_stored(operation, arguments[0]) if arguments else None
     return None
+
+
+def _as_stored(operation: Operation, value: Any) -> Any:
+    """Return an argument or a reply as the model sees it: a Redis command turns a number into text."""
+    return str(value) if operation.f.isupper() and isinstance(value, int | float) else value
+
+
+def _comparable(value: Any) -> Any:
+    """Return a number as text, the same for equal numbers such as 1 and 1.0, and other values unchanged."""
+    if isinstance(value, int) or (isinstance(value, float) and value.is_integer()):
+        return str(int(value))
+    return str(value) if isinstance(value, float) else value

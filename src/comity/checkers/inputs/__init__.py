@@ -6,6 +6,7 @@ To add a format, define a `Format` and list it in `FORMATS`.
 from __future__ import annotations
 
 import gzip
+import io
 import os
 import sys
 import zlib
@@ -18,10 +19,12 @@ from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event, History, HistoryBuilder, Operation
 from comity.checkers.inputs.edn_events import ELLE_EDN, JEPSEN_EDN, KNOSSOS_EDN, PORCUPINE_KV
 from comity.checkers.inputs.jepsen_log import JEPSEN_LOG
+from comity.checkers.inputs.json_array import JSON_ARRAY
 from comity.checkers.inputs.json_lines import JSON_LINES, JsonLinesWriter, write_history
 from comity.checkers.inputs.lines import LINE_LIMIT_BYTES, Format
 from comity.checkers.inputs.shape import guess_type, split_independent, split_independent_batches
 from comity.checkers.semantics import Semantics
+from comity.text_input import UnreadableText, utf8_stream
 
 __all__ = [
     "FORMATS",
@@ -39,7 +42,8 @@ __all__ = [
 ]
 
 FORMATS: dict[str, Format] = {
-    each.name: each for each in (JSON_LINES, JEPSEN_LOG, PORCUPINE_KV, ELLE_EDN, JEPSEN_EDN, KNOSSOS_EDN)
+    each.name: each
+    for each in (JSON_LINES, JSON_ARRAY, JEPSEN_LOG, PORCUPINE_KV, ELLE_EDN, JEPSEN_EDN, KNOSSOS_EDN)
 }
 """The supported formats by name, in detection order."""
 ALIASES = {"maelstrom": "jepsen-edn", "json": "json-lines", "porcupine": "porcupine-kv", "elle": "elle-edn"}
@@ -51,6 +55,7 @@ BATCH_BYTES = 8 << 20
 """Input bytes per batch when a history is streamed."""
 PROGRESS_INTERVAL_EVENTS = 10_000
 STANDARD_INPUT = "-"
+GZIP_MAGIC = b"\x1f\x8b"
 GZIP_ERRORS = (EOFError, gzip.BadGzipFile, zlib.error)
 
 
@@ -82,25 +87,34 @@ def format_named(name: str) -> Format:
     return chosen
 
 
-def _open(source: str) -> BinaryIO:
-    if source == STANDARD_INPUT:
-        return cast(BinaryIO, sys.stdin.buffer)
-    if source.endswith(".gz"):
-        return cast(BinaryIO, gzip.open(source, "rb"))
-    return open(source, "rb", buffering=1 << 18)
+@contextmanager
+def _open(source: str) -> Iterator[BinaryIO]:
+    """Open a file or standard input, and decompress it if its name or its first bytes indicate gzip."""
+    with sys.stdin.buffer if source == STANDARD_INPUT else open(source, "rb", buffering=1 << 18) as stream:
+        start = stream.peek(2) if isinstance(stream, io.BufferedReader) else b""
+        if source.endswith(".gz") or start.startswith(GZIP_MAGIC):
+            with gzip.GzipFile(fileobj=stream, mode="rb") as unpacked:
+                yield cast(BinaryIO, unpacked)
+        else:
+            yield stream
 
 
 class _PeekedStream:
-    """A stream whose first bytes were read for format detection and are replayed by `readline`."""
+    """A UTF-8 stream whose first bytes were read for format detection and are replayed."""
 
     def __init__(self, stream: BinaryIO) -> None:
-        self._stream = stream
-        self.head = stream.read(SNIFF_BYTES)
+        self.head, self._stream = utf8_stream(stream, SNIFF_BYTES)
         self._unread_head = self.head
         self.bytes_read = 0
         """The bytes of the lines read after the one in which `head` ends, since the caller last reset this
         counter.
         """
+
+    def read(self, size: int) -> bytes:
+        """Return the unread part of `head`, or else up to `size` further bytes."""
+        data, self._unread_head = self._unread_head or self._stream.read(size), b""
+        self.bytes_read += len(data)
+        return data
 
     def readline(self, limit: int = -1) -> bytes:
         """Read one line, like `BinaryIO.readline`."""
@@ -121,7 +135,11 @@ def _choose_format(stream: BinaryIO, source: str, format_name: str | None) -> tu
         peeked = _PeekedStream(stream)
     except GZIP_ERRORS as error:
         raise HistoryError(f"not a valid gzip file: {error}", source) from None
+    except UnreadableText as error:
+        raise HistoryError(str(error), source) from None
     chosen = format_named(format_name) if format_name is not None else detect(peeked.head, source)
+    if format_name == "json" and JSON_ARRAY.recognises(peeked.head):
+        chosen = JSON_ARRAY
     return chosen, peeked
 
 
@@ -158,6 +176,8 @@ def _numbered_events(
         raise error.at(source, error.line) from None
     except GZIP_ERRORS as error:
         raise HistoryError(f"not a valid gzip file: {error}", source) from None
+    except UnreadableText as error:
+        raise HistoryError(str(error), source) from None
     if progress is not None:
         progress(_position(stream))
 
@@ -178,7 +198,7 @@ def open_history(
 ) -> Reading:
     """Read a whole history file and infer its format and data type.
 
-    The path "-" is standard input, and a name ending in .gz is decompressed. Raises the errors of
+    The path "-" is standard input, and a gzip file is decompressed. Raises the errors of
     `read_events`, and `HistoryError` if the events do not form a valid history.
     """
     source = os.fspath(path)

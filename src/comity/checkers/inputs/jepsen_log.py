@@ -1,58 +1,120 @@
-r"""Jepsen's old text log: `INFO  jepsen.util - 3\t:invoke\t:write\t4`, among other lines."""
+r"""The text logs of Jepsen and Maelstrom, in which events stand among other lines.
+
+INFO  jepsen.util - 3\t:invoke\t:write\t4                                             until 2016
+INFO [2024-05-01 10:00:01,456] jepsen worker 3 - jepsen.util 3\t:invoke\t:write\t4    the console
+2024-05-01 10:00:01,456{GMT}\tINFO\t[jepsen worker 3] jepsen.util: 3\t:invoke\t...    jepsen.log
+"""
 
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from comity.checkers.errors import HistoryError
-from comity.checkers.history import NEMESIS, Event, EventType
+from comity.checkers.history import NEMESIS, Event, EventType, Process
 from comity.checkers.inputs.edn import read_value
 from comity.checkers.inputs.lines import Format, text_lines
 from comity.checkers.semantics import Semantics
 
+_PREFIX = r".{0,500}?jepsen\.\S{1,200}\s+(?:-\s+)?"
 _EVENT = re.compile(
-    r"(?:.*?jepsen\.\S+\s+-\s+)?(\d+|:?nemesis)\s+:(invoke|ok|fail|info)\s+:(\S+)(?:\s+(.*?))?\s*\Z",
-    re.DOTALL,
+    rf"(?:{_PREFIX})?(\d{{1,100}}|:?nemesis)\s+:(invoke|ok|fail|info)\s+:(\S+)\s*(.*)", re.DOTALL
 )
 _LOG_LINE = re.compile(r".*?(?:INFO|WARN|ERROR|DEBUG)\b|.*\bjepsen\.|\s*at |\s*Caused by|\s*\Z", re.DOTALL)
+_LEVEL, _TIME = "(?:TRACE|DEBUG|INFO|WARN|ERROR)", r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d\S{0,20}"
+_DATED_LINE = re.compile(rf"{_LEVEL} +\[{_TIME}\]|{_TIME}\s+{_LEVEL}\b")
+_DAMAGED_EVENT = re.compile(rf"(?:{_PREFIX})?(?:\d+\s+|\S+\t):(?:invoke|ok|fail|info)\b")
+_COLOUR = re.compile(r"\x1b\[[\d;]*m")
+
+
+def _event_fields(stream: BinaryIO) -> Iterator[tuple[int, tuple[str, ...]]]:
+    """Yield the line number and (process, type, f, rest of the line) of each event."""
+    is_dated = has_events = False
+    for number, text in text_lines(stream):
+        line = (_COLOUR.sub("", text) if "\x1b" in text else text).rstrip()
+        is_dated = is_dated or _DATED_LINE.match(line) is not None
+        if found := _EVENT.match(line):
+            has_events = True
+            yield number, found.groups()
+            continue
+        if is_dated or (not has_events and not _LOG_LINE.match(line)):
+            # Any text can precede the log or continue a message: a build's output, a stack trace, a result.
+            is_damaged = _DAMAGED_EVENT.match(line) is not None
+        else:
+            is_damaged = not _LOG_LINE.match(line) or re.search(r":(invoke|ok|fail)\s+:", line) is not None
+        if is_damaged:
+            raise HistoryError(f"not a Jepsen log line: {line.strip()[:60]!r}", "", number)
+    if is_dated and not has_events:
+        raise HistoryError("the Jepsen log has no operations; check the run's history.edn instead")
+
+
+def _parse_value(text: str) -> tuple[Any, bool]:
+    """Return the value in the last fields of an event, and whether an error follows it."""
+    try:
+        return read_value(text or "nil"), False
+    except HistoryError:
+        if "\t" not in text:
+            raise
+        return read_value(text.partition("\t")[0]), True
+
+
+def _failed_before_comparing(text: str) -> bool:
+    """Return True if the last fields of a failed cas name an error other than a failed comparison."""
+    try:
+        has_error = _parse_value(text)[1]
+    except HistoryError:
+        has_error = True
+    return has_error and "precondition-failed" not in text
 
 
 def _events(stream: BinaryIO) -> Iterator[tuple[int, Event]]:
-    value_of = lru_cache(maxsize=1024)(read_value)
-    for number, line in text_lines(stream):
-        found = _EVENT.match(line)
-        if found is None:
-            if not _LOG_LINE.match(line) or re.search(r":(invoke|ok|fail)\s+:", line):
-                raise HistoryError(f"not a Jepsen log line: {line.strip()[:60]!r}", "", number)
-            continue
-        process, kind, f, text = found.groups()
-        if process.endswith("nemesis"):
-            yield number, Event(NEMESIS, EventType(kind), f)
-            continue
+    """Yield the events, without each cas that failed for a reason such as a refused connection.
+
+    Such a cas had no effect and observed nothing. Events wait in `held` until its outcome is known.
+    """
+    value_of = lru_cache(maxsize=1024)(_parse_value)
+    held: deque[tuple[int, Event]] = deque()
+    pending_cas: dict[Process, int] = {}
+    omitted_lines: set[int] = set()
+    for number, (name, kind, f, text) in _event_fields(stream):
+        process: Process = NEMESIS if name.endswith("nemesis") else int(name)
+        value = None
         # After :info, and usually after :fail, the last field is an error reason and not a value.
-        if kind in {"info", "fail"}:
-            yield number, Event(int(process), EventType(kind), f)
-            continue
-        try:
-            value = value_of(text or "nil")
-        except HistoryError as error:
-            raise error.at("", number) from None
-        yield number, Event(int(process), EventType(kind), f, None, value)
+        if process != NEMESIS and kind in {"invoke", "ok"}:
+            try:
+                value = value_of(text)[0]
+            except HistoryError as error:
+                raise error.at("", number) from None
+        invocation_line = pending_cas.pop(process, 0)
+        if f == "cas" and kind == "invoke":
+            pending_cas[process] = number
+        if invocation_line and kind == "fail" and _failed_before_comparing(text):
+            omitted_lines.add(invocation_line)
+        else:
+            held.append((number, Event(process, EventType(kind), f, None, value)))
+        while held and pending_cas.get(held[0][1].process) != held[0][0]:
+            located = held.popleft()
+            if located[0] in omitted_lines:
+                omitted_lines.remove(located[0])
+            else:
+                yield located
+    yield from (located for located in held if located[0] not in omitted_lines)
 
 
 def _recognises(head: bytes) -> bool:
-    return (
-        re.search(rb"^(?:.*jepsen\.\S+\s+-\s+)?(?:\d+|:nemesis)\s+:(?:invoke|info)\s+:", head, re.MULTILINE)
-        is not None
+    # The setup of a test can fill the whole head, so any dated line of Jepsen's or Maelstrom's counts.
+    return any(
+        _EVENT.match(line) or (_DATED_LINE.match(line) and re.search("jepsen|maelstrom", line))
+        for line in _COLOUR.sub("", head.decode("utf-8", "replace")).split("\n")
     )
 
 
 JEPSEN_LOG = Format(
     name="jepsen-log",
-    summary="Jepsen's old text log; a failed compare-and-set means that the comparison failed",
+    summary="Jepsen's and Maelstrom's text log; a cas that fails without an error found another value",
     recognises=_recognises,
     events=_events,
     semantics=Semantics(failed_cas="compare-failed"),

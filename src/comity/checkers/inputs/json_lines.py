@@ -11,12 +11,34 @@ import msgspec
 from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event, History, freeze, thaw
 from comity.checkers.inputs.lines import Format, split_lines
+from comity.text_input import MAX_DEPTH, TOO_DEEP
+from comity.text_input.decoding import wrong_encoding
+from comity.text_input.nesting import is_value_too_deep
 
-DEPTH_LIMIT = 100
-TOO_DEEP = f"collections are nested more than {DEPTH_LIMIT} levels deep"
+DEPTH_LIMIT = MAX_DEPTH
 
 _decoder = msgspec.json.Decoder(Event)
 _encoder = msgspec.json.Encoder()
+
+
+def _decode(text: bytes) -> Event:
+    """Decode an event. If its type is an EDN keyword such as ":invoke", the names lose their colons."""
+    try:
+        return _decoder.decode(text)
+    except msgspec.ValidationError:
+        fields = msgspec.json.decode(text)
+        if not isinstance(fields, dict):
+            raise
+        # A converter that keeps the colons of values may keep those of the field names too.
+        fields = {name.removeprefix(":"): value for name, value in fields.items()}
+    for name in ("type", "f", "process"):
+        if isinstance(fields.get(name), str):
+            fields[name] = fields[name].removeprefix(":")
+    if fields.get("f") == "txn" and isinstance(fields.get("value"), list):
+        for step in fields["value"]:
+            if isinstance(step, list) and step and isinstance(step[0], str):
+                step[0] = step[0].removeprefix(":")
+    return msgspec.convert(fields, Event)
 
 
 def parse_event(text: bytes) -> Event | None:
@@ -25,7 +47,7 @@ def parse_event(text: bytes) -> Event | None:
     Raises `HistoryError` without a location.
     """
     try:
-        event = _decoder.decode(text)
+        event = _decode(text)
     except msgspec.ValidationError as error:
         raise HistoryError(f"not an event: {error}") from None
     except msgspec.DecodeError as error:
@@ -33,27 +55,15 @@ def parse_event(text: bytes) -> Event | None:
             return None
         raise HistoryError(f"not JSON: {error}") from None
     except UnicodeDecodeError:
-        raise HistoryError("not UTF-8 text") from None
+        raise HistoryError(wrong_encoding()) from None
     except RecursionError:
         raise HistoryError(TOO_DEEP) from None
     value, key = event.value, event.key
     if isinstance(value, list | dict) or isinstance(key, list | dict):
-        if text.count(b"[") + text.count(b"{") > DEPTH_LIMIT and _too_deep([key, value]):
+        if text.count(b"[") + text.count(b"{") > DEPTH_LIMIT and any(map(is_value_too_deep, (key, value))):
             raise HistoryError(TOO_DEEP)
         return Event(event.process, event.type, event.f, freeze(key), freeze(value), event.time)
     return event
-
-
-def _too_deep(level: list[Any]) -> bool:
-    """Return True if the values are nested deeply enough that freezing, sorting or printing could overflow
-    the stack.
-    """
-    for _ in range(DEPTH_LIMIT):
-        collections = (each for each in level if isinstance(each, list | dict))
-        level = [item for each in collections for item in (each.values() if isinstance(each, dict) else each)]
-        if not level:
-            return False
-    return any(isinstance(each, list | dict) for each in level)
 
 
 def encode_event(event: Event) -> bytes:

@@ -10,6 +10,7 @@ import msgspec
 from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event
 from comity.checkers.semantics import Semantics
+from comity.text_input.decoding import wrong_encoding
 
 LINE_LIMIT_BYTES = 16 * 1024 * 1024
 
@@ -45,6 +46,6 @@ def text_lines(stream: BinaryIO) -> Iterator[tuple[int, str]]:
     """Yield (line number, decoded line) from a stream. Raises `HistoryError` for invalid UTF-8."""
     for number, line in split_lines(stream):
         try:
-            yield number, line.decode()
+            yield number, line.decode().replace("\r\n", "\n")
         except UnicodeDecodeError:
-            raise HistoryError("not UTF-8 text", "", number) from None
+            raise HistoryError(wrong_encoding(), "", number) from None

@@ -81,7 +81,7 @@ class NodeCommands(Commands):
         """Handle COMITY.VERDICT json: record a result of the consistency probe, `comity watch`."""
         try:
             self.cluster_status.record_verdict(msgspec.json.decode(args[1], type=Verdict))
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             return resp.error(f"ERR invalid probe result: {error}")
         return resp.OK
 

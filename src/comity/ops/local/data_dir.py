@@ -18,6 +18,7 @@ from comity.ops.login import Login, login_in
 from comity.server.datadir import lock_holder
 from comity.server.errors import StartError
 from comity.server.replacement import read_replacement
+from comity.text_input import read_password
 
 LOCK, URL, LOG = "up.lock", "up.url", "up.log"
 DISK_KEY = "secrets/disk.key"
@@ -78,7 +79,7 @@ def url_of(data: Path) -> str:
         url = (data / URL).read_text(encoding="utf-8")
         if not url.startswith("rediss://"):
             return url
-        password = (data / "secrets" / pki_dir.ADMIN_PASSWORD_FILE).read_text(encoding="ascii")
+        password = read_password(data / "secrets" / pki_dir.ADMIN_PASSWORD_FILE)
     except (OSError, ValueError):
         return ""
     os.environ["COMITY_CA"] = str(data / "secrets" / tls.CA_CERTIFICATE_FILE)

@@ -122,7 +122,7 @@ def read_charters(data: bytes) -> list[Charter]:
     """Decode a charter file and verify its chain of versions. Raises `CharterError`."""
     try:
         versions = msgspec.json.decode(data, type=list[Charter])
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise CharterError(
             f"not a valid charter ({error}); create one with `comity charter create`"
         ) from None
@@ -138,7 +138,7 @@ def amended(charter: Charter, data: bytes) -> Charter:
     """Return the charter in `data` if it is a valid next version of `charter`, otherwise `charter`."""
     try:
         following = msgspec.json.decode(data, type=Charter)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return charter
     return charter if following.invalid_reason(charter) else following
 

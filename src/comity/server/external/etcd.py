@@ -12,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -31,6 +30,7 @@ from comity.protocols.engine.contract import (
     Space,
     Unavailable,
 )
+from comity.text_input import MAX_LIST_BYTES, read_utf8
 
 ADDRESS = r"(?:[\w.-]+|\[[0-9a-fA-F:]+\])(?::\d{1,5})?"
 URL = re.compile(rf"etcd(s?)://(?:([\w.-]+)@)?({ADDRESS}(?:,{ADDRESS}){{0,8}})(?:/([\w./-]{{0,100}}))?")
@@ -79,7 +79,7 @@ class Member:
         if secure:
             paths = [os.environ.get(f"ETCDCTL_{name}") for name in ("CACERT", "KEY", "CERT")]
             trust = grpc.ssl_channel_credentials(
-                *[Path(path).read_bytes() if path else None for path in paths]
+                *[read_utf8(path, MAX_LIST_BYTES, allow_binary=True) if path else None for path in paths]
             )
             self.channel = grpc.secure_channel(self.address, trust, GRPC_CHANNEL_OPTIONS)
         else:
