@@ -18,6 +18,7 @@ from comity.chaos.guarantees import check_guarantees, violation_messages
 from comity.checkers import Analysis, History, Limits, Report, Status, check_history
 
 CHECK_LIMIT_NS = 300_000_000_000
+"""The default time limit of the linearizability check."""
 EXIT_CODE_BY_STATUS = {
     Status.VALID: exit_codes.HELD,
     Status.VIOLATION: exit_codes.BROKEN,
@@ -41,7 +42,9 @@ class RunVerdict:
     outage_ns: int
     """The longest time without an acknowledged write."""
     recovery_ns: int
-    """The longest time from the end of a fault to the next acknowledged write."""
+    """The longest time from the end of a fault to the next acknowledged write. A fault does not count if no
+    write was acknowledged before the next fault began or the run ended.
+    """
     problems: tuple[str, ...]
     """The violations, most informative first."""
     levels: Mapping[str, Analysis] = field(default_factory=dict)
@@ -49,7 +52,7 @@ class RunVerdict:
     keyspaces: Mapping[str, Analysis] = field(default_factory=dict)
     """The result of checking the history of each additional keyspace."""
     losses: Mapping[str, str] = field(default_factory=dict)
-    """Additional report lines by label, such as the writes lost by a keyspace that permits loss."""
+    """Additional report lines by label, copied from `Evidence.losses`."""
 
     @property
     def status(self) -> Status:
@@ -121,7 +124,9 @@ class Evidence:
     keyspaces: Mapping[str, History] = field(default_factory=dict)
     """The history of each additional keyspace."""
     losses: Mapping[str, str] = field(default_factory=dict)
-    """Additional report lines by label, such as the writes lost by a keyspace that permits loss."""
+    """Additional report lines by label. They need not concern losses: examples are the writes lost by a
+    keyspace that permits loss, the summary of an upgrade, and the anomalies of another system under test.
+    """
 
 
 def check_run(evidence: Evidence, limits: Limits | None = None) -> RunVerdict:

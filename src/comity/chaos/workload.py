@@ -27,7 +27,9 @@ from comity.ops.outcomes import connection_usable, outcome_of, unexpected_error_
 PIPELINE_LENGTH = 6
 KEY_KINDS = (Kind.REGISTER, Kind.COUNTER, Kind.LOG, Kind.LEDGER)
 KIND_WEIGHTS = (45, 15, 15, 25)
+"""The relative frequency of each of `KEY_KINDS`."""
 OPERATIONS_PER_CONNECTION = 300
+"""The upper bound on the random number of operations after which a client reconnects."""
 RECONNECT_PAUSE_S = 0.05
 
 
@@ -44,9 +46,8 @@ class Step:
 class Client(threading.Thread):
     """A thread that sends random operations and records their outcomes until `finish` is called.
 
-    It picks a new node from `addresses` when its connection fails, and also at random intervals. `pace_s` is
-    the mean pause between operations, and `timeout_s` the reply timeout. `unexpected` counts error replies
-    that a correct server never sends.
+    It picks a random node from `addresses` when its connection fails, and also after a random number of
+    operations. `pace_s` is the mean pause between operations, and `timeout_s` the reply timeout.
     """
 
     def __init__(
@@ -64,9 +65,11 @@ class Client(threading.Thread):
         super().__init__(name=f"client {number}", daemon=True)
         self.number = number
         self.unexpected_errors: Counter[str] = Counter()
+        """Counts of the error replies that a correct server never sends, by message."""
         self.errors: Counter[str] = Counter()
         """Counts of all error replies, by message."""
         self.error: Exception | None = None
+        """The exception that ended the thread, if any."""
         self._addresses = list(addresses)
         self._address_index = number % len(self._addresses)
         self._keys = keys
@@ -160,6 +163,9 @@ class Client(threading.Thread):
         return f"{self.number}.{self._write_count}"
 
     def _history_process(self, slot: int = 0) -> int:
+        """Return this client's current process in the history. Each position (`slot`) in a pipeline has its
+        own process.
+        """
         return self._recorder.process_of((self.number, slot))
 
     def _compare_and_set(self, client: redis.Redis, key: str) -> None:
@@ -199,6 +205,7 @@ class Client(threading.Thread):
             self._complete(process, answer)
 
     def _record(self, process: int, step: Step, send: Callable[[], Any]) -> tuple[bool, Any]:
+        """Record one operation around a call of `send`. Return whether it succeeded, and its reply."""
         self._invoke(process, step)
         try:
             answer = send()

@@ -23,6 +23,7 @@ COUNTER_BITS = 16
 TICK_NS = 1 << COUNTER_BITS
 """The resolution of the wall part: 65.536 microseconds."""
 COUNTER_LIMIT = 1 << COUNTER_BITS
+"""The exclusive upper bound of the counter."""
 WALL_LIMIT_NS = 1 << 64
 
 

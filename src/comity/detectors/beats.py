@@ -15,8 +15,9 @@ from comity.replica import NEVER, NodeId, SeededRng, Send
 class Peer:
     """The detector's state for one member.
 
-    `last_contact_ns` is the time of its last message of any kind, and `beat_ns` of its last heartbeat (NEVER
-    before the first). `deadline_ns` is its next timeout check (NEVER once it is dead).
+    `last_contact_ns` is the time of its last message of any kind (initially, when it was added), and
+    `beat_ns` of its last heartbeat (NEVER before the first). `incarnation` and `sequence` are those of that
+    heartbeat. `deadline_ns` is its next timeout check (NEVER once it is dead).
     """
 
     __slots__ = ("beat_ns", "deadline_ns", "incarnation", "last_contact_ns", "sequence", "status")
@@ -119,6 +120,9 @@ class BeatDetector(Detector):
             heapq.heappush(self._timeout_heap, (deadline_ns, node))
 
     def _schedule(self) -> None:
+        """Set `deadline_ns` to the next heartbeat or timeout check, and prune the heap if it has grown too
+        large.
+        """
         if len(self._timeout_heap) > 4 * len(self._peers) + 64:
             self._timeout_heap = [
                 (peer.deadline_ns, node) for node, peer in self._peers.items() if peer.deadline_ns != NEVER

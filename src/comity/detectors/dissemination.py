@@ -21,8 +21,8 @@ _Key = tuple[NodeId, NodeId]
 
 @functools.lru_cache(maxsize=4096)
 def times_to_send(retransmit: int, members: int) -> int:
-    """Return how often each update is sent: ceil(retransmit * ln(members + 1)), enough to reach all (SWIM
-    4.1).
+    """Return how often each update is sent: ceil(retransmit * ln(members + 1)), which reaches all members
+    with high probability (SWIM 4.1).
     """
     return max(1, math.ceil(round(retransmit * math.log(members + 1), 6)))
 

@@ -28,9 +28,13 @@ class Reason(enum.StrEnum):
 
     SLOW_DISK = "slow-disk"
     DEAF = "deaf"
-    """The node receives nothing from at least half of its peers, although they receive its messages."""
+    """The node receives nothing from at least two, and at least half, of its reporting peers, although they
+    receive its messages.
+    """
     MUTE = "mute"
-    """The node's messages do not reach at least half of its peers, although it receives theirs."""
+    """The node's messages do not reach at least two, and at least half, of its reporting peers, although it
+    receives theirs.
+    """
     ONE_WAY = "one-way-link"
     """Messages from `node` do not reach `peer`, and neither node is at fault as a whole."""
 
@@ -48,7 +52,9 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Finding(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A detected gray failure of `node`, or of its link to `peer`, first seen at `since_ns`."""
+    """A detected gray failure of `node`, or of its link to `peer`, first seen at `since_ns`. `peer` is 0 if
+    the whole node is at fault.
+    """
 
     node: NodeId
     reason: Reason
@@ -63,6 +69,7 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 _Key = tuple[NodeId, Reason, NodeId]
+"""Identifies a symptom: node, reason, and the peer at the other end of the link (0 for a whole node)."""
 
 
 class _Symptom:
@@ -78,18 +85,20 @@ class _Symptom:
         self.confirmed = False
         self.detail = ""
         self.weight = 0
+        """The severity. If too many nodes have symptoms, those with the highest weights are blamed."""
 
 
 class GrayFailures:
     """Derives gray failures from the nodes' reports.
 
-    Pass in each report as it arrives. Call `findings` or `avoid` about once a second, because symptoms are
-    evaluated only then.
+    Pass in each report as it arrives. Call `findings` or `nodes_to_avoid` about once a second, because
+    symptoms are evaluated only then.
     """
 
     def __init__(self, options: GrayOptions | None = None) -> None:
         self.options = options or GrayOptions()
         self.dropped = 0
+        """The number of reports that were invalid or exceeded `max_members`."""
         self._reports: dict[NodeId, tuple[int, Report]] = {}
         self._symptoms: dict[_Key, _Symptom] = {}
 
@@ -159,6 +168,9 @@ class GrayFailures:
                 del self._symptoms[key]
 
     def _slow_disks(self, fresh: Mapping[NodeId, Report], seen: dict[_Key, tuple[int, str]]) -> None:
+        """Add a symptom to `seen`, as (weight, description), for each disk that is much slower than the
+        others.
+        """
         latencies = sorted(report.fsync_ns for report in fresh.values() if report.fsync_ns > 0)
         for node, report in fresh.items():
             own_ns = report.fsync_ns

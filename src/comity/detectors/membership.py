@@ -37,6 +37,7 @@ class MemberTable:
     def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
         self.rows: dict[NodeId, MemberState] = {}
+        """The state of each member."""
         self.dead_count = 0
         self._probe_order: list[NodeId] = []
         self._next_probe_index = 0

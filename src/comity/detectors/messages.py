@@ -14,6 +14,7 @@ MAX_INCARNATION = 1 << 62
 Natural = Annotated[int, msgspec.Meta(ge=0, le=MAX_INCARNATION)]
 Node = Annotated[int, msgspec.Meta(ge=1, le=MAX_INCARNATION)]
 MAX_UPDATES = 1024
+"""The limit on the membership updates in one message."""
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True, gc=False):

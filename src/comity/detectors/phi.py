@@ -32,6 +32,7 @@ from comity.replica import NodeId, SeededRng
 
 MILLIONTHS = 1_000_000
 _ASYMPTOTIC_FROM = 25.0
+"""The argument of erfc from which `phi_of` uses the asymptotic series."""
 
 
 class Window:

@@ -24,8 +24,11 @@ class Probe:
 
 
 class Relay:
-    """A ping that this node sends to `target` on behalf of `origin`, in response to a `PingRequest`. `number`
-    is the sequence number of the origin's probe. Without an ack by `nack_ns`, the origin is sent a nack.
+    """A ping that this node sends to `target` on behalf of `origin`, in response to a `PingRequest`.
+
+    `number` is the sequence number of the origin's probe. Without an ack by `nack_ns`, the origin is sent a
+    nack; `nack_ns` is NEVER if it asked for none or was already sent one. The relay is forgotten at
+    `expires_ns`.
     """
 
     __slots__ = ("expires_ns", "nack_ns", "number", "origin", "target")

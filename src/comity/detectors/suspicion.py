@@ -42,8 +42,8 @@ def timeout(min_ns: int, max_ns: int, confirmations: int, wanted: int) -> int:
 
 
 class Suspicion:
-    """The timer that runs while a member is suspected. `sources` are the nodes that suspect it; each one
-    after the first counts as an independent confirmation and shortens the timeout.
+    """The timer that runs while a member is suspected. `sources` are the nodes that suspect it. Each one
+    after the first, up to `wanted` of them, counts as an independent confirmation and shortens the timeout.
     """
 
     __slots__ = ("incarnation", "max_ns", "min_ns", "since_ns", "sources", "wanted")
@@ -83,7 +83,9 @@ class Suspicion:
         return len(self.sources) <= self.wanted and source not in self.sources
 
     def confirm(self, source: NodeId) -> bool:
-        """Record a suspicion by `source`. Return True if it is new and should be gossiped."""
+        """Record a suspicion by `source` if it shortens the timeout. Return True if it did, and so should be
+        gossiped.
+        """
         if not self.is_new_confirmation(source):
             return False
         self.sources.append(source)

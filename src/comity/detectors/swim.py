@@ -51,6 +51,7 @@ class Swim(Detector):
         self._suspicions: dict[NodeId, Suspicion] = {}
         self._suspicion_deadlines: list[tuple[int, NodeId]] = []
         self._relays: dict[int, Relay] = {}
+        """The pings sent on behalf of other nodes, by this node's probe number."""
         self._last_probe_number = 0
         self._period = 0
         self._period_ends_ns = NEVER
@@ -237,8 +238,8 @@ class Swim(Detector):
     def _priority_updates(self, peer: NodeId) -> tuple[Update, ...]:
         """Return the update that tells a peer it is suspect or dead, so that it can refute quickly.
 
-        For suspects, this is Lifeguard's buddy system. A dead member is always notified, as gossip would not
-        reach it.
+        A suspect gets it only with the option `buddy` (Lifeguard's buddy system). Every message to a dead
+        member carries it, because gossip would not reach that member.
         """
         row = self.table.rows.get(peer)
         if row is None or row.status is Status.ALIVE:

@@ -21,6 +21,7 @@ from comity.checkers.verdict import Status
 
 CLIENTS = 8
 RATE = 500.0
+"""The target number of operations per second, over all clients."""
 HEALTHY_S = 3.0
 FAULT_S = 3.0
 CATCH_UP_TIMEOUT_S = 60.0
@@ -99,6 +100,7 @@ class Demo:
         )
 
     def _mark(self, sign: str) -> int:
+        """Put the letter `sign` under the chart at the current time, and return that time."""
         now_ns = time.monotonic_ns()
         self.chart_marks.append((now_ns, sign))
         return now_ns

@@ -24,10 +24,12 @@ from comity.workbench.settings import DISTRIBUTIONS, NEVER, Settings, nanosecond
 from comity.workbench.workloads.base import Request, Script, Workload
 
 FINAL_ATTEMPTS = 5
+"""The number of times that a final read is tried before its client gives up."""
 RETRY_NS = 200_000_000
 CATCH_UP_NS = 20_000_000
 """Maximum backlog of the request schedule. Requests that are overdue by more than this are skipped."""
 MAX_ERROR_KINDS = 20
+"""The number of distinct errors that are counted separately; the rest count as "others"."""
 
 
 class Client(msgspec.Struct):
@@ -44,6 +46,7 @@ class Client(msgspec.Struct):
     retry: Request | None = None
     """A failed request of the final phase that is waiting to be retried."""
     failures: int = 0
+    """The number of consecutive failures of the current final read."""
     last_msg_id: int = 0
     """The msg_id of the last request."""
     indeterminate_count: int = 0
@@ -58,14 +61,15 @@ class Client(msgspec.Struct):
 
 
 class Clients:
-    """All clients of a run: the load generators, plus one per node for the final reads that check
-    convergence.
+    """All clients of a run: the load generators and, if the workload checks convergence, one per node for the
+    final reads.
     """
 
     def __init__(self, settings: Settings, workload: Workload) -> None:
         self.settings = settings
         self.history = HistoryBuilder()
         self.history_bytes = 0
+        """The approximate memory that the history uses."""
         self.errors: Counter[str] = Counter()
         self.by_name: dict[str, Client] = {}
         for number in range(settings.clients or 2 * settings.nodes):

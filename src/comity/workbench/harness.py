@@ -54,6 +54,7 @@ class Harness:
         self._handshakes: dict[str, Handshake] = {}
         self._schedule = self._phases()
         self._schedule_ns = 0
+        """The time at which `_phases` next needs to be resumed."""
 
     @property
     def deadline_ns(self) -> int:

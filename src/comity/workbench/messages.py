@@ -78,8 +78,8 @@ def encode_line(sender: str, receiver: str, body: Body) -> bytes:
 
 
 def printable(data: bytes | bytearray, max_length: int = 300) -> str:
-    """Truncate a program's output to `max_length` bytes and replace control characters, so that it is safe to
-    print.
+    """Truncate a program's output to `max_length` bytes and replace control characters other than newline and
+    tab, so that it is safe to print.
     """
     text = data[:max_length].decode(errors="replace") + "…" * (len(data) > max_length)
     return "".join(each if each.isprintable() or each in "\n\t" else "\ufffd" for each in text)

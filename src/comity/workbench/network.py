@@ -38,6 +38,7 @@ class Link(msgspec.Struct):
     """The traffic class: "nodes", "clients" or "services"."""
     latency_ns: float
     lossy: bool
+    """Whether random message loss applies, which it does only between two different nodes."""
     stream: SeededRng
     """A per-link random generator, so that a message's delay and loss do not depend on traffic on other
     links.
@@ -54,10 +55,13 @@ class Network:
         """The bytes delivered to each node. The I/O driver removes them as it writes them to the process."""
         self.links: dict[str, dict[str, Link]] = {name: {} for name in (*self.inboxes, *clients, *SERVICES)}
         self.loss = 0.0
+        """The current probability of losing a message between two nodes."""
         self.cut_links: set[tuple[str, str]] = set()
         self.down: set[str] = set()
+        """The nodes that were killed and are not yet back. Messages to them from nodes are dropped."""
         self.dropped: Counter[str] = Counter()
         self.recorded_messages: list[Message] = []
+        """The run's first messages, up to `Bounds.journal_bytes`."""
         self.tick_replies: list[Message] = []
         self.max_lag_ns = 0
         """The longest delay between a message's scheduled and actual delivery."""

@@ -20,10 +20,13 @@ class Gossip(Run):
 
     def start(self) -> None:
         self.seen_events: list[set[int]] = [set() for _ in self.nodes]
+        """The events that each node has executed or learned of."""
         self.past: dict[int, frozenset[int]] = {}
         """The causal predecessors of each event."""
         self.events: dict[int, tuple[str, Any]] = {}
+        """The method name and first argument of each event."""
         self.sent_states: dict[int, tuple[Any, int]] = {}
+        """Each snapshot and the event that took it, by move number."""
         super().start()
 
     def random_update(self, rng: SeededRng) -> tuple[Any, ...]:

@@ -10,6 +10,7 @@ from comity.learn.course.sandboxes import Sandboxes
 from comity.replica import SeededRng
 
 SHRINKING_CALLS = 3000
+"""The number of calls to the solution after which shrinking stops."""
 
 
 class Grade(NamedTuple):
@@ -73,6 +74,9 @@ def _comparable_steps(run: Run) -> list[list[str]]:
 
 
 def _play(run: Run, plan: SeededRng | list[Move], to_end: bool = True) -> Failure | None:
+    """Execute a run, with random moves if `plan` is a generator and otherwise with the listed ones. Return
+    its failure, if any. Unless `to_end`, skip the fault-free phase and the final checks.
+    """
     moves, at_end = run.moves, False
     try:
         run.start()

@@ -1,11 +1,12 @@
 """Base class for message-passing exercises, in which an adversary controls the delivery of each message.
 
 Uniformly random delivery rarely breaks a quorum protocol. The adversary therefore works in episodes: it lets
-one request make a few hops within a bare majority, stops in the middle of a hop, and delays the remaining
-messages.
+one request make a few hops (rounds of deliveries), usually within a bare majority, may stop in the middle of
+a hop, and delays the remaining messages.
 
-The classic mistakes still show in only one of hundreds of such runs, so half of the runs follow a *trap*: a
-fixed schedule that never inspects messages. Its roles a to d are assigned at random. Its tokens are:
+The classic mistakes still show in only one of hundreds of such runs. So if an exercise has
+`scripted_schedules` that fit the task, half of the runs follow one of them, a *trap*: a fixed schedule that
+never inspects messages. Its roles a to d are assigned at random. Its tokens are:
 
     a! a?   a receives a write request, or a read request
     a#      a restarts
@@ -47,11 +48,13 @@ class Network(Run):
 
     networked = True
     episodes = 8
+    """The maximum number of episodes in a run without a scripted schedule."""
     scripted_schedules: tuple[str, ...] = ()
 
     def start(self) -> None:
         self.sent_messages: dict[MessageId, SentMessage] = {}
         self.in_flight: dict[MessageId, None] = {}
+        """The undelivered messages, as a set in the order of sending."""
         self.alive = list(self.nodes)
         self.unused_numbers = list(range(1000))
         super().start()
@@ -153,6 +156,9 @@ class Network(Run):
                         self.make_move("deliver", name)
 
     def _episode(self, rng: SeededRng, shaky: float) -> None:
+        """Start one request and deliver a few hops of its messages. Then restart each node with probability
+        `shaky`.
+        """
         first, *others = rng.shuffled(self.nodes)
         size = len(others) if rng.chance(0.15) else len(self.nodes) // 2
         stale, since = rng.pick((0.0, 0.0, 0.2, 0.7)), self.move_number

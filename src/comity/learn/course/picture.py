@@ -42,6 +42,9 @@ def format_steps(grade: Grade) -> list[str]:
 
 
 def _link(start: tuple[int, int], end: tuple[int, int], lasted: bool, colour: str) -> Markup:
+    """Draw the line from a cause to its effect: a bar for an operation's duration if `lasted`, and otherwise
+    a message.
+    """
     right, down = end[0] - start[0], end[1] - start[1]
     if lasted:
         return path(f"M{start[0]} {start[1]}v{down}", stroke=BLUE, stroke_width=10, opacity=0.35)
@@ -51,7 +54,9 @@ def _link(start: tuple[int, int], end: tuple[int, int], lasted: bool, colour: st
 
 
 def draw(sheet: str, grade: Grade) -> str:
-    """Return the run as an SVG document. Messages that never arrive are not drawn."""
+    """Return the run as an SVG document. `sheet` names the exercise. Messages that never arrive are not
+    drawn.
+    """
     title = f"{sheet}, task {grade.task.name}: {grade.rule}"
     left, y = LANE * grade.task.nodes + 60, 42
     back, front = [text(24, 36, title, "title")], []

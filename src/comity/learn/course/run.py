@@ -16,6 +16,7 @@ RESOURCE_LIMIT_RULE = "limits"
 because each attempt would hit the limit again.
 """
 MAX_STEPS = 5000
+"""The limit on the steps of one run, and also on its messages."""
 
 
 class RuleViolation(Exception):
@@ -26,7 +27,9 @@ class RuleViolation(Exception):
 
 
 def printable(words: str) -> str:
-    """Truncate a solution's text and remove control characters, so it cannot forge lines of the report."""
+    """Truncate a solution's text and replace control characters with spaces, so that it cannot forge lines of
+    the report.
+    """
     return "".join(letter if letter.isprintable() else " " for letter in words[:600]).strip()
 
 
@@ -51,7 +54,9 @@ class Task(NamedTuple):
     """The number of random runs that the solution must pass."""
     nodes: int = 3
     hazards: tuple[str, ...] = ()
-    """The faults that the adversary may use. The run class `kind` defines their names."""
+    """The faults and features that the adversary may use, such as message loss or several writers. The run
+    class `kind` interprets their names.
+    """
 
 
 class Move(NamedTuple):
@@ -102,6 +107,7 @@ class Run:
         self.moves: list[Move] = []
         self.steps: list[Step] = []
         self.saved_states = dict.fromkeys(self.nodes, "null")
+        """The state that each node last saved, as JSON text."""
         self.move_number = 0
         """The number of the current move."""
 

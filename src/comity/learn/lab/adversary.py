@@ -89,6 +89,7 @@ class Bivalent:
         self.witnesses_after_stage: Witnesses = {}
         """For each reachable decision, a schedule that reaches it from the end of the current stage."""
         self.expected_pending: list[Event] = []
+        """The pending events that the last chosen step should leave. A difference forces a new plan."""
 
     @property
     def witnesses(self) -> Witnesses:

@@ -160,6 +160,7 @@ class ChandraToueg(Rounds):
     """
 
     adopted = 0
+    """The round in which this node last adopted a proposal, or 0."""
 
     @property
     def coordinator(self) -> int:

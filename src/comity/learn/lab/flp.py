@@ -121,7 +121,9 @@ class Run:
         return len(self.system.decisions) == len(NODES)
 
     def play(self, steps: int, stepped: Callable[[], None] = lambda: None) -> Run:
-        """Run until all nodes have decided or the schedule has `steps` steps. Raises `Refuted`."""
+        """Run until all nodes have decided or the schedule has `steps` steps, calling `stepped` after each.
+        Raises `Refuted`.
+        """
         system = self.system
         while len(self.schedule) < steps and not self.decided:
             event = self._choose()

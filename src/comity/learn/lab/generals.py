@@ -9,6 +9,7 @@ from __future__ import annotations
 from itertools import product
 
 Rule = tuple[bool, ...]
+"""Whether a general attacks, indexed by the number of messengers that have reached that general."""
 
 
 def attacks(first: Rule, second: Rule, arrived: int) -> tuple[bool, bool]:

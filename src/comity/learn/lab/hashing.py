@@ -13,6 +13,7 @@ RULES: dict[str, Callable[[bytes, int], int]] = {
     "remainder": lambda key, nodes: 1 + xxh3_64_intdigest(key) % nodes,
     "rendezvous": lambda key, nodes: preference(key, range(1, nodes + 1))[0],
 }
+"""The placement rules by name. Each maps a key and a number of nodes to a node ID."""
 
 
 def count_moved_keys(rule: str, nodes: int) -> dict[str, str | int]:

@@ -38,6 +38,9 @@ class LeaseRun:
         return self.acknowledged - self.counter
 
     def _begin(self, worker: int, token: int, pause: int) -> None:
+        """Grant the lease with fencing token `token` to the worker on lane `worker`. It reads the counter
+        now, and its write is delayed by `pause`.
+        """
         now = self.event_loop.now_ns
         self.highest_token = max(self.highest_token, token)
         self.panel.arrows.append(Arrow(now, STORE_LANE, now + 1, worker))

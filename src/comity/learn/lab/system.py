@@ -92,6 +92,9 @@ class System:
         return self._carry_out(node)
 
     def _carry_out(self, node: int) -> list[Event]:
+        """Turn a node's messages and timer into pending events, and return those. Record its decision, and
+        raise `Refuted` if that is unsafe.
+        """
         core, now_ns, before = self.cores[node], self.clocks_ns[node], len(self.pending)
         effects = core.take(now_ns)
         for send in effects.send:

@@ -10,6 +10,7 @@ from comity.learn.course.run import RuleViolation, Task, show
 from comity.replica import SeededRng
 
 WRITERS = "writers"
+"""The task option that lets every node write, and not only node 0."""
 
 
 class Register(Network):
@@ -30,6 +31,7 @@ class Register(Network):
 
     def start(self) -> None:
         self.pending_operations: dict[int, tuple[Event, int]] = {}
+        """Each busy node's operation: its invocation, and the number of the step that began it."""
         self.events: list[Event] = []
         super().start()
 

@@ -10,6 +10,7 @@ from comity.learn.course.sandboxes import Reply
 from comity.replica import SeededRng
 
 TICKS = 10
+"""With message loss, the rounds of ticks allowed at the end, plus one for each broadcast value."""
 
 
 class Broadcast(Network):
@@ -17,7 +18,9 @@ class Broadcast(Network):
 
     def start(self) -> None:
         self.causes: dict[str, set[str]] = {}
+        """For each broadcast value, the values that its author had output before."""
         self.seen: list[set[str]] = [set() for _ in self.nodes]
+        """The values that each node has output."""
         super().start()
 
     def request(self, node: int, rng: SeededRng, sign: str = "") -> None:

@@ -12,6 +12,7 @@ from comity.learn.course.run import RuleViolation, Run, Step, Task, show
 from comity.replica import SeededRng
 
 LIES: tuple[tuple[int | None, ...], ...] = ((0,), (1,), (None,), (0, 1), (0, 1, None))
+"""The sets of messages that a Byzantine node may spread over the correct nodes; None is no message."""
 
 
 def _distribute_bits(nodes: list[int], bits: tuple[int | None, ...], rng: SeededRng) -> dict[int, int | None]:
@@ -33,6 +34,7 @@ class Generals(Run):
         self.input_bits: dict[int, int] = {}
         """The input values of the correct nodes."""
         self.byzantine_messages: dict[tuple[int, int], dict[int, int | None]] = {}
+        """The bit for each recipient, by (round, Byzantine sender)."""
 
     def attack(self, rng: SeededRng) -> None:
         suspects = self.nodes[
@@ -85,6 +87,7 @@ class Generals(Run):
     def _call_for_bit(
         self, node: int, method: str, *given: int, silent: bool = False, step: Step | None = None
     ) -> Any:
+        """Call a method of the solution and check that it returns a bit, or None if `silent` allows that."""
         bit = self.call(node, method, *given, step=step)
         if bit not in (0, 1) and not (silent and bit is None):
             raise RuleViolation("error", f"{method} of node {node} returns {show(bit)}, which is not a bit")

@@ -18,7 +18,9 @@ REGISTER = CasRegister(initial=0, failed_cas="compare-failed")
 
 
 def _apply(operation: dict[str, Any], values: list[int], bug: str) -> None:
-    """Execute an operation on a register with the given bug, where `values` lists its past values."""
+    """Execute an operation on a register with the given bug. `values` lists the register's values so far, the
+    current one last.
+    """
     if bug == ROLLS_BACK:
         values.append(values[-2:][0])
     if operation["kind"] == "read":

@@ -10,7 +10,9 @@ from comity.replica import SeededRng
 
 
 class Clock(Gossip):
-    """A run of a logical clock, in which every call to the solution is an event and returns its timestamp."""
+    """A run of a logical clock, in which every call of `local`, `send` or `receive` is an event and returns
+    its timestamp.
+    """
 
     send_method, receive_method = "send", "receive"
     move_count = 24

@@ -9,6 +9,7 @@ from comity.learn.course.run import RuleViolation, Task, show
 from comity.replica import SeededRng
 
 TICKS = 5
+"""With message loss, the rounds of ticks within which the nodes must decide at the end."""
 
 
 class Commit(Network):
@@ -20,6 +21,7 @@ class Commit(Network):
         self.votes: dict[int, bool] = {}
         self.decided: dict[int, str] = {}
         self.abort_allowed = False
+        """Whether any node has voted no, timed out or restarted."""
         super().start()
 
     def nodes_to_crash(self, rng: SeededRng) -> list[int]:

@@ -16,6 +16,7 @@ class Replicas(Gossip):
     """A run that reads a replica after every step and compares the value with the specification."""
 
     state_bytes = 4000
+    """The size limit of a replica's state as JSON."""
 
     def expected_value(self, node: int) -> Any:
         """Return the value that a correct replica on this node must return from `read`."""

@@ -30,6 +30,7 @@ class Consensus(Network):
     def start(self) -> None:
         self.proposed: list[str] = []
         self.decided: dict[int, tuple[str, int]] = {}
+        """Each node's first output, and the number of its step."""
         super().start()
 
     def request(self, node: int, rng: SeededRng, sign: str = "") -> None:
