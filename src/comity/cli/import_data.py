@@ -1,29 +1,33 @@
-"""`comity import`: copy keys from a Redis server or an RDB file, and report the result."""
+"""`comity import`: copy keys from a running server or a file, and report the result."""
 
 from __future__ import annotations
 
 import json
+import sqlite3
+import sys
 import time
-from dataclasses import dataclass, field
+from contextlib import closing
+from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.formats.errors import FormatError
-from comity.ops.importer.live_source import SAMPLE_KEYS, ChangeTracker, LiveImport, databases_with_keys
-from comity.ops.importer.rdb_source import RdbImport
-from comity.ops.importer.target import WORKERS, Target
+from comity.ops.importer.report import NO_DATABASE, ImportReport
 from comity.ops.login import current
 from comity.ops.redis_connection import database_in, resolve_url
 from comity.security.redaction import redact_url
-from comity.store.glob import matcher
 
-MAX_SHOWN_KEYS = 10
-"""The maximum number of rejected keys to print."""
+if TYPE_CHECKING:
+    from comity.ops.importer.servers import SourceServers
+    from comity.ops.importer.target import Target
+
+MAX_JSON_REJECTIONS = 1000
+"""The number of rejections that the JSON result lists. Standard error lists all of them."""
 
 
 def import_(
@@ -31,134 +35,95 @@ def import_(
         str,
         typer.Argument(
             metavar="redis://HOST:PORT|FILE",
-            help="The URL of the source server, or the path of an RDB file.",
+            help="The URL of a server, a sentinel or a cluster node, or the path of an RDB or AOF file.",
         ),
     ],
     url: Url = "",
     match: Annotated[str, typer.Option(help="Import only keys that match this glob pattern.")] = "*",
     passes: Annotated[int, typer.Option(min=1, help="Maximum number of passes over a running source.")] = 10,
-    database: Annotated[int, typer.Option(min=0, help="The database to import from an RDB file.")] = 0,
+    database: Annotated[
+        int | None, typer.Option(min=0, help="Import only this database, into the one that --url names.")
+    ] = None,
     as_json: AsJson = False,
     all_databases: Annotated[
-        bool, typer.Option("--all-databases", help="Import every database, each into the same number.")
+        bool,
+        typer.Option("--all-databases", help="Import every database, even if the source's URL ends in /0."),
     ] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Report what would not arrive, and write nothing.")
+    ] = False,
+    master: Annotated[str, typer.Option(help="The master to import, if the sentinel monitors several.")] = "",
 ) -> None:
-    """Import keys from a running Redis, Valkey or comity server, or from an RDB file.
+    """Import keys from a running Redis, Valkey or comity deployment, or from a file.
 
-    Copies all data types, TTLs and functions, and replaces keys that already exist. A running source can keep
-    accepting writes: each pass copies the keys that changed, until a pass finds none. Stop the writers to let
-    the import finish. To detect changes, the import temporarily sets notify-keyspace-events on the source, if
-    permitted. Finally it compares a sample of up to 1,000 keys.
+    Copies all databases, data types, TTLs and functions, and replaces keys that already exist. A running
+    source can keep accepting writes: each pass copies the keys that changed, until a pass finds none. Stop
+    the writers to let the import finish. To detect changes, the import temporarily sets
+    notify-keyspace-events on the source, if permitted. Finally it reads back a sample of up to 1,000 keys.
 
-    Exit code 0: complete. 1: keys were rejected, differ, or were still changing. 2: a server is unreachable,
-    or the file cannot be read.
+    Exit code 0: everything arrived. 1: keys were rejected, differ, or were still changing. 2: a server is
+    unreachable, or the file cannot be read.
 
     \b
     Example:
       comity import redis://old-host:6379 --url redis://127.0.0.1:7001
+      comity import redis://sentinel-host:26379 --master mymaster --dry-run
       comity import dump.rdb --match 'session:*'
-      comity import dump.rdb --all-databases
     """
     import redis
 
-    began = time.monotonic()
+    from comity.ops.importer.servers import SourceServers, source_options
+
+    began, servers = time.monotonic(), None
     try:
-        job = _ImportJob(source, url, match, passes, as_json, all_databases)
         if "://" in source:
-            database = int(redis.connection.parse_url(source).get("db", 0))  # type: ignore[no-untyped-call]
-        if all_databases and (database or database_in(url)):
-            raise ValueError("--all-databases keeps every number, so name no database in --database or a URL")
-        others = sorted(job.copy(database, database_in(url)))
-        for number in others if all_databases else ():
-            job.copy(number, number)
-        if others and not all_databases:
-            typer.echo(
-                f"skipped the keys in other databases ({', '.join(map(str, others))}); "
-                "pass --all-databases to import them too",
-                err=True,
-            )
-    except (redis.RedisError, ValueError, OSError, FormatError) as error:
+            options = source_options(source)
+            database = options.get("db", database)
+            servers = SourceServers(options, master)
+            servers.discover()
+        databases = _selected_databases(database, database_in(url), all_databases)
+        with closing(_connect(url, match, databases, dry_run)) as target:
+            if servers is None:
+                _copy_file(Path(source), target)
+            else:
+                _copy_live(servers, target, passes, quiet=as_json or dry_run)
+            target.verify()
+            _print_report(target.report, time.monotonic() - began, as_json, dry_run)
+            is_complete = target.report.is_complete
+    except (redis.RedisError, ValueError, OSError, FormatError, sqlite3.Error) as error:
         fail("import", f"{redact_url(source)}: {error}" if isinstance(error, FormatError) else str(error), 2)
-    keys, rejected, different, changed = job.keys, job.rejected, job.different, job.changed
-    seconds = time.monotonic() - began
-    if as_json:
-        lost = {"refused": len(rejected), "different": len(different), "changing": changed}
-        typer.echo(json.dumps({"keys": keys, "seconds": round(seconds, 1), **lost}))
-    else:
-        typer.echo(f"imported {keys:,} keys in {seconds:.0f} s")
-    for key, reason in islice(rejected, MAX_SHOWN_KEYS):
-        typer.echo(f"rejected: {key.decode('utf-8', 'backslashreplace')}: {reason}", err=True)
-    if len(rejected) > MAX_SHOWN_KEYS:
-        typer.echo(f"and {len(rejected) - MAX_SHOWN_KEYS:,} more were rejected", err=True)
-    for key in different:
-        typer.echo(f"differs from the source: {key.decode('utf-8', 'backslashreplace')}", err=True)
-    if changed:
-        typer.echo(
-            f"{changed:,} keys changed during the last pass; stop the writers and run the import again",
-            err=True,
-        )
-    if rejected or different or changed:
+    finally:
+        if servers is not None:
+            servers.close()
+    if not is_complete:
         raise typer.Exit(1)
 
 
-@dataclass
-class _ImportJob:
-    """Imports databases one by one, and adds up the results."""
+def _selected_databases(source: int | None, target: int, all_databases: bool) -> dict[int, int] | None:
+    """Map the source's database to the destination's, or return None to import all with their numbers."""
+    if all_databases and (source or target):
+        raise ValueError("--all-databases keeps every number, so name no database in --database or a URL")
+    return None if all_databases or (source is None and not target) else {source or 0: target}
 
-    source: str
-    url: str
-    match: str
-    passes: int
-    quiet: bool
-    all_databases: bool
-    keys: int = 0
-    changed: int = 0
-    rejected: list[tuple[bytes, str]] = field(default_factory=list)
-    different: list[bytes] = field(default_factory=list)
 
-    def copy(self, database: int, target_database: int) -> set[int]:
-        """Import one database. Return the numbers of the source's other databases that have keys."""
-        import redis
-        from redis.retry import Retry
+def _connect(url: str, match: str, databases: dict[int, int] | None, dry_run: bool) -> Target:
+    """Connect to the first node of --url that is reachable."""
+    import redis
 
-        from comity.client.adapter import with_defaults
+    from comity.ops.importer.target import Target
 
-        host, _, port = resolve_url(self.url)[0].rpartition(":")
-        where = {"host": host.strip("[]"), "port": int(port), "db": target_database}
-        options = with_defaults({**where, **current().for_redis}, Retry)
-        target = Target([redis.Redis(**options) for _ in range(WORKERS)])
-        others = (
-            self._copy_live(database, target) if "://" in self.source else self._copy_rdb(database, target)
-        )
-        self.rejected += target.rejected.items()
-        return others
-
-    def _copy_live(self, database: int, target: Target) -> set[int]:
-        import redis
-
-        server = redis.Redis.from_url(self.source)
-        server.connection_pool.connection_kwargs["db"] = database
-        copy = LiveImport(server, target, self.match)
-        copy.prepare()
-        changed = _passes(copy, self.passes, self.quiet)
-        if not changed and not self.quiet:
-            typer.echo(f"comparing {min(SAMPLE_KEYS, len(copy.copied)):,} keys")
-        self.keys += len(copy.copied)
-        self.changed += changed
-        self.different += [] if changed else copy.differences()
+    errors = []
+    for address in resolve_url(url):
+        host, _, port = address.rpartition(":")
+        options = {"host": host.strip("[]"), "port": int(port), **current().for_redis}
+        if options.pop("ssl", False):
+            options["connection_class"] = redis.SSLConnection
         try:
-            return databases_with_keys(server) - {database}
-        except redis.ResponseError:
-            if self.all_databases:
-                raise
-            return set()  # The source does not permit INFO, which only the warning needs.
-
-    def _copy_rdb(self, database: int, target: Target) -> set[int]:
-        file = RdbImport(Path(self.source), target, self.match, database)
-        _copy_file(file)
-        self.keys += file.imported_keys
-        self.different += file.differences()
-        return file.other_databases
+            pattern = match.encode(errors="surrogateescape")
+            return Target(options, match=pattern, databases=databases, dry_run=dry_run)
+        except (redis.ConnectionError, redis.TimeoutError) as error:
+            errors.append(error)
+    raise errors[0]
 
 
 def _progress() -> Any:
@@ -166,36 +131,71 @@ def _progress() -> Any:
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
     columns = TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn()
-    return Progress(*columns, console=Console(stderr=True), transient=True)
+    return Progress(*columns, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())
 
 
-def _copy_file(file: RdbImport) -> None:
-    """Copy an RDB file, with a progress bar."""
+def _copy_file(path: Path, target: Target) -> None:
+    from comity.ops.importer.file_source import import_file
+
     with _progress() as progress:
-        task = progress.add_task(file.path.name, total=file.path.stat().st_size)
-        file.copy(lambda size: progress.advance(task, size))
+        task = progress.add_task("importing", total=None if path.is_dir() else path.stat().st_size)
+        import_file(path, target, partial(progress.advance, task))
 
 
-def _passes(copy: LiveImport, max_passes: int, quiet: bool) -> int:
-    """Copy in passes until one finds no change or the limit is reached. Return the last pass's
-    change count.
-    """
-    changed, matches = 0, matcher(copy.match.encode())
-    with _progress() as progress, ChangeTracker(copy.source) as changes:
-        for number in range(1, max_passes + 1):
-            dirty = changes.drain() if number > 1 else None
-            if dirty is not None:
-                dirty = {key for key in dirty if matches(key)}
-            total = len(dirty) if dirty is not None else copy.source.dbsize() if copy.match == "*" else None
-            task = progress.add_task(f"pass {number}", total=total)
+def _copy_live(servers: SourceServers, target: Target, passes: int, quiet: bool) -> None:
+    from comity.ops.importer.live_source import LiveImport
 
-            def advance(count: int, task: Any = task) -> None:
-                progress.advance(task, count)
+    with _progress() as progress:
+        task, keys_read = progress.add_task("importing", total=None), 0
 
-            changed = copy.copy_all(advance) if dirty is None else copy.copy_keys(dirty, advance)
-            progress.remove_task(task)
+        def advance(count: int) -> None:
+            nonlocal keys_read
+            keys_read += count
+            progress.update(task, description=f"{keys_read:,} keys read")
+
+        for number, changes in enumerate(LiveImport(servers, target, advance).passes(passes), 1):
+            keys_read = 0
             if not quiet:
-                typer.echo(f"pass {number}: {changed:,} keys copied, updated or deleted")
-            if not changed:
-                break
-    return changed
+                typer.echo(f"pass {number}: {changes:,} keys copied, updated or deleted")
+
+
+def _print_report(report: ImportReport, seconds: float, as_json: bool, dry_run: bool) -> None:
+    if as_json:
+        counts = {"refused": report.rejected_count, "different": len(report.different)}
+        listed = [
+            {"database": None if number == NO_DATABASE else number, "key": _text(key), "reason": reason}
+            for number, key, reason in islice(report.rejections(), MAX_JSON_REJECTIONS)
+        ]
+        result = {"keys": report.keys, "seconds": round(seconds, 1), **counts, "changing": report.changing}
+        skipped = sorted(report.skipped_databases)
+        typer.echo(
+            json.dumps({**result, "dry_run": dry_run, "skipped_databases": skipped, "rejected": listed})
+        )
+    elif dry_run:
+        typer.echo(f"would import {report.keys:,} keys; nothing was written")
+    else:
+        typer.echo(f"imported {report.keys:,} keys in {seconds:.0f} s")
+    for number, key, reason in report.rejections():
+        typer.echo(f"rejected: {_key_label(number, key)}: {reason}", err=True)
+    for number, key in report.different:
+        typer.echo(f"differs from the source: {_key_label(number, key)}", err=True)
+    if report.skipped_databases:
+        numbers = ", ".join(map(str, sorted(report.skipped_databases)))
+        typer.echo(
+            f"skipped the keys in other databases ({numbers}); name no database to import all", err=True
+        )
+    if report.changing:
+        typer.echo(
+            f"{report.changing:,} keys changed during the last pass; stop the writers and import again",
+            err=True,
+        )
+
+
+def _text(key: bytes) -> str:
+    return key.decode("utf-8", "backslashreplace")
+
+
+def _key_label(database: int, key: bytes) -> str:
+    """Return a key for one line of output, with control characters escaped."""
+    text = "".join(char if char.isprintable() else repr(char)[1:-1] for char in _text(key))
+    return f"{text} (database {database})" if database > 0 else text

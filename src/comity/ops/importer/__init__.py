@@ -1,1 +1,1 @@
-"""Copies keys from a running Redis server (`live_source`) or an RDB file (`rdb_source`) into a cluster."""
+"""Copies keys from a running server (`live_source`) or a file (`file_source`) into a cluster (`target`)."""

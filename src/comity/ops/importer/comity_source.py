@@ -1,0 +1,79 @@
+"""The keyspaces of a comity source: creating them on the destination, and finding all their keys."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from comity.ops.importer.connection import BulkConnection, is_error
+from comity.ops.importer.servers import Address, parse_address
+from comity.ops.importer.target import Target
+from comity.store.scan import keyspace_of_pattern
+
+LEADERLESS_MODES = (b"paxos", b"quorum", b"gossip")
+DATABASE_PREFIX = b":db"
+
+
+def create_keyspaces(source: BulkConnection, target: Target) -> None:
+    """Create the selected keyspaces that the destination lacks. If that fails for one, reject its keys."""
+    if not target.limits.is_comity:
+        return
+    for name, mode, level, _ in _call(source, b"KEYSPACE", b"LIST"):
+        wanted = _name_on_target(name, target)
+        if wanted is None or target.limits.has_keyspace(wanted):
+            continue
+        info = json.loads(_call(source, b"KEYSPACE", b"INFO", name))
+        words = ["REPLICATION", mode.decode(), "CONSISTENCY", level.decode()]
+        for option, value in info.get("options", {}).items():
+            words += ["OPTION", option, str(value).lower() if isinstance(value, bool) else str(value)]
+        if partition := info.get("partition"):
+            words += ["PARTITION", partition]
+            words += ["SHARDS", str(len(info["shards"]))] if partition == "hash" else []
+        if error := target.administer(b"KEYSPACE", b"CREATE", wanted, *(word.encode() for word in words)):
+            target.limits.close_keyspace(wanted, f"create its keyspace on the destination first: {error}")
+        else:
+            target.limits.add_keyspace(wanted, mode.decode())
+
+
+def keyspace_scans(
+    source: BulkConnection, entry: Address, database: int, match: bytes
+) -> list[tuple[Address, bytes]]:
+    """Return the nodes and patterns to scan, in addition to `match` on the `entry` node.
+
+    A node lists only its own keys of a `gossip` keyspace. In earlier releases that holds for all leaderless
+    modes, and a pattern that names no keyspace covers only `default`.
+    """
+    status = json.loads(_call(source, b"COMITY.STATUS"))
+    is_current = "databases" in status
+    nodes = [parse_address(node["redis"], entry[0]) for node in status["addresses"].values() if node["redis"]]
+    scans = []
+    for name, mode, _, _ in _call(source, b"KEYSPACE", b"LIST"):
+        is_named = name != b"default" and not name.startswith(DATABASE_PREFIX)
+        if _database_of(name) != database or (is_named and keyspace_of_pattern(match) not in (None, name)):
+            continue
+        pattern = name + b":*" if is_named else match
+        if len(nodes) > 1 and (mode == b"gossip" or (mode in LEADERLESS_MODES and not is_current)):
+            scans += [(node, pattern) for node in nodes]
+        elif is_named and not is_current:
+            scans.append((entry, pattern))
+    return scans
+
+
+def _database_of(name: bytes) -> int:
+    return int(name.removeprefix(DATABASE_PREFIX)) if name.startswith(DATABASE_PREFIX) else 0
+
+
+def _name_on_target(name: bytes, target: Target) -> bytes | None:
+    """Return the name of the keyspace to create for one of the source's, or None."""
+    number = target.database_for(_database_of(name))
+    if name.startswith(DATABASE_PREFIX):
+        return DATABASE_PREFIX + b"%d" % number if number else None
+    is_selected = name != b"default" and keyspace_of_pattern(target.match) in (None, name)
+    return name if number == 0 and is_selected else None
+
+
+def _call(source: BulkConnection, *args: bytes) -> Any:
+    reply = source.call(*args)
+    if is_error(reply):
+        raise reply
+    return reply

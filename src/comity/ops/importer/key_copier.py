@@ -1,0 +1,200 @@
+"""Copies batches of keys from a running source, skipping those that are unchanged since their copy."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import redis
+from xxhash import xxh3_128, xxh3_128_digest
+
+from comity.ops.importer import value_reader
+from comity.ops.importer.connection import Command, is_error, is_unknown_command
+from comity.ops.importer.ledger import Copied, CopyLedger
+from comity.ops.importer.servers import Address, SourceServers
+from comity.ops.importer.target import MAX_RESTORE_BYTES, Target
+
+PORTABLE_RDB_TYPES = frozenset({0, 1, 2, 3, 4, 5, *range(10, 22)})
+"""The encodings that Redis and Valkey share. Later numbers mean different things in each."""
+HASH_RDB_TYPE = 4
+PREFETCHED_KEYS = 50
+"""The number of keys whose first pages are read together, and so are in memory together."""
+EXPIRY_TOLERANCE_MS = 2000
+"""Two expiry times that were computed from PTTL replies count as equal if they differ by less than this."""
+
+
+@dataclass
+class SourceFeatures:
+    """The commands that the source has not yet been found to lack."""
+
+    dump: bool = True
+    expire_time: bool = True
+
+
+@dataclass
+class KeyCopier:
+    """Copies one batch of keys of one database, from the master at `address`."""
+
+    servers: SourceServers
+    features: SourceFeatures
+    ledger: CopyLedger
+    target: Target
+    address: Address
+    database: int
+    scan: int
+    changes: int = 0
+    _before: dict[bytes, Copied] = field(default_factory=dict)
+    _expiry: dict[bytes, int] = field(default_factory=dict)
+    _prefetched: dict[Command, Any] = field(default_factory=dict)
+
+    def copy(self, keys: list[bytes], *, once_per_scan: bool) -> int:
+        """Copy or delete the keys that have changed, and return their number."""
+        self._before = self.ledger.look_up(self.database, keys)
+        if once_per_scan:  # SCAN may return a key several times.
+            keys = [key for key in keys if key not in self._before or self._before[key].scan < self.scan]
+        keys = self._read_expiry(keys)
+        left = self._copy_dumps(keys) if self.features.dump else keys
+        for start in range(0, len(left), PREFETCHED_KEYS):
+            self._copy_with_commands(left[start : start + PREFETCHED_KEYS])
+        return self.changes
+
+    def _read_expiry(self, keys: list[bytes]) -> list[bytes]:
+        """Read the expiry times, and return the keys that exist."""
+        name = b"PEXPIRETIME" if self.features.expire_time else b"PTTL"
+        base_ms = 0 if self.features.expire_time else int(time.time() * 1000)
+        replies = list(self._replies([(name, key) for key in keys]))
+        if self.features.expire_time and replies and all(map(is_error, replies)):
+            self.features.expire_time = False
+            return self._read_expiry(keys)
+        for key, reply in zip(keys, replies, strict=True):
+            if is_error(reply):
+                self._reject(key, f"the source did not tell its TTL: {reply}")
+            elif reply == -2:
+                self._delete(key)
+            else:
+                self._expiry[key] = base_ms + reply if reply >= 0 else 0
+        return list(self._expiry)
+
+    def _copy_dumps(self, keys: list[bytes]) -> list[bytes]:
+        """Copy the keys for which DUMP gives a complete and portable value, and return the others."""
+        left = []
+        for key, dump in zip(keys, self._replies([(b"DUMP", key) for key in keys]), strict=True):
+            if dump is None:
+                self._delete(key)
+            elif is_error(dump):
+                self.features.dump = self.features.dump and not is_unknown_command(dump)
+                left.append(key)
+            elif not self._is_usable(dump):
+                left.append(key)
+            elif self._has_changed(key, fingerprint := xxh3_128_digest(dump)):
+                self.target.put_dump(self.database, key, self._expiry[key], dump)
+                self._record(key, fingerprint)
+        return left
+
+    def _is_usable(self, dump: bytes) -> bool:
+        if self.servers.is_comity and dump[0] == HASH_RDB_TYPE:
+            return False  # The DUMP of a released comity omits field TTLs.
+        return dump[0] in PORTABLE_RDB_TYPES and len(dump) <= MAX_RESTORE_BYTES
+
+    def _copy_with_commands(self, keys: list[bytes]) -> None:
+        kinds = {}
+        for key, reply in zip(keys, list(self._replies([(b"TYPE", key) for key in keys])), strict=True):
+            if is_error(reply):
+                self._reject(key, f"the source did not tell its type: {reply}")
+            elif reply == b"none":
+                self._delete(key)
+            elif reply.decode() not in value_reader.READABLE_TYPES:
+                self._reject(key, f"comity does not have the type {reply.decode()}")
+            else:
+                kinds[key] = reply.decode()
+        self._prefetch(kinds)
+        for key, kind in kinds.items():
+            try:
+                self._copy_value(key, kind)
+            except redis.ResponseError as error:
+                self._reject(key, f"the source did not return its value: {error}")
+
+    def _prefetch(self, kinds: dict[bytes, str]) -> None:
+        """Read the first page of each collection in one pipeline, and its field TTLs in another."""
+        reads = [value_reader.first_read(kind, key) for key, kind in kinds.items()]
+        self._prefetched = dict(zip(reads, self._replies(reads), strict=True))
+        reads = [
+            value_reader.field_expiry_read(read[1], reply[1][::2])
+            for read, reply in self._prefetched.items()
+            if read[0] == b"HSCAN" and not is_error(reply) and reply[1]
+        ]
+        self._prefetched |= zip(reads, self._replies(reads), strict=True)
+
+    def _copy_value(self, key: bytes, kind: str) -> None:
+        if kind == "string":
+            value = self._call((b"GET", key))
+            if value is None:
+                self._delete(key)
+            elif self._has_changed(key, fingerprint := xxh3_128_digest(b"string" + value)):
+                self.target.put_elements(self.database, key, self._expiry[key], kind, [value])
+                self._record(key, fingerprint)
+            return
+        if key in self._before:  # Read it once without writing: most keys have not changed.
+            digest = xxh3_128()
+            for _ in _hashed(value_reader.rebuilding_commands(self._call, kind, key), digest):
+                pass
+            if not self._has_changed(key, digest.digest()):
+                return
+        # If the source fails halfway, the next pass must not take the partial value for a copy.
+        self.ledger.record(self.database, key, Copied(b"", 0, self.scan))
+        digest = xxh3_128()
+        commands = _hashed(value_reader.rebuilding_commands(self._call, kind, key), digest)
+        self.target.put_commands(self.database, key, self._expiry[key], commands)
+        for _ in commands:  # The target stops reading a value that it rejects.
+            pass
+        self._record(key, digest.digest())
+
+    def _replies(self, commands: list[Command]) -> Iterator[Any]:
+        return self.servers.replies(self.address, self.database, commands)
+
+    def _call(self, command: Command) -> Any:
+        if command in self._prefetched:
+            reply = self._prefetched[command]
+        else:
+            reply = self.servers.call(self.address, self.database, command)
+        if is_error(reply):
+            raise reply
+        return reply
+
+    def _has_changed(self, key: bytes, fingerprint: bytes) -> bool:
+        """Return whether a key differs from its last copy. If not, mark it as read by this scan."""
+        before, tolerance_ms = self._before.get(key), 1 if self.features.expire_time else EXPIRY_TOLERANCE_MS
+        if before is None or before.fingerprint != fingerprint:
+            return True
+        if abs(before.expires_ms - self._expiry[key]) >= tolerance_ms:
+            return True
+        self.ledger.record(self.database, key, before._replace(scan=self.scan))
+        return False
+
+    def _record(self, key: bytes, fingerprint: bytes) -> None:
+        self.changes += 1
+        self.ledger.record(self.database, key, Copied(fingerprint, self._expiry[key], self.scan))
+
+    def _reject(self, key: bytes, reason: str) -> None:
+        self._expiry[key], fingerprint = 0, xxh3_128_digest(reason.encode())
+        if self._has_changed(key, fingerprint):
+            self.target.reject(self.database, key, reason)
+            self._record(key, fingerprint)
+        del self._expiry[key]
+
+    def _delete(self, key: bytes) -> None:
+        if (before := self._before.get(key)) is not None:
+            self.target.delete(self.database, key)
+            self.ledger.remove(self.database, key)
+            self.changes += not 0 < before.expires_ms <= time.time() * 1000  # Expiry is not a write.
+
+
+def _hashed(commands: Iterable[Command], digest: xxh3_128) -> Iterator[Command]:
+    """Yield the commands while adding them to a digest."""
+    for command in commands:
+        digest.update(
+            b"".join([b"%d:%b" % (len(arg), arg) for arg in value_reader.without_read_time(command)])
+        )
+        yield command

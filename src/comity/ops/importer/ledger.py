@@ -1,0 +1,62 @@
+"""Remembers what a live import has copied. It uses a temporary file, so that memory does not grow."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+PAGE_KEYS = 500
+
+
+class Copied(NamedTuple):
+    """The state of a key when it was last read."""
+
+    fingerprint: bytes
+    """A hash of the value. It is empty while the value is being written."""
+    expires_ms: int
+    scan: int
+    """The number of the scan during which it was read."""
+
+
+class CopyLedger:
+    """A table from database and key to `Copied`."""
+
+    def __init__(self) -> None:
+        self._table = sqlite3.connect("", isolation_level=None)
+        self._table.execute("PRAGMA journal_mode = OFF")
+        self._table.execute(
+            "CREATE TABLE copied (db, key, digest, expires_ms, scan, PRIMARY KEY (db, key)) WITHOUT ROWID"
+        )
+        self._table.execute("BEGIN")  # One transaction spares a write of the file for each change.
+
+    def look_up(self, database: int, keys: Sequence[bytes]) -> dict[bytes, Copied]:
+        """Return the entries of those keys that have one."""
+        places = ",".join("?" * len(keys))
+        query = f"SELECT * FROM copied WHERE db = ? AND key IN ({places})"  # noqa: S608
+        return {row[1]: Copied(*row[2:]) for row in self._table.execute(query, (database, *keys))}
+
+    def record(self, database: int, key: bytes, copied: Copied) -> None:
+        """Add or replace an entry."""
+        self._table.execute("REPLACE INTO copied VALUES (?, ?, ?, ?, ?)", (database, key, *copied))
+
+    def remove(self, database: int, key: bytes) -> None:
+        """Remove an entry."""
+        self._table.execute("DELETE FROM copied WHERE db = ? AND key = ?", (database, key))
+
+    def missed_by(self, scan: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the database and key of each entry that a scan missed. The table may change meanwhile."""
+        query = "SELECT db, key FROM copied WHERE (db, key) > (?, ?) AND scan < ? ORDER BY db, key LIMIT ?"
+        last = -1, b""
+        while page := self._table.execute(query, (*last, scan, PAGE_KEYS)).fetchall():
+            yield from page
+            last = page[-1]
+
+    def count_without(self, names: Iterable[tuple[int, bytes]]) -> int:
+        """Return the number of entries, not counting those with the given database and key."""
+        total = int(self._table.execute("SELECT count(*) FROM copied").fetchone()[0])
+        return total - sum(len(self.look_up(database, [key])) for database, key in names)
+
+    def close(self) -> None:
+        """Delete the temporary file."""
+        self._table.close()

@@ -1,0 +1,192 @@
+"""Finds the masters of a running source from any one of its addresses, and routes reads to them."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+import redis
+from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
+
+from comity.client.errors import reply_code
+from comity.ops.importer.connection import BulkConnection, Command, as_mapping, is_error
+
+Address = tuple[str, int]
+MAX_REDIRECTS = 16
+MAX_DATABASES = 1000
+"""The number of databases that are tried if the source does not list them."""
+NO_PASSWORD_SIGNS = ("no password is set", "without any password configured")
+
+
+def source_options(url: str) -> dict[str, Any]:
+    """Return redis-py's connection options for a source's URL. Raise `ValueError` if it is invalid."""
+    url = re.sub(r"^valkey(s?)://", r"redis\1://", url.strip())
+    return dict(redis.connection.parse_url(url))  # type: ignore[no-untyped-call]
+
+
+def parse_address(text: str, default_host: str) -> Address:
+    """Parse HOST:PORT. Redis leaves out the host when it means the one that answers."""
+    host, _, port = text.rpartition(":")
+    return (host.strip("[]") if host not in ("", "?") else default_host), int(port)
+
+
+class SourceServers:
+    """The masters of a standalone server, a Sentinel deployment or a Redis Cluster."""
+
+    def __init__(self, options: dict[str, Any], master_name: str = "") -> None:
+        self._options, self._master_name = options, master_name
+        self.seed: Address = options.get("host", "localhost"), options.get("port", 6379)
+        self._connections: dict[tuple[Address, int, bool], BulkConnection] = {}
+        self._without_password: set[Address] = set()
+        self._owners: list[Address | None] = []
+        self.masters: list[Address] = []
+        self.layout: object = None
+        """A value that changes when a master is replaced or a slot moves."""
+        self.is_comity = False
+
+    def options_for(self, address: Address, database: int = 0) -> dict[str, Any]:
+        """Return the connection options for one server."""
+        options = {**self._options, "db": database}
+        if "path" not in options:
+            options["host"], options["port"] = address
+        if address in self._without_password:
+            options |= {"username": None, "password": None}
+        return options
+
+    def connection(self, address: Address, database: int = 0, *, spare: bool = False) -> BulkConnection:
+        """Return a connection. The spare one is for single commands while the other delivers a pipeline."""
+        name = address, database, spare
+        if name not in self._connections:
+            connection = BulkConnection(self.options_for(address, database))
+            try:
+                connection.call(b"PING")
+            except (redis.AuthenticationError, redis.ResponseError) as error:
+                # A sentinel often has no password although its master has one.
+                if address in self._without_password or not any(s in str(error) for s in NO_PASSWORD_SIGNS):
+                    raise
+                self._without_password.add(address)
+                return self.connection(address, database, spare=spare)
+            self._connections[name] = connection
+        return self._connections[name]
+
+    def discover(self) -> None:
+        """Find the current masters. Raise `ValueError` if some of the data has none."""
+        entry = self._entry()
+        info = self.connection(entry).info(b"server")
+        if "sentinel" in (info.get("redis_mode"), info.get("server_mode")):
+            entry = self._ask_sentinel(entry)
+            info = self.connection(entry).info(b"server")
+        self.is_comity = "comity_version" in info
+        nodes = None if self.is_comity else self.connection(entry).call(b"CLUSTER", b"NODES")
+        if isinstance(nodes, bytes):
+            self._read_cluster(nodes.decode(), entry)
+        elif not self.is_comity and "cluster" in (info.get("redis_mode"), info.get("server_mode")):
+            raise ValueError(f"the source is a cluster, but CLUSTER NODES failed: {nodes}")
+        elif self.connection(entry).info(b"replication").get("master_link_status") == "down":
+            raise ValueError("the source is a replica that has lost its master; import from the master")
+        else:
+            self.masters, self.layout = [entry], entry
+
+    def owner(self, key: bytes) -> Address:
+        """Return the master that had a key's slot at the last discovery."""
+        return (self._owners and self._owners[key_slot(key)]) or self.masters[0]
+
+    def databases(self) -> list[int]:
+        """Return the numbers of the databases that have keys."""
+        return sorted({number for master in self.masters for number in self._databases_of(master)})
+
+    def replies(self, address: Address, database: int, commands: Sequence[Command]) -> Iterator[Any]:
+        """Pipeline commands and yield their replies, following the redirections of a cluster."""
+        connection = self.connection(address, database)
+        connection.send(commands)
+        for command, reply in zip(commands, connection.receive(len(commands)), strict=True):
+            yield self._follow(address, database, command, reply) if is_error(reply) else reply
+
+    def call(self, address: Address, database: int, command: Command) -> Any:
+        """Send one command and return its reply, following the redirections of a cluster."""
+        reply = self.connection(address, database, spare=True).call(*command)
+        return self._follow(address, database, command, reply)
+
+    def close(self) -> None:
+        """Close all connections. Later calls open new ones."""
+        while self._connections:
+            self._connections.popitem()[1].close()
+
+    def _entry(self) -> Address:
+        """Return the given address or, if that node of a cluster has failed, another one."""
+        for address in [self.seed, *self.masters] if self._owners else []:
+            with suppress(redis.ConnectionError, redis.TimeoutError):
+                self.connection(address).call(b"PING")
+                return address
+        return self.seed
+
+    def _follow(self, address: Address, database: int, command: Command, reply: Any) -> Any:
+        for _ in range(MAX_REDIRECTS):
+            code = reply_code(reply) if is_error(reply) else None
+            if code in ("CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN", "BUSY"):
+                raise redis.ConnectionError(f"the source is unavailable: {reply}")
+            if code not in ("MOVED", "ASK"):
+                break
+            address = parse_address(str(reply).split()[-1], address[0])
+            commands = [(b"ASKING",), command] if code == "ASK" else [command]
+            reply = self.connection(address, database, spare=True).pipeline(commands)[-1]
+        return reply
+
+    def _ask_sentinel(self, sentinel: Address) -> Address:
+        reply = self.connection(sentinel).call(b"SENTINEL", b"MASTERS")
+        if is_error(reply):
+            raise reply
+        masters = {fields[b"name"].decode(): fields for fields in map(as_mapping, reply)}
+        name = self._master_name or (next(iter(masters)) if len(masters) == 1 else "")
+        if name not in masters:
+            names = ", ".join(sorted(masters)) or "none"
+            raise ValueError(f"pass --master with one of the masters that the sentinel monitors: {names}")
+        return masters[name][b"ip"].decode(), int(masters[name][b"port"])
+
+    def _read_cluster(self, nodes: str, entry: Address) -> None:
+        """Read the reply to CLUSTER NODES."""
+        owners: list[Address | None] = [None] * REDIS_CLUSTER_HASH_SLOTS
+        masters = []
+        for line in nodes.splitlines():
+            fields = line.split()
+            flags, slots = set(fields[2].split(",")), fields[8:]
+            if "master" not in flags or (not slots and flags & {"fail", "fail?", "noaddr", "handshake"}):
+                continue
+            endpoint, _, names = fields[1].partition(",")
+            address = parse_address(endpoint.partition("@")[0], entry[0])
+            if hostname := names.partition(",")[0]:  # A certificate names the host, not its IP address.
+                is_tls = self._options.get("connection_class") is redis.SSLConnection
+                address = (hostname, address[1]) if is_tls else address
+            masters.append(address)
+            for span in slots:
+                if not span.startswith("["):  # Brackets mark a slot that is moving.
+                    first, _, last = span.partition("-")
+                    for slot in range(int(first), int(last or first) + 1):
+                        owners[slot] = address
+        if not any(owners):
+            raise ValueError("the source is a cluster in which no master has slots")
+        self.masters, self._owners = sorted(masters), owners
+        self.layout = self.masters, owners
+
+    def _databases_of(self, master: Address) -> Iterator[int]:
+        connection = self.connection(master)
+        if self.is_comity:  # A node's INFO leaves out the databases of which it has no replica.
+            status = connection.call(b"COMITY.STATUS")
+            if is_error(status):
+                raise status
+            numbers = {0, *json.loads(status).get("databases", {}).values()}
+            yield from (number for number in numbers if self.connection(master, number).call(b"DBSIZE"))
+        elif not is_error(listed := connection.call(b"INFO", b"keyspace")):
+            yield from map(int, re.findall(rb"^db(\d+):", listed, re.MULTILINE))
+            if connection.call(b"DBSIZE"):  # A proxy may leave the section empty.
+                yield 0
+        else:
+            for number in range(MAX_DATABASES):
+                if number and is_error(connection.call(b"SELECT", b"%d" % number)):
+                    break
+                if connection.call(b"DBSIZE"):
+                    yield number
+            connection.call(b"SELECT", b"0")

@@ -1,0 +1,82 @@
+"""What the destination of an import can store."""
+
+from __future__ import annotations
+
+from comity.ops.importer.connection import BulkConnection, Command, is_error
+from comity.store.limits import MAX_STRING_BYTES
+
+VALUE_BYTES_BY_MODE = {"paxos": 16 << 20, "quorum": 16 << 20, "gossip": 4 << 20}
+WRITES_BY_MODE = {
+    "quorum": {b"SET", b"DEL"},
+    "gossip": {b"SET", b"DEL", b"HSET", b"SADD", b"ZADD", b"PEXPIREAT"},
+}
+"""The commands that can rebuild a value, for the replication modes that do not support RESTORE."""
+FEATURE_BY_COMMAND = {
+    b"HSET": "hashes",
+    b"SADD": "sets",
+    b"ZADD": "sorted sets",
+    b"RPUSH": "lists",
+    b"HPEXPIREAT": "field TTLs",
+}
+
+
+class TargetLimits:
+    """The limits and keyspaces of the destination, as it reports them."""
+
+    def __init__(self, connection: BulkConnection) -> None:
+        self._connection = connection
+        self.is_comity = "comity_version" in connection.info(b"server")
+        self.argument_bytes = int(connection.setting(b"proto-max-bulk-len") or 0) or MAX_STRING_BYTES
+        self._modes: dict[bytes, str] = {}
+        self._closed: dict[bytes, str] = {}
+        rows = connection.call(b"KEYSPACE", b"LIST") if self.is_comity else []
+        for name, mode, _, state in [] if is_error(rows) else rows:
+            self.add_keyspace(name, mode.decode())
+            if state == b"signed":
+                self.close_keyspace(name, "its keyspace accepts only signed writes")
+
+    def has_keyspace(self, name: bytes) -> bool:
+        """Return whether the destination has a keyspace."""
+        return name in self._modes
+
+    def add_keyspace(self, name: bytes, mode: str) -> None:
+        """Record a keyspace and its replication mode."""
+        self._modes[name] = mode
+
+    def close_keyspace(self, name: bytes, reason: str) -> None:
+        """Make every key of a keyspace a rejection."""
+        self._modes.setdefault(name, "")
+        self._closed[name] = reason
+
+    def keyspace_of(self, database: int, key: bytes) -> bytes:
+        """Return the name of the keyspace that stores a key."""
+        if database:
+            return b":db%d" % database
+        name, colon, _ = key.partition(b":")
+        return name if colon and name in self._modes else b"default"
+
+    def supports_restore(self, keyspace: bytes) -> bool:
+        """Return whether a keyspace accepts RESTORE."""
+        return self._modes.get(keyspace) not in WRITES_BY_MODE
+
+    def objection(self, keyspace: bytes, command: Command, value_bytes: int) -> str:
+        """Return why a keyspace cannot take a command that brings a value to `value_bytes`, or ""."""
+        if keyspace in self._closed:
+            return self._closed[keyspace]
+        mode = self._modes.get(keyspace, "")
+        if mode in WRITES_BY_MODE and command[0] not in WRITES_BY_MODE[mode]:
+            return f"a {mode} keyspace cannot store {FEATURE_BY_COMMAND.get(command[0], 'streams')}"
+        if value_bytes > VALUE_BYTES_BY_MODE.get(mode, value_bytes):
+            return f"value too large: the limit in a {mode} keyspace is {VALUE_BYTES_BY_MODE[mode]:,} bytes"
+        if value_bytes > self.argument_bytes and (size := max(map(len, command))) > self.argument_bytes:
+            return f"value too large: {size:,} bytes (proto-max-bulk-len is {self.argument_bytes:,})"
+        return ""
+
+    def memory_bytes(self, keyspace: bytes) -> int:
+        """Return the `maxmemory` of a keyspace, or 0 if it has none."""
+        name = b"maxmemory" if keyspace == b"default" or not self.is_comity else keyspace + b":maxmemory"
+        return int(self._connection.setting(name) or 0)
+
+    def evicted_keys(self) -> int:
+        """Return the number of keys that the destination has evicted since it started."""
+        return int(self._connection.info(b"stats").get("evicted_keys", 0))

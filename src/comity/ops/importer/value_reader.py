@@ -1,0 +1,139 @@
+"""Reads a value page by page with ordinary commands, and yields the commands that rebuild it.
+
+This serves sources without DUMP, large collections, hashes with field TTLs, and newer encodings of streams.
+"""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections.abc import Callable, Iterator
+from itertools import count, groupby
+from typing import Any
+
+import redis
+
+from comity.ops.importer.connection import Command, as_mapping, is_unknown_command
+from comity.ops.importer.elements import element_commands
+
+PAGE_ELEMENTS = 500
+PAGE = b"%d" % PAGE_ELEMENTS
+SCAN_COMMANDS = {"hash": b"HSCAN", "set": b"SSCAN", "zset": b"ZSCAN"}
+READABLE_TYPES = ("string", "list", "stream", *SCAN_COMMANDS)
+MAX_ID_PART = (1 << 64) - 1
+TEMPORARY_GROUP = b"comity-import"
+
+Call = Callable[[Command], Any]
+"""Executes a command on the source. It raises `redis.ResponseError` for an error reply."""
+
+
+def first_read(kind: str, key: bytes) -> Command:
+    """Return the first command that reads a value, so that a caller can pipeline it for many keys."""
+    if kind in SCAN_COMMANDS:
+        return SCAN_COMMANDS[kind], key, b"0", b"COUNT", PAGE
+    if kind == "list":
+        return b"LRANGE", key, b"0", b"%d" % (PAGE_ELEMENTS - 1)
+    return (b"GET", key) if kind == "string" else (b"XINFO", b"STREAM", key)
+
+
+def field_expiry_read(key: bytes, fields: list[bytes]) -> Command:
+    """Return the command that reads the expiry times of hash fields."""
+    return b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(fields), *fields
+
+
+def rebuilding_commands(call: Call, kind: str, key: bytes) -> Iterator[Command]:
+    """Yield the commands that rebuild a collection or a stream."""
+    if kind == "stream":
+        yield from _stream_commands(call, key)
+    elif kind == "list":
+        for start in count(0, PAGE_ELEMENTS):
+            page = call((b"LRANGE", key, b"%d" % start, b"%d" % (start + PAGE_ELEMENTS - 1)))
+            yield from element_commands(key, kind, page)
+            if len(page) < PAGE_ELEMENTS:
+                return
+    else:
+        cursor = b"0"
+        while True:
+            cursor, page = call((SCAN_COMMANDS[kind], key, cursor, b"COUNT", PAGE))
+            expiry = _field_expiry(call, key, page[::2]) if kind == "hash" and page else None
+            yield from element_commands(key, kind, page, expiry)
+            if cursor == b"0":
+                return
+
+
+def without_read_time(command: Command) -> Command:
+    """Return a rebuilding command without the part that depends on when the value was read."""
+    return command[:-2] if command[0] == b"XCLAIM" else command
+
+
+def _field_expiry(call: Call, key: bytes, fields: list[bytes]) -> dict[bytes, int]:
+    try:
+        times = call(field_expiry_read(key, fields))
+    except redis.ResponseError as error:
+        if is_unknown_command(error):
+            return {}
+        raise
+    # A field that has vanished since the scan (-2) gets a time in the past.
+    return {field: 1 if at == -2 else at for field, at in zip(fields, times or (), strict=False)}
+
+
+def _stream_commands(call: Call, key: bytes) -> Iterator[Command]:
+    info = as_mapping(call(first_read("stream", key)))
+    groups = [as_mapping(group) for group in call((b"XINFO", b"GROUPS", key))] if info[b"groups"] else []
+    yield b"XGROUP", b"CREATE", key, TEMPORARY_GROUP, b"0", b"MKSTREAM"  # The stream may have no entries.
+    yield b"XGROUP", b"DESTROY", key, TEMPORARY_GROUP
+
+    # XCLAIM needs an entry, so a pending ID whose entry was deleted gets a placeholder for a while.
+    entries = _pages(lambda start: call((b"XRANGE", key, start, b"+", b"COUNT", PAGE)))
+    pending = [([row[0], None] for row in _pending(call, key, group[b"name"])) for group in groups]
+    placeholders, last_id = [], info[b"last-generated-id"]
+    merged = heapq.merge(entries, *pending, key=lambda row: _id_parts(row[0]))
+    for entry_id, rows in groupby(merged, key=lambda row: row[0]):
+        fields = next(rows)[1]
+        if fields is None:
+            placeholders.append(entry_id)
+        yield b"XADD", key, entry_id, *(fields or (b"", b""))
+        last_id = max(last_id, entry_id, key=_id_parts)
+    for group in groups:
+        yield from _group_commands(call, key, group)
+    for entry_id in placeholders:
+        yield b"XDEL", key, entry_id
+
+    counters: Command = ()
+    if b"entries-added" in info and last_id == info[b"last-generated-id"]:  # Nothing was added meanwhile.
+        added, deleted = info[b"entries-added"], info[b"max-deleted-entry-id"]
+        counters = b"ENTRIESADDED", b"%d" % added, b"MAXDELETEDID", deleted
+    if last_id != b"0-0":
+        yield b"XSETID", key, last_id, *counters
+
+
+def _group_commands(call: Call, key: bytes, group: dict[bytes, Any]) -> Iterator[Command]:
+    name, read = group[b"name"], group.get(b"entries-read")
+    counter = () if read is None else (b"ENTRIESREAD", b"%d" % read)
+    yield b"XGROUP", b"CREATE", key, name, group[b"last-delivered-id"], *counter
+    for consumer in call((b"XINFO", b"CONSUMERS", key, name)):
+        yield b"XGROUP", b"CREATECONSUMER", key, name, as_mapping(consumer)[b"name"]
+    for entry_id, consumer, idle_ms, deliveries in _pending(call, key, name):
+        delivered_ms = max(0, int(time.time() * 1000) - idle_ms)
+        options = b"RETRYCOUNT", b"%d" % deliveries, b"FORCE", b"JUSTID", b"TIME", b"%d" % delivered_ms
+        yield b"XCLAIM", key, name, consumer, b"0", entry_id, *options
+
+
+def _pending(call: Call, key: bytes, group: bytes) -> Iterator[list[Any]]:
+    return _pages(lambda start: call((b"XPENDING", key, group, start, b"+", PAGE)))
+
+
+def _pages(read: Callable[[bytes], list[list[Any]]]) -> Iterator[list[Any]]:
+    """Yield rows that start with a stream ID. Redis 5 has no exclusive ranges, so compute each next ID."""
+    start = b"-"
+    while True:
+        page = read(start)
+        yield from page
+        if len(page) < PAGE_ELEMENTS or (last := _id_parts(page[-1][0])) == (MAX_ID_PART, MAX_ID_PART):
+            return
+        start = b"%d-%d" % ((last[0] + 1, 0) if last[1] == MAX_ID_PART else (last[0], last[1] + 1))
+
+
+def _id_parts(entry_id: bytes) -> tuple[int, int]:
+    milliseconds, _, sequence = entry_id.partition(b"-")
+    return int(milliseconds), int(sequence)
