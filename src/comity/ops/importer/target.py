@@ -14,15 +14,14 @@ import redis
 from comity.formats.errors import FormatError
 from comity.ops.importer.connection import Command, connection_pool, is_error
 from comity.ops.importer.elements import element_commands
+from comity.ops.importer.payloads import canonical_value, decode_payload, is_stream
 from comity.ops.importer.report import NO_DATABASE, ImportReport
-from comity.ops.importer.sample import FOOTER_BYTES, WrittenSample, canonical_value
+from comity.ops.importer.sample import WrittenSample
 from comity.ops.importer.target_limits import TargetLimits
 from comity.ops.importer.writer import BATCH_BYTES, BATCH_COMMANDS, PipelinedWriter, Write
 from comity.store.glob import matcher
 from comity.store.probe_keys import is_probe_key
 from comity.store.rdb.crc64 import crc64
-from comity.store.rdb.reading import decode_value
-from comity.store.types.streams.dumping import STREAM_RDB_TYPES
 
 MAX_RESTORE_BYTES = 1 << 20
 """Larger collections are written in chunks, so that no command keeps the destination busy for long."""
@@ -80,7 +79,7 @@ class Target:
         number = self._number(database)
         keyspace = self.limits.keyspace_of(number, key)
         restorable = self.limits.supports_restore(keyspace) and len(dump) <= MAX_RESTORE_BYTES
-        if dump[0] not in STREAM_RDB_TYPES and (self.dry_run or not restorable):
+        if not is_stream(dump) and (self.dry_run or not restorable):
             self._put_decoded(database, key, expires_ms, dump)
             return
         if self.limits.is_comity:
@@ -194,9 +193,10 @@ class Target:
             self.report.reject(NO_DATABASE, b"maxmemory", reason)
         for database, key, expires_ms, dump in self._sample or ():
             found = self._writer.connection(self._number(database)).call(b"DUMP", key)
-            if is_error(found) or 0 < expires_ms <= time.time() * 1000 + CLOCK_MARGIN_MS:
+            horizon_ms = time.time() * 1000 + CLOCK_MARGIN_MS
+            if is_error(found) or 0 < expires_ms <= horizon_ms:
                 continue
-            if canonical_value(found) != canonical_value(dump):
+            if (found and canonical_value(found, horizon_ms)) != canonical_value(dump, horizon_ms):
                 self.report.add_difference(database, key)
 
     def close(self) -> None:
@@ -243,9 +243,9 @@ class Target:
         """Record the result of RESTORE. If it failed, write the elements: there may be too many for one
         command, or the destination may not know the encoding.
         """
-        if error and dump[0] not in STREAM_RDB_TYPES:
+        if error and not is_stream(dump):
             try:
-                commands = _value_commands(key, expires_ms, *decode_value(dump[:-FOOTER_BYTES]))
+                commands = _value_commands(key, expires_ms, *decode_payload(dump))
                 error = self._write_in_chunks(database, key, commands)
             except FormatError as cause:
                 error = str(cause)
@@ -255,11 +255,11 @@ class Target:
 
     def _put_decoded(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
         try:
-            kind, elements = decode_value(dump[:-FOOTER_BYTES])
+            value = decode_payload(dump)
         except FormatError as error:
             self.reject(database, key, str(error))
         else:
-            self._replace(database, key, _value_commands(key, expires_ms, kind, elements))
+            self._replace(database, key, _value_commands(key, expires_ms, *value))
 
     def _replace(self, database: int, key: bytes, commands: Iterator[Command]) -> None:
         """Queue the commands if they are few, and otherwise write them now, in chunks."""

@@ -94,17 +94,18 @@ def _stream_commands(call: Call, key: bytes) -> Iterator[Command]:
             placeholders.append(entry_id)
         yield b"XADD", key, entry_id, *(fields or (b"", b""))
         last_id = max(last_id, entry_id, key=_id_parts)
-    for group in groups:
-        yield from _group_commands(call, key, group)
-    for entry_id in placeholders:
-        yield b"XDEL", key, entry_id
 
     counters: Command = ()
     if b"entries-added" in info and last_id == info[b"last-generated-id"]:  # Nothing was added meanwhile.
         added, deleted = info[b"entries-added"], info[b"max-deleted-entry-id"]
         counters = b"ENTRIESADDED", b"%d" % added, b"MAXDELETEDID", deleted
-    if last_id != b"0-0":
-        yield b"XSETID", key, last_id, *counters
+    setting: list[Command] = [(b"XSETID", key, last_id, *counters)] if last_id != b"0-0" else []
+    yield from setting  # A group's count of read entries cannot exceed that of added entries.
+    for group in groups:
+        yield from _group_commands(call, key, group)
+    for entry_id in placeholders:
+        yield b"XDEL", key, entry_id
+    yield from setting if placeholders else ()  # XDEL has changed the highest deleted ID.
 
 
 def _group_commands(call: Call, key: bytes, group: dict[bytes, Any]) -> Iterator[Command]:

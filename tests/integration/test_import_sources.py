@@ -1,0 +1,192 @@
+"""The import from running servers into an embedded store."""
+
+import shutil
+from contextlib import closing
+
+import pytest
+import redis
+from tests.support.import_sources import FAR_MS, LIBRARY, contents, fill, raw_client, source_server
+from tests.support.reference_server import server_program
+
+import comity
+from comity.ops.importer.live_source import LiveImport
+from comity.ops.importer.servers import SourceServers, source_options
+from comity.ops.importer.target import Target
+from comity.store.probe_keys import make_probe_key
+
+REDIS = server_program()
+VALKEY = shutil.which("valkey-server")
+needs_redis = pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed")
+WITHOUT_DUMP = [f'rename-command {name} ""' for name in ("DUMP", "CONFIG", "SYNC", "PSYNC")]
+
+
+@pytest.fixture
+def store(tmp_path):
+    with comity.open(str(tmp_path / "target")) as opened:
+        yield opened
+
+
+def socket_path(store):
+    return store.redis().connection_pool.connection_kwargs["path"]
+
+
+def client_of(store, database=0):
+    return raw_client(unix_socket_path=socket_path(store), db=database)
+
+
+def target_for(store, **options):
+    return closing(Target(source_options(f"unix://{socket_path(store)}"), **options))
+
+
+def run_import(url, store, after_pass=lambda number: None, master="", **options):
+    """Return the number of keys that arrived, and the reason for each rejected key."""
+    with (
+        closing(SourceServers(source_options(url), master)) as servers,
+        target_for(store, **options) as target,
+    ):
+        servers.discover()
+        for number, _ in enumerate(LiveImport(servers, target, lambda count: None).passes(10), 1):
+            after_pass(number)
+        target.verify()
+        assert not target.report.different
+        assert not target.report.changing
+        return target.report.keys, {each.key: each.reason for each in target.report.rejections()}
+
+
+def check_all_databases_arrive(program, settings, store, field_ttls):
+    with source_server(program, *settings) as port:
+        sources = {number: raw_client(port=port, db=number) for number in (0, 1, 9)}
+        for source in sources.values():
+            fill(source, field_ttls=field_ttls)
+        sources[0].function_load(LIBRARY)
+        client_of(store).rpush("hash3", "replaced")
+        assert run_import(f"valkey://127.0.0.1:{port}", store) == (36, {})
+        for number, source in sources.items():
+            found = contents(client_of(store, number), field_ttls=field_ttls)
+            assert found == contents(source, field_ttls=field_ttls)
+        assert client_of(store).fcall("one", 0) == 1
+
+
+@needs_redis
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [[], WITHOUT_DUMP], ids=["with DUMP", "without DUMP"])
+def test_import_from_redis_copies_all_databases_and_types(store, settings):
+    check_all_databases_arrive(REDIS, settings, store, field_ttls=False)
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(VALKEY is None, reason="valkey-server is not installed")
+@pytest.mark.parametrize("settings", [[], WITHOUT_DUMP], ids=["with DUMP", "without DUMP"])
+def test_import_from_valkey_keeps_field_ttls(store, settings):
+    check_all_databases_arrive(VALKEY, settings, store, field_ttls=True)
+
+
+@needs_redis
+def test_changes_without_notifications_between_passes_arrive(store):
+    with source_server(REDIS) as port:
+        source, other = raw_client(port=port), raw_client(port=port, db=1)
+        fill(source)
+        other.set("flushed", 1)
+
+        def change(number):
+            if number == 1:
+                other.flushdb()
+                source.xack("stream", "group", "1-1")
+                source.delete("set3")
+                source.pexpireat("list3", FAR_MS)
+
+        assert run_import(f"redis://127.0.0.1:{port}", store, change) == (11, {})
+        assert contents(client_of(store)) == contents(source)
+        assert client_of(store, 1).dbsize() == 0
+        assert source.config_get("notify-keyspace-events")[1] == b""
+
+
+@needs_redis
+def test_source_with_only_the_commands_of_redis_2_8_is_imported(store):
+    newer = ("PEXPIRETIME", "FUNCTION", "CLUSTER", "HELLO", "INFO")
+    with source_server(REDIS, *(f'rename-command {name} ""' for name in newer)) as port:
+        raw_client(port=port, db=2).set("key", "value", px=100_000)
+        assert run_import(f"redis://127.0.0.1:{port}", store) == (1, {})
+        assert 60_000 < client_of(store, 2).pttl("key") <= 101_000
+
+
+@needs_redis
+def test_sentinel_without_password_leads_to_the_named_master(store):
+    with source_server(REDIS, "requirepass secret") as port:
+        raw_client(port=port, password="secret").set("key", "value")
+        monitors = [f"sentinel monitor {name} 127.0.0.1 {port} 1" for name in ("first", "second")]
+        with source_server(REDIS, *monitors, sentinel=True) as sentinel:
+            url = f"redis://:secret@127.0.0.1:{sentinel}"
+            with pytest.raises(ValueError, match="first, second"):
+                run_import(url, store)
+            assert run_import(url, store, master="second") == (1, {})
+    assert store.get("key") == b"value"
+
+
+@needs_redis
+@pytest.mark.parametrize("dry_run", [True, False])
+def test_keys_past_a_limit_are_listed_and_the_rest_arrives(store, dry_run):
+    store.execute("CONFIG", "SET", "proto-max-bulk-len", "1mb")
+    store.execute("KEYSPACE", "CREATE", "q", "REPLICATION", "quorum")
+    with source_server(REDIS, "databases 20", "rdbcompression no") as port:
+        source = raw_client(port=port)
+        source.set("large", b"x" * (2 << 20))
+        source.rpush("q:list", 1)
+        source.set("q:string", 1, pxat=FAR_MS)
+        raw_client(port=port, db=19).set("far", 1)
+        keys, rejected = run_import(f"redis://127.0.0.1:{port}", store, dry_run=dry_run)
+    assert (keys, set(rejected)) == (1, {b"large", b"q:list", b"far"})
+    assert "proto-max-bulk-len" in rejected[b"large"]
+    assert "cannot store lists" in rejected[b"q:list"]
+    assert "no database 19" in rejected[b"far"]
+    assert client_of(store).keys() == ([] if dry_run else [b"q:string"])
+
+
+@pytest.mark.slow
+def test_import_from_comity_keeps_keyspaces_and_field_ttls_without_probe_keys(store, tmp_path):
+    with comity.open(str(tmp_path / "source")) as old:
+        source = client_of(old)
+        for mode in ("paxos", "quorum", "gossip"):
+            old.execute("KEYSPACE", "CREATE", mode, "REPLICATION", mode)
+            source.set(f"{mode}:key", mode, pxat=FAR_MS)
+        source.hset("gossip:hash", "field", "value")
+        fill(source, field_ttls=True)
+        client_of(old, 2).set("two", 2)
+        source.set(probe_key := make_probe_key(b"probe"), 1)
+        assert run_import(f"unix://{socket_path(old)}", store) == (17, {})
+        assert contents(client_of(store), field_ttls=True) == contents(source, field_ttls=True)
+        modes = [[row[:3] for row in each.execute("KEYSPACE", "LIST")] for each in (old, store)]
+        assert modes[0] == modes[1]
+        assert store.get(probe_key) is None
+
+
+@pytest.mark.soak
+@needs_redis
+def test_collection_with_more_elements_than_restore_takes_arrives(store):
+    with source_server(REDIS) as port:
+        source = raw_client(port=port)
+        source.rpush("compressed", *[7] * 250_000)
+        source.rpush("long", *range(250_000))
+        source.set("string", bytes(range(256)) * 80_000)
+        assert run_import(f"redis://127.0.0.1:{port}", store) == (3, {})
+        client = client_of(store)
+        assert (client.llen("compressed"), client.llen("long")) == (250_000, 250_000)
+        assert client.lrange("long", 199_000, 201_000) == source.lrange("long", 199_000, 201_000)
+        assert client.get("string") == source.get("string")
+
+
+def test_writes_to_one_key_take_effect_in_call_order(store):
+    with target_for(store) as target:
+        target.put_elements(0, b"key", 0, "list", [b"old"])
+        target.delete(0, b"key")
+        target.put_elements(0, b"key", 0, "list", [b"a"])
+        target.execute(0, [b"RPUSH", b"key", b"b"], b"key")
+        target.execute(0, [b"INCR", b"key"], b"key")
+        assert target.client(0).lrange("key", 0, -1) == [b"a", b"b"]
+        assert "WRONGTYPE" in next(target.report.rejections()).reason
+        assert not target.report.is_complete
+
+
+def test_unreachable_source_raises_connection_error(store, tmp_path):
+    with pytest.raises(redis.ConnectionError):
+        run_import(f"unix://{tmp_path}/missing", store)
