@@ -116,6 +116,7 @@ def _connect(url: str, match: str, databases: dict[int, int] | None, dry_run: bo
     for address in resolve_url(url):
         host, _, port = address.rpartition(":")
         options = {"host": host.strip("[]"), "port": int(port), **current().for_redis}
+        options |= current().connection_options
         if options.pop("ssl", False):
             options["connection_class"] = redis.SSLConnection
         try:
