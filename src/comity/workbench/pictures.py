@@ -20,6 +20,7 @@ WIDTH, LEFT, TOP, HEIGHT, ROW = 1100, 84, 60, 180, 19
 MAX_POINTS = 1500
 """Maximum number of points plotted per outcome."""
 MAX_MESSAGES = 20
+"""Maximum number of messages in a diagram, apart from the operation's reply."""
 GREEN, AMBER, BLUE = "#2f9e44", "#f08c00", "#4c6ef5"
 OUTCOMES = {
     Outcome.OK: ("succeeded", GREEN),
@@ -29,17 +30,22 @@ OUTCOMES = {
 
 
 def latencies(result: Result, witness: Sequence[Operation]) -> str:
-    """Plot latency over time, with a band for each fault and a circle around each `witness` operation."""
+    """Plot latency over time, with a band for each fault and a circle around each `witness` operation (one
+    that demonstrates a violation).
+    """
     seconds = max(result.figures["seconds"], 0.01)
     decades = ceil(log10(result.settings.timeout_seconds * 1e4))
 
     def x(time_ns: float | None) -> float:
+        """Return the horizontal position of a time."""
         return LEFT + (WIDTH - LEFT - 30) * min(1, (time_ns or 0) / 1e9 / seconds)
 
     def y(took_ns: float) -> float:
+        """Return the vertical position of a latency, on a logarithmic scale that starts at 0.1 ms."""
         return TOP + HEIGHT * (1 - min(1, log10(max(1, took_ns / 1e5)) / decades))
 
     def place(each: Operation) -> tuple[float, float]:
+        """Return an operation's point. One that never completed lasts until the end of the run."""
         return x(each.invoked_ns), y((each.completed_ns or seconds * 1e9) - (each.invoked_ns or 0))
 
     title = "Request latency"
@@ -125,10 +131,12 @@ def _messages_around(messages: list[Message], operation: Operation) -> list[Mess
 
 
 def _client(operation: Operation) -> str:
+    """Return the name of an operation's client, from a process name of the form `node/client[.count]`."""
     return str(operation.process).partition("/")[2].partition(".")[0]
 
 
 def _lane(name: str) -> str:
+    """Return the diagram's lane for an address. All clients share one lane."""
     return "clients" if name.startswith("c") else name
 
 

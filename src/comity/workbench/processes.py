@@ -15,6 +15,7 @@ from comity.workbench.settings import Settings, Unusable
 
 CHUNK_BYTES = 1 << 16
 TAIL_BYTES = 2000
+"""The number of bytes at the end of a node's standard error that are always kept."""
 WATCHDOG_COMMAND = ("/bin/sh", "-c", "trap '' HUP; read line; kill -s KILL 0")
 """A watchdog that leads a node's process group and kills it when its stdin closes, even if the workbench was
 killed.
@@ -45,8 +46,8 @@ class Log:
 
 
 class Process:
-    """One incarnation of a node's process. Its pipes are registered in the selector with this
-    object as data.
+    """One start of a node's program, until it exits or is killed. Its pipes are registered in the selector
+    with this object as data.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class Process:
         self._line_bytes = settings.bounds.line_bytes
         self._partial_line = b""
         self._blocked = False
+        """Whether input is waiting for room in the pipe, so that the selector watches it."""
         seeds = {"WORKBENCH_SEED": str(settings.seed), "PYTHONHASHSEED": str(settings.seed % 2**32)}
         environment = {**os.environ, **seeds, "WORKBENCH_CLOCK": settings.clock}
         self._watchdog = Popen(WATCHDOG_COMMAND, stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL, process_group=0)
@@ -89,7 +91,9 @@ class Process:
         selector.register(self._errors, EVENT_READ, self)
 
     def write(self, inbox: bytearray) -> None:
-        """Write as much of `inbox` as the pipe accepts, and watch for writability if some remains."""
+        """Write and remove as much of `inbox` as the pipe accepts, and watch for writability if some remains.
+        Raises `NodeError` if the program has closed its input.
+        """
         try:
             del inbox[: os.write(self._input, inbox)]
         except BlockingIOError:
@@ -103,7 +107,9 @@ class Process:
         self._blocked = bool(inbox)
 
     def read(self, pipe: int) -> list[bytes]:
-        """Handle a ready pipe, and return any complete lines of standard output."""
+        """Handle a ready pipe, and return any complete lines of standard output. Raises `NodeError` if that
+        output has ended or a line is too long.
+        """
         if pipe == self._input:
             return []
         data = os.read(pipe, CHUNK_BYTES)
@@ -146,6 +152,7 @@ class Process:
                 self._log.write(os.read(self._errors, CHUNK_BYTES))
 
     def _exit_error(self, pipe: str) -> NodeError:
+        """Return the error for a closed standard stream, after waiting up to two seconds for an exit code."""
         try:
             code = self._child.wait(2)
         except TimeoutExpired:

@@ -17,6 +17,7 @@ Program = str | Path | Sequence[str | Path]
 
 INTERPRETERS = {".py": sys.executable, ".js": "node", ".mjs": "node", ".cjs": "node", ".rb": "ruby"}
 BUILD_SECONDS = 600
+"""The time limit for compiling a Go program."""
 
 
 def argv_of(program: Program) -> list[str]:

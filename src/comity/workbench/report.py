@@ -28,6 +28,7 @@ HEADLINES = {
     "unknown": ("Undecided", "unknown"),
     "untested": ("The guarantee was not tested", "unknown"),
 }
+"""The headline and its CSS class for each status of a result."""
 STYLE = """
 main{max-width:1156px}main>svg,main>img{display:block;max-width:100%;height:auto;margin:0 0 22px}
 pre{font:13px/1.5 var(--mono);white-space:pre-wrap;overflow-wrap:anywhere}a{color:var(--accent)}
@@ -68,10 +69,14 @@ def write(result: Result, folder: Path) -> None:
 
 
 def _key_operations(verdict: Verdict) -> list[Operation]:
+    """Return the one or two operations of a violation that the plots highlight."""
     return list(verdict.stuck or [edge.source for edge in verdict.cycle] or verdict.witness)[-2:]
 
 
 def _page(result: Result, why: str, witness: Sequence[Operation], names: Sequence[str]) -> Iterator[str]:
+    """Yield the parts of the HTML page. `why` is the SVG picture of the violation, or "", and `names` are the
+    files to link.
+    """
     headline, tone = HEADLINES[result.status]
     lead, _, more = result.explanation.partition("\n")
     style = (files("comity.checkers.report") / "page.css").read_text(encoding="utf-8") + STYLE

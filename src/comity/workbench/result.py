@@ -29,7 +29,9 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     settings: Settings
     history: History
     judgement: Judgement
-    """The result of the workload's checker."""
+    """The result of the workload's checker; empty if the program misbehaved, because nothing is
+    checked then.
+    """
     figures: dict[str, float]
     """Statistics by name, such as message counts and latencies."""
     errors: dict[str, int]
@@ -93,6 +95,7 @@ def build_result(program: str, harness: Harness, failure: NodeError | None, logs
 
 
 def _verdict(harness: Harness, history: History, judgement: Judgement) -> tuple[str, str]:
+    """Return the status and explanation of a run in which the program kept to the protocol."""
     if judgement.status is Status.VIOLATION:
         return "violation", judgement.explanation
     done = [each.f for each in history.operations if each.outcome is Outcome.OK]

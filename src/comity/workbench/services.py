@@ -22,8 +22,11 @@ from comity.workbench.messages import (
 RECENT_WRITES = 32
 """Maximum number of writes by which a weakly consistent store's reply may be stale."""
 REPLICATION_DELAY_NS = 20_000_000
-"""The replication delay of lww-kv, and the maximum clock skew between its replicas."""
+"""The replication delay of lww-kv, and the maximum clock skew between its replicas. A write replicates sooner
+if more than `RECENT_WRITES` are waiting.
+"""
 REPLICAS = 5
+"""The number of simulated replicas of lww-kv."""
 
 
 def _error(code: int, text: str) -> Body:
@@ -54,6 +57,7 @@ class Service:
     def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
         self.stored_bytes = 0
+        """The approximate memory that the keys and values use."""
         self.fields = {"read": ["key"], "write": ["key", "value"], "cas": ["key", "from", "to"]}
         """The supported request types, each with its required fields."""
         self.values: dict[bytes, bytes] = {}
@@ -67,7 +71,7 @@ class Service:
         return self.serve(now_ns, client, canonical(body.get("key")), body)
 
     def serve(self, now_ns: int, client: str, key: bytes, body: Body) -> Body:
-        """Execute a valid request and return its reply."""
+        """Execute a valid request and return its reply. `key` is the request's key as canonical JSON."""
         reply, written = _apply_request(body, self.values.get(key))
         if written is not None:
             self.put(key, written)
@@ -90,7 +94,9 @@ class Sequential(Service):
     def __init__(self, stream: SeededRng) -> None:
         super().__init__(stream)
         self.version = 0
+        """The number of the current state, which rises with each request that tries to change a value."""
         self.version_by_client: dict[str, int] = {}
+        """The state that served each client's last request."""
         self.undo_log: deque[tuple[int, bytes, bytes | None]] = deque(maxlen=RECENT_WRITES)
         """The undo log of recent writes, as (version, key, previous value)."""
 
@@ -117,6 +123,7 @@ class LastWriteWins(Service):
         super().__init__(stream)
         self.clock_skews_ns = [stream.below(REPLICATION_DELAY_NS) for _ in range(REPLICAS)]
         self.stamps: dict[bytes, int] = {}
+        """The timestamp of each key's replicated value."""
         self.unreplicated_writes: deque[tuple[int, int, bytes, bytes]] = deque()
         """The writes not yet replicated, as (time, replica, key, value)."""
 

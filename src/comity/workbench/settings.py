@@ -32,7 +32,9 @@ RANGES = {
     "start_seconds": (0.01, 600),
     "availability": (0, 1),
 }
+"""The lowest and highest permitted value of each numeric setting that has limits."""
 NEVER = 1 << 62
+"""A time in nanoseconds that stands for no deadline."""
 
 
 class Unusable(ValueError):
@@ -77,36 +79,45 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     journal_bytes: int = 32 << 20
     """Maximum size of the messages kept for the report. Later messages are only counted."""
     log_bytes: int = 8 << 20
-    """Maximum size of a node's standard error log. Beyond it, only the tail is kept."""
+    """Maximum size of a node's standard error log. Of any further output, only the last lines are kept."""
     real_seconds: float = 600
     """Maximum wall-clock duration of a run that uses the virtual clock."""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of `comity workbench run`, under the same names. Invalid values raise `Unusable`."""
+    """The settings of a run. Invalid values raise `Unusable`.
+
+    All but `schedule` and `bounds` are also options of `comity workbench run`, under the same names.
+    """
 
     nodes: int = 3
     clients: int = 0
     """Number of clients; 0 means two per node."""
     seconds: float = 10
+    """The duration of the load, without startup and the final phase."""
     rate: float = 50
-    """Requests per second, across all clients."""
+    """The target number of requests per second, across all clients. Each client waits for its reply or
+    timeout, so slow nodes lower the actual rate.
+    """
     seed: int = 0
     clock: str = "real"
     topology: str = "grid"
+    """The neighbour topology that the broadcast workload suggests to the nodes."""
     latency_ms: float = 0
     distribution: str = "constant"
     """The name of the distribution of message latencies, whose mean is `latency_ms`."""
     loss: float = 0
     """The probability that a message between two nodes is lost."""
     faults: tuple[str, ...] = ()
+    """The kinds of fault to generate at random: keys of `FAULTS`."""
     fault_seconds: float = 2
     """The approximate duration of each generated fault."""
     schedule: tuple[Fault, ...] = ()
     """An explicit sequence of non-overlapping faults, used instead of randomly generated ones."""
     timeout_seconds: float = 2
+    """How long a client waits for a reply before it records the outcome as unknown."""
     settle_seconds: float = 10
-    """The fault-free time that nodes get to converge before the final reads."""
+    """The fault-free time that nodes get to converge before the final reads, in workloads that have those."""
     start_seconds: float = 10
     """How long a node may take to answer a startup request or a tick of the virtual clock."""
     model: str = ""

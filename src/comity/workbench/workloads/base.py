@@ -17,6 +17,7 @@ from comity.workbench.settings import Settings, Unusable, require_among
 FINAL = "final"
 """The name of the history event that marks the start of the final phase, in which convergence is checked."""
 MAX_FINDINGS = 10
+"""The number of verdicts that are kept from one check."""
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -24,8 +25,9 @@ class Request(msgspec.Struct, frozen=True):
 
     body: Body
     key: Any = None
+    """The key of the recorded operation."""
     value: Any = None
-    """`key` and `value` are the key and argument of the recorded operation."""
+    """The argument of the recorded operation."""
     result: Callable[[Body], Any] | None = None
     """Extracts the result from a reply body, or raises `ValueError`. If None, the result is `value`."""
     nothing: int | None = None
@@ -33,8 +35,8 @@ class Request(msgspec.Struct, frozen=True):
 
 
 Script = Generator[Request, Any, None]
-"""A client's program, written as `result = yield request`. The result is None if the request did
-not succeed.
+"""A client's program, written as `result = yield request`. The result is None if the request did not succeed,
+or was answered with its `nothing` error code.
 """
 Finding = tuple[str, str, tuple[Operation, ...]]
 """A violation: the anomaly's name, an explanation, and the witness operations, ending with the
@@ -62,7 +64,9 @@ class Judgement(msgspec.Struct, frozen=True):
     """A workload's verdict on a history."""
 
     verdicts: tuple[Verdict, ...] = ()
-    """The violations, followed by any undecided checks."""
+    """The violations, followed by any undecided checks. `Workload.found` and `Workload.analysed` keep at most
+    `MAX_FINDINGS`.
+    """
     figures: dict[str, float] = {}
     """Statistics that the checker computed, by name."""
     analysis: Analysis | None = None

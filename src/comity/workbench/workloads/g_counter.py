@@ -25,6 +25,7 @@ class GrowingCounter(Workload):
     promise = "Every node converges to the sum of all increments."
     settles = True
     deltas = (0, 5)
+    """The lowest and highest amount of one addition."""
 
     def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
@@ -41,10 +42,12 @@ class GrowingCounter(Workload):
 
 
 def _findings(history: History) -> Iterator[Finding]:
+    """Find final reads that disagree, or that no choice among the additions with unknown outcome explains."""
     certain = sum(add.value for add in succeeded(history, "add"))
     unknown = [each.value for each in history.operations if each.f == "add" and each.outcome is Outcome.INFO]
     lowest = certain + sum(delta for delta in unknown if delta < 0)
-    sums = 1  # Subset sums: bit n is set if some subset of the indeterminate adds gives the total least + n.
+    # Subset sums: bit n is set if some subset of the indeterminate adds gives the total `lowest` + n.
+    sums = 1
     for delta in unknown:
         sums |= sums << abs(delta)
     reads = final_operations(history, "read")

@@ -51,6 +51,9 @@ class GrowingSet(Workload):
     def _findings(
         self, history: History, adds: dict[int, Operation], acknowledged: dict[int, Operation]
     ) -> Iterator[Finding]:
+        """Find elements that were read but never added, and acknowledged or read ones that a final read
+        lacks.
+        """
         seen: dict[int, Operation] = {}
         for read in sorted(succeeded(history, "read"), key=lambda each: each.completed or 0):
             for number in sorted(set(read.result).difference(seen)):

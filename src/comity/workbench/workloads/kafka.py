@@ -30,7 +30,9 @@ from comity.workbench.workloads.base import (
 )
 
 SENDS_PER_KEY = 32
+"""The number of sends, to all keys together, after which a new key is added."""
 ACTIVE_KEYS = 3
+"""The number of newest keys that a client picks up at the start of each batch of requests."""
 Offset = Annotated[int, msgspec.Meta(ge=0, lt=2**63 - 1)]
 
 
@@ -115,6 +117,7 @@ def _findings(history: History) -> Iterator[Finding]:
 
 
 def _check_poll(poll: Operation, logs: dict[str, dict[int, tuple[int, Operation]]]) -> Iterator[Finding]:
+    """Check that a poll's offsets increase from the requested one, and skip no entry known in `logs`."""
     requested = dict(poll.value)
     for key, pairs in poll.result:
         if not pairs or key not in requested:
@@ -133,6 +136,9 @@ def _check_poll(poll: Operation, logs: dict[str, dict[int, tuple[int, Operation]
 
 
 def _check_sends(history: History) -> Iterator[Finding]:
+    """Find a client's sends whose offsets decrease, and acknowledged or polled messages that no final poll
+    returned. Losses count only if some node's final polls reached the end of the logs.
+    """
     polls = final_operations(history, "poll")
     kept = {message for _, _, message, _ in _entries(polls)}
     last_polls = {node_of(poll): poll for poll in polls}
@@ -154,8 +160,8 @@ def _check_sends(history: History) -> Iterator[Finding]:
 
 
 def _check_commits(history: History) -> Iterator[Finding]:
-    """Find listed committed offsets beyond any that a client committed, which would make a consumer miss
-    messages. Stale offsets are allowed.
+    """Find listed committed offsets that are more than one past any that a client committed, which would make
+    a consumer miss messages. Stale offsets are allowed.
     """
     commits: dict[str, list[tuple[int, Operation]]] = defaultdict(list)
     for each in history.operations:

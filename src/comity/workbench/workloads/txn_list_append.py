@@ -20,8 +20,10 @@ from comity.workbench.workloads.base import (
 )
 
 STEPS_PER_KEY = 32
+"""The number of transaction steps after which the window of `ACTIVE_KEYS` keys advances by one."""
 ACTIVE_KEYS = 4
 Step = tuple[str, int, Any]
+"""One step of a transaction: function, key and value. A read's value is None in the request."""
 
 
 class ListAppend(Workload):
@@ -30,6 +32,7 @@ class ListAppend(Workload):
     models = TRANSACTIONAL
     data_type, write = "list-append", "append"
     read_shape: Any = list[int] | None
+    """The type that the result of a read must have."""
 
     def requests(self, node: str, stream: SeededRng) -> Script:
         while True:
