@@ -449,6 +449,7 @@ class _Upcalls:
         self._node.database_creator.create(database, done)
 
     def on_link_up(self, peer: NodeId) -> None:
+        """Tell the components that exchange state with peers that a peer has connected."""
         self._node.clock.on_peer_connected(peer)
         self._node.pubsub.feed.on_link_up(peer)
         self._node.sentinel_ports.on_link_up(peer)
@@ -462,6 +463,7 @@ class _Upcalls:
         self._node.reconciler.on_members_changed()
 
     def on_first_release_data(self) -> None:
+        """Keep the cluster in format 1, because data of the first release was found."""
         self._node.reconciler.cluster_version.keep_format_1()
 
     def on_directory_recorded(self) -> None:
@@ -482,4 +484,5 @@ class _Upcalls:
         self._node.local_commands.submit(request)
 
     def local_reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+        """Run a command that the node answers itself, and return its reply instead of sending it."""
         return self._node.local_commands.reply(connection, info, args)

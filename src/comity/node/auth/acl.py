@@ -28,6 +28,7 @@ from comity.store.command_table import TABLE
 DEFAULT_USER_NAME = b"default"
 MONITOR = TABLE[b"MONITOR"]
 NO_PERMISSIONS = Permissions(b"(unknown)", User())
+"""The permissions of an unknown user, who may run nothing."""
 NOT_LOGGED_IN = Denial(AUTH, b"", "NOAUTH Authentication required.")
 LEASE_EXPIRED = Denial(
     AUTH,
@@ -76,7 +77,9 @@ class AccessControl:
     # -- users
 
     def set_users(self, given: Mapping[bytes, bytes]) -> None:
-        """Replace the users with `given`, which maps names to rules, and update all connections."""
+        """Replace the users with `given`, which maps names to rules, and update all connections. If `given`
+        is empty, the users of the startup configuration apply.
+        """
         given = given or self._initial_users
         if self.users and given == self._rules_by_user:
             return
@@ -121,8 +124,9 @@ class AccessControl:
             self.clients.close(connection)
 
     def on_connect(self, connection: Connection, certified: bytes) -> None:
-        """Authenticate a new connection as the user in its certificate, or else as the default user if that
-        needs no password. Otherwise limit its requests until it logs in.
+        """Authenticate a new or reset connection as the user `certified`, whom its TLS certificate names, if
+        that user exists and is enabled. Otherwise use the default user if that is enabled and needs no
+        password. Failing both, limit the size of the connection's requests until it logs in.
         """
         connection.certificate_user = certified
         rights = self.users.get(certified)

@@ -29,12 +29,13 @@ class Entry(msgspec.Struct, eq=False):
     """One entry of ACL LOG: a denied command or failed login, or several identical ones."""
 
     number: int
+    """The entry ID. IDs count up from 0 when the node starts."""
     reason: str
     """auth, command, key, channel or database."""
     context: str
     """toplevel, multi or lua."""
     name: bytes
-    """The name of the denied command, key or channel."""
+    """The name of what was denied, such as a command, key or channel; `AUTH` for a failed login."""
     user: bytes
     created_ms: int
     updated_ms: int

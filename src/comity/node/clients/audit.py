@@ -1,8 +1,8 @@
-"""The audit log: logins, denied requests and administrative commands.
+"""The audit log: logins, denied requests, administrative commands, and commands that the operator selects.
 
 Stored values and passwords are never logged. The I/O driver writes the lines as a hash chain
-(`comity.security.chain`). Once a second, each node sends the head of its chain to its peers, which record it
-in their own logs, so that later tampering can be detected from any of them.
+(`comity.security.chain`). A second after it has written lines of its own, a node sends the head of its chain
+to its peers. They record it in their own logs, so that later tampering can be detected from any of them.
 """
 
 from __future__ import annotations
@@ -27,12 +27,14 @@ from comity.store.glob import matcher
 
 START, LOGIN, DENIED, ADMINISTRATION = "start", "login", "denied", "administration"
 COMMAND, HEAD, LOST = "command", "head", "lost"
+"""Like the four above, kinds of line: a selected command, a peer's chain head, and a count of lost lines."""
 MAX_PENDING_LINES = 20_000
 """The limit on lines that wait to be written. Further lines are only counted as lost."""
 MAX_TEXT_LENGTH = 512
 MAX_DENIALS_PER_S = 20
 """The limit on logged denials per second and client host."""
 HEAD_INTERVAL_NS = SECOND_NS
+"""The delay between writing a line and sending the head of the hash chain to the peers."""
 AUDIT_UNAVAILABLE = (
     b"-MISCONF the audit log cannot be written: nothing was done; free disk space, or see the "
     b"setting comity-audit-failure\r\n"
@@ -56,10 +58,13 @@ class AuditTrail:
     selects the keys to audit.
     """
     _pending_lines: int = 0
+    """The number of lines that were recorded, and whose write the I/O driver has not reported yet."""
     _lost_lines: int = 0
+    """The number of lines that were dropped or failed to be written, and that no `LOST` line reports yet."""
     _chain_head: tuple[int, str] = (0, "")
     """The line number and digest of the last line written to the hash chain."""
     _denials_second: int = 0
+    """The second, on the monotonic clock, that `_denials` covers."""
     _denials: Counter[str] = field(default_factory=Counter)
     """The number of denials for each client host in the current second."""
     _has_own_lines: bool = False
@@ -67,6 +72,7 @@ class AuditTrail:
     then does it send a new one, or nodes would exchange heads forever.
     """
     _announced_line_number: int = 0
+    """The line number of the last chain head that was sent to the peers."""
     _backup_connection: Connection | None = None
     """The connection of the backup process. It sends many requests per second, and only its first
     is logged.

@@ -14,7 +14,9 @@ READ = 2
 ADDS = 3
 """The index in `GroupHandle.cached_rejections` for a write that may increase the size of the data."""
 REMOVES = 4
-"""The index in `GroupHandle.cached_rejections` for a write that only removes data, see `removals`."""
+"""The index in `GroupHandle.cached_rejections` for a write that only removes data, see
+`comity.node.dispatch.removals`.
+"""
 
 
 class CommandInfo:
@@ -48,6 +50,7 @@ class CommandInfo:
         self.command = command
         self.name = command.name.decode().lower()
         self.min_args = abs(command.arity)
+        """The smallest valid number of arguments. Like `max_args`, it includes the command name."""
         self.max_args = command.arity if command.arity > 0 else 1 << 62
         self.first_key = command.first_key
         alone = command.last_key == command.first_key and "stores" not in command.flags

@@ -21,6 +21,7 @@ _GET_SPELLINGS = frozenset({b"GET", b"get"})
 _MISSING_KEY_REPLIES: tuple[object, ...] = (None, b"", b"none", 0, -1, -2, [], {}, [b"0", []])
 """The decoded replies with which reads may answer if their key does not exist."""
 _MAX_MISSING_KEY_REPLY_BYTES = 16
+"""A longer reply shows that its key exists, unless the command is in `_VARIABLE_LENGTH_COMMANDS`."""
 _VARIABLE_LENGTH_COMMANDS = frozenset({"mget", "hmget", "smismember", "zmscore", "geopos", "geohash"})
 """The commands whose reply for a missing key grows with their arguments."""
 _first = itemgetter(0)
@@ -43,6 +44,9 @@ class CommandStats:
         """Returns whether a replica on this node has a key in a database."""
 
     def _by_command(self, commands: Sequence[list[bytes]]) -> list[tuple[CommandInfo, int]]:
+        """Return each known command with its number of occurrences, separately for each spelling of
+        its name.
+        """
         counts = Counter(map(_first, commands))
         return [(info, count) for name, count in counts.items() if (info := self.index.find(name))]
 

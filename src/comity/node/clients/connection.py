@@ -20,8 +20,10 @@ from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION
 from comity.security.rights import Permissions
 
 IDLE = LOCAL
+"""The value of `Connection.mode` while no command is outstanding."""
 
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
+"""The consistency levels that a client can request."""
 
 APPLIED = "applied"
 """An internal consistency level for reads that are pipelined behind a write. Once this replica has applied
@@ -136,8 +138,11 @@ class Connection(msgspec.Struct, eq=False):
     level: str = ""
     """The requested consistency level, or an empty string for the keyspace's default."""
     read_quorum: int = 0
+    """The read quorum that the client chose with COMITY.QUORUM, or 0 for the keyspace's default."""
     write_quorum: int = 0
+    """The write quorum that the client chose with COMITY.QUORUM, or 0 for the keyspace's default."""
     name: bytes = b""
+    """The name from CLIENT SETNAME or HELLO."""
     library: dict[bytes, bytes] = {}
     """The client library's name and version, from CLIENT SETINFO."""
     multi_commands: list[tuple[CommandInfo, list[bytes]]] | None = None
@@ -149,7 +154,9 @@ class Connection(msgspec.Struct, eq=False):
     multi_database: int | None = None
     """The database of the last valid SELECT that was queued since MULTI, or None if there is none."""
     watch_epoch: int = 0
-    """The newest swap epoch at the time of the first WATCH. See `KeyRouter.swap_epochs`."""
+    """The newest swap epoch at the time of the first WATCH, by which EXEC detects a later SWAPDB. See
+    `KeyRouter.swap_epochs`.
+    """
     exec_must_catch_up: bool = False
     """Whether FLUSHALL is queued, and EXEC has yet to learn of the databases that other nodes created."""
     multi_late_changes: set[bytes] = set()
@@ -159,6 +166,7 @@ class Connection(msgspec.Struct, eq=False):
     client, or None to withhold it.
     """
     watches: dict[tuple[int, bytes], tuple[int, int]] = {}
+    """For each watched (group ID, key), the key's version and last deletion when it was first watched."""
     # Whether the connection will be closed once its outstanding commands are answered.
     closing: bool = False
     closed: bool = False
@@ -167,6 +175,7 @@ class Connection(msgspec.Struct, eq=False):
     rate_limited: bool = False
     """Whether the connection is paused because its user exceeded a rate limit."""
     writable: bool = True
+    """False while the I/O driver reports that the client's output buffer is full."""
     final_error: bytes | None = None
     """The error to send before closing, once all earlier commands are answered. No more input is read."""
     session_tokens: dict[int, bytes] = {}
@@ -195,7 +204,7 @@ class Connection(msgspec.Struct, eq=False):
     """
     is_uncounted: bool = False
     """Whether statistics, MONITOR and SLOWLOG leave out the connection's commands, because it runs a
-    sub-request or belongs to the consistency probe.
+    sub-request, belongs to the consistency probe, or carries a proxied access to one of the probe's keys.
     """
     executing_commands: Sequence[tuple[CommandInfo, list[bytes]]] = ()
     """The commands of the transaction whose EXEC is outstanding, for statistics."""
@@ -318,6 +327,7 @@ class ClientRequest(msgspec.Struct, eq=False):
     level: str
     """The consistency level, or an empty string if the executor does not use it."""
     commands: list[list[bytes]]
+    """The arguments of each command, starting with its name."""
     arrived_ns: int
     size: int = 0
     """The approximate size of the commands in bytes."""

@@ -24,6 +24,7 @@ class ClientDrain:
     context: NodeContext
     clients: ClientManager
     deadline_ns: int = NEVER
+    """The time at which the drain ends even if clients are busy, or `NEVER` if no drain is in progress."""
 
     def begin(self) -> None:
         """Start closing the client connections, each as soon as it has no unanswered command."""

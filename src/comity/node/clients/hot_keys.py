@@ -15,14 +15,17 @@ from comity.store.probe_keys import is_probe_key
 MAX_COUNTED_KEYS = 100
 """The number of keys whose accesses are counted in one window."""
 WINDOW_NS = 10 * SECOND_NS
+"""The length of a window: the period over which accesses are counted."""
 MIN_SAMPLES = 5
 """The number of samples below which a key is never reported as hot."""
 HOT_SHARE = 0.02
 """The fraction of the sampled commands that must access a key for it to be reported as hot."""
 LARGE_KEY_BYTES = 64 << 10
+"""The size from which a key is reported as large."""
 LARGE_KEY_TTL_NS = 600 * SECOND_NS
 """How long a large key is reported after it was last sampled."""
 MAX_REPORTED_KEYS = 10
+"""The limit on reported hot keys, and separately on reported large keys."""
 MAX_KEY_CHARACTERS = 200
 """The length to which reported keys are truncated."""
 
@@ -69,6 +72,7 @@ class HotKeys:
             self.large_keys.pop(key, None)
 
     def _rotate_window(self) -> None:
+        """Start a new window if the current one is over. Keep the old counts only if they are recent."""
         now_ns = self.context.now_ns
         if now_ns - self._window_start_ns >= WINDOW_NS:
             fresh = now_ns - self._window_start_ns < 2 * WINDOW_NS

@@ -29,8 +29,8 @@ class IdleReaper:
         self.close = close
         self.busy = busy
         self.unauthenticated: dict[int, int] = {}
-        """The authentication deadline by connection ID, oldest first. Clients that log in are
-        removed lazily.
+        """The authentication deadline by connection number, oldest first. Clients that log in are removed
+        lazily.
         """
         self.timer = context.timers.register(TimerId.IDLE_CLIENTS, self.on_timer)
         context.settings.watch(self._configure)

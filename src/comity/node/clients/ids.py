@@ -1,8 +1,8 @@
 """Client IDs that are unique in the cluster, without coordination.
 
 An ID has 53 bits, so it is exact as a double. The high bits identify the node, and the low bits count its
-connections. Each start of a node begins at another offset, so that an ID from before a restart does not name
-a new client.
+connections. Each start of a node begins at another offset, so that an ID from before a recent restart does
+not name a new client. The offsets wrap around after 64 starts.
 """
 
 from __future__ import annotations

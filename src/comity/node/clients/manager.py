@@ -74,7 +74,9 @@ class ClientManager:
         self._deferred: dict[int, Connection] = {}
         """The connections whose dispatch is suspended until the next turn."""
         self.read_bytes = 0
-        """The size of the replies produced synchronously in this turn."""
+        """The size of the replies produced synchronously in this turn. An expensive command adds
+        `READ_BYTES_PER_TURN` to it, to yield to other clients.
+        """
         self._large_buffers: dict[int, Connection] = {}
         """The connections that exceeded `UNCOUNTED_INPUT_BYTES` at the last check."""
         self._connections_to_flush: list[Connection] = []
@@ -165,6 +167,7 @@ class ClientManager:
         """
 
         def suspend() -> None:
+            """Keep the output buffered, and stop dispatch without resuming it in the next turn."""
             connection.deferred = True
             self._deferred.pop(connection.number, None)
 
@@ -390,6 +393,9 @@ class ClientManager:
             self._defer_reads(connection, commands)
 
     def _defer_reads(self, connection: Connection, commands: list[list[bytes]]) -> None:
+        """Return unexecuted reads to the head of the queue, and suspend the connection until the
+        next turn.
+        """
         if connection.closed or connection.closing:
             if not connection.outstanding:
                 self._schedule_flush(connection)
@@ -482,6 +488,7 @@ class ClientManager:
             connection.covered_reads = 0
 
     def _on_answered(self, connection: Connection) -> None:
+        """Schedule a connection's output, and let it continue if it was waiting for these replies."""
         if not connection.outstanding:
             connection.mode = IDLE
             connection.original_command = connection.pending_reads = None

@@ -38,8 +38,10 @@ class SlowLogEntry(NamedTuple):
     wall_s: int
     took_us: int
     words: list[bytes]
+    """The command and its arguments, redacted and shortened."""
     address: str
     name: bytes
+    """The client's name, from CLIENT SETNAME."""
 
 
 class Monitor:
@@ -69,7 +71,9 @@ class Monitor:
         self.monitors.pop(connection.number, None)
 
     def broadcast(self, request: ClientRequest) -> None:
-        """Send a request's commands to all monitors, unless they are administrative."""
+        """Send a request's commands to all monitors, unless they are administrative or the consistency
+        probe's HELLO.
+        """
         connection = request.connection
         if "admin" not in request.info.command.flags and not is_probe_greeting(request.commands[0]):
             for words in request.commands:

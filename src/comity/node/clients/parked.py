@@ -22,16 +22,18 @@ time is assumed to have a new command, which gets a new deadline.
 
 @dataclass(eq=False)
 class ParkedClients:
-    """The connections whose next command waits for migrating or locked keys. They retry periodically and when
-    `release` is called, until the request deadline passes.
+    """The connections whose next command waits for migrating or locked keys. They retry after `RETRY_NS`, or
+    earlier if `retry_all` is called, until the request deadline passes.
     """
 
     context: NodeContext
     resume: Callable[[Connection], None]
+    """Lets a connection continue with its queued commands."""
     answer: Callable[[Connection, bytes], None]
+    """Sends the reply to a command that has waited too long."""
     _waiting: dict[int, tuple[Connection, int, int, int]] = field(default_factory=dict)
-    """By connection ID: the connection, when it was first parked, when it was last parked, and how many of
-    its commands had been answered by then.
+    """By connection number: the connection, when it was first parked, when it was last parked, and how many
+    of its commands had been answered by then.
     """
 
     def __post_init__(self) -> None:

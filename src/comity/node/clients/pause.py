@@ -37,7 +37,8 @@ class Pause:
 
     def hold_if_paused(self, connection: Connection, find: Callable[[bytes], CommandInfo | None]) -> bool:
         """Return whether the connection's next command must wait for the end of the pause, and if so remember
-        to resume the connection. Commands that the node answers itself never wait.
+        to resume the connection. Commands that the node answers itself never wait, and neither do reads if
+        only writes are paused. Call this only during a pause.
         """
         args = connection.queue[0]
         info = find((nested_command(args) or args)[0])

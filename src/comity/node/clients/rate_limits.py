@@ -28,6 +28,7 @@ TOO_MANY_CONNECTIONS = (
 
 
 MAX_BUCKETS = 10_000
+"""The limit on the number of users with a token bucket. When it is reached, all buckets are reset."""
 
 
 class TokenBucket(msgspec.Struct, eq=False):
@@ -39,7 +40,7 @@ class TokenBucket(msgspec.Struct, eq=False):
 
 
 class RateLimiter:
-    """The connection and rate limits of one node. It calls `resume` with the ID of a throttled connection
+    """The connection and rate limits of one node. It calls `resume` with the number of a throttled connection
     once its delay has passed.
     """
 
@@ -51,6 +52,7 @@ class RateLimiter:
         self._allowed_networks: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
         self._buckets: dict[bytes, TokenBucket] = {}
         self._resume_heap: list[tuple[int, int]] = []
+        """A heap of (end of the delay, connection number) for the throttled connections."""
         self.timer = context.timers.register(TimerId.RATE_LIMITS, self.on_timer)
         self._connections_by_host: Counter[str] = Counter()
         context.settings.watch(self._configure)

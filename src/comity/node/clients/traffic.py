@@ -11,6 +11,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 
 SLOT_NS = 500 * MILLISECOND_NS
+"""The length of a time slot: the interval at which the totals are sampled."""
 WINDOW_SLOTS = 3
 """Rates cover the current time slot and this many before it."""
 

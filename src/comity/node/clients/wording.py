@@ -105,6 +105,7 @@ _LENGTH_PREFIXED_TYPES = b"$=!"
 
 
 def _pattern(frozen: bytes) -> re.Pattern[bytes]:
+    """Compile a key of `REWORDED` into a regular expression with one group for each placeholder."""
     text = re.escape(frozen.removeprefix(b"-").removesuffix(b"\r\n"))
     return re.compile(text.replace(b"%d", rb"(\d+)").replace(b"%b", rb"(.{0,4096}?)"))
 
@@ -112,6 +113,9 @@ def _pattern(frozen: bytes) -> re.Pattern[bytes]:
 _RULES = [
     (_pattern(frozen), _PLACEHOLDER.split(new), _PLACEHOLDER.findall(new)) for frozen, new in REWORDED.items()
 ]
+"""For each entry of `REWORDED`: its pattern, the literal parts of the new text, and the placeholders between
+them.
+"""
 
 
 def _keyspace_of(group: bytes) -> bytes:

@@ -36,7 +36,9 @@ FAILURES_BEFORE_LOCKOUT = 20
 MIN_LOCKOUT_NS, MAX_LOCKOUT_NS = SECOND_NS, 60 * SECOND_NS
 """The bounds of the lockout, which doubles with each further failure."""
 MAX_CACHE_ENTRIES = 10_000
+"""The limit on the entries of both the failed-login table and the cache of verified passwords."""
 MAX_LOCKOUT_EVICTION_SCAN = 100
+"""How many of the oldest failed-login entries are searched for one that is not locked out, to evict it."""
 MAX_NAME_BYTES = 256
 MAX_PENDING_VERIFICATIONS = 32
 """The maximum number of Argon2 verifications that are running or queued."""
@@ -78,6 +80,7 @@ class Authenticator:
     access: AccessControl
     control: MetadataGroup
     _failures: dict[tuple[str, bytes], LoginFailures] = field(default_factory=dict)
+    """The failed logins by (client host, user name), least recently failed first."""
     _pending_verifications: dict[tuple[bytes, tuple[str, ...], bytes], list[Callable[[bool], None]]] = field(
         default_factory=dict
     )
@@ -96,8 +99,8 @@ class Authenticator:
     # -- checking credentials
 
     def check_credentials(self, address: str, name: bytes, password: bytes) -> AuthResult:
-        """Check a user name and a password or token, as far as is possible without computing an
-        Argon2 hash.
+        """Check a user name and a password or token, as far as is possible without computing an Argon2 hash.
+        `address` is the client's host, without the port.
         """
         if len(name) > MAX_NAME_BYTES:
             return AuthResult(None, rejection=WRONG_PASSWORD)
@@ -201,6 +204,7 @@ class Authenticator:
         )
 
         def done(matched: bool) -> None:
+            """Finish this login with the result of the Argon2 verification."""
             rights = self.permissions_if_unchanged(name, result.argon2_hashes) if matched else None
             self.clients.deliver([request], [self._finish_login(connection, name, AuthResult(rights), then)])
 
@@ -211,6 +215,7 @@ class Authenticator:
         matched: list[bool] = []
 
         def checked() -> None:
+            """Cache the password if it matched, and finish every login that waits for this verification."""
             if any(matched):
                 self.cache_verified(name, result.argon2_hashes, password)
             for each in self._pending_verifications.pop(same):

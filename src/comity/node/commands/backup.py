@@ -38,6 +38,7 @@ _Replica = TypeVar("_Replica", bound=LocalReplica)
 MAX_REPLY_BYTES = 1 << 20
 """The soft size limit of a reply: its last entry or value may exceed it."""
 READ_TIMEOUT_NS = 300 * MILLISECOND_NS
+"""The time after which a `Read` request is answered with the values that have arrived so far."""
 SNAPSHOT_IDLE_NS = 60 * SECOND_NS
 """A snapshot is closed when it has not been read for this long."""
 PEER_TIMEOUT_NS = SECOND_NS
@@ -45,6 +46,7 @@ PEER_TIMEOUT_NS = SECOND_NS
 heartbeats every 100 ms.
 """
 REPLY_LATER = object()
+"""What a request handler returns if it delivers the reply itself, later."""
 
 
 @dataclass(eq=False)
@@ -80,7 +82,9 @@ class BackupCommands(Commands):
         self._last_changed_request: dict[int, int] = {}
         """The sequence number of the last `Changed` request, by group."""
         self._finish_read: Callable[[], None] | None = None
+        """Sends the reply to the pending `Read` request. None if there is no such request."""
         self._snapshot: tuple[int, SnapshotSender] | None = None
+        """The group ID and the reader of the open snapshot, if there is one."""
         self._snapshot_read_ns = 0
         self._is_reading_snapshot = False
         self.context.settings.watch(self._configure)
@@ -129,6 +133,7 @@ class BackupCommands(Commands):
         return None if answer is REPLY_LATER else resp.bulk(backup_messages.encode(answer))
 
     def _defer_reply(self, connection: Connection) -> Callable[[object], None]:
+        """Mark the command as outstanding, and return a callback that encodes and delivers its reply."""
         connection.add_outstanding(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[b"COMITY.BACKUP"]
         request = ClientRequest(
@@ -278,6 +283,9 @@ class BackupCommands(Commands):
     def _list_changed_keys(
         self, connection: Connection, request: backup_messages.Changed
     ) -> list[bytes] | None:
+        """Return the keys that changed since the previous `Changed` request. Return None if they are unknown,
+        as when a request was skipped or repeated.
+        """
         keys: list[bytes] | None = self._local_replica(
             request.group, KeyedReplica
         ).machine.take_keys_since_backup()

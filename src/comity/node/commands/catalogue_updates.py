@@ -57,6 +57,7 @@ class CatalogueUpdates:
             return answer
 
         def begin(done: Callable[[bytes], None]) -> None:
+            """Check the external backend, if there is one, and then propose the edit."""
             on_result = lambda reply: done(answer if reply == resp.OK else reply)  # noqa: E731
 
             def change(_: object = None) -> None:

@@ -22,6 +22,7 @@ TEXT_FIELDS = {
     b"LIB-NAME": "lib-name",
     b"LIB-VER": "lib-ver",
 }
+"""The CLIENT LIST field that each filter compares with its value as text."""
 SUBSCRIBED_BY_TYPE = {b"NORMAL": False, b"PUBSUB": True, b"MASTER": None, b"REPLICA": None, b"SLAVE": None}
 """Whether the clients of each type have subscriptions. Redis's replication types match no connection."""
 KNOWN_FLAGS = frozenset("OSMPxbtRBdcuAUreTIiEN")
@@ -35,12 +36,16 @@ class ClientFilter:
     """A conjunction of filters. If a filter is repeated, the last one counts, but IDs accumulate."""
 
     skips_caller: bool
+    """Whether the connection that sent the command is left out (SKIPME)."""
     ids: set[int] | None = None
+    """The client IDs to select, or None for any."""
     excluded_ids: set[int] = field(default_factory=set)
     node: int | None = None
+    """The only node whose clients can match, or None for any."""
     users: list[bytes] = field(default_factory=list)
     """The users that the filters name, which must exist."""
     conditions: dict[bytes, Condition] = field(default_factory=dict)
+    """The filters other than ID and SKIPME, by option name."""
 
     def covers(self, node: int) -> bool:
         """Return whether a node can have matching clients."""

@@ -30,7 +30,9 @@ class PendingQuery:
     request: ClientRequest
     encode_reply: ReplyEncoder
     asked: Collection[int]
+    """The peers that the command was sent to."""
     awaited: set[int]
+    """The peers that the reply still waits for."""
     deadline_ns: int
     results: dict[int, Result] = field(default_factory=dict)
 
@@ -45,7 +47,7 @@ class ClientQueries:
     """Runs a peer's command on this node's clients."""
     _pending: dict[int, PendingQuery] = field(default_factory=dict)
     _late_peers: set[int] = field(default_factory=set)
-    """The peers that have not answered since they missed a deadline."""
+    """The peers that missed a deadline, and have neither answered nor disconnected since."""
     _last_received: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The incarnation and number of each peer's last query. A duplicate must not close further clients."""
 
@@ -61,7 +63,10 @@ class ClientQueries:
         *,
         skips_late_peers: bool = False,
     ) -> bytes | None:
-        """Send a command to `peers`. Return the reply if no peer is awaited, or else deliver it later."""
+        """Send a command to `peers`. Return the reply if no peer is awaited, or else deliver it later.
+
+        With `skips_late_peers`, the reply does not wait for peers that have missed an earlier deadline.
+        """
         context = self.context
         number = context.next_request_id()
         query = messages.encode(messages.ClientQuery(context.incarnation, number, args))

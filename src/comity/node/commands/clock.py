@@ -16,13 +16,17 @@ from comity.node.groups.log.replica import LogReplica
 from comity.store.batches import encode_rewind
 
 SHORT_TTL_S = 3600
+"""The default argument of COMITY.RESETCLOCK. Keys with at most this long left keep their remaining TTL; the
+others keep their absolute expiry time.
+"""
 MAX_DIGITS = 10
 
 
 @dataclass(eq=False)
 class ClockCommands(Commands):
     """The handler of COMITY.RESETCLOCK. It proposes a rewind entry in each log that this node leads and whose
-    recorded time is ahead of the node's clock.
+    recorded time is ahead of the node's clock. It skips Byzantine logs, and all logs while a backup has
+    paused writes.
     """
 
     clock: ClusterClock

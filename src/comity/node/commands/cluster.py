@@ -53,8 +53,8 @@ class ClusterCommands(Commands):
         }
 
     def _cluster_port_only(self, answer: Callable[[Connection, list[bytes]], bytes]) -> Handler:
-        """Wrap a handler so that it refreshes the slot map first, and rejects clients that are not on the
-        Redis Cluster port.
+        """Wrap a handler so that it rejects clients that are not on the Redis Cluster port, and refreshes the
+        slot map for the others.
         """
 
         def reply(connection: Connection, args: list[bytes]) -> bytes:
@@ -188,8 +188,8 @@ class ClusterCommands(Commands):
         return resp.array([resp.bulk(key) for _, key in zip(range(limit), found, strict=False)])
 
     def _keys_in_slot(self, slot: int) -> Iterator[bytes]:
-        """Yield the keys of a hash slot in this node's log-replicated groups. Raises `CommandError` if a
-        group has too many keys to scan.
+        """Yield the keys of a hash slot of database 0 in this node's log-replicated groups. Raises
+        `CommandError` if a group has too many keys to scan.
         """
         for group in self.router.replicas.values():
             if group.keyed:

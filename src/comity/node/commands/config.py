@@ -156,7 +156,11 @@ class ConfigCommands(Commands):
     def _change_settings(
         self, connection: Connection, node: int, pairs: Iterable[tuple[bytes, bytes | None]], undoes: int = 0
     ) -> bytes | None:
-        """Validate the settings and store them in the catalogue: all of them, or none."""
+        """Validate the settings and store them in the catalogue: all of them, or none.
+
+        `node` is a node ID or `ALL_NODES`. A value of None resets its setting. `undoes` is the number of the
+        change that this one reverts, or 0.
+        """
         wanted: dict[str, str | None] = {}
         for word, value in pairs:
             try:

@@ -36,6 +36,7 @@ class ConnectionCommands(Commands):
     """The commands that read or change the state of the client's own connection."""
 
     version: str
+    """The version of comity, which HELLO reports."""
     authenticator: Authenticator
     databases: Databases
 

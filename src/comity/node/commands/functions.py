@@ -114,6 +114,7 @@ class FunctionCommands(Commands):
             return with_libraries(catalogue, stored)
 
         def holds(catalogue: Catalogue) -> bool:
+            """Return whether the catalogue has the new libraries, and with `flushes` no others."""
             return all(catalogue.libraries.get(name) == code for name, code in codes.items()) and not (
                 flushes and catalogue.libraries.keys() - codes.keys()
             )

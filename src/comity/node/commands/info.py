@@ -37,7 +37,7 @@ CLUSTER_PORT_FIELDS: dict[str, Fields] = {
 
 @dataclass(eq=False)
 class InfoCommand(Commands):
-    """The handler of INFO, with one method for each section."""
+    """The handler of INFO. `sections` maps each section's name to the function that returns its fields."""
 
     config: HostConfig
     peers: Peers
@@ -46,6 +46,7 @@ class InfoCommand(Commands):
     tracking: TrackingTable
     pubsub: PubSub
     health: Callable[[], tuple[bool, str]]
+    """Returns whether the node is ready, and a description of its health."""
     roles: PortRoles
     statistics: Statistics
     memory: MemoryCommands

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from comity.keyspaces.catalogue import KeyspaceError
 
 KEYWORDS = ("REPLICATION", "CONSISTENCY", "REPLICAS", "PARTITION", "SHARDS", "NODES")
+"""The options of KEYSPACE CREATE and ALTER that take one case-insensitive value."""
 
 
 def decode_text(data: bytes) -> str:

@@ -33,8 +33,8 @@ from comity.node.status.ineffective_settings import ineffective_settings
 from comity.placement import RANGE, Shards
 
 KEY_COUNT_SAMPLE_SIZE = 500
-"""The number of keys that KEYSPACE INFO samples to estimate a keyspace's key count. It is small because the
-scan blocks the event loop.
+"""The number of keys that KEYSPACE INFO samples to estimate a keyspace's key count, divided among its shards
+but at least 10 for each. It is small because the scan blocks the event loop.
 """
 
 
@@ -228,6 +228,7 @@ class KeyspaceInfo:
             return resp.page(spelled.as_text(explained), connection.protocol)
 
         def inspect_backend(done: Callable[[bytes], None]) -> None:
+            """Add what the external backend reports about itself, or the error, and then reply."""
             self.context.call_engine(
                 options["url"],
                 partial(spelled.with_backend_findings, explained),

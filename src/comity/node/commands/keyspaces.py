@@ -198,14 +198,19 @@ class KeyspaceCommands(Commands):
         """
 
         def done(catalogue: Catalogue) -> bool:
+            """Return whether the change has finished without an error."""
             return name not in catalogue.desired and name not in catalogue.errors
 
         def begun(catalogue: Catalogue) -> bool:
+            """Return whether the change is recorded, and with `deletes_keys` whether the drop is past its
+            copying stage.
+            """
             migration = catalogue.migrations.get(name)
             over = migration is not None and migration.desired.drop and migration.stage != migrations.COPYING
             return name in catalogue.desired and (over or not deletes_keys)
 
         def refused(catalogue: Catalogue) -> str:
+            """Return why the change failed, or an empty string."""
             return catalogue.errors.get(name, "")
 
         return self.updates.change(
@@ -351,6 +356,7 @@ class KeyspaceCommands(Commands):
             return definition.with_allowed_nodes(catalogue, name, after.allowed_nodes)
 
         def holds(catalogue: Catalogue) -> bool:
+            """Return whether the catalogue has the new level, replicas and allowed nodes."""
             if name in catalogue.on_all_voters:
                 return False
             now = [catalogue.keyspaces.get(group) for group in chosen]

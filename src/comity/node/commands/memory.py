@@ -57,6 +57,7 @@ HUMAN_FIELDS = frozenset({
 """The sizes that INFO also reports with a unit."""
 
 NEARLY_FULL = 0.9
+"""The fraction of `maxmemory`, or of the machine's memory, above which MEMORY DOCTOR warns."""
 LARGE_BYTES = 128 << 20
 """The size from which MEMORY DOCTOR mentions free heap memory or buffered input."""
 

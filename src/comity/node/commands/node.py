@@ -31,6 +31,7 @@ class NodeCommands(Commands):
     """The commands with which operators and tools inspect this node."""
 
     status: Callable[[], dict[str, Any]]
+    """Returns this node's status, for COMITY.STATUS."""
     cluster_status: ClusterStatus
 
     def __post_init__(self) -> None:

@@ -2,7 +2,8 @@
 
 The publisher's node broadcasts each message, and every node delivers it to its current subscribers: at most
 once, and in order for each publisher. Messages are not stored, so a disconnected client or node misses them.
-Subscriber counts cover the cluster: each node keeps a copy of its peers' counts.
+Subscriber counts cover the cluster, unless a connection's scope is one node (COMITY.SCOPE): each node keeps a
+copy of its peers' counts.
 """
 
 from __future__ import annotations
@@ -54,6 +55,7 @@ class PubSub(Commands):
     last_received: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The incarnation and sequence number of the last message from each peer, for deduplication."""
     _matchers: dict[bytes, Callable[[bytes], object | None]] = field(default_factory=dict)
+    """The compiled form of each subscribed pattern."""
 
     def __post_init__(self) -> None:
         self._by_kind = {CHANNEL: self.channels, PATTERN: self.patterns, SHARD_CHANNEL: self.shard_channels}

@@ -42,7 +42,9 @@ class SubscriberCounts:
     sequence: int = 0
     expires_ns: int = 0
     by_kind: dict[str, dict[bytes, int]] = field(default_factory=lambda: {kind: {} for kind in KINDS})
+    """The number of subscribers, by kind of subscription and then by channel or pattern."""
     matchers: dict[bytes, Matcher] = field(default_factory=dict)
+    """The compiled form of each subscribed pattern."""
 
     def set(self, kind: str, name: bytes, count: int) -> None:
         """Record the number of subscribers of a channel or pattern."""
@@ -56,7 +58,9 @@ class SubscriberCounts:
 
 @dataclass(eq=False)
 class RemoteSubscribers:
-    """The subscriber counts of all peers. Only peers that a published message would be sent to count."""
+    """The subscriber counts of all peers. Queries count only the connected peers, because only they are sent
+    published messages.
+    """
 
     context: NodeContext
     peers: Peers

@@ -15,6 +15,7 @@ from comity.placement import UNLABELLED, WHOLE
 from comity.replica import LINEARIZABLE
 
 ZONE = "zone"
+"""The machine label that names a node's availability zone."""
 
 
 @dataclass(eq=False)

@@ -1,8 +1,9 @@
 """SENTINEL: node discovery and failover notifications for Redis Sentinel clients.
 
-Every node acts as a sentinel on its ordinary port. A Sentinel "master" is a keyspace, and its address is that
-of the keyspace's leader. Any live node would work, but the leader needs the fewest messages. Replicas and
-other sentinels are named by the ports on which they report that role, see `SentinelPortDirectory`.
+Every node acts as a sentinel, on its ordinary port and on its sentinel port if it has one. A Sentinel
+"master" is a keyspace, and its address is that of the keyspace's leader. Any live node would work, but the
+leader needs the fewest messages. Where nodes have dedicated replica or sentinel ports, replies can name
+those, see `SentinelPortDirectory`.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ POLL_INTERVAL_NS = 50 * MILLISECOND_NS
 GROUPS_PER_INTERVAL = 50
 """The polling interval grows by `POLL_INTERVAL_NS` per this many groups, to bound the cost of polling."""
 DOWN_AFTER_MS = 1000
+"""The failure detection and failover timeouts that replies report. The value affects nothing else."""
 
 
 @dataclass(eq=False)
@@ -93,8 +95,9 @@ class SentinelCommands(Commands):
     def _replica_addresses(self, name: str, connection: Connection) -> dict[int, HostPort]:
         """Return the address of each replica of a master.
 
-        If no node of a keyspace has a replica port, its own name lists the ordinary ports, as it always has:
-        clients that check no role rely on that.
+        These are the nodes' replica ports. If none of the nodes has one, return their ordinary ports, because
+        clients that check no role rely on that. This fallback applies neither on the sentinel port nor to the
+        alias `mymaster`.
         """
         nodes = self._nodes(name)
         found = self._addresses_in_role(nodes, REPLICA)
