@@ -44,6 +44,7 @@ def write_until(stop, client, counts):
 
 def test_three_master_cluster_is_imported_completely_while_it_is_written(tmp_path):
     with source_cluster(server_program()) as ports, running_node(tmp_path) as node:
+        node.start().ready()
         client = redis.RedisCluster(host="127.0.0.1", port=ports[0])
         with client.pipeline() as pipeline:
             for number in range(KEYS):
