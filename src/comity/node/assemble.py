@@ -463,7 +463,7 @@ class _Upcalls:
         self._node.reconciler.on_members_changed()
 
     def on_first_release_data(self) -> None:
-        """Keep the cluster in format 1, because data of the first release was found."""
+        """Stay on format 1, because a peer has announced that the cluster has data from the first release."""
         self._node.reconciler.cluster_version.keep_format_1()
 
     def on_directory_recorded(self) -> None:

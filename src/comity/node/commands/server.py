@@ -15,7 +15,9 @@ from comity.store.errors import CommandError
 
 @dataclass(eq=False)
 class ServerCommands(Commands):
-    """Compatibility handlers that reply as a Redis master would, because every node accepts every command."""
+    """Compatibility handlers that reply as a Redis master would, because every node accepts every command.
+    Only ROLE differs, on the replica and sentinel ports. None of them saves anything or waits.
+    """
 
     peers: Peers
     roles: PortRoles

@@ -22,6 +22,7 @@ from comity.store.registers import client_data
 MAX_QUORUM = 1000
 MAX_TOKEN_BYTES = 64 << 10
 TOKEN_INDEX_BYTES = 8
+"""The size of a log-replicated group's session token, which is a log index."""
 UNKNOWN_LEVEL = f"ERR unknown consistency level; use one of {', '.join(LEVELS)}"
 
 

@@ -57,8 +57,8 @@ class SignedCommands(Commands):
         return None
 
     def _charter(self, connection: Connection, args: list[bytes]) -> bytes:
-        """Handle COMITY.CHARTER keyspace [amendment]: submit any amendment, and return the
-        replica's status.
+        """Handle COMITY.CHARTER keyspace [amendment]: return the replica's status. First submit the
+        amendment, if one is given and no earlier one from this node is pending.
         """
         if len(args) > 3:
             raise arity_error(args[0])

@@ -18,6 +18,7 @@ UNUSED_MECHANISMS = (
 """The counters of things that a node never does, such as forking. They are always 0."""
 
 DENIAL_FIELD_SUFFIXES = {"command": "cmd", "database": "db"}
+"""The denial reasons that INFO abbreviates in its `acl_access_denied_*` fields."""
 
 KEY_REMOVING_COMMANDS = (b"FLUSHALL", b"FLUSHDB", b"SWAPDB")
 
@@ -33,6 +34,9 @@ class Statistics(Commands):
         self._at_reset: dict[str, int] = {}
         """The values of `_counters` at the last reset. Prometheus exports some, so they keep growing."""
         self._removals_before_reset = 0
+        """The calls of `KEY_REMOVING_COMMANDS` that CONFIG RESETSTAT has cleared from the command
+        counters.
+        """
 
     def _counters(self) -> dict[str, int]:
         metrics, totals = self.context.metrics, self.traffic.totals()
@@ -69,9 +73,11 @@ class Statistics(Commands):
         return sum([info.calls for info in found if info is not None])
 
     def flush_events(self) -> int:
-        """Return a number that grows whenever this node receives or applies a command that removes all keys.
+        """Return a number that grows whenever this node receives FLUSHALL, FLUSHDB or SWAPDB, or applies a
+        flush.
 
-        The probe uses it to tell FLUSHALL from data loss, so CONFIG RESETSTAT does not reset it.
+        The consistency probe uses it to tell these commands from data loss, so CONFIG RESETSTAT does not
+        reset it.
         """
         return self._removals_before_reset + self._removal_calls() + self.context.changes.flushes
 

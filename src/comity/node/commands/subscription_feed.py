@@ -1,8 +1,9 @@
-"""Sends this node's subscriber counts to its peers, and delays a confirmation until the peers have them.
+"""Sends this node's subscriber counts to its peers, and delays the reply to a subscribe or unsubscribe
+command (its confirmation) until the peers have them, for at most `ACK_TIMEOUT_NS`.
 
 Each peer gets a numbered stream of changes. A peer that misses one says so, and gets all counts again. While
-there are subscribers, an empty update every second reveals such a gap and keeps the counts from expiring.
-A node that never had a subscriber sends nothing.
+there are subscribers, an empty update every second reveals such a gap and keeps the counts from expiring. A
+node that never had a subscriber sends nothing.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ class PeerStream:
     last_replacement: int = 0
     """The update with which this node last began to send all its counts."""
     is_late: bool = False
+    """Whether the peer has missed a deadline and acknowledged nothing since. It is then not waited for."""
 
 
 class HeldConfirmation(NamedTuple):
@@ -47,6 +49,7 @@ class HeldConfirmation(NamedTuple):
 
     connection: Connection
     awaited: dict[int, int]
+    """For each awaited peer, the sequence number that it must acknowledge."""
     deadline_ns: int
 
 
@@ -61,8 +64,9 @@ class SubscriptionFeed:
     """This node's subscribers, by kind and name."""
     _streams: dict[int, PeerStream] = field(default_factory=dict)
     _held: dict[int, HeldConfirmation] = field(default_factory=dict)
-    """By connection number, oldest first."""
+    """The connections whose output is held back, by connection number, oldest first."""
     _refresh_ns: int = NEVER
+    """The time of the next periodic empty update, or `NEVER`."""
 
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.SUBSCRIPTION_FEED, self._on_timer)

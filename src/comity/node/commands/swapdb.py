@@ -26,6 +26,7 @@ CANCELLED = (
     b"done\r\n"
 )
 _MUST_WAIT = "the swap has to wait for another change"
+"""An internal error text. A SWAPDB that fails with it is requeued instead of answered."""
 
 
 @dataclass(eq=False)
@@ -89,7 +90,9 @@ class SwapCommand(Commands):
         )
 
     def _check_groups(self, catalogue: Catalogue, database: int) -> None:
-        """Raise `KeyspaceError` unless every group of a database has a log that keeps a freeze for good."""
+        """Raise `KeyspaceError` unless every group of a database has a log that never loses acknowledged
+        writes. The swap relies on that, because it freezes each group with a log entry.
+        """
         for number in database_swaps.group_numbers(catalogue, database):
             group = self.router.serving_handle(number)
             if not group.has_log or group.guarantees.may_lose_writes:

@@ -170,6 +170,7 @@ class UserCommands(Commands):
             return resp.error("ERR Usernames can't contain spaces or null characters")
 
         def wanted(catalogue: Catalogue) -> dict[bytes, bytes]:
+            """Return all users' ACL rules by name, with this command's rules applied."""
             known = self._current_users(catalogue)
             user = users.read(known[name]) if name in known else User()
             return {**known, name: users.serialize(users.apply_rules(user, rules))}
@@ -196,6 +197,7 @@ class UserCommands(Commands):
             return resp.integer(0)
 
         def wanted(catalogue: Catalogue) -> dict[bytes, bytes]:
+            """Return the ACL rules by name of the users that remain."""
             return {
                 name: rules for name, rules in self._current_users(catalogue).items() if name not in deleted
             }
@@ -319,6 +321,10 @@ class UserCommands(Commands):
     def _change_tokens(
         self, connection: Connection, edit: Edit, applied: Callable[[Catalogue], bool], answer: bytes
     ) -> bytes | None:
+        """Apply `edit`, and send `answer` once `applied` is true of the catalogue and no ACL change awaits
+        confirmation.
+        """
+
         def holds(catalogue: Catalogue) -> bool:
             return applied(catalogue) and not catalogue.users_changed
 

@@ -1,9 +1,10 @@
 """A lease that bounds how long a node may use stale ACLs.
 
 A user whose permissions are revoked may be connected to a partitioned node. So a node authorizes users only
-for `LEASE_NS` from the start of its last successful linearizable read of the metadata group. The reply to an
-ACL change waits until every node has confirmed it or all older leases have expired (see `Controller`).
-Without users there is no lease, because every client has full access anyway.
+for `LEASE_NS` from the start of its last successful linearizable read of the metadata group. A running node
+that first learns of users also gets one lease from that moment. The reply to an ACL change waits until every
+node has confirmed it or all older leases have expired (see `Controller`). While the catalogue has no users,
+there is no lease.
 """
 
 from __future__ import annotations
@@ -36,8 +37,10 @@ class AclLease:
 
     def __post_init__(self) -> None:
         self.deadline_ns = NEVER
+        """The time of the next renewal attempt, or of the next proposal of the initial users."""
         self._request_id = 0
         self._requested_ns = 0
+        """When the latest renewal was requested. Its lease counts from then."""
         self._read_index = -1
         """The metadata log index that this node must apply before its lease is extended; -1 if no renewal is
         waiting for that.

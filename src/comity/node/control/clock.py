@@ -1,11 +1,13 @@
 """The node's wall clock: its system clock, checked against those of the other members.
 
-Log entries, hybrid timestamps and expiry all read `NodeContext.wall_ms`, and their time never goes back. So a
-node does not follow a step of its system clock until a majority of the members show the same time. Meanwhile
-it counts on from the old time with the monotonic clock. A node that a majority contradicts uses their time.
+Log entries, hybrid timestamps and expiry all read `NodeContext.wall_ms`, and their time does not go back by
+itself (see COMITY.RESETCLOCK). So a node does not follow a step of its system clock until a majority of the
+members show the same time. Meanwhile it counts on from the old time with the monotonic clock. A node that a
+majority contradicts uses their time.
 
-A wall clock is represented by its base: its reading minus this node's monotonic clock, in milliseconds. A
-base stays constant until that clock is set, so the nodes need to exchange readings only rarely.
+A wall clock is represented by its base, or offset: its reading minus this node's monotonic clock, in
+milliseconds. A base stays nearly constant until that clock is set, so the nodes need to exchange readings
+only rarely.
 """
 
 from __future__ import annotations
@@ -85,8 +87,8 @@ class ClusterClock:
         self.has_majority = False
         """Whether a majority of the system clocks agree with the time in use."""
         self._time_confirmed = False
-        """Whether a majority of the clocks has ever agreed with this node's corrected wall time. If so, that
-        time stays in use while no majority agrees.
+        """Whether this node's corrected wall time was ever confirmed, by a majority of the clocks or by a
+        peer whose own time was confirmed. If so, that time stays in use while no majority agrees.
         """
         self._started = False
         self._clock_step_count = 0

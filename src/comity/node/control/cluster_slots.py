@@ -57,9 +57,11 @@ class SlotMap:
     live_nodes: frozenset[int] = frozenset()
     """The nodes in `addresses` that are up."""
     ranges: list[SlotRange] = field(default_factory=list)
+    """The ranges of slots, in order, each with the nodes that serve it."""
     _owners: list[tuple[int, ...]] = field(default_factory=list)
     """The nodes that serve each slot, indexed by slot, with the owner first."""
     _last_refresh_stamp: tuple[int, int] = (-1, -1)
+    """The admission epoch and the catalogue version at the last `refresh`."""
     _catalogue_version: int = -1
 
     def refresh(self) -> None:

@@ -43,6 +43,7 @@ class ClusterVersion:
     _retry_ns: int = 0
     _negotiated: bool = False
     _handshake_deadline_ns: int = NEVER
+    """When the leader stops waiting for missing handshakes; `NEVER` until it has begun to wait."""
 
     def __post_init__(self) -> None:
         self.newest_format = self.peers.config.formats.newest
@@ -56,7 +57,7 @@ class ClusterVersion:
     def keep_format_1(self) -> None:
         """Keep a node that still writes format 1 on that format until `comity upgrade finalize` is run.
 
-        Called when the node joins a cluster that the first release created.
+        Called when a peer's handshake says that the cluster has data from the first release.
         """
         if self.context.format == FIRST and not self.wal.unnumbered:
             self.wal.change_format(FIRST, unnumbered=True)

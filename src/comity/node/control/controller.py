@@ -46,6 +46,7 @@ from comity.replica import NEVER, Members, SeededRng, View
 TICK_NS = 100 * MILLISECOND_NS
 STARTUP_GRACE_NS = 5 * TICK_NS
 LEADER_TRANSFER_INTERVAL_NS = 10_000 * MILLISECOND_NS
+"""The minimum time between two attempts of a degraded controller to hand over its node's leaderships."""
 PHI_OPTIONS = PhiOptions(
     interval_ns=200 * MILLISECOND_NS, min_std_ns=100 * MILLISECOND_NS, pause_ns=300 * MILLISECOND_NS
 )
@@ -81,6 +82,7 @@ class Controller:
     seed: int
     deadline_ns: int = NEVER
     reports: dict[int, NodeReport] = field(default_factory=dict)
+    """The latest report of each node."""
     detector: PhiDetector | None = None
     """The failure detector; None unless this node is the active controller."""
     gray_failures: GrayFailures = field(default_factory=GrayFailures)
@@ -95,9 +97,11 @@ class Controller:
     node ID) -> time.
     """
     _leader_transfer_ns: int = 0
+    """When this node last handed over its leaderships because of a gray failure."""
     _last_join_ns: int = -NEVER
     """When a group last began to add replicas."""
     _proposal_deadline_ns: int = 0
+    """No catalogue change is proposed before this time, because the previous proposal is unanswered."""
     _grace_until_ns: int = 0
     """The end of a new controller's grace period. Until then it runs even with nothing to manage, because a
     node's first report may carry location labels to add to the catalogue.
@@ -308,8 +312,8 @@ class Controller:
         )
 
     def _may_add_replicas(self) -> bool:
-        """Return whether another group may start adding replicas: no other is, or `JOIN_TIMEOUT_NS` has
-        passed.
+        """Return whether another group may start adding replicas: no other is adding one on a reachable node,
+        or `JOIN_TIMEOUT_NS` has passed.
 
         Catching up all groups at once would disturb clients more and finish no sooner.
         """
@@ -331,8 +335,8 @@ class Controller:
         return None
 
     def _acl_change_propagated(self, catalogue: Catalogue) -> bool:
-        """Return whether every member has confirmed the latest change of ACL users, or enough time has passed
-        for every older ACL lease to have expired (see `acl_lease`).
+        """Return whether every member has confirmed the latest change of ACL users or, if ACLs are enforced,
+        enough time has passed for every older ACL lease to have expired (see `acl_lease`).
         """
         members, confirmed = self.metadata.members.everyone(), self._confirmed_versions
         if all(confirmed.get(node, 0) >= catalogue.users_changed for node in members):
@@ -376,8 +380,9 @@ class Controller:
     def _desired_nodes(self, keyspace: GroupSpec) -> tuple[int, ...]:
         """Return the nodes that should replicate a group.
 
-        Nodes that have left the cluster are replaced. The first node is the preferred leader, so a node with
-        a gray failure is moved away from that position.
+        Nodes that have left the cluster are replaced, unless the protocol cannot change its replicas, all of
+        them have left, or too few nodes would remain for the consistency level. The first node is the
+        preferred leader, so a node with a gray failure is moved away from that position.
         """
         members = self.metadata.members
         everyone = members.everyone()
@@ -570,6 +575,7 @@ class Controller:
         """
 
         def log_position(node: int) -> tuple[int, int, int]:
+            """Return a sort key: the node's reported log position, with ties going to the lowest node ID."""
             position = self.replica_position(keyspace, node)
             return (*(position.position if position is not None else (0, 0)), -node)
 

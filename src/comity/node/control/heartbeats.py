@@ -24,6 +24,9 @@ MAX_MISSED_ROUNDS = 10
 NON_NEIGHBOUR_INTERVAL_ROUNDS = 10
 """Peers that share no group with this node get a heartbeat only once in this many rounds."""
 MAX_MISSED_ROUNDS_NON_NEIGHBOUR = 3
+"""`MAX_MISSED_ROUNDS` for a peer that shares no group with this node. Only the rounds that go to all peers
+count.
+"""
 
 
 @dataclass(eq=False)
@@ -39,7 +42,9 @@ class NodeHeartbeats:
     _deadline_ns: int = 0
     _last_round_ns: int = 0
     _last_full_round_ns: int = 0
+    """The time of the last round that went to all peers."""
     _missed_rounds: dict[int, int] = field(default_factory=dict)
+    """The consecutive rounds without a message, by peer. It starts below zero for a new neighbour."""
 
     @property
     def deadline_ns(self) -> int:

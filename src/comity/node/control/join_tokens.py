@@ -29,10 +29,11 @@ class JoinTokens:
     metadata: MetadataGroup
 
     def rejection_reason(self, node: int, directory: str, token: str) -> str:
-        """Return why a connecting node is rejected, or "" to accept it. A valid join token is consumed.
+        """Return why a connecting node is rejected, or "" to accept it. If this node leads the metadata
+        group, it also proposes to consume a valid join token.
 
-        A node is accepted if it needs no token, presents the right one, or joined earlier with this data
-        directory.
+        A node is accepted if the catalogue has no token for it, if it presents the right one, or if it joined
+        earlier with this data directory.
         """
         stored = self.metadata.catalogue.join_tokens.get(node)
         if stored is None:

@@ -102,7 +102,9 @@ class MemoryLimits:
             yield from ((number, budget) for number in groups)
 
     def _limited_groups(self, catalogue: Catalogue, name: str) -> Sequence[int]:
-        """Return the groups that the setting `name:maxmemory` limits. An empty name stands for `default`."""
+        """Return the groups that the setting `name:maxmemory` limits. An empty name stands for plain
+        `maxmemory`, which limits `default` and the keyspaces that were dropped with KEEP.
+        """
         shard_maps = catalogue.shard_maps()
         if not name:
             kept = [number for other in catalogue.dropped_with_keys for number in shard_maps[other].groups]

@@ -28,6 +28,7 @@ MAX_ATTEMPTS = 20
 
 MAX_PENDING_CHANGES = 100
 BACKGROUND_AFTER_NS = 900 * MILLISECOND_NS
+"""How long the caller of a long-running change waits for its completion before a start is enough for OK."""
 
 
 class PendingChange(msgspec.Struct, eq=False):
@@ -36,6 +37,7 @@ class PendingChange(msgspec.Struct, eq=False):
     edit: Edit
     """Computes the changed catalogue from the current one. Called again after a conflict."""
     description: str
+    """Names the change in the timeout error."""
     is_effective: Callable[[Catalogue], bool]
     """Returns whether the change has taken effect in a catalogue."""
     on_reply: Callable[[bytes], None]

@@ -28,6 +28,7 @@ from comity.placement.balance import FOLLOW_UP_THRESHOLD, START_THRESHOLD, Group
 
 SAMPLE_INTERVAL_NS = 5000 * MILLISECOND_NS
 COOLDOWN_NS = 30_000 * MILLISECOND_NS
+"""How long a moved group is not moved again, at first. See `Rebalancer._start_cooldown`."""
 MAX_COOLDOWN_NS = 3_600_000 * MILLISECOND_NS
 MAX_CONCURRENT_MOVES = 2
 """The maximum number of groups that are moved at the same time."""
@@ -88,8 +89,8 @@ class Rebalancer:
     _planned_move_count: int = 0
     """The number of moves in the original plan, for progress messages."""
     _next_plan_is_follow_up: bool = False
-    """Whether the next rebalancing plan follows one that moved groups, and so uses the lower imbalance
-    threshold.
+    """Whether the next rebalancing plan uses the lower imbalance threshold. It does after a plan that moved
+    groups, unless that plan was itself such a follow-up.
     """
 
     def record_load(self, node: int, load: Load) -> None:

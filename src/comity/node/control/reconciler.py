@@ -95,14 +95,18 @@ class CatalogueReconciler:
         self.confirmed_version = 0
         """The newest catalogue version for which no request from an older version is still in flight here."""
         self._static_groups = [group for group in router.replicas.values() if group.number]
+        """The local replicas that the startup configuration creates, except that of the metadata group."""
         self._adopted_ns = 0
+        """When this node adopted its current catalogue."""
         self._decoder = definition.CatalogueDecoder()
         self._changed_groups: set[int] = set()
         """The IDs of the groups that changed since the last confirmed catalogue version."""
         self._full_check_ns = 0
+        """The time of the next comparison of all locally led groups with their views."""
         self._is_member = True
         self._members = Members(())
         self._startup_read_index = -1
+        """The metadata log index that this node must apply to become ready; -1 until it is known."""
         self._read_request_id = 0
         self._read_retry_ns = NEVER
         self._next_report_ns = NEVER

@@ -23,7 +23,7 @@ class SessionCopy:
     source: int
     targets: Sequence[int]
     is_wanted: Callable[[], bool]
-    """Whether the swap is still running."""
+    """Returns whether this is still the controller's current swap, and its deadline has not passed."""
     done: Callable[[bool], None]
     """Called with whether all sessions have been copied."""
 

@@ -87,6 +87,7 @@ class SplitMergePolicy:
 
 
 def _find_split(shards: Shards, loads: Mapping[int, Load], max_bytes: int) -> tuple[ShardRange, str] | None:
+    """Return the first shard that is too large or too busy, with its split point and the reason; or None."""
     for group in shards.groups:
         middle = shards.middle_slot_of(group)
         if middle is None:
@@ -104,6 +105,7 @@ def _find_split(shards: Shards, loads: Mapping[int, Load], max_bytes: int) -> tu
 def _find_merge(
     shards: Shards, loads: Mapping[int, Load], max_bytes: int, idle: list[int]
 ) -> tuple[ShardRange, str] | None:
+    """Return the first two adjacent idle shards that are small enough to merge, with the reason; or None."""
     sizes = {group: max(load.bytes.get(group, 0) for load in loads.values()) for group in shards.groups}
     for pair in pairwise(shards.groups):
         if set(pair) <= set(idle) and MERGE_SIZE_DIVISOR * sum(sizes[group] for group in pair) <= max_bytes:

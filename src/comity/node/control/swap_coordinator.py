@@ -27,12 +27,14 @@ SWAP_TIMEOUT_NS = 2 * SECOND_NS
 
 @dataclass(eq=False)
 class _Progress:
-    """The groups that this controller has frozen for one swap, and those that it has asked."""
+    """What this controller has achieved so far for one swap."""
 
     request: str
+    """The unique name of the SWAPDB request."""
     deadline_ns: int
     frozen_groups: set[int] = field(default_factory=set)
     pending_groups: set[int] = field(default_factory=set)
+    """The groups with a freeze command or a copy of their client sessions in flight."""
     copied_groups: set[int] = field(default_factory=set)
     """The groups whose client sessions the other database has."""
 

@@ -47,8 +47,8 @@ class NodeLocator:
         return list(self.peers.addresses())
 
     def voters(self) -> list[int]:
-        """Return the nodes to advertise to clients, which excludes gateways and nodes that are
-        still joining.
+        """Return the nodes to advertise to clients: the metadata group's voters, which excludes gateways and
+        nodes that are still joining. If no voter is known, return all members.
         """
         return [node for node in self.members() if node in self.metadata.members.voters] or self.members()
 

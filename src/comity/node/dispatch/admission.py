@@ -22,8 +22,8 @@ from comity.store.command_table import unknown_command, wrong_arity
 from comity.store.commands.databases import names_database
 
 EXACT_SIZE_THRESHOLD_BYTES = 64 << 10
-"""If a connection's queue holds more bytes than this, the size of a `ClientRequest` is counted exactly.
-Otherwise it is estimated from the number of commands.
+"""If a connection's queue holds more bytes than this, the size of a `ClientRequest` that takes only part of
+it is counted exactly. Otherwise it is estimated from the number of commands.
 """
 
 MAX_SEQUENCE_DIGITS = 19

@@ -30,6 +30,7 @@ class BatchedFlush:
         self._groups = list(self._covered_groups())
         self._remaining = deque(self._groups)
         self._has_deleted = False
+        """Whether some keys may already be gone, so that a later error cannot claim that nothing was done."""
 
     def _covered_groups(self) -> Sequence[GroupHandle]:
         request = self.request

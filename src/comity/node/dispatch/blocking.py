@@ -1,8 +1,9 @@
 """Blocking commands, such as BLPOP and XREAD BLOCK.
 
 A client blocks on the node that it is connected to. Its command is executed normally, and if it finds nothing
-it is retried when one of its keys changes. Clients are served in arrival order, and disconnected clients are
-never retried.
+it is retried when one of its keys changes. Without a local log replica the node cannot observe changes, so it
+polls instead. A change wakes this node's clients in arrival order, and disconnected clients are never
+retried.
 
 A change wakes one client, and each client that succeeds wakes two more. This serves many clients quickly with
 few wasted attempts. Reads consume nothing, so a change wakes all blocked readers.
@@ -66,8 +67,10 @@ class Waiter(msgspec.Struct, eq=False):
     same wait class are served in order.
     """
     in_flight: bool = False
+    """Whether an attempt has been submitted and is not answered yet."""
     deadline_ns: int = NEVER
     poll_ns: int = POLL_MIN_NS
+    """The delay before the next retry, if the client has to poll."""
     unblock_reply: bytes = b""
     """The reply set by CLIENT UNBLOCK, which is sent unless an attempt in flight succeeds."""
     finished: bool = False
@@ -82,13 +85,14 @@ class BlockedClients:
     router: KeyRouter
     admission: Admission
     waiters: dict[int, Waiter] = field(default_factory=dict)
-    """The blocked clients by connection ID."""
+    """The blocked clients by connection number."""
     _waiters_by_key: dict[WaitKey, dict[int, Waiter]] = field(default_factory=dict)
     _groups: dict[int, tuple[GroupHandle, int]] = field(default_factory=dict)
     """For each replication group with keys that clients block on, the replica or proxy that served it at the
     last check, and its swap epoch. If either has changed, the clients register again.
     """
     _deadline_heap: list[tuple[int, int, Waiter]] = field(default_factory=list)
+    """A heap of (time, tie-breaker, waiter) for both timeouts and polls."""
     _heap_sequence: int = 0
 
     def __post_init__(self) -> None:

@@ -42,7 +42,9 @@ DELETIONS = frozenset({"del", "unlink", "flushdb"})
 
 @dataclass(eq=False)
 class Databases(Commands):
-    """The executor of FLUSHALL and of reads in databases that do not exist. It also has databases created."""
+    """The executor of FLUSHALL, of FLUSHDB in a database without a log, and of reads in databases that do not
+    exist. It also starts the creation of databases.
+    """
 
     create: Callable[[int, Callable[[bytes], None]], None]
     """Starts to create a database, and calls back with the reply."""

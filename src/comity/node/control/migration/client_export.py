@@ -60,6 +60,9 @@ class ClientExport:
             place = found[-1] + b"\0"
 
     def _command(self, records: list[tuple[bytes, ClientRecord]], traces: list[bytes]) -> list[bytes]:
+        """Build one import command from live sessions (`records`) and tombstones of expired ones
+        (`traces`).
+        """
         if self._prefix:
             records = [
                 (client, convert_for_keyspace_migration(record, self._prefix)) for client, record in records

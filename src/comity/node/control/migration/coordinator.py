@@ -25,6 +25,9 @@ FREEZE_TIMEOUT_NS, MAX_FREEZE_TIMEOUT_NS = 400 * MILLISECOND_NS, 3200 * MILLISEC
 timeout the sources are unfrozen. The next attempt gets twice as long, in case the machine is just slow.
 """
 BACKOFF_NS, MAX_BACKOFF_NS = 1000 * MILLISECOND_NS, 30_000 * MILLISECOND_NS
+"""The initial and maximum pause between a freeze that timed out and the next. The maximum also bounds the
+pause between restarts.
+"""
 CLEANUP_GRACE_NS = 6000 * MILLISECOND_NS
 """This long after the cutover, every request that was routed to the old groups has been answered."""
 FENCE_TIMEOUT_NS = 3500 * MILLISECOND_NS
@@ -38,6 +41,7 @@ class MigrationState:
 
     def __init__(self, since: int, now_ns: int) -> None:
         self.stage_version = since
+        """The catalogue version at which the current stage began."""
         self.stage_started_ns = now_ns
         self.freeze_backoff_ns = BACKOFF_NS
         self.freeze_timeout_ns = FREEZE_TIMEOUT_NS
@@ -229,6 +233,9 @@ class MigrationCoordinator:
         )
 
     def _freeze(self, catalogue: Catalogue, name: str, migration: Migration) -> Catalogue:
+        """Return the catalogue with the migration in its frozen stage, in which its sources accept no
+        commands.
+        """
         protocols = {source: self.protocol_of_group(source) for source in migration.sources if source}
         fenced = [
             source
@@ -247,8 +254,8 @@ class MigrationCoordinator:
         """Return the members that have not confirmed the migration's current stage, and so may still accept
         requests for its source groups.
 
-        If all sources are leaderless, unreachable nodes do not count, because the group's new epoch fences
-        off their writes.
+        If no source is log-replicated, unreachable nodes do not count, because a new epoch fences off their
+        writes.
         """
         logs = any(is_log_replicated(self.protocol_of_group(source)) for source in migration.sources)
         return [node for node in self.unconfirmed_nodes(migration.since) if logs or self.is_reachable(node)]

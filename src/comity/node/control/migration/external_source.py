@@ -57,7 +57,9 @@ class ExternalSource(MigrationSource):
         self._fenced_epoch = -1
         """The highest fencing epoch that the backend has confirmed. It rejects writes from lower epochs."""
         self._freeze_version = 0
+        """The catalogue version that froze the source; 0 while it is not frozen."""
         self._rows_per_call = 0
+        """The backend's limit on rows per call, known once it has confirmed the first fence."""
         self._scan_positions = {VALUES: VALUES}
         """Where to resume each unfinished scan of the backend. There are two: of the rows with values, and of
         the rows that mark changed keys.
@@ -80,6 +82,9 @@ class ExternalSource(MigrationSource):
         return found
 
     def _start_next_call(self, limit: int) -> None:
+        """Start the most urgent backend call: raise the fence, read changed keys, delete their markers, or
+        scan.
+        """
         space, marks = self.space, self._markers_to_delete
         if self._fenced_epoch < space.epoch:
             self._call(partial(fence_existing_namespace, space), partial(self._on_fenced, space.epoch))
@@ -204,6 +209,7 @@ class NamespaceCleaner:
 
     context: NodeContext
     _next_attempt_ns: dict[str, int] = field(default_factory=dict)
+    """When to make the next call for each namespace; `NEVER` while one is in flight or once it is empty."""
     _erased_namespaces: set[str] = field(default_factory=set)
 
     def next_change(self, catalogue: Catalogue) -> Catalogue | None:
@@ -239,5 +245,6 @@ class NamespaceCleaner:
 
 
 def _erase(name: str, engine: Engine) -> bool:
+    """Fence off all writes to a namespace, erase some of its rows, and return whether it is now empty."""
     engine.fence(Space(name, ERASED))
     return engine.erase(name)

@@ -32,7 +32,11 @@ MAX_PAGE_KEYS = 1000
 MAX_PAGE_BYTES = 4 << 20
 RETRANSMIT_NS = 60 * MILLISECOND_NS
 RESPONSE_TIMEOUT_NS = 300 * MILLISECOND_NS
+"""Before the freeze, a replica that has not answered for this long may be skipped, see
+`_required_replicas`.
+"""
 MAX_SEEN_KEYS = 30_000
+"""The number of scanned keys that are remembered, to skip their duplicates from other replicas."""
 MAX_QUEUED_KEYS = 10_000
 """No more pages are requested while this many keys are waiting to be read."""
 
@@ -165,6 +169,7 @@ class SourceReplica(msgspec.Struct, eq=False):
     frozen.
     """
     has_more: bool = True
+    """Whether the replica's last response said that it has more keys to list."""
     is_final: bool = False
     """Whether the replica has reported that it has seen the freeze, has no operation pending, and has listed
     all its keys.
@@ -194,6 +199,9 @@ class KeyedSource(MigrationSource):
         self.feeds = feeds
         self.replicas: dict[int, SourceReplica] = {}
         self.session_token = b""
+        """The merged session tokens from the replicas' pages. With CRDTs, reads use it to see those replicas'
+        writes.
+        """
         self.freeze_version = NEVER
         """The catalogue version that froze the source; NEVER while it is not frozen."""
         self.absent_nodes: Sequence[int] = ()

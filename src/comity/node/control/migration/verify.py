@@ -9,6 +9,7 @@ from comity.store.registers import Registers, payload_of
 CLOCK_SKEW_MS = 10_000
 """The allowance for clock skew: a key that expires within this time may already be gone on another node."""
 MAX_ATTEMPTS = 5
+"""The number of failed verifications of one key after which the worker reports an error."""
 
 
 class CopyVerifier:

@@ -1,8 +1,8 @@
 """Migration workers: each copies the keys of one source group to the target groups.
 
 A key that changes after it was copied is copied again, so little is left to do when the source is frozen. If
-source and target are both log-replicated, a large collection is copied in chunks, and afterwards only its
-edits are sent. `comity.keyspaces.migrations` describes the stages.
+the source and all targets are log-replicated and the cluster format allows it, a large collection is copied
+in chunks, and afterwards only its edits are sent. `comity.keyspaces.migrations` describes the stages.
 """
 
 from __future__ import annotations
@@ -108,6 +108,9 @@ class MigrationWorker:
         self.stage_done = False
         """Whether this worker has finished the current stage."""
         self.error = self.fatal_error = ""
+        """`error` makes the controller restart the migration, and `fatal_error` makes it abort the
+        migration.
+        """
         self.read_tokens: dict[int, bytes] = {}
         """For each target group, the session token that a read needs in order to see all keys
         copied so far.
@@ -222,7 +225,8 @@ class MigrationWorker:
         """Copy the next batch of keys, and mark the stage as finished when none is left.
 
         The copying stage finishes when few keys have changed since the last pass, or after
-        `MAX_CATCH_UP_ROUNDS`. The frozen stage finishes when no key has changed.
+        `MAX_CATCH_UP_ROUNDS`. The frozen stage finishes when the freeze has taken effect, all prepared
+        transactions are decided, the deduplication table is sent, and no key has changed.
         """
         if not self._can_send():
             return
@@ -298,6 +302,8 @@ class MigrationWorker:
         self._send(target, commands, names, on_copied)
 
     def _verify(self, target: int, keys: KeyCopies, on_mismatch: Callable[[KeyCopies], None]) -> None:
+        """Read keys back from a target, and pass those that differ to `on_mismatch`."""
+
         def read(replies: list[bytes]) -> None:
             assert self.verifier is not None
             if differing := self.verifier.find_mismatches(keys, replies, self.context.wall_ms):
@@ -314,6 +320,8 @@ class MigrationWorker:
     # -- target setup, the deduplication table and cleanup
 
     def _create_namespace(self, number: int) -> None:
+        """Create a target's namespace in its external backend, and then schedule the target's test write."""
+
         def failed(error: EngineError) -> None:
             if isinstance(error, Rejected):
                 self.fatal_error = f"external backend: {error}"
