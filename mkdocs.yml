@@ -64,6 +64,7 @@ nav:
       - Monitoring: operating/monitoring.md
       - Runtime configuration: operating/runtime-configuration.md
       - Backup and point-in-time recovery: operating/backup.md
+      - Exporting data: operating/exporting-data.md
       - Scaling: operating/scaling.md
       - Replacing a node: operating/replacing-a-node.md
       - Rebuilding a node: operating/rebuilding-a-node.md

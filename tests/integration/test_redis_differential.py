@@ -276,6 +276,8 @@ KNOWN_DIFFERENCES = (
     b"SORT SORT_RO GEORADIUS GEORADIUSBYMEMBER "  # In Redis, options may name keys at any position.
     b"ROLE LASTSAVE "  # In the @admin category, but without the admin flag.
     b"SAVE BGSAVE BGREWRITEAOF "  # comity never serves clients while loading.
+    b"SYNC PSYNC REPLICAOF SLAVEOF "  # The same.
+    b"SWAPDB "  # comity does not allow it in scripts.
     b"CLUSTER "  # In Redis, only the subcommands have flags.
     b"SSUBSCRIBE SUNSUBSCRIBE SPUBLISH "  # comity does not treat a channel as a key.
     b"ZRANK ZREVRANK SINTERSTORE "  # Changed in later Redis versions.

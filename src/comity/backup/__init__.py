@@ -5,4 +5,5 @@
 
 `service` is the backup process. `format` defines the segments ("packs") that it writes, and `targets` the
 places that store them. The node's side of the protocol is in `comity.node.commands.backup`.
+`comity.ops.export` uses a single recovery point to write an RDB file.
 """

@@ -90,6 +90,10 @@ def serve(
         str | None,
         typer.Option(help="Audit log directory, or 'none'. Defaults to DATA/audit with --secrets."),
     ] = None,
+    export_dir: Annotated[
+        str | None,
+        typer.Option(help="Directory in which SAVE and BGSAVE write dump.rdb, unencrypted. Default: none."),
+    ] = None,
     labels: Annotated[
         str | None,
         typer.Option(help="Location labels, such as zone=a,machine=b. Replicas are spread across them."),

@@ -31,6 +31,7 @@ from comity.node.commands.cluster import ClusterCommands
 from comity.node.commands.config import ConfigCommands
 from comity.node.commands.connection import ConnectionCommands
 from comity.node.commands.diagnostics import DiagnosticCommands
+from comity.node.commands.exports import Exports
 from comity.node.commands.functions import FunctionCommands
 from comity.node.commands.info import InfoCommand
 from comity.node.commands.keyspaces import KeyspaceCommands
@@ -39,12 +40,14 @@ from comity.node.commands.node import NodeCommands
 from comity.node.commands.pubsub import PubSub
 from comity.node.commands.roles import PortRoles
 from comity.node.commands.routes import RouteCommands
+from comity.node.commands.saves import SaveCommands
 from comity.node.commands.sentinel import SentinelCommands
 from comity.node.commands.server import ServerCommands
 from comity.node.commands.sessions import SessionCommands
 from comity.node.commands.signed import SignedCommands
 from comity.node.commands.statistics import Statistics
 from comity.node.commands.swapdb import SwapCommand
+from comity.node.commands.sync import SyncCommands
 from comity.node.commands.tracing import TraceCommands
 from comity.node.commands.upgrade import UpgradeCommands
 from comity.node.commands.users import UserCommands
@@ -76,6 +79,7 @@ from comity.node.groups.space_reclaimer import SpaceReclaimer
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.export_messages import ExportLauncher
 from comity.node.runtime.process_info import ProcessInfo
 from comity.node.status.alert_manager import AlertManager
 from comity.node.status.cluster import ClusterStatus, Resources
@@ -111,6 +115,8 @@ class DriverHooks:
     """The operating system process, for INFO and MEMORY."""
     send_alert: Callable[[str, bytes, Callable[[bool], None]], None] = lambda _urls, _body, _done: None
     """Posts a JSON body to space-separated URLs, then calls back with whether any of them accepted it."""
+    export_launcher: ExportLauncher | None = None
+    """Starts the processes that build RDB files for SYNC, SAVE and BGSAVE."""
     on_replica_created: Callable[[Replica], None] = lambda _: None
     """Called with each new local replica of a group in the catalogue, before its protocol core starts."""
 
@@ -279,6 +285,7 @@ class Components:
         )
         self.health, self.status = local.health, local.status
         self.backup = BackupCommands(*self._common_arguments, control, self.jobs, peers)
+        self.exports = Exports(context, self.backup, hooks.export_launcher)
         self.cluster_status = ClusterStatus(
             context,
             config.version,
@@ -305,16 +312,19 @@ class Components:
         users = UserCommands(*common, updates, self.authenticator)
         statistics = Statistics(*common, self.traffic)
         memory = MemoryCommands(*common, self.scripts, self.traffic, process)
+        saves = SaveCommands(*common, self.exports)
         handlers: dict[str, Handler] = {}
         for commands in (
             self.backup,
+            saves,
+            SyncCommands(*common, self.exports),
             self.multi,
             ConnectionCommands(*common, config.version, self.authenticator, self.databases),
             users,
             self.client_commands,
             CachingCommands(*common, self.tracking),
             DiagnosticCommands(*common),
-            ConfigCommands(*common, updates, users.set_default_password),
+            ConfigCommands(*common, updates, users.set_default_password, self.exports.directory),
             UpgradeCommands(*common, updates, self.reconciler.cluster_version),
             FunctionCommands(*common, updates, self.scripts),
             SwapCommand(*common, control, self.databases),
@@ -338,6 +348,7 @@ class Components:
                 statistics,
                 memory,
                 process,
+                saves,
             ),
             statistics,
             memory,
@@ -409,6 +420,10 @@ class Components:
             ),
             messages.KIND_SENTINEL_PORTS: decoding_handler(
                 messages.SentinelPorts, self.sentinel_ports.on_ports
+            ),
+            messages.KIND_EXPORT_REQUEST: decoding_handler(messages.ExportRequest, self.exports.on_request),
+            messages.KIND_EXPORT_RESPONSE: decoding_handler(
+                messages.ExportResponse, self.exports.on_response
             ),
             messages.KIND_AUDIT: decoding_handler(messages.AuditHead, self.audit.on_peer_chain_head),
             messages.KIND_TIME: decoding_handler(messages.EventTime, self.context.events.on_time),

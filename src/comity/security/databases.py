@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from comity.store.command import Command
 
-_ALL_DATABASE_COMMANDS = frozenset({b"FLUSHALL", b"COMITY.BACKUP"})
+_ALL_DATABASE_COMMANDS = frozenset({b"FLUSHALL", b"COMITY.BACKUP", b"SYNC", b"PSYNC"})
 _INDEX_ARGUMENTS = {b"SELECT": slice(1, 2), b"SWAPDB": slice(1, 3), b"MOVE": slice(2, 3)}
 """The arguments of each command that are database numbers."""
 _MAX_INDEX_DIGITS = 10

@@ -14,9 +14,8 @@ _ACL_ONLY_SUBCOMMANDS = {
 }
 """Commands that are one entry in the command table but have subcommands in ACL rules."""
 
-_UNIMPLEMENTED = """asking debug failover lolwut migrate pfdebug pfselftest psync readonly readwrite
-replconf
-replicaof restore-asking shutdown slaveof sync"""
+_UNIMPLEMENTED = """asking debug failover lolwut migrate pfdebug pfselftest readonly readwrite
+restore-asking shutdown"""
 UNIMPLEMENTED = frozenset(_UNIMPLEMENTED.split())
 """Redis commands that comity lacks. Rules copied from Redis may name them, without effect."""
 

@@ -25,6 +25,8 @@ _ALL_KEY_COMMANDS = {
     b"FLUSHDB": WRITES,
     b"RANDOMKEY": 0,
     b"COMITY.BACKUP": READS,
+    b"SYNC": READS,
+    b"PSYNC": READS,
     b"SWAPDB": READ_WRITE,
 }
 """Commands that implicitly access all keys, with the key permission that they need (0 if any suffices)."""

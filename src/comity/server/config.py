@@ -81,6 +81,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     encryption_key: str = ""
     # The audit log's directory, or "none". With `secrets`, it defaults to DATA/audit.
     audit: str = ""
+    # The directory in which SAVE and BGSAVE write dump.rdb. Without it, they write nothing.
+    export_dir: str = ""
     # The node's location, such as zone=a,machine=b. Replicas are spread across locations.
     labels: str = ""
     # The port for Redis Cluster clients, on the host of `redis`; 0 for none.

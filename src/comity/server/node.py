@@ -30,6 +30,7 @@ from comity.server.datadir import Bootstrap, DataDirectory, read_bootstrap
 from comity.server.driver import AsyncioDriver
 from comity.server.encryption import DataKeys, is_encrypted, load_master_key
 from comity.server.errors import CorruptDataError, DataDirectoryError, SettingsError, StartError
+from comity.server.export_processes import ExportProcesses
 from comity.server.headroom import Headroom
 from comity.server.listener import MAX_OPEN_TABLE_FILES, allocate_descriptors, bind
 from comity.server.memory import keep_freed_memory, tune_gc
@@ -73,6 +74,7 @@ class Node:
         self._engine: Engine | None = None
         self._rocksdb: RocksEngine | None = None
         self._notifier: AlertNotifier | None = None
+        self._exports: ExportProcesses | None = None
         self._admin: Any = None
         self._max_open_table_files = MAX_OPEN_TABLE_FILES
         self._tls: Tls | None = None
@@ -104,6 +106,7 @@ class Node:
         if settings.encryption_key and not os.path.exists(settings.data):
             # Check the key before creating a directory that would need it.
             load_master_key(settings.encryption_key)
+        self._exports = ExportProcesses(settings.export_dir, self._deliver)
         secret = ClusterKeyFile(settings.cluster_key_path())
         files, journal = self._recover(config, settings.bootstrap(), settings.reserve_bytes if listen else 0)
         if self._directory is not None:
@@ -129,6 +132,7 @@ class Node:
             resources=resource_reader(path, lambda: self._tls.expires_s if self._tls is not None else 0),
             process=LocalProcess(lambda: self.redis_port),
             send_alert=self._send_alert,
+            export_launcher=self._exports,
         )
         host = self._build_host(config, journal, files, hooks)
         headroom = None
@@ -165,6 +169,10 @@ class Node:
         assert self.driver is not None
         address = f"{self.settings.redis.rpartition(':')[0]}:{0 if port == ANY_PORT else port}"
         return self.driver.clients.listen_in_role(address, role) if port else 0
+
+    def _deliver(self, event: Callable[[], None]) -> None:
+        assert self.driver is not None
+        self.driver.deliver(event)
 
     def _send_alert(self, urls: str, body: bytes, done: Callable[[bool], None]) -> None:
         """Send an alert notification, unless this node is embedded and so has no notifier."""
@@ -343,6 +351,8 @@ class Node:
             self._key_watcher.cancel()
         if self._bootstrap_wait is not None:
             self._bootstrap_wait.cancel()
+        if self._exports is not None:
+            await self._exports.close()
         if self._admin is not None:
             self._admin.close()
         if self.driver is not None:

@@ -126,8 +126,8 @@ Keys are read at the connection's consistency level, and the shards are not read
 
 ### Other differences
 
-- `SAVE`, `BGSAVE` and `BGREWRITEAOF` return Redis's usual replies, but write no file. See
-  [Backup](../operating/backup.md).
+- `SAVE` and `BGSAVE` write a file only if the node has an `export_dir`, and `BGREWRITEAOF` never does. See
+  [Exporting data](../operating/exporting-data.md).
 - In a transaction, commands without keys apply to `default`, which must then have only one shard.
 - `WATCH` on a missing key can abort a transaction that Redis would execute. This happens if, before `EXEC`,
   a client flushes the keyspace or deletes another key in the same one of 1,024 hash buckets.

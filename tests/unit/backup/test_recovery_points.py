@@ -78,7 +78,8 @@ def test_backup_falls_back_to_a_snapshot_when_the_log_buffer_overflows() -> None
     backup.moment()
     for number in range(30):
         backup.do("SET", number, b"x" * 500)
-    assert all(tail.size <= 4000 for tail in backup.cluster.hosts[1].context.backup_buffer.tails.values())
+    (buffer,) = backup.cluster.hosts[1].context.backup_buffers.readers
+    assert all(tail.size <= 4000 for tail in buffer.tails.values())
     assert len(image_contents(backup.image(backup.moment()))) == 30
 
 

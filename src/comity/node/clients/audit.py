@@ -73,10 +73,6 @@ class AuditTrail:
     """
     _announced_line_number: int = 0
     """The line number of the last chain head that was sent to the peers."""
-    _backup_connection: Connection | None = None
-    """The connection of the backup process. It sends many requests per second, and only its first
-    is logged.
-    """
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.AUDIT, self.on_timer)
@@ -166,9 +162,9 @@ class AuditTrail:
             if self.write_error and self.rejects_commands and command.name != b"CONFIG":
                 return AUDIT_UNAVAILABLE
             if command.name == b"COMITY.BACKUP":
-                if connection is self._backup_connection:
+                if connection.has_audited_backup:
                     return None
-                self._backup_connection, args = connection, args[:1]
+                connection.has_audited_backup, args = True, args[:1]
             self._record_for_connection(
                 connection, ADMINISTRATION, " ".join(_redacted_args(name_of(command, args), args))
             )

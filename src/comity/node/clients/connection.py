@@ -240,6 +240,8 @@ class Connection(msgspec.Struct, eq=False):
     sent_bytes: int = 0
     answered_commands: int = 0
     """The number of commands answered on this connection."""
+    has_audited_backup: bool = False
+    """Whether the audit log has recorded a COMITY.BACKUP of this connection. It records only the first."""
     trace: ActiveSpan | None = None
     """The span of the command that is being traced."""
     trace_parent: SpanContext | None = None

@@ -25,6 +25,7 @@ from comity.node.runtime.dynamic_config import (
     setting_of,
 )
 from comity.node.runtime.errors import FORMAT_TOO_OLD
+from comity.node.runtime.export_messages import FILE_NAME
 from comity.store.commands import encodings
 from comity.store.commands.arguments import integer
 
@@ -40,6 +41,7 @@ class ConfigCommands(Commands):
     updates: CatalogueUpdates
     set_default_password: Callable[[Connection, bytes], bytes | None]
     """Sets the password of the user `default`, for CONFIG SET requirepass."""
+    export_dir: str
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
@@ -80,6 +82,8 @@ class ConfigCommands(Commands):
             "appendfsync": "always",
             "cluster-enabled": "no",
             "daemonize": "no",
+            "dbfilename": FILE_NAME,
+            "dir": self.export_dir,
             "maxclients": str(bounds.connections),
             "requirepass": "",  # Never revealed.
         }

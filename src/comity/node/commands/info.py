@@ -12,6 +12,7 @@ from comity.node.commands.memory import MemoryCommands
 from comity.node.commands.pubsub import PubSub
 from comity.node.commands.roles import PortRoles
 from comity.node.commands.routes import ZONE
+from comity.node.commands.saves import SaveCommands
 from comity.node.commands.statistics import Statistics
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands, Handler
@@ -51,6 +52,7 @@ class InfoCommand(Commands):
     statistics: Statistics
     memory: MemoryCommands
     process: ProcessInfo | None
+    saves: SaveCommands
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"info": self._info}
@@ -131,8 +133,7 @@ class InfoCommand(Commands):
             "loading": 0 if self.context.serving else 1,
             "async_loading": 0,
             "rdb_changes_since_last_save": 0,
-            "rdb_bgsave_in_progress": 0,
-            "rdb_last_bgsave_status": "ok",
+            **self.saves.info_fields(),
             "aof_enabled": 1,
             "aof_rewrite_in_progress": 0,
             "aof_rewrite_scheduled": 0,

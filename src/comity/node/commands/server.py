@@ -1,4 +1,4 @@
-"""Redis commands about replication and persistence, for compatibility: ROLE, WAIT, SAVE and others."""
+"""Redis commands about replication and persistence, for compatibility: ROLE, WAIT and others."""
 
 from __future__ import annotations
 
@@ -25,10 +25,7 @@ class ServerCommands(Commands):
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {
             "role": self._role,
-            "save": ignoring_arguments(lambda: resp.OK),
-            "bgsave": ignoring_arguments(lambda: b"+Background saving started\r\n"),
             "bgrewriteaof": ignoring_arguments(lambda: b"+Background append only file rewriting started\r\n"),
-            "lastsave": ignoring_arguments(lambda: resp.integer(self.context.wall_ms // 1000)),
             "wait": self._wait,
             "waitaof": self._waitaof,
             "module|list": ignoring_arguments(lambda: resp.array([])),

@@ -203,7 +203,7 @@ class ReplicaFactory:
                     del directory.by_name[group.name.encode()]
                 group.fail_pending()
         if replica is not None:
-            self.context.backup_buffer.drop(number)
+            self.context.backup_buffers.drop(number)
             self.jobs.queue_erasure(replica.machine.erase, partial(self.wal.forget, number))
         elif directory.unsupported.pop(number, None):
             self._pin_wal()

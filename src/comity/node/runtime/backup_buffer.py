@@ -54,7 +54,6 @@ class BackupBuffer:
     """
 
     def __init__(self, max_bytes: int) -> None:
-        self.enabled = False
         self.tails: dict[int, Tail] = {}
         self._free_bytes = max_bytes
 
@@ -84,3 +83,25 @@ class BackupBuffer:
         """Discard all entries of a group."""
         if (tail := self.tails.pop(group, None)) is not None:
             self._free_bytes += tail.size
+
+
+class BackupBuffers:
+    """One `BackupBuffer` for the backup and one for each export, because each reads at its own pace."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self.readers: list[BackupBuffer] = []
+        self._max_bytes = max_bytes
+
+    def open(self) -> BackupBuffer:
+        """Return a new buffer that receives all entries applied from now on."""
+        self.readers.append(BackupBuffer(self._max_bytes))
+        return self.readers[-1]
+
+    def close(self, buffer: BackupBuffer) -> None:
+        """Stop filling a buffer."""
+        self.readers.remove(buffer)
+
+    def drop(self, group: int) -> None:
+        """Discard a group's entries from all buffers."""
+        for buffer in self.readers:
+            buffer.drop(group)

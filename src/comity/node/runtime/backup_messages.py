@@ -11,6 +11,8 @@ from comity.store.batches import Natural
 
 CLUSTER_ID_SETTING, SESSION_ID_SETTING = "comity-backup-of", "comity-backup-run"
 """The names of the settings that hold the cluster's ID in its backups, and the ID of the running backup."""
+EXPORT_RUN = "export"
+"""The run ID with which an export asks for a session of its own."""
 MAX_KEYS = 1000
 
 Position = tuple[Natural, Natural]

@@ -8,7 +8,7 @@ from typing import TypeVar, cast
 
 from comity.formats.versions import WITH_DATABASES
 from comity.node.runtime import messages
-from comity.node.runtime.backup_buffer import BackupBuffer
+from comity.node.runtime.backup_buffer import BackupBuffers
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.node.runtime.event_log import EventRecorder
@@ -87,7 +87,7 @@ class NodeContext:
         """The scheduling keys of the groups whose proposals wait for the end of the backup's write barrier;
         None while there is no barrier.
         """
-        self.backup_buffer = BackupBuffer(config.bounds.backup_bytes)
+        self.backup_buffers = BackupBuffers(config.bounds.backup_bytes)
         self.groups_with_undecided_txns: dict[int, None] = {}
         """The IDs of the groups led by this node that have voted in a two-phase commit and are still waiting
         for its outcome, as an ordered set.

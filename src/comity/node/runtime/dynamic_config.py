@@ -176,6 +176,12 @@ SETTINGS = {
         "Number of databases that SELECT accepts.",
         since=WITH_DATABASES,
     ),
+    "comity-rdb-flavor": Setting(
+        "valkey",
+        one_of("valkey", "redis"),
+        "The server for which SYNC, SAVE and BGSAVE encode hash field TTLs: `valkey` or `redis`.",
+        since=WITH_DATABASES,
+    ),
     "flushall-keyspaces": Setting(
         "no",
         one_of("yes", "no"),

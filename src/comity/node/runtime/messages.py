@@ -81,6 +81,10 @@ KIND_SENTINEL_PORTS = 54
 """The sender's ports for Sentinel clients: a `SentinelPorts`."""
 KIND_LARGE_REQUEST = 60
 """A notice that a very large request is in progress: a `LargeRequest`. Since format 9."""
+KIND_EXPORT_REQUEST = 80
+"""An `ExportRequest`, since cluster format 9."""
+KIND_EXPORT_RESPONSE = 81
+"""An `ExportResponse`, since cluster format 9."""
 KIND_NOT_A_MEMBER = 6
 """A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
@@ -312,6 +316,25 @@ class SubscriberAck(msgspec.Struct, frozen=True, array_like=True):
     incarnation: Natural
     sequence: Natural
     applied: bool
+
+
+class ExportRequest(msgspec.Struct, frozen=True, array_like=True):
+    """A request of the backup protocol from an export that the sender runs. An empty `body` ends it."""
+
+    incarnation: Natural
+    export: Natural
+    sequence: Natural
+    body: bytes
+
+
+class ExportResponse(msgspec.Struct, frozen=True, array_like=True):
+    """The encoded response to an `ExportRequest`, or the reason why there is none."""
+
+    incarnation: Natural
+    export: Natural
+    sequence: Natural
+    body: bytes
+    error: str
 
 
 class ClientQuery(msgspec.Struct, frozen=True, array_like=True):
@@ -567,6 +590,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(SystemClockRequest, SystemClockReply),
         *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts),
         LargeRequest,
+        *(ExportRequest, ExportResponse),
         *(
             DirtyKeysRequest,
             DirtyKeysResponse,

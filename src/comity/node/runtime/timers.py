@@ -34,6 +34,7 @@ class TimerId(IntEnum):
     CLOCK = auto()
     BACKUP = auto()
     BACKUP_BARRIER = auto()
+    EXPORTS = auto()
     RECLAIMER = auto()
     ACL_EXPIRY = auto()
     TIMEOUT_EXTENSION = auto()

@@ -61,7 +61,7 @@ def create_service(
     """Register a new backup session with the cluster, replacing any other, and return its service."""
     session = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}_{secrets.token_hex(4)}"
     execute(url, "CONFIG", "SET", SESSION_ID_SETTING, session)
-    return Service(RespNodes(_connection), resolve_url(url), session, spool, plan, verify, log)
+    return Service(RespNodes(open_connection), resolve_url(url), session, spool, plan, verify, log)
 
 
 def stop_backup(url: str) -> tuple[Progress, bool]:
@@ -83,7 +83,8 @@ def stop_backup(url: str) -> tuple[Progress, bool]:
     return progress, complete
 
 
-def _connection(address: str) -> Any:
+def open_connection(address: str) -> Any:
+    """Open a single connection to a node, for `RespNodes`."""
     connection = connect(address, 2.0).connection_pool.make_connection()
     connection.connect()
     return connection

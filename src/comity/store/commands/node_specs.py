@@ -328,11 +328,11 @@ COMMANDS = (
     ),
     command(
         "SAVE", 1, "connection admin noscript no_multi dangerous", node_only, "server", "1.0.0",
-        "No effect: acknowledged writes are already persisted. For backups, use `comity backup`",
+        "Export all data to an RDB file in the node's `export_dir`; no effect without that setting",
     ),
     command(
-        "BGSAVE [SCHEDULE]", -1, "connection admin noscript dangerous", node_only, "server", "1.0.0",
-        "No effect: returns Redis's reply but writes no file. For backups, use `comity backup`",
+        "BGSAVE [SCHEDULE|CANCEL]", -1, "connection admin noscript dangerous", node_only, "server", "1.0.0",
+        "Like SAVE, but reply at once",
     ),
     command(
         "BGREWRITEAOF", 1, "connection admin noscript dangerous", node_only, "server", "1.0.0",
@@ -340,7 +340,28 @@ COMMANDS = (
     ),
     command(
         "LASTSAVE", 1, "connection loading stale fast dangerous", node_only, "server", "1.0.0",
-        "Return the current time, because writes are persisted continuously", tips=_NONDETERMINISTIC_TIP,
+        "Return the time of this node's last successful SAVE or BGSAVE", tips=_NONDETERMINISTIC_TIP,
+    ),
+    command(
+        "SYNC", 1, "connection admin noscript no_multi dangerous", node_only, "server", "1.0.0",
+        "Send all data as an RDB file, and close the connection", complexity="O(N) in the size of the data",
+    ),
+    command(
+        "PSYNC replicationid offset", -3, "connection admin noscript no_multi dangerous", node_only, "server",
+        "2.8.0", "Like SYNC, after REPLCONF rdb-only 1; replicas are rejected",
+        complexity="O(N) in the size of the data",
+    ),
+    command(
+        "REPLCONF [option value ...]", -1, f"{_CONNECTION_FLAGS} admin allow_busy dangerous", node_only,
+        "server", "3.0.0", "Set the options of a following SYNC",
+    ),
+    command(
+        "REPLICAOF host port", 3, "connection admin noscript stale dangerous", node_only, "server", "5.0.0",
+        "Rejected, except for NO ONE: use `comity import`",
+    ),
+    command(
+        "SLAVEOF host port", 3, "connection admin noscript stale dangerous", node_only, "server", "1.0.0",
+        "The former name of REPLICAOF",
     ),
     command(
         "CLUSTER", -2, "connection", node_only, "server", "3.0.0",

@@ -234,14 +234,14 @@ class LogReplica(LogReplicaBase):
         machine = self.machine
         jobs = self.jobs
         self._deferred_turns = 0
-        changes, tails = machine.changes, self.context.backup_buffer
+        changes, backup_buffers = machine.changes, self.context.backup_buffers.readers
         size = 0
         while self.committed_entries and size < limit and not jobs.at_unflushed_limit:
             entry = self.committed_entries.popleft()
             size += len(entry.payload)
             self.committed_bytes -= len(entry.payload)
-            if tails.enabled:
-                tails.append(self.number, machine.applied_term, entry)
+            for buffer in backup_buffers:
+                buffer.append(self.number, machine.applied_term, entry)
             if entry.kind == EntryKind.COMMAND:
                 self.apply_entry(entry)
                 if changes.enabled:
@@ -303,7 +303,7 @@ class LogReplica(LogReplicaBase):
             self.reads.on_history_replaced()
             self.clients.reset_covered_reads()
         self.machine.invalidate_migrations()
-        self.context.backup_buffer.drop(self.number)
+        self.context.backup_buffers.drop(self.number)
         self.context.changes.invalidate_all()
         self.peers.members_changed()
         if self.reads.awaiting_apply:

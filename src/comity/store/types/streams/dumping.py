@@ -69,44 +69,34 @@ def _signed(number: int) -> int:
 
 def encode_stream(value: Value) -> bytes:
     """Encode a stream as a DUMP payload without the footer."""
+    return b"".join(stream_pieces(value))
+
+
+def stream_pieces(value: Value) -> Iterator[bytes]:
+    """Encode a stream one listpack at a time. The first piece is the RDB type byte alone."""
     tree, metadata = value.trees[0], metadata_of(value)
     starts = range(0, len(tree), ENTRIES_PER_LISTPACK)
-    parts = [bytes((RDB_STREAM_V3,)), length(len(starts))]
+    yield from (bytes((RDB_STREAM_V3,)), length(len(starts)))
     for start in starts:
         spans = tree.spans(start, min(start + ENTRIES_PER_LISTPACK, len(tree)))
-        parts.append(_pack([pair for span in spans for pair in zip(*span, strict=True)]))
+        yield _pack([pair for span in spans for pair in zip(*span, strict=True)])
     first = tree.at(0)[0] if len(tree) else ZERO_ID
-    parts += [
-        length(len(tree)),
-        _encode_id(metadata.last),
-        _encode_id(first),
-        _encode_id(metadata.deleted),
-        length(metadata.added),
-    ]
-    parts.append(length(len(metadata.groups)))
+    yield length(len(tree)) + _encode_id(metadata.last) + _encode_id(first) + _encode_id(metadata.deleted)
+    yield length(metadata.added) + length(len(metadata.groups))
     for name, group in metadata.groups.items():
         pel = PendingEntries(value, group)
         places = pel.ids_of_group()
-        parts += [
-            string(name),
-            _encode_id(group.last),
-            length(group.read % (2 * INT64_LIMIT)),
-            length(len(places)),
-        ]
+        yield string(name) + _encode_id(group.last) + length(group.read % (2 * INT64_LIMIT))
+        yield length(len(places))
         for place in places:
             _, at_ms, times = pel.get(place)
-            parts += [place, _encode_time(at_ms), length(times)]
-        parts.append(length(len(group.consumers)))
+            yield place + _encode_time(at_ms) + length(times)
+        yield length(len(group.consumers))
         for consumer_name, consumer in group.consumers.items():
             own = pel.ids_of_consumer(consumer)
-            parts += [
-                string(consumer_name),
-                _encode_time(consumer.seen_ms),
-                _encode_time(consumer.active_ms),
-                length(len(own)),
-                *own,
-            ]
-    return b"".join(parts)
+            yield string(consumer_name) + _encode_time(consumer.seen_ms) + _encode_time(consumer.active_ms)
+            yield length(len(own))
+            yield from own
 
 
 def node_entries(master: bytes, elements: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:

@@ -1,0 +1,72 @@
+"""`comity export`: write all data to an RDB file."""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from comity.backup.errors import format_time
+from comity.cli.errors import exit_on_error, fail
+from comity.cli.options import AsJson, Url
+from comity.ops.export.to_file import export_to_file
+from comity.store.rdb.flavors import Flavor
+
+FIELD_TTL_NOTES = {
+    Flavor.VALKEY: "needs Valkey 9 or later; for Redis, export again with --flavor redis",
+    Flavor.REDIS: "needs Redis 7.4 or later; for Valkey, export again with --flavor valkey",
+}
+
+
+def export(
+    file: Annotated[str, typer.Argument(metavar="FILE", help="The file to write, or - for standard output.")],
+    url: Url = "",
+    flavor: Annotated[
+        Flavor,
+        typer.Option(
+            case_sensitive=False,
+            help="The server that will load the file. It matters only if hash fields have TTLs.",
+        ),
+    ] = Flavor.VALKEY,
+    scratch: Annotated[
+        Path | None,
+        typer.Option(help="Directory for temporary files.", show_default="that of FILE, or TMPDIR for -"),
+    ] = None,
+    skip_external: Annotated[
+        bool,
+        typer.Option("--skip-external", help="Leave out keyspaces in external backends instead of failing."),
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Export a snapshot of all databases, keyspaces and functions as an RDB file for Redis or Valkey.
+
+    The cluster keeps serving. FILE is replaced atomically, and is not encrypted.
+
+    \b
+    Example:
+      comity export dump.rdb
+      comity export dump.rdb --flavor redis --url redis://10.0.0.1:7001
+    """
+    path = None if file == "-" else Path(file)
+    if path is None and sys.stdout.isatty():
+        fail("export", "an RDB file is binary; redirect standard output, or name a file", 2)
+    # Exit through an exception, so that the temporary files are removed.
+    previous = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    try:
+        with exit_on_error("export"):
+            result = export_to_file(url, path, flavor, scratch, skip_external=skip_external)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    lines = [f"exported {sum(result.keys_by_database.values()):,} keys as of {format_time(result.at_ms)} UTC"]
+    lines += [f"  database {number}: {keys:,} keys" for number, keys in result.keys_by_database.items()]
+    if result.libraries:
+        lines.append(f"  function libraries: {result.libraries}")
+    if result.has_field_ttls:
+        lines.append(f"the file has hash field TTLs, so it {FIELD_TTL_NOTES[flavor]}")
+    typer.echo(json.dumps(result._asdict()) if as_json else "\n".join(lines), err=path is None)
+    for warning in result.warnings:
+        typer.echo(f"warning: {warning}", err=True)

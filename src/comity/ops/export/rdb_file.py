@@ -1,0 +1,106 @@
+"""Encodes the data of a recovery point as an RDB file, in parts of bounded size."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+from comity.keyspaces import databases
+from comity.ops.export.snapshot import Snapshot
+from comity.server.replacement import sync_directory
+from comity.store.context import CommandContext
+from comity.store.layout import Cell
+from comity.store.rdb.crc64 import crc64
+from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.writing import length, string, value_pieces
+from comity.store.scripts.libraries import FUNCTION_OPCODE
+from comity.store.types.streams.dumping import stream_pieces
+from comity.store.values.field_ttl import last_expiry_ms
+from comity.store.values.value import HASH, STREAM
+from comity.version import __version__
+
+COMMON_HEADER = b"REDIS0011"
+"""The newest RDB version that both Redis and Valkey load. It cannot express hash field TTLs."""
+FIELD_TTL_HEADERS = {Flavor.REDIS: b"REDIS0012", Flavor.VALKEY: b"VALKEY080"}
+AUX, EXPIRY_MS, SELECT_DATABASE, END = b"\xfa", b"\xfc", b"\xfe", b"\xff"
+PART_BYTES = 1 << 20
+
+
+class RdbFile:
+    """The RDB file of a snapshot. Each call of `parts` yields the same bytes.
+
+    The file is specific to `flavor` only if the data has hash field TTLs. Keys that were due to expire but
+    still existed are written with their expiry times, so the clock of this machine decides nothing.
+    """
+
+    def __init__(self, snapshot: Snapshot, flavor: Flavor, *, functions_only: bool = False) -> None:
+        self._image, self._at_ms, self._flavor = snapshot.image, snapshot.at_ms, flavor
+        self._keyspaces = [] if functions_only else list(self._image.shard_maps)
+        self.has_field_ttls = not functions_only and any(
+            machine.context.field_expiry.first() is not None for machine in self._image.machines.values()
+        )
+        self.keys_by_database: Counter[int] = Counter()
+        """The number of keys that `parts` has encoded."""
+
+    def parts(self) -> Iterator[bytes]:
+        """Yield the file in parts of about `PART_BYTES`."""
+        checksum, pending = 0, bytearray()
+        for piece in self._pieces():
+            pending += piece
+            while len(pending) >= PART_BYTES:
+                part = bytes(pending[:PART_BYTES])
+                del pending[:PART_BYTES]
+                checksum = crc64(part, checksum)
+                yield part
+        part = bytes(pending)
+        yield part + crc64(part, checksum).to_bytes(8, "little")
+
+    def save(self, path: Path) -> None:
+        """Replace a file atomically and durably. Only its owner can read the new one. Raises `OSError`."""
+        descriptor, draft = tempfile.mkstemp(prefix=".comity-export-", dir=path.parent)
+        try:
+            with open(descriptor, "wb") as file:
+                file.writelines(self.parts())
+                file.flush()
+                os.fsync(descriptor)
+            os.replace(draft, path)
+        finally:
+            Path(draft).unlink(missing_ok=True)
+        sync_directory(path.parent)
+
+    def _pieces(self) -> Iterator[bytes]:
+        image, counts = self._image, self.keys_by_database
+        counts.clear()
+        yield FIELD_TTL_HEADERS[self._flavor] if self.has_field_ttls else COMMON_HEADER
+        yield AUX + string(b"comity-ver") + string(__version__.encode())
+        yield AUX + string(b"ctime") + string(b"%d" % (self._at_ms // 1000))
+        for code in image.catalogue.libraries.values():
+            yield bytes((FUNCTION_OPCODE,)) + string(code)
+        for database, keyspace in sorted(
+            (databases.database_of(image.catalogue, name), name) for name in self._keyspaces
+        ):
+            for machine, key, cell in image.cells(keyspace):
+                value, context = cell[0], machine.context
+                is_hash = value.__class__ is not bytes and value.kind is HASH
+                if is_hash and 0 < last_expiry_ms(value) <= context.now_ms:
+                    continue
+                if database not in counts:
+                    yield SELECT_DATABASE + length(database)
+                counts[database] += 1
+                yield from self._key_pieces(context, key, cell)
+        yield END
+
+    def _key_pieces(self, context: CommandContext, key: bytes, cell: Cell) -> Iterator[bytes]:
+        value, _, expires_ms = cell
+        if expires_ms:
+            yield EXPIRY_MS + expires_ms.to_bytes(8, "little")
+        is_stream = value.__class__ is not bytes and value.kind is STREAM
+        pieces = stream_pieces(value) if is_stream else value_pieces(value, context.now_ms, self._flavor)
+        yield next(pieces) + string(key)
+        for piece in pieces:
+            yield piece
+            if context.rows.hot_bytes > context.cache_bytes:
+                context.rotate()  # A single collection may be larger than the cache.

@@ -1,0 +1,113 @@
+"""Captures one complete recovery point of a running cluster, and restores it into temporary storage."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from comity.backup.archive import Archive
+from comity.backup.capture import COMMIT_POLL_PAUSE_S, BackupCapture
+from comity.backup.errors import BackupError
+from comity.backup.format import WHOLE, Chunk, Pack, Packer, PackName
+from comity.backup.gaps import missed_writes_warning
+from comity.backup.image import Image
+from comity.backup.node_client import Nodes
+from comity.backup.replay import read_restore_point, replay
+from comity.backup.service import RETRY_S
+from comity.backup.targets import Folder
+from comity.node.runtime.backup_messages import EXPORT_RUN, Progress
+from comity.ops.backup.common import scratch_storage
+from comity.security.ciphers import KEY_BYTES
+
+STALL_TIMEOUT_S = 30.0
+"""An export fails after this long without a complete recovery point and without new snapshot data."""
+CAPTURE_INTERVAL_S = 1.0
+"""How often new log entries are fetched while snapshots are in progress."""
+QUICK_RETRIES_S = 5.0
+"""After this long without progress, attempts slow down to `CAPTURE_INTERVAL_S`."""
+MAX_SNAPSHOT_ATTEMPTS = 10
+
+
+class Snapshot(NamedTuple):
+    """The data at the time `at_ms`. `warning` says why it may lack acknowledged writes, or is empty."""
+
+    image: Image
+    at_ms: int
+    warning: str
+
+
+class _ScratchArchive(Archive):
+    """The segments of one export, encrypted with a key that exists only in this process."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(Folder(path), secrets.token_bytes(KEY_BYTES))
+        self.listing: dict[PackName, int] = {}
+        self.complete: PackName | None = None
+
+    def add(self, name: PackName, pack: Pack) -> None:
+        if any(isinstance(piece, Chunk) and piece.serial > MAX_SNAPSHOT_ATTEMPTS for piece in pack.pieces):
+            raise BackupError(
+                "the data changes faster than it can be copied; try again under less load, or raise "
+                "bounds.backup_bytes"
+            )
+        data = self.encode(str(name), pack)
+        self.target.put(str(name), data)
+        self.listing[name] = len(data)
+        if name.kind == WHOLE:
+            self.complete = name
+
+    def read_packs(self, names: Sequence[PackName]) -> Iterator[Pack]:
+        """Read one segment at a time, because prefetching from a local disk would only cost memory."""
+        return map(self.read_pack, names)
+
+
+def _capture(nodes: Nodes, seeds: Collection[str], archive: _ScratchArchive) -> PackName:
+    """Copy the cluster until there is a complete recovery point, and return the name of its segment."""
+    capture = BackupCapture(nodes, seeds, Packer(EXPORT_RUN, archive.add), Progress)
+    progress_s = nodes.now_s()
+    while True:
+        began_s = nodes.now_s()
+        capture.capture()
+        if archive.complete is not None:
+            return archive.complete
+        if capture.run_cancelled:
+            raise BackupError("the nodes run a release that cannot export; upgrade them first")
+        if nodes.now_s() > progress_s + STALL_TIMEOUT_S:
+            raise BackupError(f"no consistent snapshot could be taken: {capture.last_error}")
+        until_s = nodes.now_s() + CAPTURE_INTERVAL_S
+        while nodes.now_s() < until_s and (size := capture.fetch_snapshot_piece()) is not None:
+            if size:
+                progress_s = nodes.now_s()
+            else:
+                nodes.sleep(COMMIT_POLL_PAUSE_S)
+        # Each attempt pauses writes, and competes with the backup for the barrier.
+        is_stalled = nodes.now_s() > progress_s + QUICK_RETRIES_S
+        nodes.sleep(max(0.0, began_s + (CAPTURE_INTERVAL_S if is_stalled else RETRY_S) - nodes.now_s()))
+
+
+@contextmanager
+def take_snapshot(
+    nodes: Nodes, seeds: Collection[str], scratch: Path | None, on_captured: Callable[[], None]
+) -> Iterator[Snapshot]:
+    """Copy the cluster into a temporary directory within `scratch`. Raises `BackupError`.
+
+    `on_captured` is called once the nodes are no longer needed. The temporary data is always encrypted,
+    because the cluster's own data may be.
+    """
+    with scratch_storage(scratch, encrypted=True) as (path, engine):
+        archive = _ScratchArchive(path / "segments")
+        name = _capture(nodes, seeds, archive)
+        on_captured()
+        point = read_restore_point(archive, name)
+        image = replay(archive, archive.listing, name, engine, scratch=str(path))
+        archive.target.delete([str(each) for each in archive.listing])
+        yield Snapshot(image, point.at_ms, missed_writes_warning(point.groups.values()))
+
+
+def external_keyspaces_warning(image: Image) -> str:
+    """Return a warning that names the keyspaces whose keys are not in the image, or "" if there are none."""
+    names = ", ".join(sorted(image.external_keyspaces))
+    return names and f"keyspaces in external backends are not exported: {names}"

@@ -1,0 +1,99 @@
+"""Exports of an in-memory cluster: what the RDB file holds, and how exports and a backup share the nodes."""
+
+from __future__ import annotations
+
+from copy import copy
+
+import pytest
+from tests.support.backup_cluster import image_contents
+from tests.support.backup_setup import start_backup
+
+from comity.backup.errors import BackupError
+from comity.node.commands.backup import MAX_EXPORTS
+from comity.node.runtime.backup_messages import EXPORT_RUN, GetCatalogue, Progress, encode
+from comity.ops.export import rdb_file, snapshot
+from comity.ops.export.rdb_file import RdbFile
+from comity.store.probe_keys import make_probe_key
+from comity.store.rdb.crc64 import crc64
+from comity.store.rdb.flavors import Flavor
+
+
+@pytest.fixture
+def backup():
+    return start_backup()
+
+
+def exported(backup, directory):
+    """Return the file of each flavor, read over other connections than the backup's."""
+    nodes = copy(backup)
+    nodes._connections = {}
+    with snapshot.take_snapshot(nodes, ["1"], directory, lambda: None) as taken:
+        return {flavor: b"".join(RdbFile(taken, flavor).parts()) for flavor in Flavor}
+
+
+def record(key, value):
+    return b"\0%c%b%c%b" % (len(key), key, len(value), value)
+
+
+def test_file_has_each_database_and_function_and_no_probe_key(backup, tmp_path, monkeypatch):
+    monkeypatch.setattr(rdb_file, "PART_BYTES", 16)
+    code = b"#!lua name=l\nredis.register_function('f',function() end)"
+    backup.do("FUNCTION", "LOAD", code)
+    backup.do("SET", "a", "zero", "PXAT", 1 << 42)
+    backup.do("SET", make_probe_key(b"probe"), "x")
+    backup.do("SET", "b", "three")
+    backup.do("MOVE", "b", 3)
+    files = exported(backup, tmp_path)
+    data = files[Flavor.REDIS]
+    assert data == files[Flavor.VALKEY]
+    assert data.startswith(b"REDIS0011")
+    assert data[:-8].endswith(
+        b"\xf5%c%b" % (len(code), code)
+        + (b"\xfe\0\xfc" + (1 << 42).to_bytes(8, "little") + record(b"a", b"zero"))
+        + (b"\xfe\3" + record(b"b", b"three") + b"\xff")
+    )
+    assert int.from_bytes(data[-8:], "little") == crc64(data[:-8])
+    assert not list(tmp_path.iterdir())
+
+
+def test_field_ttl_makes_the_file_specific_to_its_flavor(backup, tmp_path):
+    backup.do("HSET", "h", "f", "v")
+    backup.do("HPEXPIREAT", "h", 1 << 42, "FIELDS", 1, "f")
+    files, at = exported(backup, tmp_path), (1 << 42).to_bytes(8, "little")
+    assert files[Flavor.VALKEY].startswith(b"VALKEY080")
+    assert b"\x16\1h\1\1f\1v" + at in files[Flavor.VALKEY]
+    assert files[Flavor.REDIS].startswith(b"REDIS0012")
+    assert b"\x18\1h" + at + b"\1\1\1f\1v" in files[Flavor.REDIS]
+
+
+@pytest.mark.parametrize("mode", ["chain", "quorum"])
+def test_export_takes_no_changes_away_from_a_running_backup(backup, tmp_path, mode):
+    backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", mode)
+    backup.cluster.run(500)
+    backup.do("SET", "k:a", "old")
+    backup.moment()
+    backup.do("SET", "k:a", "new")
+    assert record(b"k:a", b"new") in exported(backup, tmp_path)[Flavor.REDIS]
+    assert backup.once()
+    assert image_contents(backup.image(backup.moment())) == {b"k:a": b"new"}
+
+
+def test_export_without_a_quorum_fails_and_leaves_no_files(backup, tmp_path, monkeypatch):
+    monkeypatch.setattr(snapshot, "STALL_TIMEOUT_S", 0.3)
+    backup.cluster.kill(2)
+    backup.cluster.kill(3)
+    with pytest.raises(BackupError, match="keyspace default"):
+        exported(backup, tmp_path)
+    assert not list(tmp_path.iterdir())
+
+
+def test_export_sessions_are_limited_and_end_with_their_connections(backup):
+    cluster, host = backup.cluster, backup.cluster.hosts[1]
+    greeting = ("COMITY.BACKUP", encode(GetCatalogue(EXPORT_RUN, 0, {}, Progress())))
+    connections = [cluster.connect(1) for _ in range(MAX_EXPORTS)]
+    for connection in connections:
+        cluster.send(1, connection, greeting)
+    assert b"exports are already reading" in cluster.call(1, greeting)
+    for connection in connections:
+        host.client_input.on_disconnect(connection)
+    assert len(host.context.backup_buffers.readers) == 1
