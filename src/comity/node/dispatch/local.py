@@ -19,8 +19,8 @@ from comity.store.command_table import arity_fits, find_subcommand, unknown_subc
 from comity.store.errors import CommandError
 
 Handler = Callable[[Connection, list[bytes]], bytes | None]
-"""A command handler, called once all earlier commands are answered. It returns the reply, or None if it
-delivers the reply itself.
+"""A command handler, called once all earlier commands are answered. It returns the reply, `HELD` if the
+command must be retried later, or None if it delivers the reply itself.
 """
 
 

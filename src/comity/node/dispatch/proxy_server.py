@@ -51,7 +51,9 @@ class ProxyServer:
     """The total size of the replies that are buffered until their request is complete."""
     _duplicate_filter_by_peer: dict[int, DuplicateFilter] = field(default_factory=dict)
     _unused_parser: resp.RequestParser = field(default_factory=resp.RequestParser)
-    """A parser that all internal connections share and never use, because creating one is expensive."""
+    """A parser that the connections of all proxied requests share, because creating one is expensive. They
+    never use it.
+    """
 
     def on_relay(self, peer: int, number: int, relay: messages.Relay) -> None:
         """Execute a peer's proxied commands. The replies are sent back in one message when all are ready."""
@@ -179,8 +181,9 @@ class DuplicateFilter(msgspec.Struct, eq=False):
     """The recent request IDs of one peer, for discarding duplicated frames."""
 
     incarnation: int = 0
-    # Request IDs up to this one have been evicted and count as duplicates.
+    """The peer's start count in its newest request. Request IDs repeat after a restart."""
     max_evicted_id: int = 0
+    """The highest request ID that was evicted from `request_ids`. All IDs up to it count as duplicates."""
     request_ids: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
 
     def is_new(self, relay: messages.Relay) -> bool:

@@ -53,7 +53,7 @@ LOOKAHEAD_COMMANDS = 16
 than one replication group.
 """
 MAX_CONCURRENT_PARTS = 8
-"""The limit on concurrent sub-requests of one command, each of which may have a large reply."""
+"""The limit on concurrent sub-requests of one command or pipeline, each of which may have a large reply."""
 
 COMBINED_REPLY_TOO_LARGE = (
     b"-ERR the combined reply of all shards is too large: request fewer keys at a time\r\n"
@@ -68,10 +68,15 @@ class SubRequest(msgspec.Struct, eq=False):
 
     group: GroupHandle
     connection: Connection
+    """The internal connection on which the part's commands are queued."""
     count: int
-    """The number of commands in this part. A leaderless group gets one for each key."""
+    """The number of commands in this part. A multi-key command becomes one command per key if the group has
+    no log.
+    """
     positions: list[int]
-    """The positions of this part's keys, or pipelined commands, in the original request."""
+    """The positions of this part's keys, or pipelined commands, in the original request. It is empty for a
+    range command or a command without keys.
+    """
     replies: list[bytes] = []
 
 
@@ -407,6 +412,7 @@ def _merge_in_key_order(fan_out: FanOut, router: KeyRouter) -> bytes:
 
 
 def _merge_first(fan_out: FanOut, router: KeyRouter) -> bytes:
+    """Return the reply of the first part, which stands for all of them when none has failed."""
     return fan_out.parts[0].replies[0]
 
 

@@ -51,7 +51,7 @@ class TrackingTable:
         """Turn tracking on for a connection, or update its options."""
         if connection.tracking is None:
             connection.tracking = tracking
-        else:  # Update in place, because `readers` refers to the existing object.
+        else:  # Update in place, because `readers_by_key` refers to the existing object.
             for name in tracking.__struct_fields__:
                 setattr(connection.tracking, name, getattr(tracking, name))
         connection.close_callbacks.add(self.disable)

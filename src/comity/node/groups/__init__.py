@@ -7,5 +7,5 @@ creates and removes the implementations: `log/` for protocols with a log, `keyed
 Invariants:
 
 - Each command is answered exactly once. It is rejected only if it was not executed and never will be.
-- Every queue has a limit in `NodeLimits`. Commands beyond the limit are rejected.
+- Every queue of commands has a limit, most of them in `NodeLimits`. Commands beyond the limit are rejected.
 """

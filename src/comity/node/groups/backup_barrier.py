@@ -17,6 +17,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 
 MAX_HOLD_NS = 50 * MILLISECOND_NS
+"""The time after which a barrier that was not released is lifted."""
 MIN_INTERVAL_NS = 100 * MILLISECOND_NS
 """The minimum interval between barriers, so that repeated requests cannot starve writes."""
 
@@ -31,6 +32,7 @@ class WriteBarrier:
     router: KeyRouter
     _next_allowed_ns: int = 0
     _owner: object = None
+    """Identifies the caller that began the last barrier, until that caller releases it."""
     _state_at_start: dict[int, tuple[Position | None, bool]] = field(default_factory=dict)
     """By group ID, the (term, index) of the log's last entry when the barrier began, and whether this node
     led the group then.

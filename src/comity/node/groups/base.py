@@ -65,7 +65,9 @@ class GroupHandle:
     validates_commands = False
     """Whether each command must pass `check_command` before it is added to a batch."""
     swap_epoch = 0
-    """The swap epoch of the group's database. A request that was routed in another epoch is misrouted."""
+    """A number that increases when a SWAPDB of the group's database begins or ends. A request that was routed
+    under another number may be misrouted.
+    """
     has_locks = False
     """Whether cross-shard transactions hold locks on any of the group's keys."""
 
@@ -209,9 +211,7 @@ class ActiveGroup(GroupHandle):
     def __init__(self, context: NodeContext, number: int, name: str, protocol: AnyProtocol) -> None:
         super().__init__(context, number, name, protocol)
         self.scheduled_ns = NEVER
-        """The time of this group's entry in the `GroupScheduler` heap. It is never later than
-        `deadline_ns()`.
-        """
+        """The time of this group's current entry in the `GroupScheduler` heap, or `NEVER` if it has none."""
         self.min_read_tokens: tuple[bytes, ...] = ()
         """Session tokens for the writes with which migrations copied keys into the group. Every read must
         observe those writes.

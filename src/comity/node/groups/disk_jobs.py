@@ -1,11 +1,12 @@
 """Schedules the storage engine's background jobs: flushes, syncs, snapshot chunks and erasures.
 
-The WAL is the source of truth, and the engine follows it. A flush atomically writes the dirty keys with the
-applied index. A sync makes the flushed data durable, after which the WAL may be compacted up to that index.
-One job runs at a time, so the engine has a single writer.
+The WAL is the source of truth, and the engine follows it. A flush atomically writes a group's dirty keys with
+its applied index. A sync makes the flushed data durable, after which the WAL may be compacted up to that
+index. One job runs at a time, so the engine has a single writer.
 
 A job that fails for lack of disk space or file descriptors is retried until it succeeds. Meanwhile the WAL
-may run ahead of the engine, see `DiskHealth.engine_stalled_reason`. Only corruption stops the node.
+may run ahead of the engine, see `DiskHealth.engine_stalled_reason`. Corruption or an unexpected exception
+stops the node.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from comity.store.engines import Engine
 from comity.store.errors import EngineError, SnapshotError
 
 RETRY_NS = 1_000_000_000
+"""The delay before the first retry of a failed job. It doubles up to `RETRY_MAX_NS`."""
 RETRY_MAX_NS = 16_000_000_000
 
 SCATTERED_RATIO = 8
@@ -78,6 +80,7 @@ class StorageJobs:
     _next_low_priority_ns: int = 0
     """The earliest time for the next low-priority snapshot read."""
     _running: tuple[int, _QueuedJob] | None = None
+    """The ID of the running job, and the job."""
     _retryable_error: EngineError | None = None
     """The retryable error of the job that ran last."""
     _write_error: str = ""
@@ -87,15 +90,21 @@ class StorageJobs:
     _flushing: bool = False
     _flush_due_ns: int = NEVER
     _flush_check_needed: bool = False
+    """Whether the next `tick` must check if a flush or a sync is needed, even if none is due yet."""
     _applied_bytes: int = 0
     """Bytes applied since the last flush began."""
     _measured_at_bytes: int = 0
     """The value of `_applied_bytes` when the size of the unflushed rows was last measured."""
     _flushing_bytes: int = 0
+    """The value that `_applied_bytes` had when the flush in progress began, or 0 between flushes."""
     _wal_bytes_at_sync: int = 0
+    """The WAL's `bytes_written` when the last completed sync began."""
     _erasures: list[_QueuedJob] = field(default_factory=list)
+    """The erasures of dropped groups that wait for the next sync."""
     _finishing: bool = False
+    """Whether the final sync of a graceful shutdown has been queued."""
     _finished: bool = False
+    """Whether the final sync of a graceful shutdown is done."""
 
     def add(self, kind: str, run: Callable[[], None], then: Callable[[], None]) -> None:
         """Queue a job; `then` runs on the loop once it is done."""
@@ -298,6 +307,9 @@ class StorageJobs:
         return min(due_ns, self._next_low_priority_ns) if self._low_priority_reads else due_ns
 
     def _flush(self, sync: bool) -> None:
+        """Queue a job that writes the dirty keys of all replicas, except those that are installing a
+        snapshot. With `sync`, the job also makes them durable.
+        """
         self._flushing = True
         self._flush_due_ns = NEVER
         self._flushing_bytes, self._applied_bytes, self._measured_at_bytes = self._applied_bytes, 0, 0

@@ -188,8 +188,8 @@ class ReplicaFactory:
         self.wal.pinned = not self.router.unsupported.keys().isdisjoint(self.wal.unclaimed_groups())
 
     def drop(self, number: int) -> None:
-        """Remove a group's replica and proxies, fail their pending commands, and queue the erasure of its
-        stored data.
+        """Remove a group's replica and proxies, fail their pending commands, and queue the erasure of the
+        replica's stored data.
         """
         directory = self.router
         replica = directory.replicas.pop(number, None)
@@ -224,7 +224,8 @@ class ReplicaFactory:
         return number in self.wal.unclaimed_groups() or self.engine.get(layout.meta_key(number)) is not None
 
     def erase_dropped_groups(self, numbers: range) -> None:
-        """Queue the erasure of the stored data of those groups in `numbers` that no longer exist.
+        """Queue the erasure of the stored data of those groups in `numbers` that have no replica on this node
+        any more. The data of a group whose protocol is not installed is kept.
 
         Such a group was dropped while this node was down, or just before it crashed. Call this only once the
         catalogue is up to date.
@@ -294,9 +295,13 @@ class ReplicaFactory:
         context = self.context
 
         def stream(label: str) -> SeededRng:
+            """Return a random number generator that is specific to this node, incarnation, group
+            and label.
+            """
             return SeededRng(self.seed, f"{context.node}/{context.incarnation}/{name}/{label}")
 
         def note(event: str, **fields: object) -> None:
+            """Log an event on behalf of the protocol core."""
             context.log_event(event, group=name, **fields)
 
         return CoreContext(

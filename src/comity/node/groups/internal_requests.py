@@ -23,8 +23,8 @@ COMMAND_INFO_BY_NAME = {name: CommandInfo(command) for name, command in {**TABLE
 OnReplies = Callable[[list[bytes]], None]
 
 _UNUSED_PARSER = resp.RequestParser()
-"""The parser that all internal connections share. They receive no bytes, and a parser is expensive
-to create.
+"""The parser that the connections created here share. They receive no bytes, and a parser is expensive to
+create.
 """
 
 
@@ -58,9 +58,9 @@ def submit(
 ) -> bytes:
     """Execute commands in a group. Return b"", or the error reply for the first command that it rejects.
 
-    The commands must be all reads or all writes. A large list is split into batches, and `done` is called
-    with the replies of each batch. If `done` is None, the replies go to the output of `session`. After a
-    rejection, only the batches that were already full are executed.
+    The commands must be all reads or all writes. For a leaderless replica or a proxy, a large list is split
+    into batches, and `done` is called with the replies of each batch. If `done` is None, the replies go to
+    the output of `session`. After a rejection, only the batches that were already full are executed.
     """
     session = session or anonymous_session()
     route = COMMAND_INFO_BY_NAME[commands[0][0]]

@@ -152,7 +152,9 @@ class LocalReplica(ActiveGroup):
         return True
 
     def set_catalogue_version(self, version: int, *, leaving: bool) -> None:
-        """Record the catalogue version under which commands run, and whether the keys are being migrated."""
+        """Record the catalogue version under which commands run, and whether a migration is moving the keys
+        out. Only a group in an external backend needs this.
+        """
 
     # -- introspection
 
@@ -176,7 +178,9 @@ class LocalReplica(ActiveGroup):
 
     @abc.abstractmethod
     def digest(self) -> tuple[int, bytes]:
-        """Return the applied index and a digest of all the data in this replica."""
+        """Return the applied index and a digest of the data in this replica. Without a log, the index is the
+        number of the last WAL record.
+        """
 
     @abc.abstractmethod
     def check(self) -> None:

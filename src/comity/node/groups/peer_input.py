@@ -40,7 +40,9 @@ class PeerInput:
     """The handlers of the messages that are addressed to the node and not to one group, by kind."""
 
     def on_frame(self, peer: NodeId, envelopes: Sequence[tuple[int, int, bytes | memoryview]]) -> None:
-        """Deliver the messages of one frame. Malformed and unexpected messages are counted and dropped."""
+        """Deliver the messages of one frame. Malformed and unexpected messages are counted and dropped. The
+        whole frame is ignored if the peer has been rejected, or if this node has lost its state.
+        """
         context, peers = self.context, self.peers
         if peers.own_state_loss_report or peer in peers.rejected:
             return

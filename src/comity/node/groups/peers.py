@@ -21,12 +21,16 @@ from comity.placement import Machine, shared_labels
 from comity.replica import Contradiction, Member, NodeId
 
 MAX_HANDSHAKE_PEERS = 128
+"""The maximum number of peers whose handshakes are remembered."""
 REFUSAL_FRESH_NS = 5_000_000_000
+"""How long a peer's rejection of this node's handshake is reported."""
 LOST_STATE = "is back with an empty data directory"
 """The text after the node ID in a handshake rejection. The rejected node recognizes these words."""
 
 MAX_EARLY_MESSAGES, MAX_EARLY_MESSAGE_BYTES = 1000, 4096
-"""The maximum number and size of the messages buffered for groups that this node does not know yet."""
+"""The maximum number of messages buffered for groups that this node does not know yet, and the size limit of
+each.
+"""
 
 
 class PeerListener(Protocol):
@@ -75,6 +79,7 @@ class Peers:
         self.links: dict[int, str] = {}
         """The address of each peer to which the I/O driver should keep a connection."""
         self.links_changed = False
+        """Whether `links` has changed since the last `drain_links`."""
         self.newest_group_id = 0
         """The highest replication group ID that this node knows from the catalogue."""
         self.early_messages: list[tuple[NodeId, int, bytes]] = []
@@ -305,7 +310,7 @@ class Peers:
                 self.scheduler.on_input(group)
 
     def _update_quorum(self) -> None:
-        """Update `quorum`, and log an event when it changes."""
+        """Update `has_quorum`, and log an event when it changes."""
         voters = self.router.default.core.members.voters
         missing = [node for node in voters if node not in self.up and node != self.context.node]
         quorum = 2 * len(missing) < len(voters)

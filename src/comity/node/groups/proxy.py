@@ -2,7 +2,8 @@
 
 Each batch from one connection is one request to one replica. The connection waits for the replies before it
 continues, which preserves its order. If the replica is lost, the request is retried on another only if that
-is safe: for reads, and for writes that a log can deduplicate. Any other request is reported as indeterminate.
+is safe: for reads, for the steps of two-phase commit, and for writes that a log can deduplicate. Other writes
+are reported as indeterminate.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ class GroupProxy(RemoteGroup):
         self.request_ids = ProxyRequestIds(context)
         self.waiting_bytes = 0
         self._epoch = 0
+        """The epoch of the replica set (view) that `replica_nodes` comes from."""
         self._lag_reported_ns: dict[int, int] = {}
         """The time at which each replica last reported that it lags."""
 

@@ -78,6 +78,7 @@ class KeyRouter:
         self.swap_epochs: Mapping[int, int] = {}
         """For each database, a number that increases whenever a SWAPDB of it begins or ends."""
         self.ready = False
+        """Whether the catalogue from which the key owners come is up to date."""
         self._placeholders = Placeholders(
             self.unknown_placeholder, self.multi_group_placeholder, self.migrating_placeholder
         )
@@ -173,7 +174,7 @@ class KeyRouter:
         return [group for group in found if group is not None]
 
     def serving_handle(self, number: int) -> GroupHandle:
-        """Return the handle that serves a group for this node's clients, or the `unknown` placeholder."""
+        """Return the handle that serves a group for this node's clients, or `unknown_placeholder`."""
         return self.proxies.get(number) or self.replicas.get(number) or self.unknown_placeholder
 
     def database_of(self, number: int) -> int:
@@ -198,7 +199,7 @@ class KeyRouter:
 
     def flushed_groups(self) -> Sequence[GroupHandle]:
         """Return the groups that FLUSHALL empties: those of all databases, but those of named keyspaces only
-        if `flushall-keyspaces` is set. Byzantine keyspaces accept only signed commands, so they are left out.
+        if `flushall-keyspaces` is set. Byzantine keyspaces are always left out.
         """
         owners = [table.default_owner for _, table in sorted(self.tables.items())]
         if self._settings.text("flushall-keyspaces") == "yes":
@@ -215,6 +216,6 @@ class KeyRouter:
         return self.tables[0].common_group(found)
 
     def owner_by_schedule_key(self, key: int) -> GroupHandle:
-        """Return the group with this scheduling key if it still owns keys, else the `unknown` placeholder."""
+        """Return the group with this scheduling key if it still owns keys, else `unknown_placeholder`."""
         found = self.by_schedule_key(key)
         return found if found is not None and found in self.groups() else self.unknown_placeholder

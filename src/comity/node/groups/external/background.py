@@ -11,6 +11,9 @@ from comity.protocols.engine.core import EngineCore
 from comity.replica import NEVER
 
 PAGE_ROWS, PAGE_BYTES = 200, 128 << 10
+"""The number of rows that one step of the expiry sweep reads, and the size of their values that adds one
+`SWEEP_INTERVAL_NS` to the pause after it.
+"""
 SWEEP_INTERVAL_NS, FAST_SWEEP_INTERVAL_NS = 2 * SECOND_NS, 20 * MILLISECOND_NS
 POLL_INTERVAL_NS = 10 * MILLISECOND_NS
 
@@ -57,6 +60,7 @@ class ExpirySweeper:
         self._next_row_key = rows[-1].place + b"\0" if rows else VALUES
 
         def go_on(_: object = None) -> None:
+            """Schedule the next page, once the deletions of this page's expired keys have finished."""
             if not self.group.internal_operations:
                 self.deadline_ns = self.context.now_ns + (FAST_SWEEP_INTERVAL_NS if many_expired else rest_ns)
 
@@ -79,6 +83,7 @@ class ExternalWatch:
         self.deadline_ns = NEVER
         self._polling = False
         self._changes: deque[tuple[int, list[bytes]]] = deque()
+        """The (arrival time, keys) of the changes whose invalidations wait for earlier requests."""
 
     def tick(self) -> None:
         """Send the invalidations whose earlier requests have all been answered, and poll the backend's change

@@ -26,6 +26,7 @@ from comity.store.semantics import Semantics
 Result = TypeVar("Result")
 
 MAX_LISTINGS = 8
+"""The maximum number of KEYS, SCAN, DBSIZE and RANDOMKEY commands in progress in one group."""
 KEY_MOVED = resp.error("TRYAGAIN this key has just moved: nothing was done; try again")
 
 

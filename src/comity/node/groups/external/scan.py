@@ -23,6 +23,7 @@ from comity.store.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT
 PAGE_ROWS = 1000
 MAX_REPLY_BYTES = 16 << 20
 HASH_SPACE_SIZE = 1 << 64
+"""The number of possible key hashes. Rows are stored, and so scanned, in the order of their key's hash."""
 TOO_MANY_KEYS = resp.error("ERR the external backend has too many keys to list at once: use SCAN")
 
 

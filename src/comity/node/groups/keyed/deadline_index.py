@@ -31,6 +31,7 @@ class DeadlineIndex:
         self.size_bytes = 0
         self._heap: list[tuple[int, bytes]] = []
         self._deadlines: dict[bytes, int] = {}
+        """The deadline of each key's current heap entry. Its entries with other deadlines are superseded."""
         self._earliest_omitted_ms = NEVER
         """The earliest deadline among the keys left out because the index was full."""
         self._scan_position: int | None = 0
@@ -50,6 +51,7 @@ class DeadlineIndex:
 
     @property
     def scanning(self) -> bool:
+        """Whether a scan of the stored records for deadlines is in progress."""
         return self._scan_position is not None
 
     def index_writes(self, puts: Iterable[Put]) -> bool:

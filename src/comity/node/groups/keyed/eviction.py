@@ -26,6 +26,7 @@ from comity.store.write_back_cache import weight_of
 STEP_RECORDS, STEP_BYTES = 256, 4 << 20
 """The maximum number of stored records and of bytes that the eviction scan reads in one step."""
 STEP_NS = 10 * MILLISECOND_NS
+"""The pause between two steps of a scan."""
 PAUSE_NS = 100 * MILLISECOND_NS
 """The shortest pause between two scans of the shard while it is within its memory limit."""
 PAUSE_FACTOR = 3
@@ -48,10 +49,12 @@ class LeaderlessEviction:
         self._position: int | None = None
         """The key hash at which the current scan continues; None between scans."""
         self._counted_bytes = 0
+        """The size of the live keys that the current scan has found and not evicted."""
         self._bytes_to_evict = 0
         """The bytes that the current scan still has to evict."""
         self._began_ns = 0
         self._resume_ns = 0
+        """The earliest time for the next scan, unless this replica has bytes to evict."""
         self._measured_at_record = -1
         """The number of the store's last WAL record when the last scan began. Until that number changes, the
         shard's size need not be measured again.

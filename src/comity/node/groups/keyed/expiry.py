@@ -52,7 +52,8 @@ MAX_BYTES_PER_STEP = 8 << 20
 class ExpiryReclaimer:
     """The background task that removes the expired keys and hash fields of one replica.
 
-    After an initial scan, it sets no timer and inspects no writes until the keyspace uses a TTL.
+    After an initial scan, it sets no timer until the keyspace uses a TTL. Until then it inspects no writes
+    either, unless each node holds only some of the keys.
     """
 
     def __init__(self, group: KeyedReplica) -> None:
@@ -62,11 +63,15 @@ class ExpiryReclaimer:
         self.deadline_ns = 0
         self.indexes_writes = False
         """Whether new writes are checked for expiry deadlines. It becomes true when this node coordinates a
-        write with a TTL, a scan finds a TTL, or another replica requests this node's time.
+        write with a TTL, a scan finds a TTL, another replica requests this node's time, or each node holds
+        only some of the keys.
         """
         self._trimming_core = group.core if isinstance(group.core, TrimmingCore) else None
+        """The core, if it can replace an expired value locally (the `quorum` method), else None."""
         self._stability_core = group.core if isinstance(group.core, StabilityCore) else None
+        """The core, if it can tell when all replicas have a write (the `gossip` method), else None."""
         self._atomic = group.protocol.atomic and group.semantics.kind == "register"
+        """Whether a conditional removal is atomic in this keyspace (the `paxos` method)."""
         self._wall_ms_by_replica: dict[int, int] = {}
         """The wall-clock time, in milliseconds, that each replica has reported since the last round of
         requests.

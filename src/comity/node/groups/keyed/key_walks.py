@@ -26,6 +26,7 @@ class KeyWalk:
         self.client_request = request
         self.name = request.info.name
         self.position = 0
+        """The key hash at which the next page starts."""
         self.records_per_page = PAGE_RECORDS
         """The number of stored records that each replica examines for one page."""
         self.pattern, self.type_name = b"*", b""
@@ -34,6 +35,7 @@ class KeyWalk:
         self.epoch = 0
         """The epoch of the replica set (view) from which the current page is collected."""
         self.pages: dict[int, PageReply] = {}
+        """The replicas' replies for the page being collected, by node."""
         self.last_progress_ns = request.arrived_ns
         """The time at which the command arrived or last completed a page."""
         self.deadline_ns = request.arrived_ns
@@ -44,7 +46,9 @@ class KeyWalk:
         self._encoded_keys: list[bytes] = []
         self._key_count = self._bytes = 0
         self._may_wrap_around = False
+        """Whether RANDOMKEY, which starts at a random hash, may still continue from the first key."""
         self._scan_count = 0
+        """The part of SCAN's COUNT that the pages so far have not used up."""
         self._parse(request.commands[0], number)
 
     def _parse(self, args: list[bytes], number: int) -> None:

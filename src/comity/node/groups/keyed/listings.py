@@ -25,7 +25,9 @@ from comity.store import replies
 from comity.store.errors import CommandError
 
 RETRY_NS = 100 * MILLISECOND_NS
+"""The time after which a page is requested again from the replicas that have not sent it."""
 MAX_WALKS = 1024
+"""The maximum number of listings in progress in one group."""
 
 
 class Listings:

@@ -11,8 +11,11 @@ from comity.store.keyed_store import CLIENT, KeyedStore
 from comity.store.probe_keys import is_probe_key
 
 PAGE_RECORDS = 2000
+"""The number of stored records after which a page is full."""
 PAGE_KEY_BYTES = 1 << 20
+"""The size of the listed keys at which a page is full."""
 PAGE_RECORD_BYTES = 32 << 20
+"""The size of the examined records at which a page is full."""
 END_POSITION = 0
 """The position that stands for the end of the keys, like the cursor 0 in a reply to SCAN."""
 
@@ -23,7 +26,8 @@ Describe = Callable[[int, bytes, bytes], ListedKey]
 def read_page(cells: KeyedStore, request: PageRequest, describe: Describe) -> PageReply:
     """Return a page of the matching keys from `request.position` on, including tombstones.
 
-    A page ends only between cursor buckets. Raises `CommandError` for a bad pattern.
+    A page ends only between cursor buckets, which are the ranges of key hashes that a SCAN cursor can tell
+    apart. Raises `CommandError` for a bad pattern.
     """
     matches, limit = matcher(request.pattern), max(min(request.count, PAGE_RECORDS), 1)
     keys: list[ListedKey] = []

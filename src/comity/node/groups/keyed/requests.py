@@ -22,13 +22,14 @@ class KeyedRequest(msgspec.Struct, eq=False):
     replies: list[bytes]
     missing_replies: int
     begun: bool = False
+    """Whether the batch has started, and so counts towards `NodeContext.keyed_output_bytes`."""
     large_reply_bytes: int = 0
     """The size of the large replies that wait for the rest of the batch."""
     in_order: bool = False
     """Whether each operation waits for the previous one, even if their keys differ."""
     queued_by_key: dict[bytes, deque[KeyedSubRequest]] = {}
     """For each key with an operation in flight, the operations queued behind it. With `in_order` there is one
-    queue, under b"".
+    queue, under b"". Without it, operations are queued only if the protocol is not atomic.
     """
     in_flight: dict[int, KeyedSubRequest] = {}
     """The operations in flight, by request ID."""
@@ -44,6 +45,7 @@ class KeyedSubRequest(msgspec.Struct, eq=False):
     args: list[bytes]
     writes: bool
     merger: ReplyMerger | None = None
+    """For a multi-key command, the collector of its per-key replies."""
     key_position: int = 0
     """For a multi-key command, the position of this key among its keys."""
     trace: ActiveSpan | None = None

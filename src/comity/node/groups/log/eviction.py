@@ -21,12 +21,15 @@ from comity.store.probe_keys import count_probe_keys, is_probe_key, without_prob
 from comity.store.write_back_cache import weight_of
 
 SAMPLE_KEYS = 64
+"""The number of consecutive keys, in hash order, in one sample."""
 MAX_SAMPLES = 16
 """The maximum number of random key samples from which the victims of one eviction command are chosen."""
 EVICT_ONE_IN = 4
 """One in this many keys of a sample is evicted."""
 MAX_PROBE_KEYS = 1000
-"""A shard with more evictable keys than this is assumed to have some that are not the probe's."""
+"""A shard with more evictable keys than this is assumed to have some that clients wrote. In a smaller one,
+the keys of the node's own probe traffic, which are never evicted, are counted and left out.
+"""
 OUT_OF_MEMORY = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 
 
@@ -133,8 +136,8 @@ class Eviction:
 
 
 def _first_client_entry(index: ExpiryIndex) -> Entry | None:
-    """Return the earliest entry that is not the probe's. The index exposes only its first entry, so those of
-    the probe are removed and then added back.
+    """Return the earliest expiry entry that is not for a key of the node's probe traffic. The index exposes
+    only its first entry, so those of probe keys are removed and then added back.
     """
     skipped = []
     while (first := index.first()) is not None and is_probe_key(first[1]):

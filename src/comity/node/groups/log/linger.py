@@ -10,9 +10,12 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
 
 LATENCY_DIVISOR = 4
-"""A batch lingers for the latency of the previous batch divided by this number."""
+"""A batch lingers for the latency of the previous batch divided by this number, but for at least
+`MIN_LINGER_NS` and at most `MAX_LINGER_NS`.
+"""
 MIN_LINGER_NS, MAX_LINGER_NS = MILLISECOND_NS // 10, 5 * MILLISECOND_NS
 MAX_BACKOFF = 64
+"""The maximum number of batches for which lingering is skipped after it has timed out."""
 
 
 class BatchLinger:
@@ -33,8 +36,10 @@ class BatchLinger:
         self.enough_commands = 0
         """The number of waiting commands that ends lingering early."""
         self._answered_commands = 0
+        """The number of commands that were answered at the time `_answered_ns`."""
         self._answered_ns = 0
         self._backoff_batches = 0
+        """The number of batches to skip that the last timeout set, or 0 if lingering has succeeded since."""
         self._batches_to_skip = 0
         """How many more batches are answered before lingering is tried again. The count grows exponentially
         while lingering keeps timing out without enough new commands.

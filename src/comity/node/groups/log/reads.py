@@ -276,6 +276,7 @@ class ReadPipeline:
         """Reject the reads that arrived at or before `limit_ns`."""
 
         def fresh(runs: list[ClientRequest]) -> list[ClientRequest]:
+            """Reject the requests that have timed out, and return the others."""
             self.clients.deliver_error([run for run in runs if run.arrived_ns <= limit_ns], refusal)
             return [run for run in runs if not run.done]
 

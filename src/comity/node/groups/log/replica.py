@@ -52,6 +52,7 @@ COMMAND_COST_BYTES = 128
 addition to its data.
 """
 LAG_THRESHOLD_BYTES = 16 << 10
+"""A replica with more bytes than this of committed but unapplied entries counts as lagging."""
 UNDECIDED_CHECK_NS = 100 * MILLISECOND_NS
 """The interval between the leader's checks for undecided cross-shard transactions."""
 MAX_DEFERRED_TURNS = 2
@@ -92,8 +93,10 @@ class LogReplica(LogReplicaBase):
         self.committed_bytes = 0
         self._deferred_turns = 0
         self._throttled = False
+        """Whether the last `apply` was postponed to limit the rate at which a standby replica catches up."""
         self._undecided_checked_ns = 0
         self._logged_faults = 0
+        """The state machine's count of exceptions in commands when the last one was logged."""
 
     # -- commands
 
@@ -122,7 +125,9 @@ class LogReplica(LogReplicaBase):
         return connection.mode == LOG and not self.writes.draining
 
     def rejection(self) -> bytes | None:
-        """Reject commands if this node is not a member of the group, or if its queues are full."""
+        """Reject commands if this node is not a member of the metadata group, or if its queues are full. If
+        it is not a member of another group, return `HELD`, so that the commands wait and are routed again.
+        """
         node, members = self.context.node, self.core.members
         if not members.votes(node) and node not in members.learners:
             # Even if a leader is known: it would execute the command, but this node would never apply it.

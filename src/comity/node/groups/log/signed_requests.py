@@ -21,7 +21,9 @@ from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Batch
 
 REPLY_CACHE_BYTES, CACHE_ENTRY_OVERHEAD_BYTES = 64 << 20, 1024
-"""The size limit of the reply cache, and the overhead that is counted for each entry."""
+"""The size limit of the reply cache, and the overhead that is counted for each entry. The same limit applies
+to the requests that wait for verification.
+"""
 MAX_UNVERIFIED = 4 * MAX_BLOCK_REQUESTS
 INVALID_SIGNATURE_REPLY = (
     b"-NOPERM this order is not signed by a client of the charter in force: see comity charter show\r\n"
@@ -76,12 +78,14 @@ class SignedRequests:
         genuine: dict[int, bytes] = {}
 
         def work() -> None:
+            """Record the digest of each request whose signature is valid."""
             for at, (_, request) in enumerate(taken):
                 digest = request.digest(self.core.keyspace_id)
                 if signatures.is_signed(request.key, digest, request.signature):
                     genuine[at] = digest
 
         def then() -> None:
+            """Submit the valid requests. Reject the others and close their connections."""
             self.verifying = False
             self.context.dirty_groups[self.key] = None
             for at, (run, request) in enumerate(taken):

@@ -28,7 +28,9 @@ from comity.store.batches import FROZEN, LOCKED, batch_has_origin, encode_batch,
 from comity.store.commands.two_phase import DECIDE
 
 COUNTED_BATCH_BYTES = 128 << 10
-"""A smaller batch cannot have enough arguments to need a `TimeoutExtension`, so they are not counted."""
+"""A smaller batch cannot have enough arguments to need a `TimeoutExtension`, so its arguments are not
+counted.
+"""
 SLOW_BATCH_BYTES = 2 << 20
 """A larger batch is resent late during a `TimeoutExtension`, because a duplicate costs as much to log."""
 
@@ -37,6 +39,7 @@ class BatchBuilder(msgspec.Struct, eq=False):
     """The commands collected for one batch, and the client requests that wait for their replies."""
 
     protocol: int
+    """The RESP version of the replies."""
     catalogue_version: int = 0
     """The catalogue version under which the commands were routed. It is set when the batch gets its sequence
     number.
@@ -115,8 +118,10 @@ class WritePipeline:
         self.inflight_batches: dict[int, InflightBatch] = {}
         """The batches in flight, by sequence number, in ascending order."""
         self.forwarded: list[Forwarded] = []
+        """The batches that other nodes have forwarded to this leader, and that it has not proposed yet."""
         self.forwarded_size = 0
         self.sequence = 0
+        """The sequence number of this node's newest batch."""
         self.applied_sequence = 0
         """The highest sequence number that has been applied."""
         self.lock_rejections = 0
@@ -124,7 +129,9 @@ class WritePipeline:
         new batch carries this count as `Batch.refusals`.
         """
         self.resend_ns = NEVER
+        """The time at which the batches in flight are sent again."""
         self.resend_wait_ns = self.bounds.resend_ns
+        """The delay before forwarded batches are sent again. It doubles with each resend."""
         self.draining = False
         """Whether batches from before a possible change of key ownership are still in flight. New commands
         must not be pipelined behind them.
