@@ -52,8 +52,8 @@ def promise(options: ChainOptions, replicas: int) -> Guarantees:
             "returned an error or no reply may or may not have taken effect"
         ),
         staleness=(
-            "linearizable reads are never stale: a replica checks with the tail if the key has an "
-            "uncommitted version. Weaker reads lag by the time that an acknowledgement takes to travel "
+            "linearizable reads are never stale: a replica checks with the tail if its log has "
+            "uncommitted writes. Weaker reads lag by the time that an acknowledgement takes to travel "
             "back up the chain. On a partitioned replica, the lag grows until the partition heals"
         ),
         minority=(
