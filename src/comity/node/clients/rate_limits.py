@@ -113,6 +113,11 @@ class RateLimiter:
         bucket.remaining_bytes = (
             min(self._bytes_per_s, bucket.remaining_bytes + elapsed_s * self._bytes_per_s) - size
         )
+        # Traffic that no limit applies to is no debt, or a limit that is set later would charge for it.
+        if not self._requests_per_s:
+            bucket.remaining_requests = 0
+        if not self._bytes_per_s:
+            bucket.remaining_bytes = 0
         wait_s = max(
             -bucket.remaining_requests / self._requests_per_s if self._requests_per_s else 0.0,
             -bucket.remaining_bytes / self._bytes_per_s if self._bytes_per_s else 0.0,
