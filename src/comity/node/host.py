@@ -24,8 +24,9 @@ from comity.store.errors import StateError
 from comity.store.limits import StoreLimits
 
 COPY_FORWARD_DIVISOR = 32
-"""A group's retained log entries are copied into a new WAL segment if they take at most the segment size
-divided by this number. Their old segment can then be deleted.
+"""While the WAL is larger than `NodeLimits.log_bytes`, a group's retained log entries are copied into a new
+WAL segment if they take at most the segment size divided by this number. Their old segment can then be
+deleted.
 """
 PASSES_PER_TURN = 4
 APPLY_BYTES_PER_TURN = 64 << 10
@@ -34,6 +35,7 @@ divided among the groups that had a backlog in the previous turn.
 """
 MANAGED_BY_METADATA_GROUP = "the metadata group manages the replicas of this keyspace; use KEYSPACE ALTER"
 STOP_GRACE_NS = 3_000_000_000
+"""How long a graceful shutdown waits for clients, requests and leadership transfers."""
 
 
 class Host(Components):
@@ -60,6 +62,7 @@ class Host(Components):
         self.metrics = context.metrics
         self.incarnation = context.incarnation
         self.stopped = False
+        """Whether a graceful shutdown is complete."""
         self.deadline_ns = 0
         """The latest time at which the I/O driver must call `on_timer`."""
         self._backlogged_groups = 0
@@ -203,8 +206,8 @@ class Host(Components):
         self.disk.on_wal_failed(reason)
 
     def on_disk_space_restored(self) -> None:
-        """Accept writes again and retry the postponed storage job, now that there is room for the ballast
-        file again.
+        """Accept writes again and retry the postponed storage job, now that there is room again for the
+        ballast file, which reserves disk space for emergencies.
         """
         if self.disk.on_space_restored():
             self.jobs.retry_now()

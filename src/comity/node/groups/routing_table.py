@@ -42,7 +42,11 @@ class RoutingTable:
         self.sole_owner: GroupHandle | None = None
         """The group that owns all keys, if there is just one. Routing then need not look at keys."""
         self.ready = not exists
+        """Whether the catalogue is up to date, so that a key prefix that is not in `owners` names no
+        keyspace.
+        """
         self._uncreated_keyspaces: Collection[bytes] = ()
+        """The configured keyspaces that have not been created yet."""
 
     def set_owners(
         self, named: dict[bytes, GroupHandle], rest: GroupHandle, ready: bool, missing: Collection[bytes]
@@ -56,8 +60,9 @@ class RoutingTable:
     def route_key(self, key: bytes) -> GroupHandle:
         """Return the group that owns a key.
 
-        The text before the first colon selects the keyspace. If there is no such keyspace, the key is in
-        `default`.
+        The text before the first colon selects the keyspace. If there is no such keyspace, the key belongs to
+        `default_owner`. If this node cannot tell yet, or the keyspace is still to be created, return
+        `unknown_placeholder`.
         """
         name, colon, _ = key.partition(b":")
         if colon:
@@ -102,7 +107,8 @@ class RoutingTable:
 
     def route_in_transaction(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
         """Return the group for a command inside a transaction. There, a command without keys, such as DBSIZE,
-        covers only the `default` keyspace, unless its pattern names another.
+        covers only the keys of `default_owner`, unless its pattern names a keyspace. FLUSHALL covers the same
+        groups as it does elsewhere.
         """
         if route.all_databases:
             return self.common_group(self._flushed_groups())
@@ -136,7 +142,7 @@ class RoutingTable:
         is among them, return that. Otherwise, if they differ, return the placeholder for multi-group
         commands.
 
-        If `found` is empty, return the shard of `default` that owns the empty key.
+        If `found` is empty, return the shard of `default_owner` that owns the empty key.
         """
         different = {group.number: group for group in found}
         if self.migrating_placeholder.number in different:

@@ -33,11 +33,11 @@ MIN_WAL_BYTES = 2 << 20
 """The WAL size up to which the reclaimer does not try to delete segments."""
 MAX_COPIED_LOG_BYTES = 2 << 20
 """A group's retained log entries are copied into a new WAL segment if they take at most this many bytes, so
-that they keep no older segment on disk.
+that they keep no older segment on disk. Nothing is copied while the disk is full.
 """
 ROTATION_INTERVALS = 8
-"""The reclaimer does not shorten the WAL if clients write its whole size within this many timer intervals,
-because ordinary segment rotation then frees the space.
+"""Unless the disk is full, the reclaimer does not shorten the WAL if clients write its whole size within this
+many timer intervals, because ordinary segment rotation then frees the space.
 """
 WAL_SHORTENING_PASSES = 3
 """The number of timer runs needed to shorten the WAL: one each for a sync, the truncation of the replicated
@@ -83,6 +83,7 @@ class SpaceReclaimer:
     """The ranges of engine keys to compact, as end -> start."""
     _compacting: bool = False
     _retry_ns: int = 0
+    """The earliest time for the next compaction step."""
     _full_compaction_queued: bool = False
     """Whether a compaction of all groups has been queued, to remove garbage left from before the node
     started.
@@ -161,6 +162,7 @@ class SpaceReclaimer:
         copied = sum(len(record.data) for records in copies.values() for record in records)
 
         def compacted(number: int) -> int:
+            """Return the index up to which a group would need no old WAL records after a rotation."""
             if number not in jobs.replicas:
                 return 0
             return NEVER if copies[number] else jobs.replicas[number].compaction_index()

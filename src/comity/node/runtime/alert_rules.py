@@ -1,4 +1,4 @@
-"""Alert rules, each as a function over the cluster's status and as an equivalent Prometheus expression.
+"""Alert rules, each as a function over the cluster's status and as a Prometheus expression.
 
 To add an alert, write its function and add an entry to `RULES`. The reference page and the Prometheus rules
 file are generated from that table.
@@ -17,15 +17,19 @@ SLOW_FSYNC_NS = 100_000_000
 MIN_SLOW_FSYNCS = 3
 """Slow WAL fsyncs required between two evaluations. One or two may be just a brief disk stall."""
 DISK_FREE_DIVISOR = 10
+"""A disk is nearly full if its free space is below its size divided by this number."""
 CERTIFICATE_WARNING_S = 14 * 86_400
 MAX_CLOCK_SKEW_MS = 2_000
 QUEUE_FULL_SHARE = 0.8
 BUSY = 0.8
+"""A node is CPU-saturated if it runs or waits for a CPU for more than this share of the time."""
 HOT_SHARD_SHARE = 0.5
 HOT_KEY_SHARE = 0.25
 RESENT_PER_S = 0.2
+"""The rate of resent batches above which messages count as lost."""
 DAY_S = 86_400
 MAX_DIGITS = 15
+"""The end time of a silenced alert must have fewer digits than this."""
 MAX_BACKUP_AGE_S = 30
 VERDICT_MAX_AGE_S = 3600
 """Consistency probe verdicts older than this are ignored."""
@@ -46,6 +50,7 @@ class AlertInput(NamedTuple):
     ahead_ms: Mapping[int, int]
     names: Mapping[int, str]
     commands_waiting: int
+    """The limit on a group's queued commands, `NodeLimits.commands_waiting`."""
     ineffective_settings: Mapping[str, Sequence[str]] = {}
     """By keyspace, a sentence for each setting that has no effect there."""
 
@@ -57,7 +62,8 @@ Findings = dict[str, str]
 class Rule(NamedTuple):
     """An alert rule. It fires once its condition has held for `pending_s` seconds.
 
-    `find` evaluates the condition, `expression` is the same in PromQL, and `remedy` advises the operator.
+    `find` evaluates the condition, and `remedy` advises the operator. `expression` is the condition in
+    PromQL. It may be an approximation: that of `hot-shard` tests only the CPU.
     """
 
     name: str

@@ -1,6 +1,7 @@
 """A buffer of applied log entries that the backup process has not fetched yet.
 
-Every replica keeps one, so the backup can continue from another replica if one fails.
+While a backup runs, each node buffers the entries of its replicas, so the backup can continue from another
+node if one fails.
 """
 
 from __future__ import annotations

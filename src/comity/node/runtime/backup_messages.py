@@ -14,6 +14,7 @@ CLUSTER_ID_SETTING, SESSION_ID_SETTING = "comity-backup-of", "comity-backup-run"
 EXPORT_RUN = "export"
 """The run ID with which an export asks for a session of its own."""
 MAX_KEYS = 1000
+"""The maximum number of keys in a `Read`, and the number of records after which a `ScanKeys` page is full."""
 
 Position = tuple[Natural, Natural]
 """(term, index) of an entry."""
@@ -27,13 +28,16 @@ class Progress(msgspec.Struct, frozen=True):
 
     target: Text = msgspec.field(name="target", default="")
     process: Text = msgspec.field(name="process", default="")
+    """The process ID and the host name of the backup process."""
     newest_ms: Natural = msgspec.field(name="newest_ms", default=0)
     """The Unix time of the newest complete recovery point, or 0 if there is none."""
     age_ms: Natural = msgspec.field(name="age_ms", default=0)
     waiting_bytes: Natural = msgspec.field(name="waiting_bytes", default=0)
+    """The size of the data that the backup process has not uploaded yet."""
     trouble: Text = msgspec.field(name="trouble", default="")
     """The last error of the backup process, or an empty string."""
     verified_ms: Natural = msgspec.field(name="verified_ms", default=0)
+    """The Unix time of the last successful verification by this process, or 0 if there was none."""
     refuted: Text = msgspec.field(name="refuted", default="")
     """Why the last verification failed; empty if it succeeded."""
     warning: Text = msgspec.field(name="warning", default="")

@@ -47,9 +47,12 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     batch_ahead_commands: int = 256
     # A commit backlog of this size is applied only after the turn's messages and WAL write have left.
     apply_later_bytes: int = 64 << 10
-    # Commands of all clients that are not yet in a batch. Further ones get -TRYAGAIN.
+    # The commands that may wait in one group on this node. Further ones get -TRYAGAIN.
     commands_waiting: int = 200_000
     waiting_bytes: int = 256 << 20
+    """The limit on the size of the commands that wait in one group. It also bounds several node-wide
+    buffers, such as those for cross-shard transactions and for the replies to proxied commands.
+    """
     # Values and replies that commands on leaderless groups produce at a time. Further commands wait. For its
     # peers, such a group reads and writes twice as much per turn, and they request the rest again.
     register_bytes: int = 16 << 20

@@ -61,8 +61,8 @@ class NodeContext:
         """Unix milliseconds: the system clock plus `clock_correction_ms`, see `comity.node.control.clock`."""
         self.clock_correction_ms = 0
         self.clock_unchecked = False
-        """True from startup until this node has compared its clock with its peers'. It writes no timestamp
-        meanwhile.
+        """True while this node waits to compare its clock with its peers', as after startup. It writes no
+        timestamp meanwhile.
         """
         self.started_ns = 0
         """The value of `now_ns` when this node started."""
@@ -89,13 +89,15 @@ class NodeContext:
         """
         self.backup_buffers = BackupBuffers(config.bounds.backup_bytes)
         self.groups_with_undecided_txns: dict[int, None] = {}
-        """The IDs of the groups led by this node that have voted in a two-phase commit and are still waiting
-        for its outcome, as an ordered set.
+        """The IDs of the groups led by this node whose two-phase commit state the coordinator must examine,
+        as an ordered set. Each has a vote that waits for its outcome, or an outcome that it still stores.
         """
         self.script_rejections: dict[int, tuple[bytes | None, bytes]] = {}
         """The errors for (reads, writes) in each group where a script delays commands, by group ID."""
         self.lock_contended = False
-        """Whether a client of this node has run into a key locked by a transaction."""
+        """Whether a client of this node has run into a key locked by a transaction since the coordinator's
+        timer last fired. The coordinator then sends its buffered outcomes at once.
+        """
         self.locks_released = False
         """Whether a local group has released locks since the waiting commands were last retried."""
         self.frames: dict[NodeId, list[Envelope]] = {}

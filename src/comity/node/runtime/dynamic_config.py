@@ -79,7 +79,9 @@ def parse_memory(text: str) -> str:
 
 
 def parse_request_size(text: str) -> str:
-    """Parse the size limit of a value or request. The least is Redis's, and 0 stands for the default."""
+    """Parse the size limit of a value or request. The minimum is 1 MiB, as in Redis, and 0 stands for the
+    default.
+    """
     size = parse_memory(text)
     return size if size == "0" else integer_parser(1 << 20, MAX_STORED_BYTES)(size)
 

@@ -24,8 +24,8 @@ again. Unlike Redis Cluster's MOVED, it names no other node.
 REPLICA_BEHIND = b"-TRYAGAIN this node has much to catch up with: nothing was done; ask another one\r\n"
 """The reply of a lagging replica to a proxied command. The proxying node then tries another replica."""
 HELD = b"-TRYAGAIN these keys are on their way to another group: nothing was done; try again\r\n"
-"""An internal signal that a command's keys are migrating or locked by a transaction. The command waits and is
-retried instead of failing.
+"""An internal signal that a command cannot run yet, for example because its keys are migrating or locked by a
+transaction. The command waits and is retried instead of failing.
 """
 PARK_TIMEOUT = (
     b"-TRYAGAIN timed out waiting for keys that are migrating or locked by a transaction: nothing "

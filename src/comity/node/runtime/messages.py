@@ -48,7 +48,7 @@ KIND_STATUS_REQUEST = 14
 KIND_STATUS = 15
 """The response to a `StatusRequest`: a `NodeStatus`."""
 KIND_TRACED = 16
-"""The trace context of a log entry in the same frame: a `Traced`."""
+"""The trace context of a log entry, or of a write to a leaderless group: a `Traced`."""
 KIND_SPANS_REQUEST = 17
 """A request for the receiver's spans of one trace: a `SpansRequest`."""
 KIND_SPANS_RESPONSE = 18
@@ -417,8 +417,9 @@ class StatusRequest(msgspec.Struct, frozen=True, array_like=True):
 class GroupStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """The status of one group on the reporting node.
 
-    `lacks` is the replication lag of each other node in entries, `commands` counts the client commands
-    received here, and `trouble` is the reason why the group is unavailable.
+    `lacks` is the replication lag in entries of each other node that is known to be behind. `waiting` counts
+    the queued commands, and `commands` all commands submitted to this replica. `trouble` is the reason why
+    this replica cannot serve requests.
     """
 
     number: int = msgspec.field(name="number")
@@ -482,7 +483,9 @@ class Span(msgspec.Struct, frozen=True, gc=False):
 
 
 class Traced(msgspec.Struct, frozen=True, array_like=True):
-    """The trace context of the log entry at `index`. `mark` is the `traceparent` of its parent span."""
+    """The trace context of the log entry at `index`. `mark` is the `traceparent` of its parent span. In a
+    leaderless group, `index` is 0 and the context applies to the receiver's next WAL record.
+    """
 
     index: Natural
     mark: Word
@@ -572,7 +575,8 @@ class LargeRequest(msgspec.Struct, frozen=True, array_like=True):
 class NotAMember(msgspec.Struct, frozen=True, array_like=True):
     """A notice that the receiver was removed from the cluster while it was down.
 
-    `index` is the sender's applied index in the metadata group. A receiver that has applied more ignores it.
+    `index` is the sender's applied index in the metadata group. A receiver that has applied at least as much,
+    or that knows a leader, ignores it.
     """
 
     index: int

@@ -9,6 +9,7 @@ BUCKETS_NS = (*(50_000 << power for power in range(12)), 500_000_000, 1_000_000_
 """The upper bounds of the latency buckets, in nanoseconds. One more bucket counts all slower values."""
 
 MAX_GROUPS = 10_000
+"""The maximum number of per-group latency histograms."""
 
 
 class Histogram:

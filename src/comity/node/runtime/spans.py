@@ -20,7 +20,9 @@ MAX_OPEN_SPANS, MAX_OPEN_NS = 1000, 600_000_000_000
 can stay open that long if, for example, its group was dropped.
 """
 MAX_LINKS = 32
+"""The maximum number of links from a shared span to the other requests that it serves."""
 CONVERT_BATCH_SPANS = 128
+"""The number of ended spans that are collected before they are converted to `Span` messages."""
 UNFINISHED_SPAN_ERROR = "span did not finish"
 _TRACEPARENT = re.compile(
     r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
@@ -54,10 +56,7 @@ def is_trace_id(name: str) -> bool:
 
 
 class ActiveSpan(msgspec.Struct, eq=False, gc=False):
-    """A span that is open, or has ended but is not yet converted to a `Span`.
-
-    The span of a client request records at which count of answered commands on its connection it ends.
-    """
+    """A span that is open, or has ended but is not yet converted to a `Span`."""
 
     context: SpanContext
     parent: str
@@ -69,6 +68,7 @@ class ActiveSpan(msgspec.Struct, eq=False, gc=False):
     links: Sequence[SpanContext] = ()
     failed: str = ""
     ends_at_answered_commands: int = 0
+    """For the span of a client request, the connection's count of answered commands at which it ends."""
 
 
 class Clocks(Protocol):

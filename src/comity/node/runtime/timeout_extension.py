@@ -48,8 +48,10 @@ class TimeoutExtension:
         self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._check)
 
     def expect_request(self, arguments: int, size: int) -> bool:
-        """Extend the timeouts of all nodes for a request with this many arguments and bytes, unless it is
-        small or the current extension covers it. Return True if the peers are told at the end of this turn.
+        """Extend the timeouts of all nodes for a request with this many arguments and bytes, and return True.
+        Return False if the request is small or the current extension covers it.
+
+        The peers are told at the end of this turn, if the cluster's format version has that message.
         """
         needed_ns = min(arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE, MAX_EXTENSION_NS)
         if needed_ns < MIN_EXTENSION_NS or self._until_ns - self._now_ns() >= needed_ns * 3 // 4:

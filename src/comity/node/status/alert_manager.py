@@ -148,6 +148,9 @@ class AlertManager:
         edit = partial(with_alerts, begun=raised, ended=ended, notified=notified)
 
         def done(reply: bytes) -> None:
+            """Handle the outcome of the catalogue change. If it has committed, announce the
+            resolved alerts.
+            """
             self._change_in_flight = False
             self._evaluate_soon()
             if reply == resp.OK:

@@ -77,11 +77,13 @@ class ClusterStatus:
     peers: Peers
     metadata: MetadataGroup
     health: Callable[[], tuple[bool, str]]
+    """Returns whether this node is ready, and a message that explains its state."""
     resources: Callable[[], Resources]
     """Returns the resource usage of this process, as measured by the I/O driver."""
     backup: Callable[[], Progress | None]
+    """Returns the status of the backup, or None if this node knows of none."""
     verdicts: dict[str, Verdict] = field(default_factory=dict)
-    """The latest result that the consistency probe (`comity watch`) reported for each keyspace."""
+    """The latest result that the consistency probe (`comity probe`) reported for each keyspace."""
     _peer_statuses: dict[int, tuple[int, NodeStatus]] = field(default_factory=dict)
     """The arrival time and content of each peer's latest status."""
     _events: deque[Event] = field(default_factory=lambda: deque(maxlen=2 * EVENT_BUFFER_SIZE))

@@ -35,7 +35,9 @@ class LocalStatus:
 
     @property
     def is_insecure(self) -> bool:
-        """Whether the node is reachable from other machines and grants full access without a password."""
+        """Whether the operator has declared the node insecure, and its default user has full access without a
+        password.
+        """
         default = self.access.users[DEFAULT_USER_NAME]
         return self.config.insecure and default.unrestricted and default.user.nopass
 

@@ -5,8 +5,9 @@ There are three degraded conditions:
 - The disk is full, and the reserve (a ballast file) was released so that work in progress can finish.
 - The storage engine cannot write, and the WAL must not grow further ahead of it.
 
-In each case the node rejects writes, keeps serving reads and transfers its leaderships, until the disk
-recovers. If only the reserve is in use, it still accepts commands that remove data.
+In each case the node transfers its leaderships and rejects writes until the disk recovers. It keeps serving
+reads of log-replicated groups. If only the reserve is in use, it also serves reads of leaderless groups, and
+accepts commands that remove data.
 """
 
 from __future__ import annotations
@@ -24,8 +25,10 @@ MISCONF = (
 )
 FSYNC_SAMPLES = 32
 FSYNC_FRESH_NS = 5_000_000_000
+"""The age at which a sample no longer counts towards `DiskHealth.fsync_ns`."""
 
 WAL_FAILED, ENGINE_STALLED, DISK_FULL = "log", "state", "room"
+"""The keys of `DiskHealth.problems`."""
 
 
 @dataclass(eq=False)

@@ -58,6 +58,9 @@ class _Segment(msgspec.Struct, eq=False):
     name: str
     size: int = 0
     highest_index_by_group: dict[int, int] = {}
+    """The highest record index of each group in this segment. The segment is needed until each of these
+    groups is compacted that far.
+    """
     unnumbered: bool = False
     """Whether the segment's `Boot` record has no format version, see `WriteAheadLog.unnumbered`."""
 
@@ -72,6 +75,7 @@ class _Batch(msgspec.Struct, eq=False):
     size: int = 0
     records: list[tuple[int, int, bytes]] = []
     record_count_by_group: dict[int, int] = {}
+    """For each group with records in this batch, the number of its records queued since the node started."""
     held_messages: list[tuple[int, Envelope]] = []
 
 

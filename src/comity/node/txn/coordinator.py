@@ -83,6 +83,7 @@ class TxnCoordinator(Commands):
     _ready_txns: list[Txn] = field(default_factory=list)
     """The transactions that no longer wait for keys, and whose prepare requests can be sent."""
     _undecided_batches: dict[Name, TxnBatch] = field(default_factory=dict)
+    """The batches of this node's transactions whose two-phase commit has started and has no outcome yet."""
     _batches_holding_locks: dict[Name, TxnBatch] = field(default_factory=dict)
     """The batches that still hold locks in at least one participant."""
     _unsent_outcomes: list[Request] = field(default_factory=list)

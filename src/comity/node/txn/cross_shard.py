@@ -179,6 +179,7 @@ class CrossShardExecutor(Commands):
         pending = set(parts)
 
         def on_versions(number: int, group_keys: list[bytes], replies: list[bytes]) -> None:
+            """Record the versions that one group has returned, and reply once all groups have answered."""
             pending.discard(number)
             if request.done:
                 return
@@ -429,6 +430,9 @@ class CrossShardExecutor(Commands):
         published = [args for args in overlay.effects if args[0].upper() in PUBLISH_COMMANDS]
 
         def join(_: list[bytes]) -> bytes:
+            """Send the messages that the request published, and return its reply. This runs after
+            the commit.
+            """
             for args in published:
                 self.publish(args)
             return reply

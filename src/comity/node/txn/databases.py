@@ -39,10 +39,11 @@ def groups_of_flush(router: KeyRouter, database: int, name: bytes) -> dict[int, 
 def groups_of_keyless_commands(
     router: KeyRouter, commands: QueuedCommands, databases: list[int], resolved: list[list[bytes] | bytes]
 ) -> dict[int, Sequence[GroupHandle]] | None:
-    """Return the groups of each command on all keys, by its position in a two-phase commit transaction.
+    """Return the groups that each keyless command, such as DBSIZE or FLUSHDB, covers in a transaction that
+    uses two-phase commit. The result is keyed by the command's position.
 
-    Return None if such a command is not supported. It needs a transaction that spans databases, and a read
-    also needs a database that has one group, because the replies of several groups are not merged.
+    Return None if such a command is not supported. It is supported only in a transaction that spans
+    databases. A read must also cover just one group, because the replies of several groups are not merged.
     """
     keyless = [
         position

@@ -52,6 +52,7 @@ class Txn(msgspec.Struct, eq=False):
     participants: dict[int, TxnParticipant]
     """The participants' parts, by group number."""
     replies: list[bytes]
+    """The reply to each command. It is b"" until the command's group has returned it."""
     combine_replies: Callable[[list[bytes]], bytes]
     """Combines the replies of the commands into the reply to the client."""
     requeue: Callable[[], None]
@@ -95,6 +96,7 @@ class TxnBatch(msgspec.Struct, eq=False):
     locked_keys: dict[int, list[bytes]]
     """The keys that stay locked until a group learns the outcome, by group number."""
     abort_reason: bytes = b""
+    """The reply with which a participant voted to abort, or b""."""
     trace: ActiveSpan | None = None
 
     def prepare_payload(self, number: int) -> tuple[list[Read], Sequence[Sequence[bytes]]]:

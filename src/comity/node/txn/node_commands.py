@@ -1,7 +1,8 @@
 """Commands that the node answers itself, such as PUBLISH or CONFIG SET, inside a transaction or a script.
 
-The log cannot undo these commands, and a transaction may be aborted or retried. They therefore run once, in
-order, after the transaction has committed, and their replies then take their places in the reply to EXEC.
+The log cannot undo these commands, and a transaction may be aborted or retried. Those that a client queued
+after MULTI therefore run once, in order, after the transaction has committed, and their replies then take
+their places in the reply to EXEC. The exceptions are in `_RUN_BEFORE_COMMIT`.
 """
 
 from __future__ import annotations

@@ -53,6 +53,9 @@ class ReadOnlyTxns(Commands):
         pending = set(keys)
 
         def on_read(number: int, replies: list[bytes]) -> None:
+            """Record one group's versions and replies. Once all groups have answered, validate the reads,
+            fall back to two-phase commit, or reply with the failure.
+            """
             pending.discard(number)
             part = txn.participants[number]
             if replies[0][:1] == b"$" and len(replies) == 1 + len(part.reply_positions):
@@ -89,6 +92,9 @@ class ReadOnlyTxns(Commands):
         rejections: list[bytes] = []
 
         def on_versions(number: int, replies: list[bytes]) -> None:
+            """Compare one group's versions with the earlier ones, and conclude once all groups have
+            answered.
+            """
             pending.discard(number)
             if replies[0] != found[number][1]:
                 agreed[0] = False

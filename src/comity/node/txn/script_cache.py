@@ -72,7 +72,7 @@ class ScriptCache:
         return resp.array([resp.integer(sha.lower() in self.programs) for sha in args[2:]])
 
     def flush(self, connection: Connection, args: list[bytes]) -> bytes:
-        """Handle SCRIPT FLUSH."""
+        """Handle SCRIPT FLUSH. It empties only this node's cache."""
         if len(args) > 3 or (args[2:] and args[2].upper() not in (b"ASYNC", b"SYNC")):
             return resp.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
         self.programs.clear()

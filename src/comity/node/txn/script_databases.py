@@ -50,7 +50,8 @@ def flush_on_one_group(
 ) -> bytes | None:
     """Return the reply to FLUSHDB or FLUSHALL, or None if the overlay can execute it.
 
-    In a named keyspace that flushes spare, a script's flush empties the script's own group.
+    A flush normally leaves named keyspaces alone. But if the script itself runs in such a keyspace, its flush
+    empties the script's own group, unless it is a FLUSHALL that would empty more than FLUSHDB.
     """
     router = databases.router
     database = router.database_of(group.number)
