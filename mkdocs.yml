@@ -110,6 +110,7 @@ nav:
       - Valkey compatibility: reference/compatibility.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
+      - Values and URLs: reference/values.md
       - Python API: reference/python-api.md
       - Errors: reference/errors.md
       - Limits: reference/limits.md

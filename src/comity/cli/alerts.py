@@ -9,11 +9,15 @@ from typing import Annotated, Any
 
 import typer
 
-from comity.cli.errors import execute_or_exit, fail
-from comity.cli.options import AsJson, Url, complete_from, seconds_of
+from comity.cli.errors import execute_or_exit, exit_on_invalid_value, fail
+from comity.cli.options import AsJson, Url, complete_from
 from comity.observe.messages import shown_subject
+from comity.values.scalars import parse_whole_duration
 
 SILENCES_SETTING = "comity-alerts-off"
+
+MAX_SILENCE_DAYS = 1_000_000
+"""A longer silence could end after the last year that can be printed."""
 
 
 def _alert_rule_names() -> list[str]:
@@ -84,9 +88,10 @@ def _update_silences(url: str, silence: str, duration: str, hear: str) -> None:
     for rule in filter(None, (silence, hear)):
         if rule not in _alert_rule_names():
             fail("alerts", f"unknown alert {rule!r}; choose one of {', '.join(_alert_rule_names())}", 2)
-    length_s = seconds_of(duration)
-    if length_s is None:
-        fail("alerts", f"--for {duration!r} must be a number with s, m, h or d, such as 2h", 2)
+    with exit_on_invalid_value("alerts", "--for"):
+        length_s = parse_whole_duration(duration, "s", needs_unit=True)
+    if length_s > MAX_SILENCE_DAYS * 86_400:
+        fail("alerts", f"--for is {duration!r}; the maximum is {MAX_SILENCE_DAYS}d", 2)
     silences: dict[str, int] = json.loads(execute_or_exit("alerts", url, "COMITY.CLUSTER"))["silences"]
     silences.pop(hear, None)
     if silence:

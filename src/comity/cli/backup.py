@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import time
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -26,10 +27,9 @@ from comity.cli.backup_options import (
 )
 from comity.cli.detached import detach
 from comity.cli.errors import exit_on_error, fail
-from comity.cli.options import AsJson, Url, seconds_of
+from comity.cli.options import AsJson, Url
 from comity.node.runtime.alert_rules import MAX_BACKUP_AGE_S
 from comity.node.runtime.backup_messages import Progress
-from comity.node.runtime.dynamic_config import SettingError, parse_memory
 from comity.ops.backup.common import archive_at
 from comity.ops.backup.control import (
     RECOVERY_POINT_TIMEOUT_S,
@@ -39,6 +39,7 @@ from comity.ops.backup.control import (
     stop_backup,
     verify_in_subprocess,
 )
+from comity.values.scalars import InvalidValueError, parse_size, parse_whole_duration
 
 MAX_HEALTHY_AGE_MS = 5000
 
@@ -46,18 +47,19 @@ app = typer.Typer(add_completion=False)
 
 
 def _parse_duration_s(option: str, text: str) -> int:
-    if not (found := seconds_of(text)):
-        raise BackupError(f"{option} {text!r} must be a number above 0 with s, m, h or d, such as 6h")
-    return found
+    try:
+        if found := parse_whole_duration(text, "s", needs_unit=True):
+            return found
+    except InvalidValueError as error:
+        raise BackupError(error.about(option)) from None
+    raise BackupError(f"{option} {text!r} must be a duration above 0, such as 6h")
 
 
 def _parse_size(option: str, text: str) -> int:
-    try:
-        if found := int(parse_memory(text)):
+    with suppress(InvalidValueError):
+        if found := parse_size(text):
             return found
-    except SettingError:
-        pass
-    raise BackupError(f"{option} {text!r} must be a size above 0, such as 8mb or 2gb")
+    raise BackupError(f"{option} {text!r} must be a size above 0, such as 8mb or 2GiB")
 
 
 def _log(text: str) -> None:
@@ -102,7 +104,7 @@ def start(
     """
     command = f"backup {context.info_name}"
     with exit_on_backup_error(command):
-        verify_s = 0 if verify_every == "never" else _parse_duration_s("--verify-every", verify_every)
+        verify_s = 0 if verify_every.lower() == "never" else _parse_duration_s("--verify-every", verify_every)
         plan = Plan(
             _parse_duration_s("--keep", keep),
             _parse_duration_s("--snapshot-every", snapshot_every),

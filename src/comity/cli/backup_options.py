@@ -35,7 +35,8 @@ RecoveryTimeOption = Annotated[
     str,
     typer.Option(
         metavar="TIME",
-        help="Time in UTC, such as '2026-12-17 10:31:05'. Default: the latest complete recovery point.",
+        help="A time such as '2026-12-17 10:31:05' (UTC by default), epoch seconds or '10m ago'. "
+        "Default: the latest complete recovery point.",
     ),
 ]
 

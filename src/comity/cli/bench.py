@@ -9,6 +9,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
+from comity.cli.value_options import size_option
 from comity.ops.bench import TESTS, BenchResult, LoadGenerator
 from comity.ops.redis_connection import database_in, reject_connection_options, resolve_url
 
@@ -19,7 +20,7 @@ def bench(
     clients: Annotated[int, typer.Option(min=1, help="Number of connections.")] = 64,
     pipeline: Annotated[int, typer.Option(min=1, help="Requests in flight on each connection.")] = 1,
     requests: Annotated[int, typer.Option(min=1, help="Number of requests per test.")] = 50_000,
-    size: Annotated[int, typer.Option(min=0, help="Value size in bytes.")] = 256,
+    size: Annotated[int, size_option("Value size in bytes.", least=0)] = 256,
     keys: Annotated[int, typer.Option(min=1, help="Number of distinct keys, chosen at random.")] = 10_000,
     as_json: AsJson = False,
 ) -> None:

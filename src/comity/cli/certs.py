@@ -12,6 +12,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.init import hosts_of
 from comity.cli.options import AsJson
+from comity.cli.value_options import duration_option
 from comity.observe.tables import format_table
 
 if TYPE_CHECKING:
@@ -23,7 +24,7 @@ Directory = Annotated[
     typer.Option("--secrets", help="The CA directory created by `comity init`.", envvar="COMITY_AUTHORITY"),
 ]
 DEFAULT_SECRETS = Path("comity-secrets")
-Days = Annotated[int, typer.Option(min=1, max=3650, help="Validity period in days.")]
+Days = Annotated[int, duration_option("Validity period in days.", "d", least=1, most=3650, whole=True)]
 
 
 def _open_pki(directory: Path) -> PkiDirectory:
@@ -74,7 +75,8 @@ def issue(
 def renew(
     secrets: Directory = DEFAULT_SECRETS,
     within: Annotated[
-        int, typer.Option(min=0, help="Renew certificates that expire within this many days.")
+        int,
+        duration_option("Renew certificates that expire within this many days.", "d", least=0, whole=True),
     ] = 30,
 ) -> None:
     """Renew the certificates that expire soon.

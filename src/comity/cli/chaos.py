@@ -32,12 +32,15 @@ from comity.chaos.upgrade import NoSuchVersion, UpgradeNemesis, unpack_release
 from comity.chaos.verdict import Evidence, RunVerdict, check_run
 from comity.checkers.history import Outcome
 from comity.cli.options import AsJson, Engine
+from comity.cli.value_options import duration_option
 from comity.ops import login
 from comity.ops.processes import ProcessFailed
 
 
 def chaos(
-    minutes: Annotated[float, typer.Option(min=0.05, help="How long to inject faults, in minutes.")] = 5.0,
+    minutes: Annotated[
+        float, duration_option("How long to inject faults, in minutes.", "m", least=0.05)
+    ] = 5.0,
     nodes: Annotated[
         int | None, typer.Option(min=1, max=9, help="Number of nodes (default: 3, or 4 with --byzantine).")
     ] = None,

@@ -16,6 +16,7 @@ from rich.console import Console
 from comity.chaos import exit_codes
 from comity.cli.options import Address, AsJson, Backend, Jobs
 from comity.cli.progress import progress_with_eta
+from comity.cli.value_options import duration_option, size_option
 from comity.text_input import TOO_DEEP, is_json_too_deep
 
 if TYPE_CHECKING:
@@ -57,10 +58,8 @@ def check(
     failed_cas: Annotated[
         str | None, typer.Option(help="Meaning of a failed cas: compare-failed or did-not-happen.")
     ] = None,
-    seconds: Annotated[
-        float, typer.Option(help="Time limit per file, or per partition with --by-key.")
-    ] = 60.0,
-    memory: Annotated[int, typer.Option(min=1, help="Memory limit in MiB.")] = 1024,
+    seconds: Annotated[float, duration_option("Time limit per file, or per partition with --by-key.")] = 60.0,
+    memory: Annotated[int, size_option("Memory limit in MiB.", "MiB", least=1)] = 1024,
     states: Annotated[int, typer.Option(min=1, help="Maximum number of cached search states.")] = 5_000_000,
     jobs: Jobs = 1,
     backend: Backend = "loky",

@@ -10,6 +10,7 @@ import typer
 
 from comity.ops.errors import CommandError
 from comity.ops.redis_connection import execute
+from comity.values.scalars import InvalidValueError
 
 
 def fail(command: str, message: str, code: int) -> NoReturn:
@@ -27,6 +28,15 @@ def exit_on_error(command: str) -> Iterator[None]:
         yield
     except CommandError as error:
         fail(command, str(error), error.exit_code)
+
+
+@contextmanager
+def exit_on_invalid_value(command: str, option: str) -> Iterator[None]:
+    """Report an `InvalidValueError` as invalid input for an option of the named command."""
+    try:
+        yield
+    except InvalidValueError as error:
+        fail(command, error.about(option), 2)
 
 
 def execute_or_exit(command: str, url: str, *args: str) -> Any:

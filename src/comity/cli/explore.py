@@ -20,6 +20,7 @@ from comity.chaos import exit_codes
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, ProtocolOption, complete_from, diagram_suffix_check
 from comity.cli.progress import pluralize
+from comity.cli.value_options import duration_option, size_option
 from comity.explorer import Model, Result, Unexplorable, counterexample, search
 from comity.explorer.cores import CoreModel
 from comity.explorer.models import MODELS
@@ -146,8 +147,8 @@ def explore(
     duplicates: Annotated[int | None, typer.Option(min=0, help="Maximum duplicated messages.")] = None,
     depth: Annotated[int | None, typer.Option(min=0, help="Maximum steps per execution.")] = None,
     states: Annotated[int, typer.Option(min=1, help="Maximum states per search.")] = 10_000_000,
-    seconds: Annotated[float, typer.Option(min=0, help="Time limit per search.")] = 300,
-    memory: Annotated[int, typer.Option(min=1, help="Memory limit of the process, in MB.")] = 2000,
+    seconds: Annotated[float, duration_option("Time limit per search.", least=0)] = 300,
+    memory: Annotated[int, size_option("Memory limit of the process, in MiB.", "MiB", least=1)] = 2000,
     symmetry: Annotated[bool, typer.Option(help="Merge states that differ only in node IDs.")] = True,
     reduction: Annotated[bool, typer.Option(help="Skip equivalent orders (partial-order reduction).")] = True,
     diagram: Annotated[

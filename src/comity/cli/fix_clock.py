@@ -10,6 +10,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import Url
+from comity.cli.value_options import duration_option
 from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.redis_connection import connect
 
@@ -21,11 +22,11 @@ POLL_S = 0.2
 
 ShortTtl = Annotated[
     int,
-    typer.Option(
-        min=0,
-        max=10**9,
-        metavar="SECONDS",
-        help="Keys with at most this much time left keep their TTL. The others keep their deadline.",
+    duration_option(
+        "Keys with at most this much time left keep their TTL. The others keep their deadline.",
+        least=0,
+        most=10**9,
+        whole=True,
     ),
 ]
 

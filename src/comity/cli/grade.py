@@ -14,6 +14,7 @@ from comity import __version__
 from comity.chaos.exit_codes import BROKEN, HELD, UNDECIDED, UNUSABLE, worst
 from comity.cli.errors import fail
 from comity.cli.options import AsJson
+from comity.cli.value_options import duration_option
 from comity.learn.course import grading
 from comity.learn.course.exercises import EXERCISES, exercise_named
 from comity.learn.course.picture import draw, format_steps
@@ -38,8 +39,11 @@ def grade(
     effort: Annotated[int, typer.Option(min=1, help="Multiplier for the number of runs.")] = 1,
     timeout: Annotated[
         int,
-        typer.Option(
-            min=1, max=86_400, help="Time limit in seconds. Unfinished tasks are reported as undecided."
+        duration_option(
+            "Time limit in seconds. Unfinished tasks are reported as undecided.",
+            least=1,
+            most=86400,
+            whole=True,
         ),
     ] = 300,
     out: Annotated[Path, typer.Option(help="Directory for diagrams of failed tasks.")] = Path("comity-grade"),

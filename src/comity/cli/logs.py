@@ -10,13 +10,15 @@ from typing import Annotated, Any
 
 import typer
 
-from comity.cli.errors import fail
-from comity.cli.options import AsJson, Keyspace, Url, complete_from, seconds_of
+from comity.cli.errors import exit_on_invalid_value, fail
+from comity.cli.options import AsJson, Keyspace, Url, complete_from
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.observe.log import LEVELS
 from comity.observe.messages import message_of, shown_fields
 from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.redis_connection import connect
+from comity.values.scalars import parse_log_level
+from comity.values.times import parse_start_ms
 
 POLL_S = 0.5
 REORDER_WINDOW_S = 1.0
@@ -34,7 +36,7 @@ def logs(
     keyspace: Keyspace = "",
     since: Annotated[
         str,
-        typer.Option(help="Show only events newer than this: 30s, 10m, 2h, 1d.", show_default="all events"),
+        typer.Option(help="Show only events newer than this: 10m, 2h, or a time.", show_default="all events"),
     ] = "",
     as_json: AsJson = False,
 ) -> None:
@@ -47,12 +49,10 @@ def logs(
         comity logs --since 10m --log-level warning
         comity logs --follow --keyspace orders
     """
-    if log_level not in LEVELS:
-        fail("logs", f"--log-level must be info, warning or error, not {log_level!r}", 2)
-    age_s = seconds_of(since) if since else 0
-    if age_s is None:
-        fail("logs", f"--since {since!r} must be a number with s, m, h or d, such as 10m", 2)
-    first_s = time.time() - age_s if since else 0.0
+    with exit_on_invalid_value("logs", "--log-level"):
+        log_level = parse_log_level(log_level)
+    with exit_on_invalid_value("logs", "--since"):
+        first_s = parse_start_ms(since, time.time_ns() // 1_000_000) / 1000 if since else 0.0
     if keyspace and keyspace not in _keyspace_names(url):
         fail("logs", f"keyspace {keyspace!r} does not exist; see `comity keyspace list`", 2)
     known: dict[int, int] = {}

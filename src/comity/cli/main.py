@@ -14,6 +14,7 @@ from typer.core import TyperGroup
 
 from comity.chaos.exit_codes import CRASHED, INTERRUPTED, UNUSABLE
 from comity.cli.deprecated_options import RENAMED_COMMANDS, rewrite_arguments
+from comity.cli.value_options import resolve_switch_values
 
 SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Run": {
@@ -134,7 +135,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 class _SectionedGroup(TyperGroup):
-    """Lists the commands under the headings of `SECTIONS`."""
+    """Lists the commands under the headings of `SECTIONS`, and accepts `--switch=yes` for all of them."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if any("=" in word for word in args):
+            args, ctx.default_map = resolve_switch_values(self, args)
+        return super().parse_args(ctx, args)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         width = max(map(len, COMMANDS))

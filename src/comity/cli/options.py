@@ -5,7 +5,6 @@ The names match the arguments of KEYSPACE CREATE. `deprecated_options` handles o
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
@@ -27,12 +26,6 @@ def diagram_suffix_check(*suffixes: str) -> Callable[[Path | None], Path | None]
         return path
 
     return checked
-
-
-def seconds_of(text: str) -> int | None:
-    """Parse a duration such as 30s, 15m, 1h or 7d into seconds. Return None if it is invalid."""
-    found = re.fullmatch(r"(\d{1,9})([smhd])", text)
-    return None if found is None else int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]]
 
 
 def _protocols() -> list[str]:

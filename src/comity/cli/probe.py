@@ -13,6 +13,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
+from comity.cli.value_options import duration_option
 from comity.ops.local.child import Parent
 from comity.ops.node_status import NoNodeReachableError
 from comity.ops.redis_connection import reject_connection_options
@@ -34,7 +35,7 @@ def watch(
         Path, typer.Option(help="Directory for the histories of violations, for use with `comity check`.")
     ] = Path("comity-watch"),
     seconds: Annotated[
-        float, typer.Option(min=0, help="Stop after this many seconds; 0 runs until interrupted.")
+        float, duration_option("Stop after this many seconds; 0 runs until interrupted.", least=0)
     ] = 0.0,
     as_json: AsJson = False,
     stop_with_parent: Annotated[

@@ -9,6 +9,7 @@ import typer
 
 from comity.cli.errors import exit_on_error
 from comity.cli.options import Url
+from comity.cli.value_options import duration_option
 from comity.ops.rebuild.procedure import rebuild_node
 
 
@@ -24,7 +25,9 @@ def rebuild(
             "--force", help="Rebuild even if the node is healthy or all cluster addresses have changed."
         ),
     ] = False,
-    seconds: Annotated[int, typer.Option(min=0, help="Seconds to wait for the node to catch up.")] = 3600,
+    seconds: Annotated[
+        int, duration_option("Seconds to wait for the node to catch up.", least=0, whole=True)
+    ] = 3600,
 ) -> None:
     """Rebuild a node with lost or corrupt data from the other replicas.
 

@@ -180,7 +180,7 @@ def serve(
     flags: dict[str, Any] = {name: value for name, value in locals().items() if name not in {*own, "own"}}
     flags["keyspace"] = keyspace or None
     flags["protocol"] = protocol or None
-    flags["joining"] = joining or gateway or None
+    flags["joining"] = gateway or joining
     try:
         if charter or client_key:
             from comity.cli.verifying_gateway import run_verifying_gateway

@@ -13,6 +13,7 @@ from comity.cli.simulate_all import simulate_every_mode
 from comity.cli.simulate_mutants import hunt_mutants
 from comity.cli.simulate_options import ScenarioOptions
 from comity.cli.simulate_report import Simulations
+from comity.cli.value_options import duration_option
 
 
 def _mode_names() -> list[str]:
@@ -64,7 +65,7 @@ def simulate(
         str, typer.Option(metavar="FILE", help="Run a fixed schedule of faults and requests from this file.")
     ] = "",
     seconds: Annotated[
-        float, typer.Option(min=0.5, help="Virtual seconds of fault injection per seed.")
+        float, duration_option("Virtual seconds of fault injection per seed.", least=0.5)
     ] = 8.0,
     byzantine: Annotated[int, typer.Option(min=0, help="Number of colluding Byzantine nodes.")] = 0,
     lies: Annotated[

@@ -17,6 +17,7 @@ from comity.cli.progress import pluralize, progress_with_eta, seed_summary
 from comity.cli.simulate_files import write_case, write_diagram, write_histories
 from comity.cli.simulate_options import ScenarioOptions, confidence_rows
 from comity.text_input import MAX_CASE_BYTES, read_json
+from comity.values.fields import parse_field
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
@@ -277,10 +278,12 @@ class Simulations:
         if not words:
             return None
         try:
-            start, end = (float(word) for word in words.split(":"))
+            start, end = (parse_field("window_ms", float, word) for word in words.split(":"))
             return Window(start, end)
         except ValueError as error:
-            self.usage_error(f"--window must be FROM:TO in milliseconds, not {words!r} ({error})")
+            self.usage_error(
+                f"--window must be FROM:TO, such as 500:900 (ms) or 1s:2s, not {words!r} ({error})"
+            )
 
     def print_result(self, case: Case, result: Result, wall_ns: int, code: int) -> None:
         settings = case.settings

@@ -12,6 +12,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Keyspace, Url
+from comity.cli.value_options import duration_option
 from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.observe.tables import format_table
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, keyspaces_by_database, query_members
@@ -30,7 +31,7 @@ def status(
     ] = None,
     keyspace: Keyspace = "default",
     as_json: AsJson = False,
-    watch: Annotated[float, typer.Option(min=0, help="Refresh at this interval, in seconds.")] = 0.0,
+    watch: Annotated[float, duration_option("Refresh at this interval, in seconds.", least=0)] = 0.0,
     database: Annotated[
         int | None,
         typer.Option(min=0, help="Show this database instead of a keyspace. Defaults to the one in --url."),

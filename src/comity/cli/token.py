@@ -6,8 +6,9 @@ from typing import Annotated
 
 import typer
 
-from comity.cli.errors import execute_or_exit, fail
-from comity.cli.options import Url, seconds_of
+from comity.cli.errors import execute_or_exit, exit_on_invalid_value
+from comity.cli.options import Url
+from comity.values.scalars import parse_whole_duration
 
 app = typer.Typer(add_completion=False, help="Issue or revoke expiring access tokens.")
 
@@ -24,9 +25,8 @@ def issue(
     Example:
       comity token issue --user shop --ttl 1h
     """
-    seconds = seconds_of(ttl)
-    if seconds is None:
-        fail("token", f"--ttl {ttl!r} must be a number with s, m, h or d, such as 1h", 2)
+    with exit_on_invalid_value("token", "--ttl"):
+        seconds = parse_whole_duration(ttl, "s", needs_unit=True)
     token, number = execute_or_exit("token", url, "COMITY.TOKEN", "ISSUE", user, str(seconds))
     typer.echo(token)
     typer.echo(f"to revoke it: comity token revoke {number}", err=True)

@@ -13,6 +13,7 @@ import typer
 
 from comity.cli.errors import execute_or_exit
 from comity.cli.options import AsJson, Url
+from comity.cli.value_options import duration_option
 
 Cluster = dict[str, Any]
 Row = dict[str, Any]
@@ -37,7 +38,7 @@ WARMUP_S = 0.8
 
 def top(
     url: Url = "",
-    every: Annotated[float, typer.Option(min=0.2, max=60, help="Refresh interval in seconds.")] = 1.0,
+    every: Annotated[float, duration_option("Refresh interval in seconds.", least=0.2, most=60)] = 1.0,
     once: Annotated[bool, typer.Option("--once", help="Print one sample and exit.")] = False,
     as_json: AsJson = False,
 ) -> None:

@@ -15,6 +15,7 @@ from comity import workbench
 from comity.chaos import exit_codes
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, complete_from
+from comity.cli.value_options import duration_option
 from comity.workbench import WORKLOADS, Settings, Unusable
 from comity.workbench.report import PAGE
 from comity.workbench.settings import CLOCKS, DISTRIBUTIONS, FAULTS
@@ -41,9 +42,7 @@ def run(
     clients: Annotated[
         int, typer.Option(help="Number of clients; 0 means two per node.")
     ] = DEFAULT_SETTINGS.clients,
-    seconds: Annotated[
-        float, typer.Option(help="How long clients send requests.")
-    ] = DEFAULT_SETTINGS.seconds,
+    seconds: Annotated[float, duration_option("How long clients send requests.")] = DEFAULT_SETTINGS.seconds,
     rate: Annotated[
         float, typer.Option(help="Requests per second, across all clients.")
     ] = DEFAULT_SETTINGS.rate,
@@ -58,7 +57,7 @@ def run(
         str, _choice("Topology for the broadcast workload", TOPOLOGIES)
     ] = DEFAULT_SETTINGS.topology,
     latency_ms: Annotated[
-        float, typer.Option(help="Mean latency of messages to other nodes and services.")
+        float, duration_option("Mean latency of messages to other nodes and services.", "ms")
     ] = DEFAULT_SETTINGS.latency_ms,
     distribution: Annotated[
         str, _choice("Latency distribution", DISTRIBUTIONS)
@@ -68,16 +67,16 @@ def run(
     ] = DEFAULT_SETTINGS.loss,
     faults: Annotated[str, _choice("Comma-separated faults to inject", FAULTS)] = "none",
     fault_seconds: Annotated[
-        float, typer.Option(help="Approximate duration of each fault and of the interval before it.")
+        float, duration_option("Approximate duration of each fault and of the interval before it.")
     ] = DEFAULT_SETTINGS.fault_seconds,
     timeout_seconds: Annotated[
-        float, typer.Option(help="Client request timeout.")
+        float, duration_option("Client request timeout.")
     ] = DEFAULT_SETTINGS.timeout_seconds,
     settle_seconds: Annotated[
-        float, typer.Option(help="Time for nodes to converge before the final reads.")
+        float, duration_option("Time for nodes to converge before the final reads.")
     ] = DEFAULT_SETTINGS.settle_seconds,
     start_seconds: Annotated[
-        float, typer.Option(help="Timeout for a node's reply to init or to a tick.")
+        float, duration_option("Timeout for a node's reply to init or to a tick.")
     ] = DEFAULT_SETTINGS.start_seconds,
     model: Annotated[
         str, typer.Option(help="Check a weaker consistency model (lin-kv and txn workloads only).")

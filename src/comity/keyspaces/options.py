@@ -19,6 +19,7 @@ from comity.replica import (
     KeyedProtocol,
     Protocol,
 )
+from comity.values.fields import parse_fields
 
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
 """All consistency levels, strongest first. Every log-replicated protocol can provide all of them."""
@@ -133,7 +134,7 @@ def checked_options(protocol: AnyProtocol, options: Mapping[str, str]) -> dict[s
             f"the external backend needs a URL: pass URL or the option url, such as {EXAMPLES}"
         )
     try:
-        built = msgspec.convert(dict(options), protocol.options, strict=False)
+        built = msgspec.convert(parse_fields(options, protocol.options), protocol.options, strict=False)
     except (msgspec.ValidationError, ValueError) as error:
         raise KeyspaceError(f"invalid {protocol.name} options: {error}") from None
     values = msgspec.to_builtins(built)

@@ -7,6 +7,7 @@ import ipaddress
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,8 @@ from comity.server.listener import split_address
 from comity.server.replacement import read_replacement
 from comity.server.tls import CLUSTER_KEY_FILE, USERS_FILE
 from comity.text_input import MAX_LIST_BYTES, read_utf8
+from comity.values.fields import parse_field
+from comity.values.scalars import InvalidValueError, parse_boolean, parse_log_level
 
 ENGINES = ("rocksdb", "memory")
 ANY_PORT = -1
@@ -41,8 +44,6 @@ SERVER_RAFT_DEFAULTS: dict[str, Any] = {"eager_commit": False}
 for followers that have no waiting clients.
 """
 _HOST_NAME = re.compile(r"[\w-]+(\.[\w-]+)*\.?", re.ASCII)
-_UNITS_NS = {"ms": 1_000_000, "s": 1_000_000_000, "us": 1_000, "ns": 1}
-_UNITS_BYTES = {"kb": 1 << 10, "mb": 1 << 20, "gb": 1 << 30, "b": 1}
 
 
 class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -325,9 +326,9 @@ def load(
             values[name] = [part.strip() for part in values[name].split(",") if part.strip()]
     for table, options in (("bounds", NodeLimits), ("raft", RaftOptions)):
         values[table] = _parse_option_table(table, values.get(table, {}), options, sources.get(table, ""))
-    for name in ("cache_bytes", "block_cache_bytes", "reserve_bytes"):
-        if name in values:
-            values[name] = _parse_number(name, values[name])
+    for field in msgspec.structs.fields(ServerConfig):
+        if field.name in values:
+            values[field.name] = _parse_value(field.name, field.type, values[field.name])
     try:
         settings = msgspec.convert(values, ServerConfig, strict=False)
     except msgspec.ValidationError as error:
@@ -376,7 +377,9 @@ def _parse_option_table(
             close = difflib.get_close_matches(name, known, 1)
             hint = f"; did you mean {close[0]!r}?" if close else ""
             raise SettingsError(f"unknown setting {table}.{name} in {source}{hint}")
-        result[name] = _parse_number(f"{table}.{name}", value) if known[name] is int else value
+        result[name] = _parse_value(f"{table}.{name}", known[name], value)
+        if known[name] is int:
+            result[name] = _whole_number(f"{table}.{name}", result[name])
     try:
         checked = msgspec.convert(result, options, strict=False)
         # Only the given names: the struct's defaults must not override `SERVER_RAFT_DEFAULTS`.
@@ -385,26 +388,32 @@ def _parse_option_table(
         raise SettingsError(f"{table} from {source} is invalid: {error}") from error
 
 
-def _parse_number(name: str, value: object) -> int:
-    text = str(value).strip().lower()
-    units = _UNITS_NS if name.endswith("_ns") else _UNITS_BYTES if name.endswith("_bytes") else {}
-    for unit, factor in units.items():
-        if text.endswith(unit) and text.removesuffix(unit).strip().replace(".", "", 1).isdigit():
-            return int(float(text.removesuffix(unit)) * factor)
+def _parse_value(name: str, kind: Any, value: object) -> Any:
+    """Parse a setting that is a size, a duration, a boolean or a log level. Others are left as they are."""
     try:
-        return int(text)
+        if name == "log_level":
+            return parse_log_level(str(value))
+        if name == "tls":
+            with suppress(InvalidValueError):
+                return "on" if parse_boolean(str(value)) else value
+        if name in ("tls", "log_format", "engine") and isinstance(value, str):
+            return value.lower()
+        return parse_field(name, kind, value)
+    except InvalidValueError as error:
+        raise SettingsError(error.about(name)) from None
+
+
+def _whole_number(name: str, value: object) -> int:
+    try:
+        return int(value if isinstance(value, float) and value.is_integer() else str(value))
     except ValueError:
-        example = {"_ns": " or a duration such as 250ms", "_bytes": " or a size such as 64mb"}
-        hint = next((text for ending, text in example.items() if name.endswith(ending)), "")
-        raise SettingsError(f"{name} is {value!r}; it must be a whole number{hint}") from None
+        raise SettingsError(f"{name} is {value!r}; it must be a whole number such as 1000") from None
 
 
 def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
     if settings.engine not in ENGINES:
         where = sources.get("engine", "")
         raise SettingsError(f"engine is {settings.engine!r} ({where}); use one of {', '.join(ENGINES)}")
-    if settings.log_level not in ("debug", "info", "warning", "error"):
-        raise SettingsError(f"log_level is {settings.log_level!r}; use debug, info, warning or error")
     if settings.log_format not in ("auto", "json", "console"):
         raise SettingsError(f"log_format is {settings.log_format!r}; use auto, json or console")
     for name, table in settings.keyspace.items():

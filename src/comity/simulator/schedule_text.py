@@ -11,6 +11,7 @@ import msgspec
 
 from comity.simulator.runtime.message_names import shortened
 from comity.simulator.settings import Case, Delay, DelayKind, Fault, Operation
+from comity.values.scalars import InvalidValueError, parse_duration
 
 FAULT_TEMPLATES = {
     "crash": "node {node} crashes for {duration}",
@@ -57,7 +58,7 @@ STATEMENT_TEMPLATES = {
     **{str(kind): "from {at} to {to} " + words for kind, words in DELAY_TEMPLATES.items()},
 }
 _FIELD_PATTERNS = {
-    **dict.fromkeys(("at", "to", "until", "duration"), r"\d{1,9}(?:\.\d+)? ?m?s"),
+    **dict.fromkeys(("at", "to", "until", "duration"), r"[\d.]+ ?[^\W\d]+(?: ?[\d.]+ ?[^\W\d]+){0,3}"),
     **dict.fromkeys(("node", "other", "count", "client"), r"\d{1,3}"),
     "nodes": r"nodes? \d{1,3}(?:(?:, | and )\d{1,3})*",
     "factor": r"[1-9]\d{0,3}",
@@ -225,4 +226,7 @@ def _add_statement(schedule: Schedule, kind: Any, fields: dict[str, str], comman
 
 
 def _ms(time: str) -> float:
-    return round(float(time.lower().rstrip("ms ")) * (1 if time.lower().endswith("ms") else 1000), 6)
+    try:
+        return round(float(parse_duration(time, "ms", needs_unit=True)), 6)
+    except InvalidValueError as error:
+        raise ScheduleError(str(error)) from None

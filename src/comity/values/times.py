@@ -33,3 +33,11 @@ def parse_time_ms(text: str, now_ms: int) -> int:
         if local == word or not moment.utcoffset():
             return round(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000)
     raise InvalidValueError(text, _EXAMPLES)
+
+
+def parse_start_ms(text: str, now_ms: int) -> int:
+    """Return the start of a period that ends now, given as its length or as a time."""
+    for form in (text, f"{text} ago"):
+        with suppress(InvalidValueError):
+            return parse_time_ms(form, now_ms)
+    raise InvalidValueError(text, f"a duration such as 10m, or {_EXAMPLES}")

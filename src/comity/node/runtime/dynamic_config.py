@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
@@ -17,10 +18,12 @@ from comity.node.runtime.alert_rules import RULES, parse_silences
 from comity.security.redaction import redact_url
 from comity.store.commands import encodings
 from comity.store.limits import MAX_STORED_BYTES
+from comity.values.fields import parse_field
+from comity.values.scalars import InvalidValueError, parse_boolean, parse_size
 
 MAX_VALUE_LENGTH = 256
 MAX_DATABASES = 1000
-UNITS = {"": 1, "b": 1, "k": 1000, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
+MAX_MEMORY_BYTES = 10**18 << 30
 ALL_EVENT_CLASSES = "g$lshzxetd"
 """The keyspace event classes that `A` stands for in `notify-keyspace-events`."""
 EVICTION_POLICIES = (
@@ -68,14 +71,33 @@ def integer_parser(minimum: int = 0, maximum: int = 1 << 62) -> Callable[[str], 
 
 def parse_memory(text: str) -> str:
     """Parse a size such as `100mb` into a number of bytes."""
-    digits = text.rstrip("bkmgBKMG")
-    if (
-        not (digits.isascii() and digits.isdigit())
-        or len(digits) > 18
-        or text[len(digits) :].lower() not in UNITS
-    ):
-        raise SettingError("argument must be a memory value")
-    return str(int(digits) * UNITS[text[len(digits) :].lower()])
+    with suppress(InvalidValueError):
+        if (size := parse_size(text)) < MAX_MEMORY_BYTES:
+            return str(size)
+    raise SettingError("argument must be a memory value, such as 100mb or 1GiB")
+
+
+def quantity_parser(unit: str, minimum: int = 0, maximum: int = 1 << 62) -> Callable[[str], str]:
+    """Return a parser for a whole number of `unit` ("bytes", "us", "ms" or "s") in an inclusive range. The
+    text is a bare number, or a size or duration with any unit.
+    """
+    in_range = integer_parser(minimum, maximum)
+
+    def read(text: str) -> str:
+        try:
+            return in_range(str(parse_field(f"value_{unit}", int, text)))
+        except InvalidValueError as error:
+            raise SettingError(f"argument couldn't be parsed into an integer or {error.expected}") from None
+
+    return read
+
+
+def parse_yes_or_no(text: str) -> str:
+    """Parse a boolean into Redis's `yes` or `no`."""
+    try:
+        return "yes" if parse_boolean(text) else "no"
+    except InvalidValueError:
+        raise SettingError("argument must be 'yes' or 'no'") from None
 
 
 def parse_request_size(text: str) -> str:
@@ -186,7 +208,7 @@ SETTINGS = {
     ),
     "flushall-keyspaces": Setting(
         "no",
-        one_of("yes", "no"),
+        parse_yes_or_no,
         "Whether FLUSHALL also empties named keyspaces. It always empties all numbered databases.",
         since=WITH_DATABASES,
     ),
@@ -214,7 +236,7 @@ SETTINGS = {
     ),
     "slowlog-log-slower-than": Setting(
         "100000",
-        integer_parser(-1),
+        quantity_parser("us", -1),
         "Slow log threshold in microseconds, from a command's arrival to its reply; -1 "
         "disables the slow log.",
         per_node=True,
@@ -227,7 +249,7 @@ SETTINGS = {
     ),
     "comity-balance": Setting(
         "yes",
-        one_of("yes", "no"),
+        parse_yes_or_no,
         "Rebalance shards across nodes automatically.",
     ),
     "comity-shard-bytes": Setting(
@@ -292,13 +314,13 @@ SETTINGS = {
     ),
     "comity-bytes-per-user": Setting(
         "0",
-        integer_parser(),
+        quantity_parser("bytes"),
         "Rate limit per user and node, in bytes per second; 0 means no limit.",
         per_node=True,
     ),
     "comity-login-seconds": Setting(
         "30",
-        integer_parser(1, 86_400),
+        quantity_parser("s", 1, 86_400),
         "Seconds that a client has to authenticate before it is disconnected.",
         per_node=True,
     ),
@@ -316,22 +338,25 @@ SETTINGS = {
     ),
     "latency-monitor-threshold": Setting(
         "0",
-        integer_parser(),
+        quantity_parser("ms"),
         "Threshold in milliseconds for recording LATENCY events; 0 disables the monitor.",
         per_node=True,
     ),
     "timeout": Setting(
-        "0", integer_parser(0, 1 << 31), "Idle timeout for clients in seconds; 0 disables it.", per_node=True
+        "0",
+        quantity_parser("s", 0, 1 << 31),
+        "Idle timeout for clients in seconds; 0 disables it.",
+        per_node=True,
     ),
     "comity-script-milliseconds": Setting(
         "300000",
-        integer_parser(1, 86_400_000),
+        quantity_parser("ms", 1, 86_400_000),
         "CPU time in milliseconds after which a script is aborted without effect.",
         per_node=True,
     ),
     "busy-reply-threshold": Setting(
         "5000",
-        integer_parser(),
+        quantity_parser("ms"),
         "Milliseconds after which a running script makes its shard reply `BUSY`; 0 means never. Also named "
         "`lua-time-limit`.",
         per_node=True,
@@ -344,7 +369,9 @@ SETTINGS = {
     ),
     **{
         name.decode(): Setting(
-            str(limit), integer_parser(-1 << 31), "Affects only the encoding that OBJECT ENCODING reports."
+            str(limit),
+            quantity_parser("bytes", -1 << 31) if name.endswith(b"-value") else integer_parser(-1 << 31),
+            "Affects only the encoding that OBJECT ENCODING reports.",
         )
         for name, limit in encodings.LIMITS.items()
     },

@@ -9,7 +9,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
-from datetime import UTC, datetime
 from pathlib import Path
 
 from comity.backup.archive import Archive, ephemeral_cipher, newest_recovery_point, restorable_spans
@@ -24,6 +23,8 @@ from comity.security.chain import Line
 from comity.server.encryption import load_master_key
 from comity.store.engines import Engine
 from comity.store.engines.encrypted import EncryptedEngine
+from comity.values import times
+from comity.values.scalars import InvalidValueError
 
 ProgressBar = Callable[[str], AbstractContextManager[ProgressCallback]]
 """Opens a progress bar with a label, and provides the function that advances it."""
@@ -38,14 +39,11 @@ def parse_time_ms(at: str) -> int:
     """Parse the value of --at (UTC by default) and return Unix milliseconds. Reject a time more than a minute
     in the future.
     """
-    try:
-        found = datetime.fromisoformat(at.strip())
-        at_ms = round(found.replace(tzinfo=found.tzinfo or UTC).timestamp() * 1000)
-    except (ValueError, OverflowError):
-        raise BackupError(
-            f"--at {at!r} is not a valid time; use a form such as '2026-12-17 10:31:05'"
-        ) from None
     now_ms = time.time_ns() // 1_000_000
+    try:
+        at_ms = times.parse_time_ms(at, now_ms)
+    except InvalidValueError as error:
+        raise BackupError(error.about("--at")) from None
     if at_ms > now_ms + 60_000:
         raise BackupError(
             f"--at {at!r} is in the future; times are in UTC, and it is now {format_time(now_ms)}"
@@ -57,14 +55,20 @@ def choose_recovery_point(listing: Mapping[PackName, int], at: str) -> PackName:
     """Return the name of the backup segment with the latest recovery point at or before the time `at`, or
     with the latest complete one if `at` is empty. Raise `BackupError` if there is none.
     """
+    return recovery_point_before(listing, parse_time_ms(at) if at else None)
+
+
+def recovery_point_before(listing: Mapping[PackName, int], at_ms: int | None) -> PackName:
+    """Like `choose_recovery_point`, for a time in Unix milliseconds."""
     found = (
-        newest_recovery_point(listing, parse_time_ms(at), WHOLE, PARTIAL)
-        if at
+        newest_recovery_point(listing, at_ms, WHOLE, PARTIAL)
+        if at_ms is not None
         else newest_recovery_point(listing, NEVER, WHOLE)
     )
     if found is not None:
         return found
     if known := restorable_spans(listing):
+        at = "now" if at_ms is None else format_time(at_ms)
         raise BackupError(
             f"no recovery point at or before {at}; the earliest is {format_time(known[0][0])} UTC"
         )

@@ -23,9 +23,9 @@ from comity.ops.backup.common import (
     ProgressBar,
     archive_at,
     audit_records,
-    choose_recovery_point,
     disk_key,
     parse_time_ms,
+    recovery_point_before,
     scratch_storage,
 )
 from comity.ops.backup.live_target import LiveTarget
@@ -78,9 +78,10 @@ class RestoreResult(NamedTuple):
 def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     """Replay the backup up to the requested recovery point and write it to the destination."""
     data, target = request.data, LiveTarget(request.url, request.new_name, request.new_database)
+    at_ms = parse_time_ms(request.at) if request.at else None  # Once, because the time may be relative.
     archive = archive_at(request.backup_url, request.encryption_key)
     listing = archive.list_packs()
-    segment = choose_recovery_point(listing, request.at)
+    segment = recovery_point_before(listing, at_ms)
     point = read_restore_point(archive, segment)
     if data is None:
         target.check_empty()
@@ -99,7 +100,7 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
         notes = keyspace_notes(image, point, names, listing, request.partial)
         if data is not None:
             notes += _cluster_notes(image, request, encrypted=bool(data_key))
-        if request.at and (gap_ms := parse_time_ms(request.at) - segment.at_ms) > RECOVERY_POINT_GAP_MS:
+        if at_ms is not None and (gap_ms := at_ms - segment.at_ms) > RECOVERY_POINT_GAP_MS:
             notes.append(f"the nearest recovery point is {gap_ms // 1000:,} s before --at")
         if data is None:
             keys, target_notes = target.restore(image, keyspace, bar)

@@ -17,6 +17,8 @@ from typing import Any
 
 import msgspec
 
+from comity.values.scalars import InvalidValueError, parse_duration
+
 MICROSECONDS_PER_MS = 1000
 
 SOURCE = (
@@ -183,8 +185,8 @@ def uniform(nodes: int, one_way_us: int) -> Topology:
 
 class _TopologyFile(msgspec.Struct, forbid_unknown_fields=True):
     nodes: list[str]
-    inside_ms: float
-    one_way_ms: dict[str, dict[str, float]] = {}
+    inside_ms: float | str
+    one_way_ms: dict[str, dict[str, float | str]] = {}
     name: str = ""
     source: str = ""
 
@@ -221,7 +223,11 @@ def parse(data: bytes, name: str, *, json: bool) -> Topology:
     )
 
 
-def _microseconds(milliseconds: float, name: str) -> int:
+def _microseconds(delay: float | str, name: str) -> int:
+    try:
+        milliseconds = float(parse_duration(delay, "ms")) if isinstance(delay, str) else delay
+    except InvalidValueError as error:
+        raise TopologyError(f"{name}: the delay {error}") from None
     if not 0 < milliseconds < 60_000:
         raise TopologyError(f"{name}: invalid delay of {milliseconds} ms; it must be above 0 and below 60000")
     return max(1, round(milliseconds * MICROSECONDS_PER_MS))
