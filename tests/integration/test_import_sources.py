@@ -153,7 +153,9 @@ def test_import_from_comity_keeps_keyspaces_and_field_ttls_without_probe_keys(st
         fill(source, field_ttls=True)
         client_of(old, 2).set("two", 2)
         source.set(probe_key := make_probe_key(b"probe"), 1)
+        source.set(released_probe_key := b"quorum:comity-watch-19b5a3c4d5e-1-0", 1)
         assert run_import(f"unix://{socket_path(old)}", store) == (17, {})
+        source.delete(released_probe_key)
         assert contents(client_of(store), field_ttls=True) == contents(source, field_ttls=True)
         modes = [[row[:3] for row in each.execute("KEYSPACE", "LIST")] for each in (old, store)]
         assert modes[0] == modes[1]
@@ -185,6 +187,14 @@ def test_writes_to_one_key_take_effect_in_call_order(store):
         assert target.client(0).lrange("key", 0, -1) == [b"a", b"b"]
         assert "WRONGTYPE" in next(target.report.rejections()).reason
         assert not target.report.is_complete
+
+
+@pytest.mark.parametrize(
+    "url", ["redis://127.0.0.1/one", "valkey://127.0.0.1?colour=red", "http://127.0.0.1"]
+)
+def test_invalid_source_url_is_rejected(url):
+    with pytest.raises(ValueError, match=r"database number|colour|schemes"):
+        source_options(url)
 
 
 def test_unreachable_source_raises_connection_error(store, tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 from comity.ops.importer.connection import BulkConnection, is_error
@@ -12,6 +13,8 @@ from comity.store.scan import keyspace_of_pattern
 
 LEADERLESS_MODES = (b"paxos", b"quorum", b"gossip")
 DATABASE_PREFIX = b":db"
+RELEASED_PROBE_KEY = re.compile(rb"([^:]+:)?comity-watch-[0-9a-f]{11}-[0-9]+-[0-3]")
+"""The keys of the consistency probe of earlier releases, which SCAN lists like any other."""
 
 
 def create_keyspaces(source: BulkConnection, target: Target) -> None:

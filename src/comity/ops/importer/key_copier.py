@@ -109,12 +109,25 @@ class KeyCopier:
                 self._reject(key, f"comity does not have the type {reply.decode()}")
             else:
                 kinds[key] = reply.decode()
+        self._copy_strings([key for key, kind in kinds.items() if kind == "string"])
+        kinds = {key: kind for key, kind in kinds.items() if kind != "string"}
         self._prefetch(kinds)
         for key, kind in kinds.items():
             try:
-                self._copy_value(key, kind)
+                self._copy_collection(key, kind)
             except redis.ResponseError as error:
                 self._reject(key, f"the source did not return its value: {error}")
+
+    def _copy_strings(self, keys: list[bytes]) -> None:
+        """Copy each string as it arrives, so that large ones are not in memory together."""
+        for key, value in zip(keys, self._replies([(b"GET", key) for key in keys]), strict=True):
+            if value is None:
+                self._delete(key)
+            elif is_error(value):
+                self._reject(key, f"the source did not return its value: {value}")
+            elif self._has_changed(key, fingerprint := xxh3_128_digest(value, seed=1)):
+                self.target.put_elements(self.database, key, self._expiry[key], "string", [value])
+                self._record(key, fingerprint)
 
     def _prefetch(self, kinds: dict[bytes, str]) -> None:
         """Read the first page of each collection in one pipeline, and its field TTLs in another."""
@@ -127,15 +140,7 @@ class KeyCopier:
         ]
         self._prefetched |= zip(reads, self._replies(reads), strict=True)
 
-    def _copy_value(self, key: bytes, kind: str) -> None:
-        if kind == "string":
-            value = self._call((b"GET", key))
-            if value is None:
-                self._delete(key)
-            elif self._has_changed(key, fingerprint := xxh3_128_digest(b"string" + value)):
-                self.target.put_elements(self.database, key, self._expiry[key], kind, [value])
-                self._record(key, fingerprint)
-            return
+    def _copy_collection(self, key: bytes, kind: str) -> None:
         if key in self._before:  # Read it once without writing: most keys have not changed.
             digest = xxh3_128()
             for _ in _hashed(value_reader.rebuilding_commands(self._call, kind, key), digest):

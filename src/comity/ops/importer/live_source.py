@@ -128,6 +128,8 @@ class LiveImport:
                 raise reply
             cursor, found = reply
             keys = [key for key in dict.fromkeys(found) if self._target.wants(database, key)]
+            if self._servers.is_comity:
+                keys = [key for key in keys if not comity_source.RELEASED_PROBE_KEY.fullmatch(key)]
             for start in range(0, len(keys), BATCH_KEYS):
                 yield keys[start : start + BATCH_KEYS]
             if cursor == b"0":

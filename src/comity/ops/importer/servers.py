@@ -7,12 +7,14 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
+from urllib.parse import urlsplit
 
 import redis
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
 from comity.client.errors import reply_code
 from comity.ops.importer.connection import BulkConnection, Command, as_mapping, is_error
+from comity.values.urls import parse_database
 
 Address = tuple[str, int]
 MAX_REDIRECTS = 16
@@ -23,8 +25,16 @@ NO_PASSWORD_SIGNS = ("no password is set", "without any password configured")
 
 def source_options(url: str) -> dict[str, Any]:
     """Return redis-py's connection options for a source's URL. Raise `ValueError` if it is invalid."""
-    url = re.sub(r"^valkey(s?)://", r"redis\1://", url.strip())
-    return dict(redis.connection.parse_url(url))  # type: ignore[no-untyped-call]
+    scheme, _, rest = url.strip().partition("://")
+    scheme = scheme.lower().replace("valkey", "redis")
+    options = dict(redis.connection.parse_url(f"{scheme}://{rest}"))  # type: ignore[no-untyped-call]
+    if scheme != "unix":
+        parse_database(urlsplit(url).path)  # redis-py ignores a path that is not a number.
+    try:
+        BulkConnection(options)
+    except TypeError as error:
+        raise ValueError(f"the source's URL has an unsupported option: {error}") from None
+    return options
 
 
 def parse_address(text: str, default_host: str) -> Address:

@@ -28,12 +28,12 @@ Call = Callable[[Command], Any]
 
 
 def first_read(kind: str, key: bytes) -> Command:
-    """Return the first command that reads a value, so that a caller can pipeline it for many keys."""
+    """Return the first command that reads a collection or stream, so that a caller can pipeline it."""
     if kind in SCAN_COMMANDS:
         return SCAN_COMMANDS[kind], key, b"0", b"COUNT", PAGE
     if kind == "list":
         return b"LRANGE", key, b"0", b"%d" % (PAGE_ELEMENTS - 1)
-    return (b"GET", key) if kind == "string" else (b"XINFO", b"STREAM", key)
+    return b"XINFO", b"STREAM", key
 
 
 def field_expiry_read(key: bytes, fields: list[bytes]) -> Command:
@@ -115,7 +115,8 @@ def _group_commands(call: Call, key: bytes, group: dict[bytes, Any]) -> Iterator
     for consumer in call((b"XINFO", b"CONSUMERS", key, name)):
         yield b"XGROUP", b"CREATECONSUMER", key, name, as_mapping(consumer)[b"name"]
     for entry_id, consumer, idle_ms, deliveries in _pending(call, key, name):
-        delivered_ms = max(0, int(time.time() * 1000) - idle_ms)
+        # An entry that XNACK has released has the idle time -1. Anyone may claim it at once.
+        delivered_ms = max(1, int(time.time() * 1000) - idle_ms) if idle_ms >= 0 else 1
         options = b"RETRYCOUNT", b"%d" % deliveries, b"FORCE", b"JUSTID", b"TIME", b"%d" % delivered_ms
         yield b"XCLAIM", key, name, consumer, b"0", entry_id, *options
 
