@@ -88,6 +88,14 @@ def test_encrypted_engine_behaves_like_plain_engine(
         assert encrypted.get_many(keys) == plain.get_many(keys)
 
 
+def test_scan_decrypts_keys_that_expire_together_with_the_empty_key() -> None:
+    encrypted = EncryptedEngine(MemoryEngine(), cipher())
+    family = layout.family_prefix(PREFIX, layout.FAMILY_EXPIRY)
+    puts = [(layout.expiry_key(family, 5, key), b"") for key in (b"", b"\0", b"other")]
+    encrypted.write(puts)
+    assert list(encrypted.scan(family, layout.prefix_end(family))) == puts
+
+
 def test_keys_with_same_expiry_scan_in_order_repeatedly() -> None:
     plain, encrypted = MemoryEngine(), EncryptedEngine(MemoryEngine(), cipher())
     family = layout.family_prefix(PREFIX, layout.FAMILY_EXPIRY)

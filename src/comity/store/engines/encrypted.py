@@ -83,13 +83,11 @@ class EncryptedView:
         if not together:
             return
         reveal, first = self._cipher.decrypt_name, together[0][0]
-        if _has_key_name(first):
-            found = [
-                (place[:_PLAIN_BYTES] + reveal(place[_PLAIN_BYTES:]), value) for place, value in together
-            ]
-            found.sort()
-        else:
-            found = together
+        # The row of the empty key has no encrypted name, and can share its prefix with rows that have one.
+        found = sorted(
+            (place[:_PLAIN_BYTES] + reveal(place[_PLAIN_BYTES:]) if _has_key_name(place) else place, value)
+            for place, value in together
+        )
         if len(found) > MIN_CACHED_ROWS:
             self._sorted_rows_cache = (writes, first[:_PLAIN_BYTES], found)
         for key, value in found:
