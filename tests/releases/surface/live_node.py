@@ -102,7 +102,9 @@ def _resp_names(node, expected):
             names.add(name)
     yield from (f"RESP command: {name}" for name in commands)
     yield from (f"CONFIG GET: {name}" for name in names)
-    yield from (f"INFO field: {name}" for name in re.findall(r"^(\w+):", node.command("INFO"), re.MULTILINE))
+    # The releases counted the errors of internal commands, which no client received.
+    fields = set(re.findall(r"^(\w+):", node.command("INFO"), re.MULTILINE)) - {"errorstat_CONFLICT"}
+    yield from (f"INFO field: {name}" for name in fields)
 
 
 def _key_paths(value, prefix=""):

@@ -2,8 +2,7 @@
 
 import pytest
 from tests.conformance.deployment import Client
-from tests.support.backup_setup import start_backup
-from tests.unit.backup.test_restore import directory_of
+from tests.support.backup_setup import directory_of, start_backup
 
 import comity
 from comity.cli import recover

@@ -11,30 +11,20 @@ from typing import Any
 import pytest
 import typer
 from tests.support.backup_cluster import BackupHarness
-from tests.support.backup_setup import start_backup
+from tests.support.backup_setup import BOOTSTRAP, directory_of, start_backup
 from tests.support.memory_cluster import Cluster
 
 from comity.backup.restore_online import restore_commands
 from comity.cli import recover
 from comity.cli.backup import verify
 from comity.ops.backup import recovery
-from comity.server.datadir import _LOCK, Bootstrap, DataDirectory
+from comity.server.datadir import _LOCK, DataDirectory
 from comity.store.engines.rocksdb import RocksEngine
-
-BOOTSTRAP = Bootstrap("1=127.0.0.1:1,2=127.0.0.1:2,3=127.0.0.1:3", False)
 
 
 @pytest.fixture(autouse=True)
 def no_node_is_reachable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "_is_reachable", lambda _: False)
-
-
-def directory_of(cluster: Cluster, node: int, within: Path) -> Path:
-    path = within / f"node-{node}"
-    DataDirectory(str(path), "comity", node, BOOTSTRAP).close()
-    for name, data in cluster.segments[node].items():
-        (path / "wal" / name).write_bytes(data)
-    return path
 
 
 def test_restore_of_default_includes_keys_kept_from_a_dropped_keyspace() -> None:
