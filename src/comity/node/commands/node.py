@@ -79,7 +79,7 @@ class NodeCommands(Commands):
         return _reply_since(args, lambda since: msgspec.json.encode(self.context.events.events_since(since)))
 
     def _verdict(self, connection: Connection, args: list[bytes]) -> bytes:
-        """Handle COMITY.VERDICT json: record a result of the consistency probe, `comity watch`."""
+        """Handle COMITY.VERDICT json: record a result of the consistency probe, `comity probe`."""
         try:
             self.cluster_status.record_verdict(msgspec.json.decode(args[1], type=Verdict))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

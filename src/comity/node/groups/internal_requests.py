@@ -74,7 +74,7 @@ def submit(
             error = group.check_command(run, COMMAND_INFO_BY_NAME[args[0]], args)
             if error is OVERLOADED and run.commands:
                 group.submit(run)  # This batch is full.
-                run = ClientRequest(session, group, route, LOG, group.level, [], now_ns, size, 0, done)
+                run = ClientRequest(session, group, route, mode, level, [], now_ns, size, 0, done)
                 error = group.check_command(run, COMMAND_INFO_BY_NAME[args[0]], args)
             if error is not None:
                 return error

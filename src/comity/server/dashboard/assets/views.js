@@ -50,7 +50,7 @@ export function findProblems({ cluster, error }) {
   return results;
 }
 
-/** Returns each keyspace's newest verdict from `comity watch`, across all nodes. */
+/** Returns each keyspace's newest verdict from `comity probe`, across all nodes. */
 function latestVerdicts(cluster) {
   const results = new Map();
   for (const { sight } of cluster.nodes) {
