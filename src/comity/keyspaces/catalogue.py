@@ -19,14 +19,17 @@ from comity.replica import View
 
 DEFAULT = "default"
 ACTIVE = "active"
+"""The state of a group that is neither being created nor being dropped; see `GroupSpec.state`."""
 ENGINE = "engine"
 """The replication mode of keyspaces that are stored in an external backend."""
 
 MAX_KEYSPACES = 1000
 MAX_GROUPS = 4000
 MAX_DECISIONS = 50
+"""The number of entries that `Catalogue.decisions` keeps."""
 MAX_NAME_LENGTH = 64
 FIRST_GROUP_ID = 0x8000_0000
+"""The ID of the first group that the catalogue defines. The metadata group has ID 0."""
 
 
 class KeyspaceError(ValueError):
@@ -154,6 +157,7 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     node: int = msgspec.field(name="node")
     """The node whose overrides were changed, or 0 for the cluster-wide settings."""
     before: dict[str, str | None] = msgspec.field(name="before", default={})
+    """The previous value of each changed setting; None means unset."""
     after: dict[str, str | None] = msgspec.field(name="after")
     """The new value of each changed setting; None means unset."""
     undoes: int = msgspec.field(name="undoes", default=0)
@@ -185,7 +189,8 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     acl_enforced: bool = msgspec.field(name="guarded", default=False)
     # The key that signs authentication tokens.
     token_key: str = msgspec.field(name="token_key", default="")
-    # Revoked token IDs, each with the token's expiry time.
+    # Revoked token IDs, and entries that revoke all earlier tokens of a deleted user. Each has the time (Unix
+    # milliseconds) by which those tokens have certainly expired.
     revoked: dict[str, int] = msgspec.field(name="revoked", default={})
     # For each node that was given a join token, the token's hash or, once used, the name of its data
     # directory.
@@ -204,7 +209,8 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     machines: dict[int, Machine] = msgspec.field(name="machines", default={})
     # Placement constraints: the nodes that may host each restricted keyspace.
     allowed_nodes: dict[str, tuple[int, ...]] = msgspec.field(name="homes", default={})
-    # Recent automatic actions, as (Unix milliseconds, reason).
+    # Recent notable actions, as (Unix milliseconds, reason): automatic rebalancing, splits and merges,
+    # migrations that skipped a node, and a restore from backup.
     decisions: tuple[tuple[int, str], ...] = msgspec.field(name="decisions", default=())
     # The shard count that the operator requested, by keyspace.
     requested_shards: dict[str, int] = msgspec.field(name="asked", default={})
@@ -221,10 +227,10 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     directories: dict[int, str] = msgspec.field(name="directories", default={})
     """The name of the data directory of each node that is or was a member. Empty before format 8."""
     databases: dict[int, str] = msgspec.field(name="databases", default={})
-    """The keyspace of each database that SWAPDB has given another one than its own. See `databases`."""
+    """The name of the keyspace that stores each database, if SWAPDB has changed it. See `databases`."""
     on_all_voters: tuple[str, ...] = msgspec.field(name="on_all_voters", default=())
-    """The keyspaces of databases that a write created and no operator has altered. Like the metadata group,
-    they get a replica on every voting member.
+    """The keyspaces of databases that were created on demand, are not defined in the node's settings, and
+    have not been altered. Like the metadata group, they get a replica on every voting member.
     """
     swap: DatabaseSwap | None = msgspec.field(name="swap", default=None)
     """The running swap of two databases. See `database_swaps`."""
@@ -245,7 +251,9 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def has_keyspace(self, name: str) -> bool:
-        """Return True if a keyspace with this name exists."""
+        """Return True if a keyspace with this name has a shard map and was not dropped. This is False for
+        `default` while the metadata group stores all its keys.
+        """
         return name in self.shard_maps() and name not in self.dropped_with_keys
 
     def shard_maps(self) -> dict[str, Shards]:
@@ -253,7 +261,7 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
         return self.shards if self.format >= WITH_SHARDS else _unsharded_maps(self.keyspaces)
 
     def groups_of(self, name: str) -> list[GroupSpec]:
-        """Return the groups that store the keys of a keyspace."""
+        """Return the groups that store the keys of a keyspace, except the metadata group."""
         shards = self.shard_maps().get(name)
         numbers = shards.groups if shards is not None else ()
         return [group for group in self.keyspaces.values() if group.number in numbers]
@@ -354,7 +362,7 @@ def with_groups(
 def find(catalogue: Catalogue, name: str) -> GroupSpec:
     """Return the first group of a keyspace; all its groups have the same mode, level and options.
 
-    Raises `KeyspaceError` if the keyspace does not exist.
+    Raises `KeyspaceError` unless `Catalogue.has_keyspace` is true for it.
     """
     if not catalogue.has_keyspace(name):
         others = [
@@ -418,7 +426,7 @@ def with_machine(catalogue: Catalogue, node: int, machine: Machine) -> Catalogue
 
 
 def with_decision(catalogue: Catalogue, wall_ms: int, reason: str) -> Catalogue:
-    """Append the reason for an automatic action to the catalogue's bounded list of decisions."""
+    """Append the reason for an action to the bounded list `Catalogue.decisions`."""
     return msgspec.structs.replace(
         catalogue, decisions=(*catalogue.decisions, (wall_ms, reason))[-MAX_DECISIONS:]
     )
@@ -454,7 +462,7 @@ def with_all_voters(catalogue: Catalogue, name: str, wanted: bool) -> Catalogue:
 
 
 def layout_of(catalogue: Catalogue) -> Layout:
-    """Return the current placement of groups on nodes."""
+    """Return the desired placement of all groups except the metadata group."""
     return Layout(catalogue.machines, (group.nodes for group in catalogue.keyspaces.values()))
 
 

@@ -10,7 +10,9 @@ from comity.formats.versions import WITH_SETTINGS_HISTORY
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, Revision, encode
 
 ALL_NODES = 0
+"""The node ID that stands for the cluster-wide settings."""
 MAX_SETTINGS = 1000
+"""The limit on the cluster-wide settings and all per-node overrides together."""
 MAX_REVISIONS, MAX_HISTORY_BYTES = 100, 16 << 10
 """Limits on the history, which is rewritten with every catalogue update. The newest revision is
 always kept.

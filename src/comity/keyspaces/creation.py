@@ -33,8 +33,9 @@ CANDIDATE_REPLICA_COUNTS = range(1, 10)
 class KeyspaceSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A keyspace as a user requests it, before defaults are filled in.
 
-    An empty `level` means the strongest, 0 `replicas` all members, 0 `shards` one shard, and an empty
-    `partition` whatever suits the shard count. `options` are the protocol's options as text.
+    An empty `level` means the strongest, 0 `shards` one shard, and an empty `partition` whatever suits the
+    shard count. 0 `replicas` means one on each of `allowed_nodes`, or on each voting member if that is empty.
+    `options` are the protocol's options as text.
     """
 
     name: str
@@ -159,7 +160,9 @@ def check(protocols: Mapping[str, AnyProtocol], spec: KeyspaceSpec) -> None:
 
 
 def describe_mismatch(protocols: Mapping[str, AnyProtocol], found: GroupSpec, spec: KeyspaceSpec) -> str:
-    """Describe how an existing keyspace differs from the values that a spec sets; "" if it matches."""
+    """Describe how an existing keyspace differs from a spec in its mode, or in the level, options and replica
+    count that the spec sets. Return "" if these match.
+    """
     differences: list[str] = []
     if spec.replication != found.replication:
         differences.append(f"is {found.replication}, not {spec.replication}")

@@ -216,7 +216,7 @@ def as_text(explained: Mapping[str, Any]) -> str:
 
 
 def _summary(explained: Mapping[str, Any], here: Mapping[str, Any]) -> list[str]:
-    """Format the main guarantees, one line each."""
+    """Format the main guarantees, one line each. `here` has the details of the keyspace's default level."""
     foreign = explained["replication"] == ENGINE
     stale = here["stale"] and explained["replicas"] > 1
     lines = _format_row("reads", "may be stale" if stale else "always see the latest acknowledged write")

@@ -141,7 +141,7 @@ def current_spec(catalogue: Catalogue, name: str, members: int) -> DesiredState:
 
 def may_begin(catalogue: Catalogue, name: str) -> bool:
     """Return True if the keyspace has a pending change, no running migration conflicts with it, and the limit
-    on concurrent migrations has not been reached.
+    on concurrent migrations has not been reached. That limit does not apply to the creation of a database.
     """
     moves = catalogue.migrations
     if name not in catalogue.desired or name in moves:
@@ -177,8 +177,8 @@ Members = Callable[[int], Sequence[int]]
 def begin(
     catalogue: Catalogue, name: str, members: Members, workers: dict[int, tuple[int, int]], reason: str = ""
 ) -> Catalogue:
-    """Return the catalogue with new target groups and a migration that starts copying a keyspace's keys to
-    them, according to its desired state. Raises `KeyspaceError`.
+    """Return the catalogue with a migration towards a keyspace's desired state, and with its target groups
+    unless the keyspace is being dropped. A new database is created at once instead. Raises `KeyspaceError`.
     """
     wanted = catalogue.desired[name]
     if _is_new_database(catalogue, name):

@@ -38,6 +38,7 @@ MIN_SAMPLE_SHARE = 0.05
 command, because overhead dominates its own measurement.
 """
 MAX_STEPS = 32
+"""The maximum number of steps in one plan."""
 
 
 class GroupLoad(NamedTuple):

@@ -31,7 +31,7 @@ def shared_labels(one: Machine, other: Machine) -> int:
 
 
 class Layout:
-    """The current placement of groups on nodes, used to place further groups."""
+    """The placement of groups on nodes so far, used to place further groups."""
 
     def __init__(
         self, machines: Mapping[int, Machine] = NO_MACHINES, groups: Iterable[Sequence[int]] = ()
@@ -60,6 +60,7 @@ class Layout:
         left = list(possible)
 
         def rank(node: int) -> tuple[int, int, int]:
+            """Return a node's sort key; the lowest is chosen next."""
             here, others = self.machines.get(node, UNLABELLED), (*beside, *chosen)
             near = sum(shared_labels(here, self.machines.get(other, UNLABELLED)) for other in others)
             return (

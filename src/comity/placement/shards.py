@@ -10,9 +10,11 @@ import msgspec
 from comity.placement.slots import SLOTS, slot_of
 
 WHOLE = "whole"
+"""The partitioning of a keyspace that has a single shard."""
 HASH = "hash"
 RANGE = "range"
 SLOT_BYTES = 2
+"""The length of a hash slot number when it is encoded as a shard boundary."""
 
 
 def _constant_point(key: bytes) -> bytes:

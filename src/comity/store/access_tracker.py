@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 MIN_GENERATION_KEYS = 1000
+"""The initial value of `AccessTracker.generation_keys`."""
 
 
 class AccessTracker:
@@ -18,7 +19,7 @@ class AccessTracker:
         self.recent_reads: dict[bytes, int] = {}
         self.older_reads: dict[bytes, int] = {}
         self.generation_keys = MIN_GENERATION_KEYS
-        """The number of distinct keys at which a new generation starts."""
+        """A new generation starts when more distinct keys than this have been read."""
         self.recent_start_index = 0
         """The log index at which the current generation started. Keys written after it count as recently
         used.
@@ -27,7 +28,9 @@ class AccessTracker:
         """The log index at which the previous generation started."""
 
     def record_reads(self, commands: Sequence[list[bytes]], index: int) -> None:
-        """Count the keys of read commands that were executed at log index `index`."""
+        """Count the keys of read commands that were executed at log index `index`: all keys of MGET, and the
+        first argument of any other command.
+        """
         recent = self.recent_reads
         for args in commands:
             for key in args[1:] if args[0].upper() == b"MGET" else args[1:2]:

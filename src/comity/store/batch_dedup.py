@@ -60,7 +60,9 @@ class BatchDedupTable:
         self._limits = limits
         self.rows: dict[int, OriginRow] = {}
         self.changed_origins: dict[int, None] = {}
+        """The origins that were updated or evicted since the last flush, as an ordered set."""
         self._stored_as_format_1: dict[int, None] = {}
+        """The origins whose stored rows are in format 1; see `begin_flush`."""
 
     def admit(self, batch: Batch, index: int) -> OriginRow | None:
         """Return the deduplication state of the node that proposed a batch, creating it for a new node or

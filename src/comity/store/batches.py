@@ -80,7 +80,9 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 FROZEN: list[bytes] = []
+"""The `Answer.replies` of a batch that was routed by an outdated catalogue. Compare it by identity."""
 LOCKED: list[bytes] = []
+"""The `Answer.replies` of a batch that was rejected because of a locked key. Compare it by identity."""
 
 PLAIN_SET = frozenset({b"SET", b"set", b"Set"})
 """Spellings of SET that take the fast path when the command has only a key and a value."""
@@ -119,7 +121,9 @@ def encode_batch(
     version: int = 0,
     refusals: int = 0,
 ) -> bytes:
-    """Encode a `Batch`, using the compact form if all commands are plain SETs."""
+    """Encode a `Batch`, using the compact form if it has at least `MIN_COMPACT_COMMANDS` commands and all are
+    plain SETs.
+    """
     head = (origin, incarnation, sequence, after, version, protocol)
     last = (refusals,) if refusals else ()
     if len(commands) >= MIN_COMPACT_COMMANDS and _all_plain_sets(commands):

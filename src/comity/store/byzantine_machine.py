@@ -37,9 +37,11 @@ MAX_REPLY_BYTES = 32 << 20
 
 _FORBIDDEN_COMMANDS = frozenset(INTERNAL) - {b"COMITY.EFFECTS"}
 _FORBIDDEN_COMMAND_PLACEHOLDER = [b"(only nodes give this command)"]
+"""An unknown command that replaces a forbidden one, so that its reply is an error."""
 
 
 def _execute_within(context: CommandContext, args: list[bytes]) -> bytes:
+    """Execute a command nested in another, but reject the internal commands that transfer values."""
     return execute_nested(
         context,
         _FORBIDDEN_COMMAND_PLACEHOLDER

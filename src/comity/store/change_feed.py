@@ -39,7 +39,9 @@ class ChangeFeed:
         self.enabled = False
         """Whether there are listeners. Changes are collected only while this is true."""
         self.expired_keys = self.evicted_keys = self.flushes = 0
-        """The node's totals of expired keys, evicted keys and FLUSHALLs, kept even without listeners."""
+        """The node's totals of expired keys, of evicted keys, and of times that a group was emptied by
+        FLUSHALL or FLUSHDB. They are kept even without listeners.
+        """
         self.listeners: list[Callable[[], None]] = []
         self.group = 0
         """The group whose changes are being published."""
@@ -57,7 +59,9 @@ class ChangeFeed:
         backend.
         """
         self.all_keys_changed = False
-        """Whether any key may have changed, because of a FLUSHALL or because changes were missed."""
+        """Whether any key may have changed, for example after a FLUSHALL or because changes may have been
+        missed.
+        """
         self.current_command_changes: Touched = {}
         """The keys written by the command that is executing."""
 
@@ -103,4 +107,4 @@ class ChangeFeed:
 
 
 UNWATCHED = ChangeFeed()
-"""The default feed, which never has listeners."""
+"""A feed that never has listeners, for state machines whose changes are not published."""

@@ -45,7 +45,9 @@ class ClientRecord(msgspec.Struct, array_like=True, gc=False):
     used: int
     """The session table's logical clock at the last use of this session, for LRU eviction."""
     answers: dict[int, StoredReply]
+    """The replies recorded without a digest, by sequence number."""
     receipts: StoredReceipts | None = None
+    """The requests recorded with a digest of their command, from format 8 on."""
 
 
 class ClientRow:
@@ -86,11 +88,13 @@ class SessionTable:
     def __init__(self, limits: ReplicatedLimits, forgotten: ExpiredSessions) -> None:
         self.limits = limits
         self.expired = forgotten
+        """The tombstones of evicted sessions."""
         self.rows: OrderedDict[bytes, ClientRow] = OrderedDict()
         self.lru_clock = 0
         """A logical clock that advances with each use of a session, and defines the LRU order."""
         self.reply_bytes = 0
         self.changed_clients: dict[bytes, None] = {}
+        """The clients whose sessions were updated or evicted since the last flush, as an ordered set."""
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -252,6 +256,7 @@ class SessionTable:
         return found[::-1]
 
     def _advance_window(self, row: ClientRow, last: int) -> None:
+        """Make `last` the highest sequence number, and remove the replies that are now too far behind it."""
         window = self.limits.client_answers
         passed: Iterable[int] = range(row.last_sequence - window + 1, last - window + 1)
         if last - row.last_sequence > 1:
@@ -262,6 +267,7 @@ class SessionTable:
         row.last_sequence = last
 
     def _drop_replies(self, row: ClientRow) -> None:
+        """Discard the contents of the oldest replies until the session is within its byte limit."""
         for sequence, (protocol, answer) in row.answers.items():
             if answer is not None:
                 row.answers[sequence] = (protocol, None)

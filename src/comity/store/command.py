@@ -11,13 +11,16 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 
 Apply = Callable[[CommandContext, list[bytes]], bytes]
+"""A command handler: it takes the context and the arguments, name first, and returns the encoded reply."""
 
 ONE_KEY = (1, 1, 1)
+"""Key positions as (first, last, step), like the three constants below."""
 TWO_KEYS = (1, 2, 1)
 ALL_KEYS = (1, -1, 1)
 KEY_VALUE_PAIRS = (1, -1, 2)
 
 READ_ACCESS = ("RO access",)
+"""A value for `Command.key_access`, like the other `_ACCESS` constants."""
 METADATA_ACCESS = ("RO",)
 READ_UPDATE_ACCESS = ("RW access update",)
 OVERWRITE_ACCESS = ("OW update",)
@@ -34,6 +37,7 @@ RANGE_SCAN_TIP = "request_policy:special"
 """The routing tip of a range scan, which has no standard request policy."""
 
 SLOW_ON_LARGE_VALUE = "the value is large, because it is rewritten"
+"""A value for `Command.slow_on`."""
 SLOW_ON_MANY_KEYS = "there are many keys"
 
 
@@ -81,6 +85,8 @@ class Command:
 
     - "publishes": a Pub/Sub message. Scripts defer it until their writes are committed.
     - "shard_channels": channels that hash to slots, as keys do.
+    - "streams": its keys follow the word STREAMS.
+    - "stores": a STORE or STOREDIST option may name a further key.
     - "secret": possibly passwords, which MONITOR and SLOWLOG redact.
     """
     first_key: int
@@ -90,6 +96,7 @@ class Command:
     apply: Apply
     group: str
     since: str
+    """The Redis version that COMMAND DOCS reports as having introduced the command."""
     summary: str
     complexity: str
     syntax: str = ""

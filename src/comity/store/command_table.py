@@ -96,7 +96,7 @@ TABLE: Mapping[bytes, Command] = MappingProxyType(
         )
     }
 )
-"""All commands, by upper-case name."""
+"""All commands that clients can send, by upper-case name."""
 
 INTERNAL: Mapping[bytes, Command] = MappingProxyType(
     {
@@ -122,7 +122,7 @@ _COMMAND_BY_SPELLING: dict[bytes, Command] = {
 
 
 def find(name: bytes) -> Command | None:
-    """Return the command with this name in any letter case, or None."""
+    """Return the client command with this name in any letter case, or None. `INTERNAL` is not searched."""
     return _COMMAND_BY_SPELLING.get(name) or TABLE.get(name.upper())
 
 
@@ -154,6 +154,7 @@ SINGLE_KEY_COMMANDS = frozenset(
     if (entry.first_key, entry.last_key, entry.numkeys_at) == (1, 1, 0)
     and entry.flags.isdisjoint({"streams", "stores"})
 )
+"""The names of the commands whose only key is their first argument."""
 
 
 def nested_command(args: list[bytes]) -> list[bytes]:
@@ -227,6 +228,7 @@ def unknown_subcommand(container: Command, name: bytes) -> bytes:
 
 
 def _c_string(text: bytes) -> bytes:
+    """Return the text up to its first NUL byte, which is all that Redis would print."""
     return text.partition(b"\0")[0]
 
 

@@ -25,8 +25,11 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 
 RENEWAL_NS = 250 * MILLISECOND_NS
+"""How often a node repeats its statuses that are not idle."""
 LEASE_NS = 1500 * MILLISECOND_NS
+"""How long a peer's status stays valid unless it is repeated."""
 IDLE = ScriptStatus()
+"""The status of a node that runs no long script and asks for no hold."""
 
 
 def busy_error(is_function: bool) -> bytes:

@@ -82,7 +82,7 @@ WRITES_TOO_MUCH = b"-ERR a script can write at most %d bytes; split the work int
 MAX_BATCH_WORK = 3_000_000
 """The work after which no further script joins a batch; see `LuaLimits.slice_work`."""
 MAX_PROXIED_SCRIPTS = 64
-"""The number of pipelined scripts in one proxied request, where each carries its source."""
+"""The maximum number of pipelined scripts in one proxied request, where each carries its source."""
 QUEUED_COMMAND_WORK = 2000
 """The work of one command of a transaction, apart from that of its script."""
 ARGUMENTS_PER_WRITE = 3
@@ -265,6 +265,7 @@ class ScriptExecutor(Commands):
         guarded = connection.permissions is not None and not connection.permissions.unrestricted
 
         def call(words: list[bytes]) -> bytes:
+            """Execute one `redis.call` of the script on the overlay, and return the encoded reply."""
             if self.clients.monitor.monitors:
                 self.clients.monitor.broadcast_command(overlay.selected_database(database), "lua", words)
             command = find(words[0])
@@ -317,6 +318,9 @@ class ScriptExecutor(Commands):
             return overlay.call(words, command)
 
         def is_permitted(words: list[bytes]) -> bool | None:
+            """Return whether the client's ACLs allow a command, or None if it is unknown or has the wrong
+            arity.
+            """
             command = find(words[0])
             if command is None or not arity_fits(command, len(words)):
                 return None
@@ -366,6 +370,7 @@ class ScriptExecutor(Commands):
         self._schedule(number)
 
     def _schedule(self, number: int) -> None:
+        """Mark a group's queue for the next `tick`."""
         self._dirty_groups[number] = self.context.dirty_groups[number] = None
 
     def submit_transaction(
@@ -587,6 +592,7 @@ class ScriptExecutor(Commands):
         overlay: Overlay | None = None
 
         def check() -> bytes:
+            """Return why the script must be interrupted (`HELD` or `STALE`), or b"" if it may continue."""
             nonlocal overlay
             below = group.machine.context
             if self.router.serving_handle(number) is not group or group.closed_reason:
@@ -606,6 +612,7 @@ class ScriptExecutor(Commands):
                 _execute_on_overlay(item, overlay)
 
         def on_finished(interruption: bytes) -> None:
+            """Propose the script's writes, or else requeue, retry, reject or hand over the request."""
             queue.long_request = None
             self._schedule(number)
             if interruption == HELD:
@@ -685,7 +692,9 @@ class ScriptExecutor(Commands):
         self._schedule(number)
 
     def _retry(self, queue: SpeculationQueue, items: list[SpeculativeRequest]) -> None:
-        """Queue requests again after a conflict, and reject those that have run out of attempts and time."""
+        """Queue requests again after a conflict, and reject those that have run out of both attempts and
+        time. Pipelined scripts go back to their connection's queue instead.
+        """
         self._requeue([item for item in items if item.is_pipelined])
         late = self.context.now_ns - self.context.request_timeout_ns
         for item in reversed([item for item in items if not item.is_pipelined]):

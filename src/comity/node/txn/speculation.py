@@ -37,9 +37,13 @@ class SpeculativeRequest(msgspec.Struct, eq=False):
     accessed.
     """
     requeue: Callable[[], None] = lambda: None
-    """Puts the command back in the client's queue, to be routed again after its keys have migrated."""
+    """Puts the command back in the client's queue, to be routed again, for example after its keys have
+    migrated.
+    """
     watches: tuple[Read, ...] = ()
+    """The keys that the transaction watches, with the versions that they had at WATCH."""
     reply: bytes = b""
+    """The reply from the latest execution, which is sent once its writes have been applied."""
     conflicts: int = 0
     """The number of earlier attempts that failed with a version conflict."""
     is_long: bool = False
@@ -54,7 +58,11 @@ class SpeculativeRequest(msgspec.Struct, eq=False):
 
 
 class ConflictSet(msgspec.Struct, eq=False):
-    """Requests that share keys or a connection, and whose effects are therefore applied all or not at all."""
+    """Executed requests whose writes form one log command, and so are applied all or not at all.
+
+    Normally this is a whole batch. A batch that contains a retry is split, so that a request shares a set
+    with a retried one only if keys or connections link them.
+    """
 
     items: dict[int, SpeculativeRequest] = {}
     """The requests, by their position in the execution order."""
@@ -65,7 +73,9 @@ class ConflictSet(msgspec.Struct, eq=False):
     publications: list[list[bytes]] = []
     """The PUBLISH commands to run once the effects have been applied."""
     swap_epoch: int = 0
-    """The group's swap epoch when the requests ran. In a later epoch, a retry must be routed again."""
+    """The group's swap epoch (see `Catalogue.swap_epochs`) when the requests were proposed. In a later epoch,
+    a retry must be routed again.
+    """
 
     def add(
         self, position: int, item: SpeculativeRequest, effects: list[list[bytes]], footprint: set[object]

@@ -14,6 +14,7 @@ from comity.replica import NEVER
 from comity.store.txn_table import TxnTable
 
 POLL_INTERVAL_NS = 10 * MILLISECOND_NS
+"""The longest time between two checks of the waiting transactions."""
 MAX_SCANNED_TXNS = 1000
 """The maximum number of waiting transactions that one call of `pop_ready` examines."""
 YIELD_NS = 4 * MILLISECOND_NS
@@ -50,6 +51,7 @@ class TxnWaitQueue:
         self.deadline_ns = NEVER
         """When to call `pop_ready` again, even if no key is released before then."""
         self._reserved_keys: Counter[bytes] = Counter()
+        """For each key, the number of transactions that have left the queue and not yet released it."""
         self._yielded_until_ns: dict[bytes, int] = {}
         """The keys that this node's transactions must leave alone so that other coordinators can lock them,
         each with the time when that ends.

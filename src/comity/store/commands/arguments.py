@@ -14,6 +14,7 @@ NO_SUCH_KEY = b"ERR no such key"
 WRONG_DATABASE = b"ERR DB index is out of range"
 
 _INTEGER_DIGITS = 20
+"""The length of the longest 64-bit integer, including its sign."""
 
 
 def integer(text: bytes) -> int:

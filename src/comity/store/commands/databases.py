@@ -1,6 +1,6 @@
-"""The table entries and arguments of the commands that name another database: MOVE, COPY and SWAPDB.
+"""The table entries of MOVE and SWAPDB, and detection of a MOVE or COPY that names another database.
 
-A group stores one database, so the client's node executes these commands. They never reach a log.
+A group stores one database, so the client's node coordinates these commands instead of passing them to a log.
 """
 
 from __future__ import annotations

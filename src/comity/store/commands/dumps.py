@@ -23,16 +23,23 @@ from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, STREAM, Value, new_value
 
 VERSION = 9
-"""The RDB version that DUMP writes, which Redis 5 and later can read."""
+"""The RDB version that DUMP writes, which Redis 5 and later can read. Streams and hashes with field TTLs get
+their own versions.
+"""
 MAX_VERSION = 80
+"""The highest RDB version that RESTORE accepts."""
 FLAVOR = Flavor.VALKEY
-"""The flavor in which DUMP writes a hash with field TTLs. No encoding of those suits both projects."""
+"""The flavor in which DUMP writes a hash with field TTLs. No encoding of those suits both Redis and
+Valkey.
+"""
 TYPES_BEFORE_FORMAT_9 = frozenset((*range(6), *range(10, 22)))
 """The RDB types that RESTORE accepts in log entries of earlier cluster formats."""
 CHECKSUM_BYTES_PER_VISIT = 16
 """Checksumming this many bytes counts as scanning one key, towards a log entry's work limit."""
 MAX_DUMP_BYTES = 8 << 20
-"""The size limit of a dump before cluster format 9. Since then, it is that of a string."""
+"""The size limit of a dump. From cluster format 9 on, RESTORE and the DUMP of a string accept as much as a
+string may hold, if that is more.
+"""
 HEADER_BYTES = 16
 """Room for the type and the length that precede a string in a dump."""
 

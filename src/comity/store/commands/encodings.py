@@ -44,7 +44,9 @@ IGNORED_SETTINGS = {
 """Redis settings that are accepted for compatibility and have no effect."""
 
 MAX_EMBSTR_BYTES = 44
+"""The length of the longest string that Redis reports as `embstr`."""
 LISTPACK_BYTES_BY_SETTING = {-1: 4096, -2: 8192, -3: 16384, -4: 32768, -5: 65536}
+"""The byte limit of a listpack for each negative value of `list-max-listpack-size`."""
 
 
 def _is_integer(text: bytes) -> bool:

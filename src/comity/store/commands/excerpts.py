@@ -50,6 +50,7 @@ class Fetched(msgspec.Struct, array_like=True):
     """One key in the reply to COMITY.FETCH. COMITY.SEE uses the same form, without excerpts."""
 
     version: int
+    """The log index of the key's last write, as `CommandContext.version` reports it."""
     deleted: int
     """The log index of the last deletion in the key's hash bucket, which WATCH compares for a missing key."""
     commands: list[list[bytes]]

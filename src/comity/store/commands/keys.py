@@ -34,6 +34,7 @@ from comity.store.replies import ONE, ZERO, bulk
 from comity.store.values.node import ENTRY_BYTES
 
 SCAN_COUNT = 10
+"""The default COUNT of every SCAN call after the first."""
 FIRST_SCAN_COUNT = 128
 """The default COUNT of an iteration's first call, which therefore returns all of a small database."""
 

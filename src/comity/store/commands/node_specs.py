@@ -37,7 +37,9 @@ def echo(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def select(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """SELECT: select a database; only database 0 exists."""
+    """SELECT, if it reaches the state machine: accept only 0, because a group stores one database. The
+    client's node handles an ordinary SELECT.
+    """
     if integer(args[1]) != 0:
         raise CommandError(WRONG_DATABASE)
     return OK

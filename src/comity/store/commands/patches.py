@@ -209,6 +209,7 @@ def _edit_list(tree: Tree, edits: list[Edit]) -> None:
 
 
 def _edit_keys(value: Value, edits: list[Edit]) -> None:
+    """Apply edits to a collection other than a list."""
     for action, tree, key, expires_ms, element in edits:
         if action is Action.PUT:
             value.trees[tree].put(key, element)

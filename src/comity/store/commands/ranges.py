@@ -14,7 +14,7 @@ from comity.store.probe_keys import is_probe_key
 from comity.store.replies import bulk
 
 DEFAULT_LIMIT = 1000
-"""The number of keys in a reply if LIMIT is not given."""
+"""The maximum number of keys in a reply if LIMIT is not given."""
 MAX_SCANNED = 10_000
 """The maximum number of keys scanned for one reply, including expired ones."""
 MAX_REPLY_BYTES = 1 << 20

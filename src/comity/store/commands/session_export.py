@@ -18,10 +18,13 @@ from comity.store.replies import bulk
 
 EXPORT_SESSIONS = b"COMITY.SESSIONS"
 FIRST_POSITION = _SESSIONS = b"s"
+"""The position of the first page, which is also the stage byte for sessions."""
 _TOMBSTONES = b"t"
+"""The stage byte for tombstones, the records of evicted sessions."""
 
 PAGE_SESSIONS = 1000
 PAGE_REPLY_BYTES = 1 << 20
+"""A page of sessions ends once their stored replies exceed this many bytes."""
 PAGE_TOMBSTONES = 20_000
 
 _encode = msgspec.msgpack.Encoder().encode

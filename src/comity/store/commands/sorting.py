@@ -14,6 +14,9 @@ from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, Value, new_value
 
 SCORE_BYTES = 8
+"""The length of the prefix of a member's tree key: its score in a sorted set's score order, or its hash in a
+set.
+"""
 NOT_A_NUMBER = b"ERR One or more scores can't be converted into double"
 
 
