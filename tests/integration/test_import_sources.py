@@ -1,10 +1,12 @@
 """The import from running servers into an embedded store."""
 
+import json
 import shutil
 from contextlib import closing
 
 import pytest
 import redis
+from tests.support.cli_output import run_cli
 from tests.support.import_sources import FAR_MS, LIBRARY, contents, fill, raw_client, source_server
 from tests.support.reference_server import server_program
 
@@ -200,3 +202,42 @@ def test_invalid_source_url_is_rejected(url):
 def test_unreachable_source_raises_connection_error(store, tmp_path):
     with pytest.raises(redis.ConnectionError):
         run_import(f"unix://{tmp_path}/missing", store)
+
+
+@needs_redis
+def test_import_continues_after_the_source_drops_its_connections(store):
+    with source_server(REDIS) as port:
+        source = raw_client(port=port)
+        source.set("before", 1)
+
+        def disconnect(number):
+            if number == 1:
+                for kind in ("normal", "pubsub"):
+                    source.execute_command("CLIENT", "KILL", "TYPE", kind)
+                source.set("after", 2)
+
+        assert run_import(f"redis://127.0.0.1:{port}", store, disconnect) == (2, {})
+    assert store.get("after") == b"2"
+
+
+@needs_redis
+def test_command_selects_databases_and_lists_rejections_as_json(capsys):
+    with source_server(REDIS) as old, source_server(REDIS, "databases 4") as new:
+        for number in (0, 2, 7):
+            raw_client(port=old, db=number).set(f"key{number}", number)
+        source, url = f"redis://127.0.0.1:{old}", f"redis://127.0.0.1:{new}"
+
+        code, out, err = run_cli(capsys, "import", source, "--url", url, "--json", "--dry-run")
+        result = json.loads(out)
+        assert (code, [result[name] for name in ("keys", "refused", "different", "changing")]) == (
+            1,
+            [2, 1, 0, 0],
+        )
+        assert [(each["database"], each["key"]) for each in result["rejected"]] == [(7, "key7")]
+        assert "rejected: key7 (database 7): " in err
+        assert raw_client(port=new).dbsize() == 0
+
+        code, _, err = run_cli(capsys, "import", f"{source}/7", "--url", f"{url}/3")
+        assert not code
+        assert "other databases (0, 2)" in err
+        assert raw_client(port=new, db=3).keys() == [b"key7"]
