@@ -56,8 +56,8 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
     def session(self) -> Awaitable[str]:
         """A session token that covers everything this client has read and written.
 
-        Continue the session in another client with `other.session = await client.session`. Reading the
-        token takes one round trip to each node.
+        Continue the session in another client with `other.session = await client.session`. Reading the token
+        takes a round trip to each available node.
         """
         return self.caller.session_token()
 

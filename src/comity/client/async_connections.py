@@ -108,6 +108,7 @@ FAILOVER_CLASSES: dict[Any, Any] = {
     redis.asyncio.Connection: _TcpConnection,
     redis.asyncio.SSLConnection: _TlsConnection,
 }
+"""The class that replaces each of redis-py's connection classes to add failover."""
 
 
 class AsyncConnectionPool(redis.asyncio.ConnectionPool):

@@ -54,11 +54,13 @@ class Call:
         self.replies: list[Any] = []
         """The final replies. An error reply is stored as an exception."""
         self.writes = [request for request in requests if not request.info.idempotent]
+        """The requests that are not safe to repeat, including commands that the client does not know."""
         self.changes_database = any(request.info.changes_database for request in requests)
         """Whether the call contains SELECT. Resending a part of it would reach another database."""
         self.has_request_ids = (
             bool(self.writes) and not (pinned or self.changes_database) and self._can_use_request_ids()
         )
+        """Whether the writes are sent with request IDs, so that the server can deduplicate a retry."""
         self.sent = False
         """Whether the current attempt may have reached a node."""
         self.outcome_unknown = False
@@ -95,7 +97,7 @@ class Call:
 
     @property
     def blocks(self) -> bool:
-        """Whether the call contains a blocking command."""
+        """Whether the call contains a blocking command outside a transaction."""
         return not self.transaction and any(each.info.blocks for each in self.requests)
 
     def commands_to_send(self, numbers: RequestIds) -> list[CommandArgs]:

@@ -77,8 +77,8 @@ class Client(ExecutorMixin, redis.Redis):
     def session(self) -> str:
         """A session token that covers everything this client has read and written.
 
-        Continue the session in another client with `other.session = client.session`. Reading the token
-        takes one round trip to each node.
+        Continue the session in another client with `other.session = client.session`. Reading the token takes
+        a round trip to each available node.
         """
         return run_blocking(self.caller.session_token())
 

@@ -112,6 +112,7 @@ class _TlsConnection(_TcpConnection, redis.SSLConnection):
 
 
 FAILOVER_CLASSES: dict[Any, Any] = {redis.Connection: _TcpConnection, redis.SSLConnection: _TlsConnection}
+"""The class that replaces each of redis-py's connection classes to add failover."""
 
 
 class ConnectionPool(redis.ConnectionPool):

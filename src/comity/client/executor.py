@@ -387,7 +387,10 @@ class ExecutorMixin:
 
     @property
     def near(self) -> NearCache | None:
-        """The near cache, with the counters `hits`, `misses` and `size` (bytes); None if it is disabled."""
+        """The near cache, with the counters `hits`, `misses` and `size` (bytes).
+
+        It is None if it is disabled, or if the client has a dedicated connection.
+        """
         return self.connection_pool.caller.near if self._has_executor and self.connection is None else None
 
     @property

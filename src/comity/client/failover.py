@@ -23,6 +23,7 @@ SUSPECT_AFTER_S = 0.2
 BLOCKED_SUSPECT_AFTER_S = 2.0
 """The interval between probes of a node during a blocking command such as BLPOP."""
 CONNECT_TIMEOUT_S = 1.0
+"""The longest wait for a new socket to connect during a call."""
 MIN_TIMEOUT_S = 0.001
 """The shortest socket timeout. Zero would make the socket non-blocking."""
 
@@ -54,6 +55,7 @@ class FailoverMixin:
         self.tokens_on_node: Tokens = frozenset()
         """The client's session tokens that the node has already received or issued on this connection."""
         self.opened_s = 0.0
+        """The monotonic time of the last attempt to open a socket, or 0 if there was none."""
         self.handshake_done = False
         """Whether the consistency level and client tracking have been set up on the current socket."""
         self.in_multi = self.watching = False

@@ -34,6 +34,7 @@ POLL_INTERVAL_S = 0.001
 MAX_SILENCE_S = 1.0
 """How long the cache serves hits without a reply from the node, which may be partitioned."""
 MISSING = object()
+"""The result of `NearCache.lookup` for a miss. None cannot serve, because it is a valid reply."""
 
 
 class _Entry(NamedTuple):

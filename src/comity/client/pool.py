@@ -54,7 +54,7 @@ class Pool:
 
     @property
     def gauges(self) -> dict[str, float]:
-        """The pool's usage statistics."""
+        """The pool's usage statistics. `open` counts all of its connections, even those without a socket."""
         return {
             "open": len(self.free) + len(self.in_use),
             "free": len(self.free),

@@ -19,8 +19,9 @@ MAX_BATCH_COMMANDS = 1024
 ARGUMENT_OVERHEAD, REQUEST_OVERHEAD = 5, 1024
 """Upper bounds on the encoding overhead of one argument and of one signed request, in bytes."""
 MAX_REPLY_BYTES = 256 << 20
-"""No honest replica sends a larger reply."""
+"""The size limit of a signed reply. A larger one is treated as an error of that replica."""
 RETRY_S = 0.1
+"""The pause before reconnecting to a replica."""
 LOG_POSITION_MAX_AGE_S = 5.0
 """After this long without a verified reply, the client first sends an empty request to learn the current log
 position. Replicas reject a request that names too old a position.
@@ -33,6 +34,7 @@ class QueuedCommand(NamedTuple):
     args: list[bytes]
     protocol: Literal[2, 3]
     size: int
+    """An upper bound on the bytes that the command adds to a signed request."""
     until_s: float
     """The monotonic time at which the command times out."""
     reply: asyncio.Future[bytes]

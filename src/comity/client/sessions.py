@@ -1,7 +1,7 @@
 """Session tokens, which give a client read-your-writes and monotonic reads across nodes.
 
-Only levels weaker than linearizable need them. A token describes what a connection has seen. Only servers can
-merge tokens, so a session may hold one for each concurrent request.
+Only the levels between linearizable and eventual need them. A token describes what a connection has seen.
+Only servers can merge tokens, so a session may hold one for each concurrent request.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ class Session:
     def __init__(self, tokens: Tokens = frozenset()) -> None:
         self.tokens = tokens
         self.unverified_tokens = tokens
-        """Tokens that were imported from another client and that no node has accepted yet."""
+        """Tokens that no node has accepted yet: those imported from another client, or inherited in
+        a fork.
+        """
         self.version = 0
         """Incremented whenever the client may have seen a state that is newer than the near cache."""
         self._lock = threading.Lock()

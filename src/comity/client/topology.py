@@ -24,6 +24,7 @@ LINEARIZABLE = "linearizable"
 # Listen addresses that a client cannot connect to.
 WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})  # noqa: S104
 UNKNOWN_SHARDS = Shards(WHOLE, (b"",), (0,))
+"""The shard map assumed for a keyspace whose routes are not known: one shard with all keys."""
 
 
 @dataclass(eq=False, slots=True)
@@ -46,7 +47,7 @@ class Member:
     reported_latency: float = 0.0
     """The mean request latency that the node reports, in seconds."""
     recently_used: bool = False
-    """Whether the node has answered a request since the last topology refresh."""
+    """Whether a request's latency was recorded for the node since the last topology refresh."""
     connect_permits: threading.Semaphore = field(
         default_factory=lambda: threading.Semaphore(MAX_CONCURRENT_CONNECTS)
     )

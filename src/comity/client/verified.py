@@ -12,6 +12,7 @@ from redis.backoff import NoBackoff
 from comity.client.options import Options
 
 CONFLICTING_OPTIONS = frozenset({"host", "port", "nodes", "connection_pool", "username", "password", "retry"})
+"""The keywords that cannot be combined with `trust="quorum"`."""
 
 
 @contextmanager

@@ -48,9 +48,12 @@ class ProxyConnection:
 
     def _reset(self) -> None:
         self.watches: dict[bytes, tuple[int, int]] = {}
+        """The version of each watched key, which EXEC sends along for the replicas to compare."""
         self.queued: list[list[bytes]] | None = None
+        """The commands queued since MULTI, or None outside a transaction."""
         self.transaction_bytes = 0
         self.aborted = False
+        """Whether a command was rejected since MULTI, so that EXEC must fail."""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Process the client's commands until it disconnects."""
@@ -109,7 +112,9 @@ class ProxyConnection:
         return ABORTED if spoiled else self.quorum.submit(encode_exec(watched, queued), self.protocol)
 
     async def _handle_locally(self, name: bytes, args: list[bytes]) -> bytes | None:
-        """Return the reply to a connection-level command, or None for any other command."""
+        """Return the reply to a connection-level command, or None for any other command. Only WATCH asks the
+        replicas.
+        """
         match [name, *[word.upper() for word in args[1:3]]]:
             case [b"PING"]:
                 return resp.simple("PONG")

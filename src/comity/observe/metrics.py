@@ -282,6 +282,7 @@ def _numeric_fields(status: dict[str, Any], prefix: str = "") -> Iterable[tuple[
 
 
 def _buckets(histogram: _Histogram) -> tuple[list[tuple[str, float]], float]:
+    """Return a histogram's cumulative (upper bound, count) buckets and its sum, with times in seconds."""
     total = 0
     buckets = []
     for edge, count in zip(histogram.edges_ns, histogram.buckets, strict=False):

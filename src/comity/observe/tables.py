@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 def format_table(rows: Sequence[Sequence[object]]) -> list[str]:
-    """Format rows as lines, with numbers right-aligned and text left-aligned. The first row is the header."""
+    """Format rows as lines, right-aligning the columns of whole numbers. The first row is the header."""
     columns = list(zip(*([str(cell) for cell in row] for row in rows), strict=True))
     cells = []
     for column in columns:

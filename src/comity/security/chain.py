@@ -1,4 +1,7 @@
-"""The audit log's hash chain. Each line's digest covers the previous one, which exposes edits and gaps."""
+"""The audit log's hash chain. Each line's digest covers the previous one, which exposes edits and gaps.
+
+The digests use no secret, so the chain alone does not expose a cut-off end or recomputed digests.
+"""
 
 from __future__ import annotations
 

@@ -31,6 +31,7 @@ _ALL_KEY_COMMANDS = {
 }
 """Commands that implicitly access all keys, with the key permission that they need (0 if any suffices)."""
 _LISTS_KEYS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
+"""Commands that list key names, and so must stay within the user's key patterns."""
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."
 _GLOB_CHARACTERS = b"*?[\\"
 _MAX_COMPARED_BYTES = 1024
@@ -45,7 +46,7 @@ class Denial(NamedTuple):
 
     missing: str
     name: bytes
-    """The name of the denied command, key or channel."""
+    """The denied command, key, key pattern, channel or database number."""
     text: str = ""
     """An error message that replaces the default one."""
 

@@ -82,6 +82,7 @@ class WriteBackCache:
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int) -> None:
         self.engine = engine
         self.family = layout.family_prefix(prefix, layout.FAMILY_CELLS)
+        """The prefix of the engine keys of this group's key records."""
         self.cache_bytes = cache_bytes
         self.changes = UNWATCHED
         """The feed to which writes are reported while it has listeners."""
@@ -96,7 +97,9 @@ class WriteBackCache:
         self.flushing_bytes = 0
         self.created_keys = CreatedKeys()
         self.flushing_created = CreatedKeys()
+        """The keys that were created before the current flush began, and that it is writing."""
         self.misses = 0
+        """The number of key lookups that went to the engine."""
         self.weight = 0
         """The approximate memory that all keys would take, whether cached or not."""
 

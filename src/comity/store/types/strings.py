@@ -289,6 +289,7 @@ def setrange(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _add(ctx: CommandContext, key: bytes, amount: int) -> bytes:
+    """Add `amount` to the integer at `key`, keeping its TTL, and return the new value as a reply."""
     cell = ctx.string(key)
     if cell is None:
         total, expires_ms = amount, 0
@@ -361,6 +362,7 @@ def check_finite(text: bytes) -> None:
 
 
 def _decimal(text: bytes) -> long_double.Value | None:
+    """Parse a decimal number, or return None if it is infinite. Raises `ValueError`."""
     try:
         return long_double.parse(text)
     except long_double.Infinite:

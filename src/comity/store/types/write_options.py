@@ -15,11 +15,13 @@ EXPIRY_SYNTAX = "EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-tim
 COMPARISONS = frozenset({b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"})
 """The conditions that compare a string, or its digest, with their argument."""
 MISMATCH_COMPARISONS = frozenset({b"IFNE", b"IFDNE"})
+"""The comparisons that hold if the string differs from the argument."""
 READING_SET_OPTIONS = COMPARISONS | {b"NX", b"XX", b"GET", b"KEEPTTL"}
 """The options with which SET depends on the old value."""
 EXISTENCE_CONDITIONS = frozenset({b"NX", b"XX"})
 
 DIGEST_LENGTH = 16
+"""The number of hexadecimal characters in the result of `string_digest`."""
 
 
 class Option(NamedTuple):

@@ -13,6 +13,7 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import Value
 
 TIME_BYTES = 8
+"""The length of the big-endian expiry time that begins each key of the tree ordered by expiry."""
 NONE: frozenset[bytes] = frozenset()
 
 

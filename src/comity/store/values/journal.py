@@ -30,6 +30,7 @@ class Edit(NamedTuple):
 
     action: Action
     tree: int
+    """The index of the tree within its collection."""
     key: bytes
     number: int
     """The position in a list, or the expiry time of a hash field in Unix milliseconds (0 for none)."""

@@ -32,6 +32,7 @@ class Node:
         in place until the next flush begins.
         """
         self.size = size if size >= 0 else size_of(keys) + size_of(values)
+        """The approximate bytes of this node's own keys and values."""
 
     def __len__(self) -> int:
         """Return the number of entries in this subtree."""

@@ -30,6 +30,7 @@ made writable before they are changed.
 """
 
 Packed = tuple[list[bytes], list[Any], list[int] | None]
+"""The stored form of a node: its keys, its values, and its children's entry counts (None in a leaf)."""
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(Packed).decode
@@ -65,18 +66,20 @@ class Rows:
         self.engine = engine
         self.cache_bytes = cache_bytes
         self.family = layout.family_prefix(prefix, layout.FAMILY_ROWS)
+        """The prefix of the engine keys of this group's rows."""
         self.last_collection_id = 0
         """The last collection ID allocated. Each log entry allocates from its own range."""
         self.set_inline_limit(128)
         self.epoch = 0
         """The number of flushes begun. Nodes from earlier epochs are copied on write."""
         self.format = FIRST
-        """The oldest storage format that can represent the values created so far."""
+        """The oldest cluster format version that can represent the values created so far."""
         self.journals: dict[int, Journal] = {}
         """The journals that record the edits of collections being copied to another group, by
         collection ID.
         """
         self.misses = 0
+        """The number of rows that had to be read from the engine."""
         self.deleted_collections: list[int] = []
         """The IDs of the collections deleted since the last flush began."""
         self.flushing_deleted_collections: list[int] = []

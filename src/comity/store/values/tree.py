@@ -20,7 +20,7 @@ from comity.store.values.node import ENTRY_BYTES, Node
 from comity.store.values.rows import ValueRows
 
 MAX_LEAF_BYTES = 8 << 10
-"""The size limit of a leaf that has more than one entry."""
+"""The size limit of a leaf that has more than one entry. It does not apply if splitting is disabled."""
 
 Path = list[tuple[Node, int]]
 """The (inner node, child index) pairs from the root down to a leaf."""
@@ -245,6 +245,7 @@ class Tree:
             journal.list_changed(action, before + at, value)
 
     def _replace(self, path: Path, leaf: Node, at: int, value: Any) -> Any:
+        """Replace the value at index `at` of a writable leaf, and return the old value."""
         if self.nodes.rows.journals:
             self._journal_edit(Action.REPLACE, path, leaf, at, value)
         before = leaf.values[at]
@@ -326,6 +327,9 @@ class Tree:
             node.subtree_entry_count += more
 
     def _delete(self, path: Path, leaf: Node, start: int, stop: int) -> None:
+        """Remove the entries [start, stop) from a writable leaf, then merge or remove nodes that became
+        small.
+        """
         if self.nodes.rows.journals:
             self._journal_edit(Action.CUT, path, leaf, start, stop - start)
         before = leaf.size

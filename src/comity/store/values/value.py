@@ -13,6 +13,7 @@ from comity.store.values.rows import SHARED_EPOCH, Packed, Rows, ValueRows, enco
 from comity.store.values.tree import Tree
 
 OVERHEAD_BYTES = 64
+"""The approximate memory size of a collection without entries."""
 
 
 class Kind(NamedTuple):
@@ -24,6 +25,7 @@ class Kind(NamedTuple):
     """The name that TYPE reports."""
     valued: tuple[bool, ...]
     may_be_empty: bool = False
+    """Whether the key continues to exist after its last element is removed."""
     first: int = 9
     """The maximum number of trees in a new value. The rest are added on demand."""
 

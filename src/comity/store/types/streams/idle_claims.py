@@ -28,7 +28,7 @@ def idle_ids(ctx: CommandContext, value: Value, group: Group, min_idle_ms: int, 
 def claim(
     ctx: CommandContext, value: Value, group: Group, consumer: Consumer, places: list[bytes]
 ) -> list[bytes]:
-    """Transfer pending entries to a consumer, and return their replies."""
+    """Transfer the pending entries with the IDs `places` to a consumer, and return their replies."""
     pel, replies = PendingEntries(value, group), []
     for place in places:
         _, at_ms, times = pel.get(place)

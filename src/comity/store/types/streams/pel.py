@@ -23,10 +23,14 @@ class PendingEntries:
     def __init__(self, value: Value, group: Group) -> None:
         self.tree = value.trees[1]
         self.prefix = b"\0" + group.number.to_bytes(8, "big")
+        """The prefix of the tree keys that index the group's pending entries by ID."""
         self.consumer_numbers = [consumer.number for consumer in group.consumers.values()]
 
     @staticmethod
     def _prefix_of(consumer: int) -> bytes:
+        """Return the prefix of the tree keys that index the pending entries of the consumer with
+        this number.
+        """
         return b"\1" + consumer.to_bytes(8, "big")
 
     def _ids_between(self, prefix: bytes, first: bytes, last: bytes, count: int) -> list[bytes]:

@@ -97,6 +97,7 @@ def xpending(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _pending_summary(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Return the reply to XPENDING without a range: the count, the ID bounds and the count per consumer."""
     value, _, group = _stream_and_group(ctx, args[1], args[2])
     pel = PendingEntries(value, group)
     if not len(pel):

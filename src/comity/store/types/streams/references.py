@@ -30,8 +30,10 @@ class References:
         groups = metadata_of(value).groups.values()
         self.pending_lists = [PendingEntries(value, group) for group in groups]
         self.last_read_by_all = min([group.last for group in groups], default=LAST_ID)
+        """The lowest of the groups' last delivered IDs. Some group has yet to read any later entry."""
 
     def __contains__(self, place: bytes) -> bool:
+        """Return True if some group has not yet read the ID `place`, or has not acknowledged it."""
         return place > self.last_read_by_all or any(place in pending for pending in self.pending_lists)
 
     def remove(self, place: bytes) -> bool:

@@ -1,7 +1,8 @@
 """Stream IDs and stream metadata.
 
-An ID is 16 big-endian bytes (milliseconds, sequence), so IDs sort as bytes. Groups and consumers are stored
-in `StreamMetadata`. Each has a number, which prefixes its pending entries in the stream's second tree.
+An ID is 16 big-endian bytes (milliseconds, sequence), so IDs sort as bytes. The code calls an encoded ID a
+`place`. Groups and consumers are stored in `StreamMetadata`. Each has a number, which prefixes its pending
+entries in the stream's second tree.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Consumer(NamedTuple):
     number: int
     """The ID that prefixes the consumer's pending entries."""
     seen_ms: int
-    """The time of its last attempt to read or claim."""
+    """The time of its last attempt to read or claim, or of its creation if it has made none."""
     active_ms: int
     """The time of its last successful read or claim, or -1 for never."""
 
@@ -43,7 +44,7 @@ class Group(NamedTuple):
     number: int
     """The ID that prefixes the group's pending entries."""
     last: bytes
-    """The id delivered last."""
+    """The ID after which the group reads new entries: the last one delivered, unless a command has set it."""
     read: int
     """The number of entries that the group has read, or `UNKNOWN_READ_COUNT`, for example after deletions."""
     consumers: dict[bytes, Consumer]
@@ -53,9 +54,11 @@ class StreamMetadata(NamedTuple):
     """The metadata of a stream. It is replaced, never mutated, because a flush may be encoding it."""
 
     last: bytes = ZERO_ID
-    """The last generated entry ID. New entries must have a higher one."""
+    """The ID of the last entry added, unless XSETID has overridden it. New entries must have a higher one."""
     deleted: bytes = ZERO_ID
-    """The highest ID that XDEL has deleted, unless XSETID has overridden it. Trimming does not change it."""
+    """The highest ID that XDEL, XDELEX or XACKDEL has deleted, unless XSETID has overridden it. Trimming does
+    not change it.
+    """
     added: int = 0
     """The number of entries ever added."""
     groups: dict[bytes, Group] = {}  # noqa: RUF012 - never changed

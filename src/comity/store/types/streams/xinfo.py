@@ -28,6 +28,7 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import STREAM, Value
 
 Fields = dict[str, bytes]
+"""The field names of a map reply, each with its value already encoded as a reply."""
 
 
 def _map_reply(fields: Fields, ctx: CommandContext) -> bytes:
@@ -157,6 +158,7 @@ _SUBCOMMANDS = {
     b"GROUPS": (_groups_reply, 3, 3),
     b"CONSUMERS": (_consumers_reply, 4, 4),
 }
+"""Each subcommand's handler, and its minimum and maximum number of words, including XINFO itself."""
 
 
 def xinfo(ctx: CommandContext, args: list[bytes]) -> bytes:
