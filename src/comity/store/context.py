@@ -119,12 +119,14 @@ class CommandContext(WriteBackCache):
         self.field_expiry = ExpiryIndex(engine, prefix, FAMILY_FIELDS)
         """An index of hashes by the expiry time of their earliest field."""
         self.last_deletion_by_bucket = [0] * WATCH_BUCKETS
+        """For each of the `WATCH_BUCKETS` hash buckets, the log index of the last deletion of a key in it."""
         self.catalogue = b""
         self.catalogue_version = 0
         self.frozen_version = 0
         self.txns = TxnTable()
         """The locks and outcomes of cross-shard transactions."""
         self.keys = 0
+        """The number of keys, including expired ones that are not reclaimed yet."""
         self.now_ms = 0
         self.index = 0
         self.format = SUPPORTED.newest
@@ -137,6 +139,7 @@ class CommandContext(WriteBackCache):
         self.limits = clients.limits
         self.rows.set_inline_limit(self.limits.node_entries)
         self.reply_budget = self.limits.answer_bytes
+        """The bytes left for read replies."""
         self.generated_bytes = 0
         self.scanned_count = 0
         self.read_counters: Counters = (0, 0, 0)
@@ -154,6 +157,7 @@ class CommandContext(WriteBackCache):
         self.null_array = b"*-1\r\n"
         self.execute: Callable[[CommandContext, list[bytes]], bytes]
         self.keys_in: Callable[[list[bytes]], list[bytes]]
+        """Returns the keys of a command."""
         self.flush_all: Callable[[], None]
         self.speculate: Callable[[CommandContext, Sequence[list[bytes] | bytes], int, int], Any]
         """Runs commands without applying them; see `scripts.overlay.speculate`."""
@@ -227,8 +231,8 @@ class CommandContext(WriteBackCache):
 
     @property
     def hides_probe_keys(self) -> bool:
-        """Whether replies leave out the probe's keys. A reply that CLIENT ONCE stores is replicated state, so
-        in an entry of an older format it must equal that of older releases.
+        """Whether replies leave out the keys of the consistency probe (see `probe_keys`). A reply that CLIENT
+        ONCE stores is replicated state, so before format 9 it must include them, as in older releases.
         """
         return not self.inside_client_once or self.format >= WITH_DATABASES
 

@@ -15,8 +15,10 @@ from comity.store.errors import CommandError
 
 SHORT_CURSOR_BITS = 46
 BUCKET_BITS = 64 - SHORT_CURSOR_BITS
+"""The number of low bits of a position that a short cursor omits."""
 MAX_POSITION = (1 << 64) - 1
 MAX_DIGITS = 20
+"""The number of decimal digits of the highest position."""
 
 
 class Cursor(NamedTuple):

@@ -62,9 +62,11 @@ def _dispatch_table(commands: list[tuple[bytes, Command]]) -> dict[bytes, _Dispa
 
 
 LOG_DISPATCH = _dispatch_table([*TABLE.items(), *INTERNAL.items()])
+"""The handlers of all commands that a log entry may contain, by each common spelling of the name."""
 READ_DISPATCH = _dispatch_table(
     [item for item in (*TABLE.items(), *INTERNAL.items()) if "readonly" in item[1].flags]
 )
+"""The handlers of the commands with the flag "readonly", by each common spelling of the name."""
 
 
 _NON_NESTABLE_COMMANDS = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {

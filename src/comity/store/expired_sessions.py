@@ -45,6 +45,7 @@ class ExpiredSessions:
         self._family = layout.family_prefix(prefix, layout.FAMILY_FORGOTTEN)
         self._limits = limits
         self._periods = {number: (count, int.from_bytes(mixed, "big")) for number, count, mixed in periods}
+        """For each period number, the count of its tombstones and their XOR."""
         self._added_tombstones: dict[bytes, None] = {}
         self._flushing_tombstones: dict[bytes, None] = {}
         self._has_expired_periods = False

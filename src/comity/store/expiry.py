@@ -12,8 +12,10 @@ from comity.store import layout
 from comity.store.engines import Engine
 
 Entry = tuple[int, bytes]
+"""(expiry time in Unix milliseconds, key)."""
 
 READ_AHEAD = 256
+"""The number of entries that one scan reads from the engine."""
 
 
 class ExpiryIndex:
@@ -46,7 +48,7 @@ class ExpiryIndex:
         # The heaps may hold stale entries, which are skipped when they reach the top.
         self._heap: list[Entry] = []
         self._flushing_heap: list[Entry] = []
-        # Entries read ahead from the engine. All stored entries before `_floor` have been removed.
+        # Entries read ahead from the engine. All stored entries before `_read_ahead_start` have been removed.
         self._read_ahead_entries: list[Entry] = []
         self._read_ahead_position = 0
         self._read_ahead_at_end = False

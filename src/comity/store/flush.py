@@ -69,14 +69,20 @@ class FlushJob:
         self.index = index
         self.prefix = prefix
         self.cells = cells
+        """The changed keys, each with its (value, log index, expiry time). The value of a deleted key is
+        None.
+        """
         self.rows = rows
+        """The changed B-tree nodes by number, and the IDs of the deleted collections."""
         self.field_expiry_changes = fields
+        """The entries (added, removed) of the index of hash field expiry times."""
         self.ordered_index_record = order
         self.version = version
         self.added_expiries = added
         self.removed_expiries = removed
         self.clients = clients
         self.origins = origins
+        """The changed batch deduplication records, by proposing node. None deletes a record."""
         self.session_tombstone_keys = traces
         self.meta_key = meta_key
         self.meta = meta
@@ -84,6 +90,7 @@ class FlushJob:
         self.sender = sender
         self.stamp_ms = stamp_ms
         self.written = False
+        """Whether `run` has completed."""
 
     def run(self) -> None:
         """Write the changes to the engine, or raise `EngineError`. No other write may be in progress.

@@ -23,8 +23,8 @@ of a second.
 
 
 def matcher(pattern: bytes) -> Callable[[bytes], object | None]:
-    """Return a predicate for the keys that match `pattern`. Raise `CommandError` if the pattern is
-    too long.
+    """Return a predicate for the keys that match `pattern`. Raise `CommandError` if the pattern is too long.
+    The predicate raises it if a match would exceed `MAX_COMPARISONS`.
     """
     if len(pattern) > MAX_PATTERN_BYTES:
         raise CommandError(b"ERR a pattern has at most %d bytes" % MAX_PATTERN_BYTES)

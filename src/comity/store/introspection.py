@@ -42,6 +42,7 @@ _FLAGS = (
 """The command flags, in the order in which Redis lists them."""
 
 MAX_NAMES = 1000
+"""The maximum number of command names that COMMAND INFO or COMMAND DOCS accepts."""
 
 _NO_KEYS = b"ERR The command has no key arguments"
 

@@ -25,7 +25,11 @@ from comity.store.snapshots import SnapshotSender
 from comity.store.write_back_cache import WriteBackCache
 
 GENERATION = 2
+"""The number under which the data is stored (see `layout`). It is fixed, because no snapshot ever replaces
+the data.
+"""
 MAX_BACKUP_TRACKING_BYTES = 32 << 20
+"""The memory limit of `KeyedStore.keys_since_backup`."""
 CLIENT = b"k"
 """The prefix that distinguishes client keys from the protocol's own keys."""
 
@@ -59,10 +63,12 @@ class KeyedStore:
         self._turn_writes: dict[bytes, bytes | None] = {}
         """The writes of the current event-loop iteration, with the last value for each key."""
         self.written_keys: dict[bytes, None] | None = None
-        """The client keys written, for a migration to copy. None while not tracking."""
+        """The client keys written, without the prefix `CLIENT`, for a migration to copy. None while not
+        tracking.
+        """
         self.keys_since_backup: dict[bytes, None] | None = None
-        """The client keys written since the last backup pass. None while not tracking, or once they have
-        exceeded the memory limit.
+        """The client keys written since the last backup pass, with the prefix `CLIENT`. None while not
+        tracking, or once they have exceeded the memory limit.
         """
         self._backup_tracking_bytes = 0
         self._turn_bytes = 0

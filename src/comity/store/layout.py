@@ -51,7 +51,9 @@ _prefix = Struct(">IH").pack
 _expires = Struct(">Q").pack
 _period = Struct(">I").pack
 HASH_BYTES = 8
+"""The length of the hash that precedes a client key in its engine key."""
 ROW_BYTES = 12
+"""The length of a row (B-tree node) number: 8 bytes for the collection's ID, and 4 for the row within it."""
 
 
 def generation_prefix(group: int, generation: int) -> bytes:

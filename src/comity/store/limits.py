@@ -17,7 +17,9 @@ able to transfer such a string.
 """
 
 FORMAT_1_REQUEST_BYTES = 64 << 20
-"""The default limit on a request in format 1, and so the longest string in a gossip keyspace."""
+"""The default limit on a request in format 1, and so the longest string that a gossip keyspace may hold from
+that time. Migrations accept such a string, although it exceeds the limit for clients.
+"""
 
 COPY_COST_DIVISOR = 16
 """Copying this many bytes costs about as much as generating, logging and flushing one byte, and is charged as
@@ -36,7 +38,9 @@ LONG_TRANSACTION_COMMANDS = 10_000
 
 
 class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits that affect the replicated state. All replicas must agree, so only tests change them."""
+    """Limits that affect the replicated state. All replicas must agree, so no local setting changes them. The
+    methods derive the limits for particular log entries.
+    """
 
     client_answers: int = 64
     """The number of latest replies stored for each CLIENT ONCE session."""
@@ -53,9 +57,11 @@ class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
     forgotten_clients: int = 10_000_000
     """The number of session tombstones. At this limit, new sessions are rejected."""
     origins: int = 256
-    """The number of nodes in the batch deduplication table."""
+    """The maximum number of proposing nodes, and of Byzantine-mode client sessions, in the batch
+    deduplication table.
+    """
     node_entries: int = 128
-    """The number of elements that a collection holds inline before it is split into rows."""
+    """The number of elements that a collection holds inline before it is split into B-tree nodes (rows)."""
     reclaimed_per_entry: int = 64
     """Expired keys deleted by one log entry at most."""
     made_per_entry: int = 64 << 20

@@ -19,7 +19,9 @@ OVERFLOW_BITS = 16384
 """Magnitudes of 2**this and more are infinite."""
 
 MAX_TEXT_BYTES = 5 * 1024 - 1
+"""The length of the longest text that is parsed as a number."""
 DECIMALS = 17
+"""The number of decimals to which a result is rounded for printing."""
 
 _DECIMAL = re.compile(rb"([+-]?)(?:(\d+)(?:\.(\d*))?|\.(\d+))(?:[eE]([+-]?\d+))?")
 _HEXADECIMAL = re.compile(

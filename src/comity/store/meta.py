@@ -17,7 +17,9 @@ class Meta(msgspec.Struct, array_like=True, kw_only=True):
     version: int
     """The newest format used by any part of the state; see `comity.formats.versions`."""
     applied: int
-    """The log index of the last entry that the stored state includes."""
+    """The log index of the last entry that the stored state includes. In a leaderless group, the number of
+    the last WAL record.
+    """
     term: int
     members: bytes
     """The encoded membership as of the entry at (`applied`, `term`)."""
@@ -45,7 +47,9 @@ class Meta(msgspec.Struct, array_like=True, kw_only=True):
     weight: int = -1
     """The approximate memory size of all keys, or -1 if unknown."""
     sealed: int = 0
-    """The catalogue version at which the group was frozen for a migration; see `Batch.version`."""
+    """The catalogue version at which the group was last frozen, for a migration or for SWAPDB; see
+    `Batch.version`.
+    """
     ledger: bytes = b""
     """The encoded `TxnTable`: the prepared cross-shard transactions and their outcomes."""
 

@@ -102,7 +102,8 @@ class MigrationCursor:
     def next(self, limit: int) -> KeyCells:
         """Return up to `limit` keys to send with their records, or fewer if their values are large.
 
-        No keys remain once the initial scan is complete and `is_drained` is true.
+        Once the initial scan is complete and `is_drained` is true, no keys are returned until a flush or
+        `collect_changes` finds further changes.
         """
         found = self._take_changed_keys(limit)
         room = MAX_STEP_BYTES - _size_of(found)

@@ -76,7 +76,9 @@ EVENT_BY_DIRECTION = {b"LEFT": "lpop", b"RIGHT": "rpop", b"MIN": "zpopmin", b"MA
 COMMANDS_WITHOUT_EVENTS = frozenset(
     {b"XREADGROUP", b"XACK", b"XCLAIM", b"XAUTOCLAIM", b"PFDEBUG", DELETE_MIGRATED}
 )
-"""Commands without events: they change only consumer group state, or remove migrated keys."""
+"""Commands without events: PFDEBUG, and those that change only consumer group state or remove
+migrated keys.
+"""
 
 EVENTS_REPLACED_BY_DEL = frozenset({"set", "del", "expire"})
 """Events that are reported only as `del` if the key no longer exists afterwards."""

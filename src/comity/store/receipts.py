@@ -53,7 +53,7 @@ def digest_of(request: object) -> bytes:
 
 def scope_of(keys: Sequence[bytes]) -> int:
     """Return a command's scope, which identifies its keyspace: a hash of its first key's prefix before the
-    colon.
+    colon. It is 0 if that key has no colon, and `ANY_SCOPE` if there are no keys.
     """
     if not keys:
         return ANY_SCOPE
@@ -136,7 +136,9 @@ class Receipts:
             raise CommandError(BELOW_WINDOW)
 
     def add(self, receipt: Receipt, window: int, max_bytes: int) -> None:
-        """Record a request that this group has just executed."""
+        """Record a request that this group has just executed. Keep at most `window` receipts of the group's
+        own, and `max_bytes` of replies.
+        """
         own, key = self.own_receipts, (receipt.sequence, receipt.scope)
         if key in own:
             self._evict(own.pop(key))

@@ -35,6 +35,7 @@ from comity.store.write_back_cache import CreatedKeys
 
 _HEADER = Struct(">BQQ")
 _BLIND_SET_COMMANDS = frozenset({b"SETEX", b"PSETEX"})
+"""The commands besides SET that overwrite a key without depending on its old value."""
 _HASH = bytes((HASH.number,))
 _METADATA = 3
 """The position of `Value.metadata` in `Value.record`."""
@@ -54,7 +55,9 @@ _MAX_VALUE_BYTES = 1 << 62
 
 
 def padded_length(args: Sequence[bytes]) -> int:
-    """Return the length to which a SETRANGE or SETBIT pads its value, or 0 for other commands."""
+    """Return the length to which a SETRANGE pads its value, the offset of the byte that a SETBIT changes, or
+    0 for other commands.
+    """
     name = args[0].upper()
     if len(args) != 4 or name not in (b"SETRANGE", b"SETBIT") or not args[3]:
         return 0
@@ -245,6 +248,7 @@ def _fast_path(
 
 
 def _decode_register(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
+    """Return the time of a register's last change, and its (value, 0, expiry time)."""
     if value is None:
         return 0, ABSENT
     if len(value) < _HEADER.size:

@@ -24,7 +24,9 @@ _NEWLINES_TO_SPACES = bytes(32 if byte in b"\r\n" else byte for byte in range(25
 
 
 def translate_nulls(reply: bytes, protocol: int) -> bytes:
-    """Convert the nulls in a stored reply to RESP version `protocol`. Other types are left unchanged."""
+    """Convert the nulls in a stored reply to RESP version `protocol`. Other types are left unchanged. A RESP3
+    null always becomes a null bulk string in RESP2, never a null array.
+    """
     out: list[bytes] = []
     position = 0
     while position < len(reply):

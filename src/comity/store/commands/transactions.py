@@ -35,7 +35,9 @@ def encode_exec(
 
 
 def decode_exec(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
-    """Return the watched keys and the commands of a logged EXEC, or empty lists if it is malformed."""
+    """Return the watched keys and the commands of a logged EXEC, without the replies that the node has
+    already computed. Both lists are empty if it is malformed.
+    """
     try:
         watches, commands = _decode_watches(args[1]), _decode_commands(args[2])
     except (msgspec.MsgspecError, IndexError):

@@ -14,11 +14,14 @@ from comity.store.context import CommandContext
 DEPART = b"COMITY.DEPART"
 ARRIVE = b"COMITY.ARRIVE"
 MOVE_FROM = b"move_from"
+"""The keyspace notification for the key that MOVE removes."""
 _STRING, _PART = b"string", b"part"
 
 
 def with_event(commands: list[list[bytes]], event: bytes) -> list[list[bytes]]:
-    """Convert the result of `copy_commands` into commands that are notified as one `event`."""
+    """Convert the result of `copy_commands` into commands that together cause one keyspace notification,
+    `event`.
+    """
     converted = []
     for args in commands:
         key, own_event = args[1], event if args is commands[-1] else b""

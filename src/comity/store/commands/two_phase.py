@@ -50,7 +50,7 @@ COMMITTED = b"+COMMITTED\r\n"
 
 FLUSH_COMMANDS = frozenset({b"FLUSHDB", b"FLUSHALL"})
 WHOLE_GROUP_COMMANDS = FLUSH_COMMANDS | {b"DBSIZE", b"KEYS", b"SCAN", b"RANDOMKEY"}
-"""The commands that lock all keys of a group, from format 9 on."""
+"""The commands that lock all keys of a group when a transaction is prepared, from format 9 on."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_versions = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
@@ -89,7 +89,9 @@ def encode_vote_query(name: TxnId, participants: Sequence[int]) -> list[bytes]:
 
 
 def encode_decide(name: TxnId, participants: Sequence[int], committed: bool, floor: int) -> list[bytes]:
-    """Return the COMITY.DECIDE command, which sends the outcome to a participant."""
+    """Return the COMITY.DECIDE command, which sends the outcome to a participant. See `decide` for
+    `floor`.
+    """
     return [DECIDE, _encode((name, participants)), b"%d" % committed, b"%d" % floor]
 
 
@@ -108,7 +110,7 @@ def _decode_txn_and_participants(args: list[bytes]) -> tuple[TxnId, list[int]]:
 
 def versions(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.VERSIONS version key...: return the keys' WATCH versions, or MOVED if the catalogue `version` is
-    older than the group's last migration freeze.
+    older than the group's last freeze, for a migration or for SWAPDB.
     """
     if integer(args[1]) < ctx.frozen_version:
         return MOVED
@@ -133,7 +135,8 @@ def decode_versions_reply(reply: bytes) -> list[tuple[int, int]]:
 def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.PREPARE name version watches commands: run the commands speculatively, lock their keys and vote.
 
-    A yes vote is the encoded replies of the commands. A no vote is an error reply.
+    A yes vote is the encoded replies of the commands. A no vote is an error reply. A repeated prepare may
+    instead get `COMMITTED`, `FORGOTTEN`, or a work limit error, after which the coordinator retries.
     """
     try:
         watches, commands = _decode_watches(args[3]), _decode_commands(args[4])
@@ -250,7 +253,11 @@ def query_vote(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def decide(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.DECIDE name committed floor: apply or discard the prepared writes, and release the locks."""
+    """COMITY.DECIDE name committed floor: apply or discard the prepared writes, and release the locks.
+
+    Unless `floor` is 0, also garbage-collect the outcomes of the coordinator's transactions up to that
+    number.
+    """
     name, participants = _decode_txn_and_participants(args)
     committed, floor = args[2] == b"1", integer(args[3])
     vote = ctx.txns.record_outcome(name, committed, participants, ctx.now_ms)

@@ -26,10 +26,14 @@ from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
 
 POSITION_LIMIT = 1 << 62
+"""The exclusive upper bound of a position in a node's write sequence."""
 STAMP_LIMIT = (1 << 64) - 1
+"""The highest valid timestamp."""
 
 MAX_LATTICE_BYTES = 4 << 20
-"""The size limit of one string. After concurrent writes, a key stores and replicates one string per node."""
+"""The size limit of one string, and of the approximate encoded state of a collection. After concurrent
+writes, a key stores and replicates one string per node.
+"""
 
 TOO_LARGE_FOR_LATTICES = (
     b"-ERR the value would exceed %d bytes, the limit in a gossip keyspace; use a raft, chain or "

@@ -30,6 +30,7 @@ OWN_CELL_NAME = b""
 """The name under which a key's CRDT map holds the key's own string or counter and its expiry time."""
 
 Cells = Mapping[bytes, Entries]
+"""The CRDT state of a key: the entries of each cell, by the cell's name."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[bytes, list[Entry]]).decode
@@ -40,9 +41,11 @@ instead.
 """
 
 _MAP_HEADERS = {0xDE: 3, 0xDF: 5}
+"""The header length of each msgpack map marker whose header is longer than one byte."""
 _ENCODED_KEY = _encode(OWN_CELL_NAME)
 
 _NO_ROWS = Rows(MemoryEngine(), b"", 0)
+"""A stand-in for B-tree node storage, for temporary collections that are never split into nodes."""
 _NO_ROWS.set_inline_limit(0)
 
 

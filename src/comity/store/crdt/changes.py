@@ -150,6 +150,7 @@ class Change:
         )
 
     def _own_total(self) -> int:
+        """Return this node's running sum of increments, or 0 if all its writes have been removed."""
         own = self.entries.get(self.node)
         return own.total if own is not None and own.floor < own.last else 0
 

@@ -196,7 +196,9 @@ class CrdtContext:
     made_deadline = False
     """Whether a command has given the key a TTL."""
     format = FIRST
-    """The format whose rules handlers follow. Gossip has no log entries that could carry a newer one."""
+    """The cluster format whose rules handlers follow. Gossip has no log entries that could carry one, so this
+    is the format that the node currently knows.
+    """
 
     def __init__(
         self, changes: Changes, protocol: int, held_bytes: int, cluster_format: int, *, writable: bool
@@ -276,7 +278,9 @@ class CrdtContext:
         """Do nothing, because the only key is already loaded."""
 
     def random_word(self) -> int:
-        """Return a 64-bit pseudo-random number determined by the time and the key."""
+        """Return a 64-bit pseudo-random number determined by the time, the operation's timestamp, the key and
+        the number of earlier calls.
+        """
         self._random_counter += 1
         return xxh3_64_intdigest(
             b"%d %d %b" % (self.key_change.stamp, self._random_counter, self._key or b""), self.now_ms
@@ -357,6 +361,7 @@ class CrdtContext:
 
 
 def _has_condition(args: list[bytes]) -> bool:
+    """Return whether a SET has NX, XX or a comparison option such as IFEQ."""
     position = 3
     while position < len(args):
         option = args[position].upper()

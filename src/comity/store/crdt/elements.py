@@ -23,6 +23,9 @@ from comity.store.types.strings import OVERFLOW
 from comity.store.values.value import HASH, SET, SORTED_SET, Kind
 
 Add = Callable[[Changes, list[bytes]], bytes]
+"""A handler that adds or removes elements: it takes the pending changes and the arguments, and returns the
+reply.
+"""
 
 CONDITIONS_REFUSED = (
     b"ERR ZADD with conditions or INCR is not supported in a gossip keyspace: replicas could "

@@ -21,6 +21,7 @@ MIN_CACHED_ROWS = 256
 """If more rows than this share a plain-text prefix, their sorted order is cached until the next write."""
 
 Row = tuple[bytes, bytes]
+"""An engine record, as (key, value)."""
 
 
 class RowCipher(Protocol):

@@ -44,6 +44,7 @@ class MemoryEngine:
         self._order: list[bytes] = []
         self._unindexed_keys: list[bytes] = [*self._data]
         self._unsynced: dict[bytes, bytes | None] = {}
+        """For each key written since the last `sync`, its value at that time, or None if it did not exist."""
         self._closed = False
         self.full = False
         self._writes_rejected = False

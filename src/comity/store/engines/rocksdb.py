@@ -45,6 +45,7 @@ MEMORY_TABLE_BYTES = 2 << 30
 """A memtable size that is never reached, so that RocksDB never flushes in the middle of a write."""
 
 SLICE_PUTS = 256
+"""The number of puts after which a write pauses to let other threads run."""
 SLICE_BYTES = 256 << 10
 """The size limit of one slice of a write. A slice holds the GIL, and this keeps that to a few tenths of a
 millisecond.
@@ -65,15 +66,17 @@ MAX_COMPACTION_POLLS = 2000
 """Bounds the wait for compaction, which may never catch up on a full disk."""
 
 TABLE_BYTES, SMALLEST_TABLE_BYTES = 64 << 20, 1 << 20
+"""The largest and the smallest target size of an SST file."""
 TABLES_PER_DISK = 128
 """A disk's size divided by this is its SST file size. A compaction frees its inputs only when it ends, so a
 small disk needs small files.
 """
 BASE_LEVEL_TABLES, TABLES_PER_COMPACTION, HEADROOM_TABLES = 4, 8, 16
 """As multiples of the SST file size: the size of the first sorted level, the input of one compaction, and the
-free space that is kept for compactions.
+most free space that is kept for compactions.
 """
 SMALL_DISK_LEVEL_ZERO_FILES = 6
+"""Replaces `LEVEL_ZERO_FILES` on a disk that is too small for SST files of `TABLE_BYTES`."""
 
 MAX_OPENING_BYTES = 8 << 20
 """The most disk space that opening a database needs, apart from the replayed writes."""
@@ -142,6 +145,7 @@ class RocksEngine:
         self._open_tables = open_tables
         self._flush_bytes = flush_bytes
         self._written_bytes = 0
+        """The bytes written since the last memtable flush."""
         self._unsynced_writes: list[bytes] = []
         """The encoded writes since the last memtable flush, for `recover` to replay."""
         self._read_only = False

@@ -17,6 +17,7 @@ def _table() -> list[int]:
 
 _TABLE = _table()
 _TAPS = [bit for bit in range(64) if POLYNOMIAL >> bit & 1]
+"""The positions of the set bits of `POLYNOMIAL`."""
 _BLOCK_SIZES = (4096, 64)
 """The block sizes with which long data is shortened, in turn. They must be powers of two."""
 

@@ -15,15 +15,18 @@ from comity.store.rdb.reading import Reader
 
 MAGIC = re.compile(rb"(REDIS|VALKEY)(\d{3,4})")
 HEAD_BYTES = 9
+"""The length of the magic string and version at the start of a file."""
 VERSION = (11).to_bytes(2, "little")
+"""The RDB version in the footer of every payload that `entries` yields."""
 NO_CHECKSUM = b"\0" * 8
 """The all-zero checksum, which tells RESTORE not to verify the payload."""
 
 END, DATABASE, SECONDS, MILLISECONDS, SIZES, AUX = 0xFF, 0xFE, 0xFD, 0xFC, 0xFB, 0xFA
 FREQ, IDLE, MODULE_AUX, FUNCTIONS, SLOTS = 0xF9, 0xF8, 0xF7, 0xF5, 0xF4
 MODULE = 7
+"""The RDB type of a Redis module's value."""
 STREAMS = {15: 0, 19: 1, 21: 2}
-"""Maps the RDB types of streams to their revision. Later revisions have more fields."""
+"""Maps the RDB types of streams to their revision, counted from 0. Later revisions have more fields."""
 
 
 class Entry(NamedTuple):

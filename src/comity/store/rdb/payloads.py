@@ -8,6 +8,7 @@ from comity.store.rdb.reading import EXPIRING_HASH, decode_value, encoding_of, e
 from comity.store.rdb.writing import expiring_hash_pieces
 
 FOOTER_BYTES = 10
+"""The length of the footer: 2 bytes for the RDB version, and 8 for the checksum."""
 
 
 def with_footer(value: bytes, version: int) -> bytes:

@@ -29,7 +29,7 @@ SAME_OBJECT = b"-ERR source and destination objects are the same\r\n"
 
 
 class KeyTransfer(NamedTuple):
-    """A parsed MOVE or COPY."""
+    """A parsed MOVE or COPY. `replaces` is the option REPLACE, and `deletes_source` is true for MOVE."""
 
     source_key: bytes
     target_database: int

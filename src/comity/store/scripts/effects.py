@@ -62,8 +62,8 @@ def is_current(ctx: CommandContext, read: Read, tried_ms: int) -> bool:
 
 
 def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.EFFECTS reads commands time: apply the writes, or reply null if a key that was read
-    has changed.
+    """COMITY.EFFECTS reads commands time: apply the writes, or reply null if a key that was read has changed.
+    From format 9 on, also reply null if `time` is ahead of the replicated clock.
     """
     try:
         reads, commands = _decode_reads(args[1]), _decode_commands(args[2])

@@ -64,7 +64,9 @@ class FetchedKeys(CommandContext):
         self.index = draw
         """Stands in for the log index, so that random choices differ between runs."""
         self.versions: dict[bytes, tuple[int, int]] = {}
+        """For each fetched key, the (version, last deletion) that it had in its own group."""
         self.missing_keys: dict[bytes, None] = {}
+        """The keys that were accessed but have not been fetched, as an ordered set."""
         self.rows = self.partial_rows = PartialRows(_CACHE_BYTES)
         self.rows.set_inline_limit(limits.node_entries)
         self.excerpts: dict[bytes, _PartialValue] = {}
@@ -163,7 +165,9 @@ class OutcomeRecorder:
         }
 
     def record_transfer(self, key: bytes, event: bytes) -> None:
-        """Notify the key's change as `event`, unless a later command replaces or deletes its value."""
+        """Make `event` the keyspace notification for the key's change, unless a later command replaces or
+        deletes its value.
+        """
         self._transfers[key] = event, self.overlay.dirty.get(key)
 
     def outcome(self) -> Outcome:
