@@ -19,6 +19,7 @@ DEFAULT_DATA = Path("comity-data")
 CONNECT_TIMEOUT_S = 2.0
 REPLY_TIMEOUT_S = 20.0
 COMPLETION_TIMEOUT_S = 1.0
+"""The reply timeout of queries for shell completion."""
 
 
 def parse_options(options: list[str] | None) -> dict[str, str]:
@@ -45,7 +46,9 @@ def url_argument(url: str) -> str:
 def resolve_url(url: str) -> list[str]:
     """Return the HOST:PORT addresses in a --url, and use its credentials for later connections.
 
-    An empty URL means the local cluster of `comity up`. Raise `ValueError` if the URL is invalid.
+    An empty URL means the local cluster of `comity up`. A URL that begins with `ADMIN_SCHEME` lists admin
+    ports, which are asked for their nodes' Redis addresses. Raise `ValueError` if the URL is invalid, or if
+    those ports yield no address.
     """
     url = url.strip() or _local_url()
     if not url:

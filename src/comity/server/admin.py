@@ -51,6 +51,7 @@ MAX_AUDITED_BODY_BYTES = 256
 MAX_ARGON2_CHECKS = 8
 """The limit on concurrent Argon2 password checks."""
 MAX_CURSOR_DIGITS = 20
+"""A `?since=` value with this many digits or more is treated as 0."""
 REPLY_TIMEOUT_S = 15.0
 JSON = "application/json"
 PROBE_PATHS = frozenset({"/health", "/metrics"})
@@ -200,7 +201,8 @@ class AdminPort:
     async def cluster(self, request: Request, rights: Permissions) -> Response:
         """Respond with the dashboard's data, including the events after `?since=`.
 
-        The key `user` is set only for a user who logged in, and only then does the page offer changes.
+        The key `user` is non-empty only for a user who logged in with a password, and only then does the page
+        offer changes.
         """
         since, status_collector = request.query.removeprefix("since="), self.driver.host.cluster_status
         self.driver.deliver(status_collector.poll_peers)
@@ -255,6 +257,7 @@ class AdminPort:
         """Change a group's members or leader.
 
         The body is `{"action": add|promote|remove|replace|transfer, "node": N, "peer": ..., "redis": ...}`.
+        `replace` takes the list `voters` instead of `node`. `keyspace` names the group, by default `default`.
         """
         try:
             body: dict[str, Any] = msgspec.json.decode(_json_body(request), type=dict[str, Any])

@@ -12,7 +12,7 @@ from comity.security.ciphers import Cipher
 MAX_FILE_BYTES = 16 << 20
 TAIL_READ_BYTES = 1 << 16
 DEFAULT_MAX_BYTES = 1 << 30
-"""The default limit on the total size of the files."""
+"""The default limit on the total size of the files. It is enforced whenever a file is opened."""
 SUFFIX = ".log"
 
 

@@ -44,7 +44,8 @@ def charters_in(directory: Path, node: int) -> tuple[tuple[bytes, ...], bytes]:
     """Return the encoded charters (signed member lists of Byzantine keyspaces) in a directory, and this
     node's signing key.
 
-    The key is required if a charter lists the node. Raises `SettingsError`.
+    The key is required if the newest version of a charter lists the node. Otherwise it is empty unless its
+    file exists. Raises `SettingsError`.
     """
     found = [read_charter_file(path) for path in sorted(directory.glob("*.charter"))]
     if not found:

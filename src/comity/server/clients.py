@@ -1,7 +1,8 @@
 """The Redis port: a thin asyncio protocol for each client, with backpressure on slow readers.
 
-A client is disconnected for not reading at all, not for the size of its backlog, because one reply may be
-larger than any buffer. The total backlog of all clients is bounded.
+A large backlog alone does not disconnect a client, because one reply may be larger than any buffer: the
+client must also have stopped reading. The exception is that clients are dropped when the total backlog of all
+of them exceeds its limit.
 """
 
 from __future__ import annotations
@@ -272,7 +273,8 @@ class ClientPort:
             self._check_timer = self.driver.loop.call_later(CHECK_INTERVAL_S, self._on_check_timer)
 
     def _check_slow_readers(self) -> None:
-        """Disconnect clients that have stopped reading, and enforce the limit on all buffers together.
+        """Disconnect clients that have a large backlog and have stopped reading, and enforce the limit on the
+        slow readers' buffers together.
 
         Above that limit, stalled clients are dropped first, and then those with the largest buffers.
         """

@@ -7,6 +7,8 @@ DIR/wal/*.wal       the WAL segments
 DIR/written         the sequence number of a WAL frame that is known to be durable
 DIR/state/          the storage engine (RocksDB)
 DIR/reserve         the ballast file, released when the disk is full
+DIR/keys.json       the encrypted data keys, with encryption at rest (`comity.server.encryption`)
+DIR/audit/          the default location of the audit log, if there is one (`comity.server.audit`)
 DIR/successor.json  present after a rebuild (`comity.server.replacement`)
 DIR/damaged-N/      the files of node N, which a rebuild replaced
 """
@@ -63,8 +65,8 @@ SINGLE_NODE_BOOTSTRAP = Bootstrap("", joining=False)
 def read_bootstrap(path: str, node: int) -> Bootstrap | None:
     """Return the initial membership that a directory records for this node.
 
-    Return None for a new directory, and for one that is unreadable or belongs to another node, which
-    `DataDirectory` rejects.
+    Return None for a new directory, for one from an earlier release that recorded no members, and for one
+    that is unreadable or belongs to another node. `DataDirectory` rejects the last two.
     """
     found = identity_of(path)
     try:
@@ -320,6 +322,7 @@ class DataDirectory:
                 raise self._unusable_error(path, error) from error
 
     def _apply_replacement(self, node: int) -> None:
+        """If a rebuild has assigned a new node ID that has not started yet, move the old files aside."""
         successor = read_replacement(self.path)
         if successor is None or successor.begun:
             return

@@ -25,11 +25,14 @@ startup.
 """
 WORKER_STOP_S = 5.0
 INLINE_SYNC_NS = 2_000_000
-"""Below this fsync latency, syncing on the event loop is cheaper than handing the write to a thread."""
+"""While the recent peak of fsync latency is below this, the WAL is synced on the event loop, which is cheaper
+than handing the write to a thread.
+"""
 LARGE_WRITE_BYTES = 64 << 10
 LARGE_INLINE_SYNC_NS = 4_000_000
 """Large writes are synced on the event loop while the average fsync latency is below this."""
 SYNCS_TO_AVERAGE = 8
+"""Each fsync has a weight of one over this number in the moving average of fsync latency."""
 
 
 class AsyncioDriver(HostLoop):

@@ -160,7 +160,9 @@ class Embedded:
         self.over: CommandError | None = None
         """The error that commands fail with once the store has closed or failed; None while it is open."""
         self.sessions: set[Session] = set()
+        """The sessions that are connected to the node."""
         self.outstanding: set[Future[list[Any]]] = set()
+        """The futures of all submitted commands that have no result yet."""
         self._close_lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._close_requested: asyncio.Event | None = None
@@ -501,8 +503,8 @@ def _encode(command: Command) -> bytes:
 def open(path: str, **settings: Any) -> Embedded:  # noqa: A001 - comity.open, as one opens a file
     """Start an embedded node with its data in the directory `path`, which is created if necessary.
 
-    It accepts the node settings that do not concern ports (engine, cache_bytes, cluster, node, keyspaces,
-    keyspace, bounds, raft). Raises `StartError` if a setting is invalid, or if the directory is in use, is
-    corrupt, or belongs to another node.
+    It accepts node settings that do not concern ports, such as engine, cache_bytes, encryption_key, cluster,
+    node, keyspaces, keyspace, bounds and raft. Raises `StartError` if a setting is invalid, or if the
+    directory is in use, is corrupt, or belongs to another node.
     """
     return Embedded(str(path), settings)

@@ -26,6 +26,7 @@ NAMES_KEY_BYTES = 64
 COMMAND_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 1.0
 NAMES_KEY_ENTRY = "names"
+"""The entry in the key file for the key that encrypts key names. The other entries are data key IDs."""
 KEY_SOURCE_SYNTAX = "file:PATH, env:NAME or command:COMMAND"
 
 

@@ -22,7 +22,7 @@ class StartError(Exception):
 
 
 class SettingsError(StartError):
-    """An invalid setting. The message names it, its source and the valid values."""
+    """A setting, or a file that a setting names, is invalid."""
 
     code = EXIT_USAGE
 

@@ -3,8 +3,9 @@
 Each loop callback passes an input event to the host. Before the loop sleeps, the host runs one turn: it
 processes all input that has arrived as one batch, and returns the I/O to perform, which is started at once.
 
-`HostLoop.enter` is the only entry point into the host. Any exception there is treated as a broken invariant
-and stops the node, rather than risk a wrong reply.
+Input events and turns go through `HostLoop.enter`. Any exception there is treated as a broken invariant and
+stops the node, rather than risk a wrong reply. Queries such as those for status and metrics call the host
+directly.
 """
 
 from __future__ import annotations

@@ -25,8 +25,11 @@ MAX_HANDSHAKES = 256
 """The limit on concurrent TLS handshakes on one port."""
 HANDSHAKE_TIMEOUT_S = 5.0
 TLS_HELLO = b"\x16"
+"""The first byte of a TLS handshake record."""
 FULL_PAUSE_S = 0.05
+"""How long accepting pauses when the port is at its connection limit."""
 ERROR_PAUSE_S = 0.5
+"""How long accepting pauses after `accept` has failed."""
 
 RESERVED_DESCRIPTORS = 128
 """Descriptors reserved for peer connections, the admin port, the WAL and RocksDB's non-table files."""

@@ -11,6 +11,7 @@ MMAP_THRESHOLD_BYTES = 32 << 20
 """The smallest allocation that gets its own mmap. This is the largest value that glibc allows."""
 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
+"""glibc's `mallopt` parameter numbers M_TRIM_THRESHOLD and M_MMAP_THRESHOLD."""
 
 
 def tune_gc() -> None:

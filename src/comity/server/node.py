@@ -371,7 +371,8 @@ def serve(
 ) -> None:
     """Run a node until SIGINT or SIGTERM, calling `ready` once it serves. Raises `StartError`.
 
-    End of file on `parent_fd` also stops the node, so that it exits when its parent process dies.
+    End of file on `parent_fd` also stops the node, so that it exits when its parent process dies. If a node
+    with charters and a data directory fails, it restarts once and serves only its Byzantine keyspaces.
     """
     import signal
 

@@ -92,6 +92,7 @@ class Outbound(asyncio.Protocol):
         self.handshake: asyncio.Future[str] = loop.create_future()
         """Resolves to "" when the handshake succeeds, and to the reason when it fails."""
         self.lost: asyncio.Future[None] = loop.create_future()
+        """Resolves when the connection has closed."""
         self.writable = asyncio.Event()
         """Set while the write buffer is below its limit."""
         self.writable.set()

@@ -24,6 +24,7 @@ LOCK, URL, LOG = "up.lock", "up.url", "up.log"
 DISK_KEY = "secrets/disk.key"
 """The key for encryption at rest of a cluster that was created with --secure."""
 PORTS = (("Redis", 0), ("peer", 100), ("admin", 200))
+"""Each port of a node, with its offset from that node's Redis port."""
 
 
 def node_directories(data: Path) -> dict[int, Path]:

@@ -43,8 +43,10 @@ KEY_TTL_S = 600
 VIOLATION_RETENTION_S = 3600
 """How long after its latest violation a keyspace is still reported as violating its consistency level."""
 CHECK_LIMIT_NS = 5_000_000_000
+"""The time limit for checking one history."""
 MAX_LATENCY_SAMPLES = 1000
 FLUSH_COMMANDS = ("flushall", "flushdb", "swapdb")
+"""The commands that can remove the probe's keys, as INFO names them."""
 
 
 class KeyspaceProbe:
@@ -57,6 +59,9 @@ class KeyspaceProbe:
         self.name = name
         self.level = level
         self.operations = 0
+        """The number of operations in earlier histories, without those discarded after a flush or
+        eviction.
+        """
         self.since_s = time.time()
         self.violation_at_s = 0.0
         self.analysis: Analysis | None = None
@@ -68,6 +73,7 @@ class KeyspaceProbe:
         self._outage_since_s = 0.0
         """The start of the current write outage, or 0 if a write succeeded in the latest attempt."""
         self.max_staleness_ms = 0.0
+        """The longest time by which a read began after the acknowledgement of a write that it missed."""
         self.last_error = ""
         """The error message of the last failed operation."""
         self._prefix = f"{key_prefix(name).decode()}{time.time_ns():x}"
@@ -232,8 +238,10 @@ class KeyspaceProbe:
         return self._past_outages_s + (time.monotonic() - since_s if since_s else 0.0)
 
     def _query_removal_counts(self) -> dict[int, int]:
-        """Return for each responding node a number that changes when a command may have removed the probe's
-        keys. Older releases lack `flush_events`, and also evict those keys.
+        """Return for each responding node a number that changes when the probe's keys may have been removed.
+
+        It is `flush_events` from INFO. Older releases lack that and may also evict the probe's keys, so for
+        them it is the number of flush commands and evictions.
         """
         found = {}
         for session in self._sessions:

@@ -28,9 +28,11 @@ def _sessions(seen: Sequence[NodeStatus], known: Sequence[Session]) -> list[Sess
 
 
 class ProbeRunner:
-    """Probes the keyspaces in round-robin order.
+    """Probes the keyspaces in round-robin order, at about `rate` operations per second.
 
-    The constructor raises `ValueError` for an invalid URL, and `NoNodeReachableError` if no node responds.
+    `only` names the keyspaces to probe, or is empty for all. Histories with a violation are saved in the
+    directory `keep`. The constructor raises `ValueError` for an invalid URL, and `NoNodeReachableError` if no
+    node responds.
     """
 
     def __init__(
@@ -85,7 +87,7 @@ class ProbeRunner:
         time.sleep(max(0.0, operations / self.rate - (time.monotonic() - began_s)))
 
     def _sessions_in(self, database: int) -> list[Session]:
-        """Return a session for each node that has selected a database."""
+        """Return one session per node, each of which uses the given database."""
         if not database:
             return self.nodes
         places = [(each.node, each.address, database) for each in self.nodes]

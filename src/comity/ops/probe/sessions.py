@@ -117,6 +117,7 @@ class RoamingSession:
     """A client session that moves between nodes and carries its session token along."""
 
     client = "traveller"
+    """The name that identifies this session in a recorded history."""
 
     def __init__(self) -> None:
         self._token = ""

@@ -32,6 +32,7 @@ class ClusterState:
     """The leader of the metadata group."""
     responding: Mapping[int, NodeStatus]
     keyspaces: Sequence[KeyspaceStatus]
+    """The status of every keyspace, as the leader reports it."""
 
     def lineage(self, place: int) -> list[int]:
         """Return the current members among node `place` (a configured ID) and its replacements from rebuilds,

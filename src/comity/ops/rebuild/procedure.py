@@ -29,6 +29,7 @@ from comity.server.errors import StartError
 from comity.server.replacement import DAMAGED_PREFIX, REPLACEMENT_FILE, Replacement, read_replacement
 
 ELECTION_TIMEOUT_S = 3.0
+"""How long a rebuild waits at its start for the cluster to have a reachable leader."""
 POLL_S = 0.25
 PROGRESS_INTERVAL_S = 3.0
 """The minimum interval between progress messages."""
@@ -80,6 +81,9 @@ def _reject(reason: str, code: int = 1) -> NoReturn:
 
 
 def _check_directory(directory: Path, place: int, successor: Replacement | None, local: bool) -> None:
+    """Raise `CommandError` unless `directory` can be rebuilt as the node with the configured ID `place`.
+    `local` is True for a cluster of `comity up`.
+    """
     if local and not directory.exists():
         if place > REBUILD_ID_STEP:
             _reject(
@@ -107,6 +111,9 @@ def _check_directory(directory: Path, place: int, successor: Replacement | None,
 
 
 def _check_cluster(state: ClusterState, lineage: list[int], addresses: list[str], force: bool) -> None:
+    """Raise `CommandError` if the cluster still needs the nodes in `lineage`. Without `force`, also raise it
+    if the node is healthy or the cluster has no member at the initial Redis `addresses`.
+    """
     if blockers := list(dict.fromkeys(state.removal_blockers(lineage))):
         _reject(
             f"the cluster still needs node {lineage[0]}: {'; '.join(blockers[:5])}. Start the nodes that "

@@ -64,7 +64,9 @@ REJECTED_ERRORS = (
 the request was not executed.
 """
 MIN_BATCH_ROWS, MAX_BATCH_ROWS, MAX_BATCH_SIZES = 3, 256, 10_000
+"""The range of rows per read request, and the most batch sizes that are remembered."""
 MAX_CHANGES = 10_000
+"""A watch ends when more changed keys than this have not been collected."""
 
 
 class ResponseTooLarge(EngineError):
@@ -140,8 +142,8 @@ class Etcd:
         return [("hasleader", "true"), *([("token", self._token)] if self._token else [])]
 
     def _call(self, method: Callable[[Member], Any], request: Any, tries: int = 0) -> Any:
-        """Send a gRPC request to the etcd member that last worked. Fail over to the other members only if the
-        request was certainly not executed.
+        """Send a gRPC request to the current etcd member. If that member fails, later requests go to the next
+        one, but this request is sent again only if it was certainly not executed.
         """
         member = self._member
         try:
@@ -222,7 +224,9 @@ class Etcd:
         return rows
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
-        """Read rows in one read-only transaction, which bypasses etcd's log."""
+        """Read the rows with the keys `places`, or only the first ones if they exceed the batch size. This is
+        one read-only transaction, which bypasses etcd's log.
+        """
         prefix = self._fence_key(space.name) + b"/"
 
         def ask(batch_size: int) -> list[Row]:

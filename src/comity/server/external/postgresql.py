@@ -1,6 +1,7 @@
-"""The driver for PostgreSQL 12 and later, using psycopg and a libpq URL. The password comes from ~/.pgpass.
+"""The driver for PostgreSQL 12 and later, using psycopg and a libpq URL. The URL must have no password: libpq
+finds it itself, for example in ~/.pgpass.
 
-Every call is a single autocommit statement, so that a paused node never holds a lock.
+Every statement runs in autocommit mode, so that a paused node never holds a lock.
 """
 
 from __future__ import annotations
@@ -180,7 +181,9 @@ class PostgreSQL:
         self._run(FENCE, **space._asdict())
 
     def read(self, space: Space, places: Sequence[bytes]) -> list[Row]:
-        """Read rows and the fencing epoch from one snapshot."""
+        """Read the rows with the keys `places`, and the fencing epoch, from one snapshot. The result ends
+        early once it has reached `ANSWER_BYTES`.
+        """
         return self._rows(READ, space, places=list(places))
 
     def scan(self, space: Space, start: bytes, end: bytes, most: int) -> list[Row]:
