@@ -30,7 +30,9 @@ MAX_VALUE_BYTES = MAX_STORED_BYTES + (1 << 20)
 """The maximum size of an engine value, including its header."""
 
 _META = b""
+"""The key under which the first chunk carries the meta record."""
 _END = b"\xff"
+"""An upper bound of all engine keys within a generation, without its prefix."""
 
 _VALUE_CURSOR_PREFIX = Struct(">BQ")
 """The prefix of a cursor that points into a value: a 0 byte, which starts no key, and the offset."""
@@ -57,6 +59,7 @@ class _OpenView:
     readers: int = 0
     """The number of transfers that have begun and not finished."""
     used_ms: int = 0
+    """The replicated clock's time when the view was last read."""
 
 
 class SnapshotSender:
@@ -109,6 +112,7 @@ class SnapshotSender:
         return SnapshotChunkData(meta.applied, meta.term, meta.members, next_cursor, encode_chunk(pairs))
 
     def _meta_to_send(self, meta: Meta) -> Meta:
+        """Return the meta record in the form that the first chunk carries."""
         return meta
 
     def _large_value_chunk(

@@ -57,6 +57,7 @@ PREFETCH_THRESHOLD = 8
 """After a batch with more cache misses than this, the next batch prefetches its keys."""
 
 UNBOUNDED = 1 << 62
+"""A number that stands for no limit."""
 
 VALUE_BITS = 20
 """A large collection's ID is the log index that created it, followed by a counter of this many bits."""
@@ -157,6 +158,8 @@ class StateMachine:
         self._generation = meta.generation
         self._version = meta.version
         self._has_stored_state = data is not None
+        # Whether the next flush must delete the stored keys, and whether all keys were deleted after the last
+        # flush began.
         self._must_clear_stored_keys = self._emptied_since_flush_began = False
         self._ranges_to_clear: list[tuple[bytes, bytes]] = []
         self._last_batch_cache_misses = 0
@@ -373,7 +376,7 @@ class StateMachine:
 
     @property
     def generated_bytes(self) -> int:
-        """The bytes that the last entry generated; see `ReplicatedLimits.made_per_entry`."""
+        """The bytes that the last entry or read generated; see `ReplicatedLimits.made_per_entry`."""
         return self._context.generated_bytes
 
     @property
@@ -400,8 +403,8 @@ class StateMachine:
     ) -> list[bytes]:
         """Execute read-only commands on the applied state, at the time `stamp_ms`, and return their replies.
 
-        Execution stops early once the replies and the scan work amount to `max_bytes`. `draw` and the applied
-        index seed random choices; by default, each call uses a new value.
+        Execution stops early once the replies and the scan work amount to `max_bytes`. `draw` and the index
+        of the last COMMAND entry seed random choices; by default, each call uses a new `draw`.
         """
         context = self._context
         if context.format < WITH_DATABASES:

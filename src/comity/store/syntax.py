@@ -62,6 +62,7 @@ class Argument:
     parts: tuple[Argument, ...] = ()
     """The children of a "oneof" or "block" argument."""
     key_index: int = 0
+    """For a key, its position among the command's keys in the usage string."""
 
 
 class _Reader:

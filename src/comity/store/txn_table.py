@@ -25,6 +25,7 @@ class PreparedTxn(msgspec.Struct, array_like=True):
     reads: list[bytes]
     """Keys with a shared lock: others may read them but not write them."""
     writes: list[bytes]
+    """Keys with an exclusive lock: others may neither read nor write them."""
     effects: list[list[bytes]]
     """The write commands to execute on commit."""
     tried_ms: int
@@ -42,6 +43,7 @@ class TxnOutcome(msgspec.Struct, array_like=True):
     participants: list[int]
     committed: bool
     at_ms: int
+    """The time of the decision, by the group's replicated clock."""
 
 
 class Record(msgspec.Struct, array_like=True):
@@ -138,6 +140,8 @@ class TxnTable:
     ) -> PreparedTxn | None:
         """Record a commit or abort and release the locks. Return the yes vote if the transaction was
         prepared.
+
+        Without a yes vote, only an abort is recorded, and only if the transaction could still be prepared.
         """
         vote = self.votes.pop(name, None)
         if vote is not None:

@@ -15,7 +15,9 @@ ENGINE = "LUA"
 VERSION = 10
 """The RDB version that FUNCTION DUMP writes, which Redis 7 and later can read."""
 MAX_VERSION = 80
+"""The highest RDB version that FUNCTION RESTORE accepts."""
 FOOTER_BYTES = 10
+"""The length of a dump's footer: 2 bytes for the RDB version, and 8 for the checksum."""
 FUNCTION_OPCODE = 0xF5
 """The RDB opcode that precedes each library."""
 BAD_NAME = (

@@ -33,7 +33,9 @@ class LuaLimits(NamedTuple):
     reply_lines: int
     """The line limit of a command reply passed to a script, since each element becomes a Lua object."""
     slice_work: int
-    """The work after which a slice ends, in instructions. A command counts as 1,000."""
+    """The work after which a slice (a stretch of uninterrupted execution) ends, in Lua instructions. A
+    command counts as 1,000.
+    """
     slice_seconds: float
     """The CPU time after which a slice ends."""
 
@@ -43,6 +45,7 @@ SHORT_SCRIPT_LIMITS = LuaLimits(64 << 20, 256 << 20, 16 << 20, 200_000, 3_000_00
 which keeps simulations deterministic.
 """
 LONG_SCRIPT_LIMITS = LuaLimits(256 << 20, 768 << 20, 128 << 20, 2_000_000, 1_000_000, 0.005)
+"""The limits of a script that runs in many slices, between which the node does other work."""
 INSTRUCTIONS_PER_MS = 100_000
 """The instruction budget per millisecond of time limit. Counting instructions makes aborts nearly
 deterministic.
@@ -53,8 +56,10 @@ LOAD_TIMEOUT_MS, RELOAD_TIMEOUT_MS = 20, 500
 LIBRARY_BYTES, LIBRARIES_BYTES = 4 << 20, 32 << 20
 """The memory limits of one loaded library and of all libraries together."""
 FLAGS = frozenset({"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"})
+"""The flags that a script or function may declare."""
 TOO_LARGE = b"ERR the script exceeded its memory limit and was aborted: nothing was done"
 MAX_RESULT_BYTES = 128 << 20
+"""The size limit of a script's own reply."""
 COMPILED_BYTES = 4 << 20
 """The limit on the total source size of cached compiled scripts."""
 MAX_VARARGS = 100
@@ -84,7 +89,9 @@ def sha_of(text: bytes) -> bytes:
 
 
 def flags_of(text: bytes) -> tuple[str, ...] | None:
-    """Return the flags in a script's shebang line, or None if it has none. Raise `ScriptError` if invalid."""
+    """Return the flags in a script's shebang line, or None if it has no such line. Raise `ScriptError` for an
+    unknown engine, option or flag.
+    """
     if not text.startswith(b"#!"):
         return None
     engine, *options = text.partition(b"\n")[0][2:].split()
@@ -125,7 +132,9 @@ class Program(NamedTuple):
 
 
 class LoadedLibrary(NamedTuple):
-    """A loaded library: its functions, its Lua table of globals (`place`) and its approximate memory size."""
+    """A loaded library: its Lua tables of functions and of globals, and its approximate memory size
+    in bytes.
+    """
 
     functions: Any
     globals_table: Any
@@ -155,7 +164,9 @@ class Lua:
         self._call: Call = _reject_call
         self._set_protocol: Callable[[int], None] = _ignore_protocol_change
         self.is_permitted: Callable[[list[bytes]], bool | None] = lambda _: True
-        """Returns whether the script's user may run a command, or None if the command is unknown."""
+        """Returns whether the script's user may run a command, or None if the command is unknown or has the
+        wrong arity.
+        """
         self._protocol = 2
         self._reply_bytes_left = 0
         self.timeout_ms = DEFAULT_TIMEOUT_MS
@@ -346,6 +357,7 @@ class Lua:
             self._call, self._end_slice = _reject_call, _continue_script
 
     def _on_slice_ended(self) -> bytes | None:
+        """Call `end_slice`, and return the text of the error that aborts the script, or None to continue."""
         self._interruption = self._interruption or self._end_slice()
         return self._interruption[1:-2] or None
 

@@ -9,12 +9,14 @@ from functools import reduce
 from typing import Any
 
 WORD = 1 << 32
+"""The modulus of the 32-bit integers on which the library `bit` works."""
 
 _FORMAT = re.compile(rb"([<>=!bBhHlLiIfdsxcT ])(\d*)")
 _SIZES = {b"b": 1, b"h": 2, b"i": 4, b"l": 8, b"t": 8}
 MAX_PACKED_BYTES = 1 << 20
 """The size limit of one `struct.pack` result."""
 MAX_FORMAT_BYTES = 4096
+"""The length limit of a `struct` format string."""
 
 
 def _signed(number: int) -> int:

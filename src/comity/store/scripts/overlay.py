@@ -75,11 +75,11 @@ class _OverlayRows(Rows):
 
 
 class Overlay(CommandContext):
-    """A copy-on-write command context. If log entries are applied to the underlying state while it is in
-    use, `expect_changes` must be called before the next command.
+    """A copy-on-write command context. If log entries are applied to the underlying state while it is in use,
+    `expect_changes` must be called before the next command.
 
-    `reads` holds the version of each key read since it was last cleared, and `effects` the write commands
-    executed.
+    `reads` holds the version of each key that was read from the underlying state, and `effects` the write
+    commands executed.
     """
 
     __slots__ = (
@@ -106,18 +106,21 @@ class Overlay(CommandContext):
         self.execute = execute_nested
         self.flush_all = self._flush_all
         self.all_keys_deleted = False
+        """Whether a command has flushed the overlay, which hides all underlying keys."""
         self.reads: dict[bytes, Read] = {}
         self.effects: list[list[bytes]] = []
         self.touched_keys: set[bytes] = set()
+        """The keys that commands have accessed since the caller last cleared this set."""
         self.written_bytes = 0
         """The total bytes of the write commands."""
         self.reply_bytes_left = self.limits.answer_bytes
         """The remaining byte budget for the replies of a transaction."""
         self.abort_reason = b""
-        """The reason why the overlay is unusable because it holds partial writes of an aborted script, or
-        empty if it is usable.
+        """Empty while the overlay is usable. Otherwise the error reply that says why the run was aborted,
+        such as `STALE`; the overlay may then hold partial writes.
         """
         self.revalidates = False
+        """Whether `expect_changes` has been called."""
         self.reset_work_counters()
 
     def expect_changes(self) -> None:

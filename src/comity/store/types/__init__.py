@@ -1,1 +1,1 @@
-"""The Redis data types. Each module defines the storage layout and the commands of one type."""
+"""The Redis data types: the storage layout and the commands of each, and helpers that they share."""

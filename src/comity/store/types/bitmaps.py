@@ -193,8 +193,11 @@ class _Field(NamedTuple):
     signed: bool
     width: int
     place: int
+    """The offset of the field's first bit."""
     amount: int
+    """The value of SET or the increment of INCRBY."""
     overflow: bytes
+    """The overflow policy: WRAP, SAT or FAIL."""
 
 
 _INVALID_FIELD_TYPE = (

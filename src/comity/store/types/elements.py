@@ -18,6 +18,7 @@ from comity.store.values.field_ttl import UnexpiredFields
 from comity.store.values.tree import Tree
 
 HASH_BYTES = 8
+"""The length of the hash that precedes a member in its tree key; see `member_key`."""
 
 LOOKUPS_PER_VISIT = 8
 """This many membership lookups count as scanning one element, towards a log entry's work limit."""
@@ -27,8 +28,9 @@ MAX_MATCHED_BYTES = 1 << 18
 
 SMALL_COLLECTION_ELEMENTS = 512
 SMALL_COLLECTION_BYTES = 80 << 10
-"""The first HSCAN, SSCAN or ZSCAN call returns all of a collection within these two limits, whatever its
-COUNT. They cover every collection that Redis, with its default settings, returns in one call.
+"""With short cursors (see `comity.store.cursors`), the first HSCAN, SSCAN or ZSCAN call returns all of a
+collection within these two limits, whatever its COUNT. They cover every collection that Redis, with its
+default settings, returns in one call.
 """
 
 MAX_RANDOM_COUNT = 100_000
@@ -38,6 +40,7 @@ MAX_ELEMENTS = 200_000
 """The number of elements that one command may hold in memory to sort, combine or list them."""
 
 MAX_ELEMENT_BYTES = 64 << 20
+"""The limit on the total size of a list of elements that one command holds in memory; see `check_bytes`."""
 
 TOO_MANY_ELEMENTS = b"ERR more than %d elements at once; ask for fewer at a time" % MAX_ELEMENTS
 TOO_LONG = b"ERR the answer would have more than %d bytes; ask for less at a time"
@@ -71,7 +74,9 @@ def charge_combination(sizes: list[int], ctx: CommandContext) -> None:
 
 
 def check_bytes(places: list[bytes]) -> list[bytes]:
-    """Return `places`, or raise `CommandError` if their total size exceeds `MAX_ELEMENT_BYTES`."""
+    """Return the tree keys `places`, or raise `CommandError` if their total size exceeds
+    `MAX_ELEMENT_BYTES`.
+    """
     if sum(map(len, places)) > MAX_ELEMENT_BYTES:
         raise CommandError(TOO_LONG % MAX_ELEMENT_BYTES)
     return places
@@ -205,12 +210,15 @@ def random_positions(ctx: CommandContext, tree: Tree | UnexpiredFields, count: i
 
 _NUMBER = re.compile(rb"[+-]?(?:(?:\d+\.?\d*|\.\d+)(?:e[+-]?\d+)?|inf(?:inity)?)", re.IGNORECASE)
 MAX_DIGITS = 4096
+"""The length of the longest text that is parsed as a double."""
 EXACT_DIGITS = 16
 """Digit strings shorter than this skip the regular expression and are exact as doubles."""
 
 
 def parse_double(text: bytes, error_text: bytes = b"ERR value is not a valid float") -> float:
-    """Parse a double as C's strtod does, or raise `CommandError` with `error_text`. NaN is invalid."""
+    """Parse a decimal number or an infinity as a double, or raise `CommandError` with `error_text`. Unlike
+    C's strtod, this rejects NaN, hexadecimal numbers and leading spaces.
+    """
     if text.isdigit() and len(text) < EXACT_DIGITS:
         return float(text)
     if len(text) > MAX_DIGITS or _NUMBER.fullmatch(text) is None:

@@ -32,9 +32,11 @@ LATITUDE = (-85.05112878, 85.05112878)
 EARTH_RADIUS_M = 6372797.560856
 """The Earth's radius in metres, as Redis defines it."""
 UNITS = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
+"""The metres in each unit of distance."""
 EDGES_PER_VISIT = 100
 """Testing a member against this many edges of a polygon counts as scanning one more member."""
 ALPHABET = b"0123456789bcdefghjkmnpqrstuvwxyz"
+"""The base-32 digits of a geohash."""
 
 
 def _spread_bits(number: int) -> int:
@@ -48,7 +50,7 @@ def _spread_bits(number: int) -> int:
 
 
 def _compact_bits(number: int) -> int:
-    """Collect the even bits of a number, reversing `_spread`."""
+    """Collect the even bits of a number, reversing `_spread_bits`."""
     number &= 0x5555555555555555
     for shift, mask in (
         (1, 0x3333333333333333), (2, 0x0F0F0F0F0F0F0F0F), (4, 0x00FF00FF00FF00FF),
@@ -185,13 +187,17 @@ class _Area(NamedTuple):
 
     middle: tuple[float, float]
     radius: float
+    """The radius of a circle, or half the diagonal of a rectangle."""
     width: float = 0.0
+    """The width of a rectangle, or 0 for another shape."""
     height: float = 0.0
     polygon: Polygon | None = None
     """If this is set, `middle` and `radius` only bound the geohash cells to scan."""
 
     def distance(self, place: tuple[float, float]) -> float | None:
-        """Return the distance of a position from the centre, or None if it is outside the area."""
+        """Return the distance of a position from the centre, or from a polygon's centroid. Return None if it
+        is outside the area.
+        """
         if self.polygon is not None:
             return distance(self.polygon.centroid, place) if self.polygon.contains(place) else None
         away = distance(self.middle, place)

@@ -24,7 +24,9 @@ from comity.store.types.elements import check_count
 from comity.store.types.sparse_registers import CORRUPTED, EMPTY, REGISTERS, SparseRegisters
 
 INDEX_BITS = 14
+"""The number of hash bits that select a register."""
 MAX_RANK = 64 - INDEX_BITS + 1
+"""The highest value that a register can have."""
 REGISTERS_PER_VISIT = 32
 """Reading this many HyperLogLog registers counts as scanning one key, towards a log entry's work limit."""
 HEADER_BYTES = 16
@@ -124,6 +126,9 @@ def estimate(registers: bytearray) -> int:
 
 
 def _tau(share: float) -> float:
+    """Return the estimator's correction for registers at `MAX_RANK`, given the share of the other
+    registers.
+    """
     if share in (0.0, 1.0):
         return 0.0
     before, factor, total = -1.0, 1.0, 1 - share
@@ -136,6 +141,7 @@ def _tau(share: float) -> float:
 
 
 def _sigma(share: float) -> float:
+    """Return the estimator's correction for registers that are 0, given their share."""
     if share == 1.0:
         return math.inf
     before, factor, total = -1.0, 1.0, share
@@ -184,6 +190,7 @@ def _update_sparse(data: bytes | None, ranks: Iterator[tuple[int, int]]) -> byte
 
 
 def _promote(sparse: SparseRegisters, ranks: Iterator[tuple[int, int]]) -> bytes:
+    """Return the dense encoding of `sparse`, with its registers raised to the (index, rank) pairs."""
     registers = sparse.unpack()
     for place, rank in ranks:
         registers[place] = max(registers[place], rank)

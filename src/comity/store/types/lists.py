@@ -77,7 +77,9 @@ def rpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
-    """Remove and return up to `count` elements from one end of a list, outermost first."""
+    """Remove and return up to `count` elements from one end of a list, outermost first. The list
+    must exist.
+    """
     value = ctx.for_update(key, LIST)
     tree = value.trees[0]
     if count == 1:

@@ -36,6 +36,7 @@ from comity.store.values.value import SET, new_value
 
 SLOW_ON_LARGE_SET = "the set is large"
 REBUILD_THRESHOLD = 1000
+"""An SPOP of more members than this rebuilds the set from the remaining ones."""
 
 
 def _members(tree: Tree) -> Iterator[list[bytes]]:

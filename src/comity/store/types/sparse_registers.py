@@ -20,6 +20,7 @@ REGISTERS = 1 << 14
 CORRUPTED = b"INVALIDOBJ Corrupted HLL object detected"
 
 MAX_VALUE = 32
+"""The highest register value that the sparse encoding can hold."""
 MAX_VALUE_RUN = 4
 MAX_SHORT_ZERO_RUN = 64
 JOIN_STEPS = 5
@@ -42,6 +43,7 @@ def _long_run_length(run: bytes) -> int:
 
 
 EMPTY = _encode_run(0, REGISTERS)
+"""The encoding of a HyperLogLog whose registers are all 0."""
 
 
 class SparseRegisters:

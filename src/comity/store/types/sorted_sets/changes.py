@@ -160,7 +160,7 @@ def zremrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Scored]:
-    """Remove and return up to `count` members with the lowest or the highest scores."""
+    """Remove and return up to `count` members with the lowest or the highest scores, outermost first."""
     value = ctx.for_update(key, SORTED_SET)
     size = len(value.trees[1])
     count = min(count, size)

@@ -22,6 +22,7 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import SORTED_SET, Value
 
 SCORE_BYTES = 8
+"""The length of the sortable score that precedes a member in the score-ordered tree."""
 Scored = tuple[bytes, float]
 """A member and its score."""
 

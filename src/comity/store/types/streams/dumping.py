@@ -100,7 +100,9 @@ def stream_pieces(value: Value) -> Iterator[bytes]:
 
 
 def node_entries(master: bytes, elements: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Yield (ID, alternating fields and values) for each undeleted entry of a listpack node."""
+    """Yield (ID, alternating fields and values) for each undeleted entry of a listpack node. The node stores
+    IDs relative to the ID `master`.
+    """
     numbers = iter(elements)
 
     def number() -> int:

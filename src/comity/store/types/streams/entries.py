@@ -55,7 +55,9 @@ class _Trim(NamedTuple):
     min_id: bytes = ZERO_ID
     """The MINID threshold: entries with lower IDs are removed."""
     approximate: bool = False
-    """Whether trimming is approximate (`~`), and so removes only whole nodes of `NODE_ENTRIES`."""
+    """Whether trimming is approximate (`~`). It then removes only whole nodes of `NODE_ENTRIES`, unless it
+    empties the stream or has the policy DELREF or ACKED.
+    """
     limit: int = -1
     """The maximum number of entries to remove (LIMIT), or -1 for no limit."""
 

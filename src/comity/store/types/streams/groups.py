@@ -166,6 +166,9 @@ _SUBCOMMANDS = {
     b"CREATECONSUMER": (_create_consumer, 5, 5),
     b"DELCONSUMER": (_delete_consumer, 5, 5),
 }
+"""(handler, minimum argument count, maximum argument count) by subcommand. CREATE accepts one more
+argument.
+"""
 
 
 def xgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -222,6 +225,7 @@ def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _remaining(limit: int, claimed: list[bytes]) -> int:
+    """Return how many more entries COUNT allows after the `claimed` ones, or -1 for no limit."""
     return limit if limit < 0 else limit - len(claimed)
 
 
