@@ -97,7 +97,8 @@ def document(
 ) -> str:
     """Return a complete SVG document whose background is a rounded rectangle.
 
-    `style` adds CSS rules to `STYLE`, and `dark` adds dark-mode colours to `DARK`.
+    `style` adds CSS rules to `STYLE`. `dark` adds dark-mode colours to `DARK`, but only for CSS rules, and
+    not for `fill` and `stroke` attributes.
     """
     stylesheet = STYLE + style
     lines = [

@@ -48,6 +48,7 @@ from comity.server.tls import Tls
 from comity.store.limits import MAX_STORED_BYTES
 
 MAX_UNAUTHENTICATED = 24
+"""The limit on incoming connections that have not completed the peer handshake."""
 MAX_OPENING_CONNECTIONS = 8
 """Without TLS, the most accepted connections that are set up at once. Each can evict an unauthenticated
 connection, so this is kept small.
@@ -144,6 +145,9 @@ class Inbound(asyncio.Protocol):
             self._reject(str(error))
 
     def _accept(self, hello: Hello, proof: bytes) -> None:
+        """Finish the handshake with an authenticated peer by sending `proof`. Raise `FrameError` if the node
+        rejects the peer.
+        """
         assert self.transport is not None
         driver = self.port.driver
         refusal = driver.deliver(
@@ -196,6 +200,7 @@ class Inbound(asyncio.Protocol):
         self._deliver_piece(pieces[::-1])
 
     def _deliver_piece(self, pieces: list[list[Message]]) -> None:
+        """Deliver the last of `pieces` and schedule the rest. Resume reading when none is left."""
         assert self.transport is not None
         if pieces:
             self.port.driver.deliver(self._deliver, [pieces.pop()])
@@ -229,6 +234,7 @@ class PeerPort:
         if tls is not None:
             tls.on_reload.append(self._close_revoked)
         self.links: dict[int, PeerLink] = {}
+        """The outgoing connection to each peer, by node ID."""
         self.inbound: set[Inbound] = set()
         self.unauthenticated_connections = PendingConnections(MAX_UNAUTHENTICATED, HANDSHAKE_TIMEOUT_S)
         self.rejected_connections = 0
@@ -285,6 +291,9 @@ class PeerPort:
         return f"node {node} at {link.address} did not send this handshake"
 
     async def _request_challenge(self, address: str, nonce: bytes) -> Challenge:
+        """Connect to `address`, ask whether that node sent the `Hello` with this nonce, and return its
+        answer.
+        """
         context = self.tls.outgoing_context if self.tls is not None else None
         reader, writer = await asyncio.open_connection(
             *split_address(address), limit=MAX_HANDSHAKE_BYTES, ssl=context

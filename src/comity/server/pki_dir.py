@@ -2,6 +2,8 @@
 
 DIR/ca.crt, ca.key         the CA; keep the key away from the nodes
 DIR/issued.json            the subject, serial number and expiry of every issued certificate
+DIR/cluster.key, users.acl the cluster key and the initial users, copied to each node
+DIR/revoked.crl            the revocation list, once a certificate has been revoked
 DIR/node-N/                the secrets of node N; see `comity.server.tls`
 DIR/user-NAME.crt, .key    user certificates
 """
@@ -29,6 +31,7 @@ ADMIN = "admin"
 ADMIN_PASSWORD_FILE = "admin.password"  # noqa: S105
 """The file with the admin user's password. Only `comity up --secure` uses it."""
 RENEW_DAYS = 30
+"""By default, `PkiDirectory.renew` reissues the certificates that expire within this many days."""
 
 
 class IssuedCertificate(NamedTuple):
@@ -42,6 +45,7 @@ class IssuedCertificate(NamedTuple):
     ends_s: int
     revoked: bool = False
     hosts: tuple[str, ...] = ()
+    """A node's DNS names and addresses, which a renewal keeps."""
 
 
 class PkiDirectory:
@@ -103,7 +107,9 @@ class PkiDirectory:
         return self.path / f"user-{name}.crt"
 
     def renew(self, within_days: int = RENEW_DAYS) -> list[IssuedCertificate]:
-        """Reissue the certificates that expire within `within_days`, and return their old records."""
+        """Reissue each subject's latest unrevoked certificate if it expires within `within_days`. Return the
+        records of the old certificates.
+        """
         last = {(each.kind, each.name): each for each in self.issued if not each.revoked}
         due = [each for each in last.values() if each.ends_s - time.time() < within_days * 86_400]
         for each in due:

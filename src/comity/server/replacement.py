@@ -17,7 +17,9 @@ REPLACEMENT_FILE = "successor.json"
 DAMAGED_PREFIX = "damaged-"
 """The prefix of the subdirectory that keeps a damaged node's files. The node's ID follows."""
 FILES_MOVED_ASIDE = ("wal", "state", "written", "keys.json", "audit", "identity.json")
-"""The files that are moved aside. Any others in the directory stay."""
+"""The files that are always moved aside. `cluster.key` is moved too if the replacement has no join token, and
+any other file stays.
+"""
 
 
 class Replacement(msgspec.Struct, frozen=True, kw_only=True):

@@ -134,8 +134,9 @@ class Tls:
         return certificates.identity_in(value for kind, value in names if kind == "URI")
 
     def verify_node(self, connection: Any, node: int) -> str:
-        """Check that the certificate on a connection belongs to node `node`. Return an error
-        message, or "".
+        """Check that the certificate on a connection belongs to node `node`. Return an error message, or "".
+
+        With `optional`, a connection without a certificate identity passes.
         """
         identity = self.remote_identity(connection)
         if identity is None:

@@ -24,6 +24,7 @@ OTLP_TRACES_PATH = "/v1/traces"
 INTERNAL, SERVER = 1, 2
 """OTLP span kinds."""
 STATUS_ERROR = 2
+"""The OTLP status code of a failed span."""
 OTEL_ATTRIBUTE_NAMES = {
     "keyspace": "db.namespace",
     "client": "client.address",

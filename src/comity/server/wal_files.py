@@ -68,7 +68,9 @@ class WalFiles:
         self._segment = ""
         self._fd = -1
         self._data_bytes = 0
+        """The length of the open segment's records, and so the offset of the next append."""
         self._file_bytes = 0
+        """The size of the open segment's file, including preallocated space."""
         self._frames = 0
         self._frame_bytes = 0
         self._resize_lock = threading.Lock()
@@ -171,7 +173,7 @@ class WalFiles:
 
     @property
     def needs_preallocation(self) -> bool:
-        """Whether less than half of the open segment's preallocated space is left, and disk space
+        """Whether the open segment has less than half of `PREALLOCATE_BYTES` left, and disk space
         is not low.
         """
         return (
@@ -239,6 +241,7 @@ class WalFiles:
             written += more
 
     def _roll_back(self, segment: str) -> None:
+        """Truncate the open segment to its length before the failed write. Raises `DiskFailedError`."""
         if self._segment != segment:
             return  # The segment could not even be created.
         try:

@@ -97,9 +97,10 @@ def parse_duration(text: str, unit: str, *, needs_unit: bool = False) -> Fractio
 
 
 def parse_whole_duration(text: str, unit: str, *, needs_unit: bool = False) -> int:
-    """Return a duration as a whole number of `unit`.
+    """Return a duration as a whole number of `unit`. Raise `InvalidValueError` if it is not a whole number.
 
-    Only fractions of a nanosecond are dropped, because rounding to 0 would turn many settings off.
+    It is not rounded, because rounding to 0 would turn many settings off. The exception is that a duration
+    written with a unit loses any fraction of a nanosecond if `unit` is "ns".
     """
     amount = parse_duration(text, unit, needs_unit=needs_unit)
     if amount.denominator != 1 and (unit != "ns" or not _normalized(text)[-1].isalpha()):

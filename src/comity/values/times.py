@@ -10,7 +10,7 @@ from fractions import Fraction
 from comity.values.scalars import InvalidValueError, parse_duration
 
 _EPOCH_SECONDS = re.compile(r"@?([0-9]{9,10}(?:\.[0-9]{1,9})?)")
-"""Eight digits are a date, such as 20261217."""
+"""Matches Unix seconds. It needs at least nine digits, because eight are a date, such as 20261217."""
 _EPOCH_MILLISECONDS = re.compile(r"@?([0-9]{13})")
 _EXAMPLES = "a time such as '2026-12-17 10:31:05 UTC', 1797503465 (epoch seconds) or '10m ago'"
 

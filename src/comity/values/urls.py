@@ -16,6 +16,7 @@ from comity.values.scalars import InvalidValueError, parse_boolean, parse_durati
 REDIS_PORT = 6379
 """The port for an address that has none."""
 TLS_BY_SCHEME = {"redis": False, "valkey": False, "rediss": True, "valkeys": True}
+"""Whether each URL scheme selects TLS."""
 _QUERY_START = re.compile(r"\?(?=\w+=)")
 _LOCATION = re.compile(r"(?:[\w.-]+|\[[^\]]+\])(?::\d+)?(?:,[^/]*)?(?:/\d*)?")
 
