@@ -52,7 +52,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "keyspace": ("comity.cli.keyspace", "Create, list, describe, alter or drop keyspaces."),
         "shards": ("comity.cli.shards", "List shards, their replicas and running migrations."),
         "explain": ("comity.cli.explain", "Describe the guarantees of a keyspace."),
-        "import": ("comity.cli.import_data", "Import data from a Redis server or an RDB file."),
+        "import": ("comity.cli.import_data", "Import data from a Redis server or its files."),
         "export": ("comity.cli.export", "Export all data as an RDB file for Redis or Valkey."),
         "backup": ("comity.cli.backup", "Run, inspect or verify a continuous backup."),
         "restore": ("comity.cli.restore", "Restore a cluster or keyspace to a point in time."),

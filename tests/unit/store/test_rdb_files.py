@@ -8,7 +8,9 @@ from contextlib import suppress
 import pytest
 
 from comity.formats.errors import FormatError
-from comity.store.rdb.files import NO_CHECKSUM, VERSION, entries
+from comity.store.rdb.crc64 import crc64
+from comity.store.rdb.file_reader import FileReader
+from comity.store.rdb.files import LOST_METADATA, NO_CHECKSUM, PARTIAL_SLOTS, VERSION, RdbFile, entries
 from comity.store.rdb.reading import decode_value
 from comity.store.rdb.writing import length, string
 
@@ -44,7 +46,7 @@ def test_every_key_is_read_with_its_value() -> None:
 def test_expiry_database_and_function_library_are_reported() -> None:
     value = string(b"k") + string(b"v")
     data = b"REDIS0012\xfe\x03\xfc" + (77).to_bytes(8, "little") + b"\xf9\x05\0" + value + b"\0" + value
-    data += b"\xf5" + string(b"#!lua name=l") + b"\xff"
+    data += b"\xf5" + string(b"#!lua name=l") + b"\xff" + NO_CHECKSUM
     found = [(entry.database, entry.key, entry.expires_ms, entry.is_library) for entry in entries(data)]
     assert found == [(3, b"k", 77, False), (3, b"k", 0, False), (3, b"", 0, True)]
 
@@ -57,3 +59,45 @@ def test_corrupt_file_raises_only_format_error(seed: int) -> None:
         data[rng.randrange(9, len(data))] = rng.randrange(256)
     with suppress(FormatError):
         assert len(list(entries(bytes(data[: rng.randrange(9, len(data) + 1)])))) < len(data)
+
+
+def verified(data: bytes, chunk_bytes: int = 7) -> list[tuple[int | None, bytes, str]]:
+    """Verify a file that arrives in small chunks, and return its losses."""
+    losses = []
+    chunks = [data[at : at + chunk_bytes] for at in range(0, len(data), chunk_bytes)]
+    RdbFile(FileReader(chunks, sums=True), lambda *loss: losses.append(loss)).verify()
+    return losses
+
+
+def test_every_flipped_byte_and_every_truncation_fails_verification() -> None:
+    data = file_of(list(VALUES))[:-8]
+    data += crc64(data).to_bytes(8, "little")
+    assert verified(data) == []
+    for at in range(len(data)):
+        for damaged in (data[:at], data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :]):
+            with pytest.raises(FormatError):
+                verified(damaged)
+
+
+def test_file_before_version_5_has_no_checksum() -> None:
+    assert verified(b"REDIS0003\xfe\0\0\1k\1v\xff") == []
+
+
+def test_opcode_243_is_key_metadata_in_redis_and_a_slot_import_in_valkey() -> None:
+    rest = b"\0\1k\1v\xff" + NO_CHECKSUM
+    redis, valkey = b"REDIS0013\xf3\1META\5\1x\0" + rest, b"VALKEY080\xf3\3job\1\0\5\xf4\0\1\0" + rest
+    assert verified(redis) == [(0, b"k", LOST_METADATA)]
+    assert verified(valkey) == [(None, b"slot migration", PARTIAL_SLOTS)]
+    assert [entry.key for data in (redis, valkey) for entry in entries(data)] == [b"k", b"k"]
+
+
+def test_unknown_type_is_an_error_that_names_the_key() -> None:
+    with pytest.raises(FormatError, match=r"unknown RDB type 24 .*'odd'"):
+        verified(b"VALKEY080\x18\3odd\0\xff" + NO_CHECKSUM)
+
+
+def test_window_stays_small_while_a_large_value_is_skipped() -> None:
+    head = b"REDIS0011\0\1k" + length(1000 << 14)
+    reader = FileReader([head, *[bytes(1 << 14)] * 1000, b"\0\1l\1v\xff" + NO_CHECKSUM])
+    found = [(entry.key, bool(entry.dump), len(reader.data) < 1 << 18) for entry in RdbFile(reader).entries()]
+    assert found == [(b"k", False, True), (b"l", True, True)]

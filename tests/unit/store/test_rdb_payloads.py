@@ -97,6 +97,16 @@ def test_entry_released_by_xnack_stays_pending_and_can_be_claimed():
     assert replica.run(words("XCLAIM k g other 1 1-1 JUSTID")) == [b"*1\r\n$3\r\n1-1\r\n"]
 
 
+@pytest.mark.parametrize(("log_format", "found"), [(WITH_DATABASES - 1, False), (WITH_DATABASES, True)])
+@pytest.mark.parametrize("text", ["XPENDING k g 2 + 9", "XCLAIM k g d 0 2-1", "XAUTOCLAIM k g d 0 2"])
+def test_entry_delivered_in_the_future_is_found_since_format_9(log_format, found, text):
+    replica = Replica(Log())
+    replica.log.now_ms = 1_700_000_000_000
+    restore(replica, RELEASED)
+    replica.log.format = log_format
+    assert (b"2-1" in replica.run(words(text))[0]) == found
+
+
 def test_entries_of_format_8_neither_restore_new_types_nor_dump_field_ttls():
     replica = Replica(Log())
     replica.log.format = WITH_DATABASES - 1

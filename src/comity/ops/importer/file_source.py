@@ -1,27 +1,107 @@
-"""Imports keys from a Redis RDB file."""
+"""Imports an RDB file, an append-only file (AOF) or an AOF directory.
+
+Everything is read and checked before the first key is written.
+"""
 
 from __future__ import annotations
 
-import mmap
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import cast
+from tempfile import TemporaryDirectory
 
 from comity.formats.errors import FormatError
+from comity.ops.importer.aof.parsing import COMMAND_STARTS, IncompleteTailError, read_commands
+from comity.ops.importer.aof.replay import Replay
+from comity.ops.importer.aof.scratch import REPLAY_CLOCK_MS, ScratchStore
+from comity.ops.importer.file_set import files_of, read_chunks
+from comity.ops.importer.rdb_values import write_entries
+from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.target import Target
-from comity.store.rdb.files import entries
+from comity.store.errors import StoreError
+from comity.store.rdb.file_reader import FileReader
+from comity.store.rdb.files import RdbFile, ReportLoss, starts_rdb
 
 
 def import_file(path: Path, target: Target, advance: Callable[[int], None]) -> None:
-    """Copy a file's keys and function libraries. `advance` is called with each number of bytes read."""
-    if not path.stat().st_size:
+    """Import the data that a server would load from `path`. Raise `FormatError` or `OSError`.
+
+    `advance` is called with the number of bytes read since its last call.
+    """
+    files = files_of(path)
+    report_loss = partial(_report_loss, target)
+    if files == [path] and not path.stat().st_size:
         raise FormatError("the file is empty")
-    with path.open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        place = 0
-        for entry in entries(cast("bytes", data)):
-            if entry.is_library:
-                target.load_library(entry.dump)
-            else:
-                target.put_dump(entry.database, entry.key, entry.expires_ms, entry.dump)
-            advance(entry.place - place)
-            place = entry.place
+    has_commands = [_verify(file, path, report_loss) for file in files]
+    used = [file for file in files if file.stat().st_size]
+    if len(used) == 1 and not any(has_commands):
+        with _reading(used[0], path, advance) as reader:
+            if reader.peek(1):
+                write_entries(RdbFile(reader), target, _now_ms())
+        return
+    try:
+        with (
+            TemporaryDirectory(prefix="comity-import-") as directory,
+            closing(ScratchStore(directory)) as store,
+        ):
+            replay = Replay(store, _now_ms(), report_loss)
+            for file in used:
+                with _reading(file, path, advance) as reader:
+                    _replay(reader, replay, report_loss, file.name if file == used[-1] else "")
+            store.copy_to(target, _now_ms())
+    except StoreError as error:
+        raise OSError(f"cannot replay the AOF in a temporary directory (see TMPDIR): {error}") from error
+
+
+def _now_ms() -> int:
+    return int(time.time() * 1000)
+
+
+def _report_loss(target: Target, database: int | None, name: bytes, reason: str) -> None:
+    # The loss is not filed under the key's database, because writing the key would withdraw it.
+    if database is None:
+        target.report.reject(NO_DATABASE, name, reason)
+    elif target.wants(database, name):
+        target.report.reject(NO_DATABASE, b"%b in database %d" % (name, database), reason)
+
+
+@contextmanager
+def _reading(
+    file: Path, source: Path, advance: Callable[[int], None] = lambda _: None, *, sums: bool = False
+) -> Iterator[FileReader]:
+    """Open a file. Its errors name it, unless it is the `source` that the user has named."""
+    try:
+        with closing(read_chunks(file, advance)) as chunks:
+            yield FileReader(chunks, sums=sums)
+    except FormatError as error:
+        raise FormatError(f"{file.name}: {error}" if file != source else str(error)) from None
+
+
+def _verify(file: Path, source: Path, report_loss: ReportLoss) -> bool:
+    """Verify the RDB part of a file, and return whether the file has commands."""
+    with _reading(file, source, sums=True) as reader:
+        if not starts_rdb(reader):
+            if reader.peek(1) not in (b"", *COMMAND_STARTS):
+                raise FormatError("neither an RDB file nor an AOF")
+            return bool(reader.peek(1))
+        rdb = RdbFile(reader, report_loss)
+        rdb.verify()
+        following = reader.peek(1)
+        # A server ignores what follows a plain RDB file, such as the end mark of a diskless transfer.
+        return following in COMMAND_STARTS or (bool(following) and rdb.is_preamble)
+
+
+def _replay(reader: FileReader, replay: Replay, report_loss: ReportLoss, last_name: str) -> None:
+    """Replay one file. `last_name` is its name if it is the last one, which a crash may have cut short."""
+    if starts_rdb(reader):
+        write_entries(RdbFile(reader), replay.store, REPLAY_CLOCK_MS)
+    replay.start_file()
+    try:
+        for written_ms, args in read_commands(reader):
+            replay.execute(args, written_ms)
+    except IncompleteTailError as error:
+        if not last_name or not error.position:
+            raise
+        report_loss(None, last_name.encode(errors="replace"), f"{error}; everything before it is imported")

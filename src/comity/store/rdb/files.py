@@ -1,7 +1,6 @@
-"""Iterates over the keys of an RDB file (`dump.rdb`), yielding each value as a DUMP payload.
+"""Verifies an RDB file (`dump.rdb`) and iterates over its keys, in bounded memory.
 
-Values are skipped rather than decoded, so large files need little time and memory.
-https://rdb.fnordig.de/file_format.html describes the format.
+A small value is not decoded but cut out as a DUMP payload. The caller decodes a large one from the reader.
 """
 
 from __future__ import annotations
@@ -11,22 +10,35 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from comity.formats.errors import FormatError
-from comity.store.rdb.reading import Reader
+from comity.store.rdb.file_reader import FileReader, OverBudgetError
+from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.skipping import MODULE, skip_module_fields, skip_module_value, skip_string, skip_value
 
-MAGIC = re.compile(rb"(REDIS|VALKEY)(\d{3,4})")
+MAGIC = re.compile(rb"REDIS(\d{4})|VALKEY(\d{3})")
 HEAD_BYTES = 9
-"""The length of the magic string and version at the start of a file."""
+FIRST_VERSION_WITH_CHECKSUM = 5
+LAST_SHARED_TYPE = 21
 VERSION = (11).to_bytes(2, "little")
-"""The RDB version in the footer of every payload that `entries` yields."""
+"""The last RDB version that Redis and Valkey share. It covers the types up to `LAST_SHARED_TYPE`."""
 NO_CHECKSUM = b"\0" * 8
-"""The all-zero checksum, which tells RESTORE not to verify the payload."""
+"""The all-zero checksum, which means that none was computed."""
+SMALL_VALUE_BYTES = 128 << 10
+"""A value up to this size, uncompressed, has few enough elements for one RESTORE."""
 
 END, DATABASE, SECONDS, MILLISECONDS, SIZES, AUX = 0xFF, 0xFE, 0xFD, 0xFC, 0xFB, 0xFA
 FREQ, IDLE, MODULE_AUX, FUNCTIONS, SLOTS = 0xF9, 0xF8, 0xF7, 0xF5, 0xF4
-MODULE = 7
-"""The RDB type of a Redis module's value."""
-STREAMS = {15: 0, 19: 1, 21: 2}
-"""Maps the RDB types of streams to their revision, counted from 0. Later revisions have more fields."""
+KEY_METADATA = SLOT_IMPORT = 0xF3
+"""Redis 8.6 and Valkey 9 gave this opcode different meanings."""
+FIRST_OPCODE = 0xF0
+
+LOST_PRODUCERS = "imported without the IDs by which XADD IDMP recognizes a repeated entry"
+LOST_METADATA = "imported without the metadata that a module has attached"
+PARTIAL_SLOTS = "the file was saved during a slot migration to its node, and has only part of those slots"
+
+ReportLoss = Callable[[int | None, bytes, str], None]
+"""Receives the database (None if it concerns no key), the name and the description of something that an
+import leaves behind.
+"""
 
 
 class Entry(NamedTuple):
@@ -35,138 +47,144 @@ class Entry(NamedTuple):
     database: int
     key: bytes
     dump: bytes
-    """The payload for RESTORE, or the source code of a library."""
+    """The payload for RESTORE, or the source code of a library. Empty if the value is large."""
     expires_ms: int
-    place: int
-    """The file offset at which this entry ends."""
-    is_library: bool = False
+    rdb_type: int
+    module: str = ""
+    """The name of the value's type, if a module defines it."""
+
+    @property
+    def is_library(self) -> bool:
+        """Whether this is a function library."""
+        return self.rdb_type == FUNCTIONS
 
 
-class _Skipper(Reader):
-    """An RDB reader that skips over values without decoding them."""
+def starts_rdb(reader: FileReader) -> bool:
+    """Return whether the reader is at the header of an RDB file."""
+    return MAGIC.fullmatch(reader.peek(HEAD_BYTES)) is not None
 
-    def skip(self, size: int) -> None:
-        """Skip `size` bytes."""
-        self.offset += size
-        if self.offset > len(self.data):
-            raise FormatError("the file is truncated")
 
-    def read_number(self) -> int:
-        """Read a length-encoded integer."""
-        return self.length()[0]
+class RdbFile:
+    """One pass over an RDB file, or over the RDB preamble of an AOF. All methods raise `FormatError`."""
 
-    def skip_strings(self, times: int = 1) -> None:
-        """Skip `times` strings."""
-        for _ in range(times):
-            size, special = self.length()
-            if special and size == 3:
-                size = self.read_number()
-                self.read_number()
-            elif special:
-                size = 1 << size
-            self.skip(size)
+    def __init__(self, reader: FileReader, report_loss: ReportLoss = lambda *_: None) -> None:
+        header = MAGIC.fullmatch(reader.peek(HEAD_BYTES))
+        if header is None:
+            raise FormatError("not an RDB file")
+        reader.skip(HEAD_BYTES)
+        self.reader, self._report_loss = reader, report_loss
+        self.flavor = Flavor.REDIS if header[1] else Flavor.VALKEY
+        self.version = int(header[1] or header[2])
+        self.is_preamble = False
+        """Whether the fields read so far say that the file belongs to an AOF."""
 
-    def skip_text_sorted_set(self) -> None:
-        """Skip a sorted set whose scores are stored as text."""
-        for _ in range(self.read_number()):
-            self.skip_strings()
-            size = self.take(1)[0]
-            self.skip(size if size < 253 else 0)
+    def verify(self) -> None:
+        """Read to the end, checking the structure and the checksum. The reader must compute the checksum."""
+        last_key = None
+        try:
+            for database, key, _, rdb_type in self._heads():
+                if rdb_type == FUNCTIONS:
+                    skip_string(self.reader)
+                    continue
+                last_key = key
+                if skip_value(self.reader, rdb_type, self.flavor):
+                    self._report_loss(database, key, LOST_PRODUCERS)
+            computed = self.reader.checksum().to_bytes(8, "little")
+            stored = self._read_checksum()
+        except FormatError as error:
+            near = "" if last_key is None else f", at or after the key {repr(last_key[:100])[1:]}"
+            raise FormatError(f"{error} (byte {self.reader.position:,}{near})") from None
+        if self.version < FIRST_VERSION_WITH_CHECKSUM and self.reader.peek(1):
+            raise FormatError(f"data follows the end of an RDB file of version {self.version}: it is damaged")
+        if stored not in (NO_CHECKSUM, computed):
+            raise FormatError("the checksum is wrong: the file is damaged")
 
-    def skip_sorted_set(self) -> None:
-        """Skip a sorted set whose scores are stored as 8-byte doubles."""
-        for _ in range(self.read_number()):
-            self.skip_strings()
-            self.skip(8)
+    def entries(self, small_bytes: float = SMALL_VALUE_BYTES) -> Iterator[Entry]:
+        """Yield the keys and libraries in order.
 
-    def skip_quicklist(self) -> None:
-        """Skip the nodes of a quicklist, each with its container type."""
-        for _ in range(self.read_number()):
-            self.read_number()
-            self.skip_strings()
-
-    def skip_stream(self, newer: int) -> None:
-        """Skip a stream of revision `newer`: its entries, metadata, groups, pending entries and consumers."""
-        self.skip_strings(2 * self.read_number())
-        for _ in range(8 if newer else 3):
-            self.read_number()
-        for _ in range(self.read_number()):
-            self.skip_strings()
-            for _ in range(3 if newer else 2):
-                self.read_number()
-            for _ in range(self.read_number()):
-                self.skip(24)
-                self.read_number()
-            for _ in range(self.read_number()):
-                self.skip_strings()
-                self.skip(16 if newer > 1 else 8)
-                self.skip(16 * self.read_number())
-
-    def skip_module_data(self) -> None:
-        """Skip the data of a Redis module."""
-        self.read_number()
-        while kind := self.read_number():
-            if kind in (3, 4):
-                self.skip(4 if kind == 3 else 8)
-            elif kind == 5:
-                self.skip_strings()
+        For a value larger than `small_bytes`, the reader is left at its start. The caller reads either all of
+        the value or nothing.
+        """
+        reader = self.reader
+        for database, key, expires_ms, rdb_type in self._heads():
+            if rdb_type == FUNCTIONS:
+                yield Entry(database, b"", reader.string(), 0, rdb_type)
+            elif rdb_type == MODULE:
+                yield Entry(database, key, b"", expires_ms, rdb_type, skip_module_value(reader))
+            elif dump := self._small_payload(rdb_type, small_bytes):
+                yield Entry(database, key, dump, expires_ms, rdb_type)
             else:
-                self.read_number()
+                start = reader.position
+                yield Entry(database, key, b"", expires_ms, rdb_type)
+                if reader.position == start:
+                    skip_value(reader, rdb_type, self.flavor)
+        self._read_checksum()
 
-    def skip_value(self, form: int) -> None:
-        """Skip a value of RDB type `form`."""
-        if form in STREAMS:
-            self.skip_stream(STREAMS[form])
-        elif form in _SKIPPER_BY_RDB_TYPE:
-            _SKIPPER_BY_RDB_TYPE[form](self)
+    def version_of(self, rdb_type: int) -> bytes:
+        """Return the version for the footer of a payload. Most types get one that both projects accept."""
+        return VERSION if rdb_type <= LAST_SHARED_TYPE else self.version.to_bytes(2, "little")
+
+    def _small_payload(self, rdb_type: int, small_bytes: float) -> bytes:
+        self.reader.mark(small_bytes)
+        try:
+            skip_value(self.reader, rdb_type, self.flavor)
+        except OverBudgetError:
+            self.reader.rewind()
+            return b""
+        return b"%c%b%b%b" % (rdb_type, self.reader.take_marked(), self.version_of(rdb_type), NO_CHECKSUM)
+
+    def _read_checksum(self) -> bytes:
+        return self.reader.take(8) if self.version >= FIRST_VERSION_WITH_CHECKSUM else NO_CHECKSUM
+
+    def _heads(self) -> Iterator[tuple[int, bytes, int, int]]:
+        """Yield (database, key, expiry time, RDB type). The caller reads the value that follows."""
+        reader = self.reader
+        database = expires_ms = metadata_count = 0
+        while (kind := reader.take(1)[0]) != END:
+            if kind < FIRST_OPCODE:
+                key = reader.string()
+                if metadata_count:
+                    self._report_loss(database, key, LOST_METADATA)
+                yield database, key, expires_ms, kind
+                expires_ms = metadata_count = 0
+            elif kind == MILLISECONDS:
+                at_ms = reader.time()
+                expires_ms = 0 if at_ms == -1 else max(at_ms, 1)
+            elif kind == SECONDS:
+                expires_ms = max(1000 * int.from_bytes(reader.take(4), "little"), 1)
+            elif kind == DATABASE:
+                database = reader.number()
+            elif kind == FUNCTIONS:
+                yield database, b"", 0, kind
+            elif kind == KEY_METADATA and self.flavor is Flavor.REDIS:
+                for _ in range(metadata_count := reader.number()):
+                    reader.skip(4)
+                    skip_module_fields(reader)
+            else:
+                self._skip_record(kind)
+
+    def _skip_record(self, opcode: int) -> None:
+        """Skip a record that holds no data of users."""
+        reader = self.reader
+        if opcode == AUX:
+            name, value = reader.string(), reader.string()
+            self.is_preamble |= name in (b"aof-preamble", b"aof-base") and value != b"0"
+        elif opcode in (IDLE, SIZES, SLOTS):
+            for _ in range({IDLE: 1, SIZES: 2, SLOTS: 3}[opcode]):
+                reader.number()
+        elif opcode == FREQ:
+            reader.skip(1)
+        elif opcode == MODULE_AUX:
+            skip_module_value(reader)
+        elif opcode == SLOT_IMPORT:
+            skip_string(reader)
+            for _ in range(2 * reader.number()):
+                reader.number()
+            self._report_loss(None, b"slot migration", PARTIAL_SLOTS)
         else:
-            raise FormatError(f"unsupported RDB value type {form}")
-
-
-_SKIPPER_BY_RDB_TYPE: dict[int, Callable[[_Skipper], None]] = {
-    0: _Skipper.skip_strings,
-    1: lambda reader: reader.skip_strings(reader.read_number()),
-    2: lambda reader: reader.skip_strings(reader.read_number()),
-    3: _Skipper.skip_text_sorted_set,
-    4: lambda reader: reader.skip_strings(2 * reader.read_number()),
-    5: _Skipper.skip_sorted_set,
-    MODULE: _Skipper.skip_module_data,
-    **dict.fromkeys((10, 11, 12, 13, 16, 17, 20), _Skipper.skip_strings),
-    14: lambda reader: reader.skip_strings(reader.read_number()),
-    18: _Skipper.skip_quicklist,
-}
+            raise FormatError(f"unknown RDB opcode {opcode}")
 
 
 def entries(data: bytes) -> Iterator[Entry]:
-    """Yield the keys and libraries of an RDB file in order. `data` may be an mmap. Raise `FormatError`."""
-    if not MAGIC.fullmatch(data[:HEAD_BYTES]):
-        raise FormatError("not an RDB file")
-    reader = _Skipper(data)
-    reader.offset = HEAD_BYTES
-    database = expires_ms = 0
-    while (kind := reader.take(1)[0]) != END:
-        if kind == DATABASE:
-            database = reader.read_number()
-        elif kind == SECONDS:
-            expires_ms = 1000 * int.from_bytes(reader.take(4), "little")
-        elif kind == MILLISECONDS:
-            expires_ms = int.from_bytes(reader.take(8), "little")
-        elif kind == AUX:
-            reader.skip_strings(2)
-        elif kind in (SIZES, SLOTS):
-            for _ in range(2 if kind == SIZES else 3):
-                reader.read_number()
-        elif kind == FREQ:
-            reader.skip(1)
-        elif kind == IDLE:
-            reader.read_number()
-        elif kind == MODULE_AUX:
-            reader.skip_module_data()
-        elif kind == FUNCTIONS:
-            yield Entry(database, b"", reader.string(), 0, reader.offset, is_library=True)
-        else:
-            key, start = reader.string(), reader.offset
-            reader.skip_value(kind)
-            dump = b"".join((bytes((kind,)), data[start : reader.offset], VERSION, NO_CHECKSUM))
-            yield Entry(database, key, dump, expires_ms, reader.offset)
-            expires_ms = 0
+    """Yield the entries of an RDB file in memory, with a payload for values of any size."""
+    return RdbFile(FileReader([data])).entries(float("inf"))

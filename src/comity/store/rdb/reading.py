@@ -29,6 +29,9 @@ Content = tuple[str, list[bytes]]
 class Reader:
     """A sequential reader of RDB data. Its methods raise `FormatError` for malformed input."""
 
+    max_string_bytes = MAX_STRING_BYTES
+    """The size to which a compressed string may expand."""
+
     def __init__(self, data: bytes) -> None:
         self.data = data
         self.offset = 0
@@ -65,7 +68,7 @@ class Reader:
         if size > 3:
             raise FormatError(f"invalid string encoding {size}")
         compressed, whole = self.length()[0], self.length()[0]
-        return lzf_decompress(self.take(compressed), whole)
+        return lzf_decompress(self.take(compressed), whole, self.max_string_bytes)
 
     def number(self) -> int:
         """Read a length-encoded integer."""
@@ -76,9 +79,9 @@ class Reader:
         return int.from_bytes(self.take(8), "little", signed=True)
 
 
-def lzf_decompress(data: bytes, size: int) -> bytes:
+def lzf_decompress(data: bytes, size: int, max_bytes: int = MAX_STRING_BYTES) -> bytes:
     """Decompress LZF data that must expand to exactly `size` bytes."""
-    if size > MAX_STRING_BYTES:
+    if size > max_bytes:
         raise FormatError("a string is too long")
     found = bytearray()
     at = 0

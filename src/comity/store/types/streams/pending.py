@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
 from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
 from comity.store.commands.arguments import integer, integer_at_least, syntax_error
 from comity.store.context import CommandContext
@@ -35,6 +35,12 @@ SCAN_FACTOR = 10
 """XAUTOCLAIM scans at most this many times COUNT entries."""
 MAX_COUNT = ((1 << 63) - 1) // 16
 """The largest COUNT that XAUTOCLAIM accepts."""
+
+
+def _idle_ms(ctx: CommandContext, delivered_ms: int) -> int:
+    """Return the time since a delivery. A restored one is in the future if its server's clock was ahead."""
+    idle_ms = ctx.now_ms - delivered_ms
+    return max(idle_ms, 0) if ctx.format >= WITH_DATABASES else idle_ms
 
 
 def xack(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -90,7 +96,7 @@ def xpending(ctx: CommandContext, args: list[bytes]) -> bytes:
             break
         check_count(scanned)
         owner, at_ms, times = pel.get(place)
-        if ctx.now_ms - at_ms >= idle_ms:
+        if _idle_ms(ctx, at_ms) >= idle_ms:
             idle = number(max(0, ctx.now_ms - at_ms))
             replies.append(array([bulk(format_id(place)), bulk(names[owner]), idle, number(times)]))
     return array(replies)
@@ -163,7 +169,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
         if place not in tree:
             pel.acknowledge(place)  # The entry was deleted, so drop it from the PEL.
             continue
-        if (held is None and not forces) or (held is not None and ctx.now_ms - held[1] < min_idle_ms):
+        if (held is None and not forces) or (held is not None and _idle_ms(ctx, held[1]) < min_idle_ms):
             continue
         delivered = times if times >= 0 else (0 if held is None else held[2]) + (not just_id)
         pel.deliver(place, consumer, when_ms, delivered)
@@ -225,7 +231,7 @@ def _claimable(
     for seen, place in enumerate(candidates):
         if seen == SCAN_FACTOR * count or len(found) == count:
             return found, format_id(place)
-        if place not in tree or ctx.now_ms - pel.get(place)[1] >= min_idle_ms:
+        if place not in tree or _idle_ms(ctx, pel.get(place)[1]) >= min_idle_ms:
             found.append(place)
     return found, b"0-0"
 

@@ -1,0 +1,1 @@
+"""Replays an append-only file (AOF) in a temporary store, to find the data that it describes."""

@@ -1,0 +1,211 @@
+"""Executes the commands of an AOF in a `ScratchStore`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from comity.formats.errors import FormatError
+from comity.formats.resp import OK, integer
+from comity.ops.importer.aof.expiry import with_absolute_expiry
+from comity.ops.importer.aof.scratch import ScratchStore
+from comity.ops.importer.aof.streams import execute_at, release_entries, without_producer
+from comity.store.command_table import arity_fits, find, keys_of
+from comity.store.errors import CommandError
+from comity.store.rdb.files import LOST_PRODUCERS, ReportLoss
+from comity.store.scripts.libraries import decode_dump
+from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, Program, sha_of
+
+SCRIPT_TIMEOUT_MS = 300_000
+WITHOUT_EFFECT = frozenset({b"PING", b"PUBLISH", b"SPUBLISH", b"REPLCONF", b"XCFGSET"})
+"""Commands that change nothing that comity stores."""
+STORE_IN_LAST_KEY = frozenset({b"SORT", b"GEORADIUS", b"GEORADIUSBYMEMBER", b"COPY"})
+UNSUPPORTED = b"-ERR the command is not supported\r\n"
+
+
+class Replay:
+    """The state of the connection that an AOF describes. A failed command rejects the keys that it writes."""
+
+    def __init__(self, store: ScratchStore, start_ms: int, report_loss: ReportLoss) -> None:
+        self.store = store
+        self._start_ms = self._now_ms = start_ms
+        self._report_loss = report_loss
+        self._selected = 0
+        self._scripts = store.new_database()
+        """The source of each script by its SHA-1. Redis before 5.0 logged scripts, not their effects."""
+        self._lua = Lua(lambda _level, _text: None, limits=LONG_SCRIPT_LIMITS)
+        self._lua.timeout_ms = SCRIPT_TIMEOUT_MS
+        self._handlers: dict[bytes, Callable[[list[bytes]], bytes]] = {
+            b"SELECT": self._select,
+            b"SWAPDB": self._swap_databases,
+            b"FLUSHDB": self._flush,
+            b"FLUSHALL": self._flush,
+            b"MOVE": self._move,
+            b"COPY": self._copy,
+            b"FUNCTION": self._function,
+            b"SCRIPT": self._script,
+            b"EVAL": self._evaluate,
+            b"EVALSHA": self._evaluate,
+            b"TTL": self._time_to_live,
+            b"PTTL": self._time_to_live,
+            b"XADD": self._add_entry,
+            b"XIDMPRECORD": self._record_producer,
+            b"XNACK": lambda args: release_entries(self.store.database(self._selected), args, start_ms),
+            b"RESTORE-ASKING": lambda args: self._run([b"RESTORE", *args[1:]]),
+            **dict.fromkeys(WITHOUT_EFFECT, lambda _: OK),
+        }
+
+    def start_file(self) -> None:
+        """Select database 0, in which each file starts."""
+        self._selected = 0
+
+    def execute(self, args: list[bytes], written_ms: int) -> None:
+        """Execute a command that was logged at `written_ms`, or at an unknown time if that is 0."""
+        self._now_ms = written_ms or self._start_ms
+        reply = self._run(args)
+        if not reply.startswith(b"-"):
+            return
+        reason = (b"%b in the AOF failed: %b" % (args[0][:50], reply[1:-2])).decode(errors="replace")
+        if args[0] == b"SELECT":
+            raise FormatError(reason)
+        keys = self._written_keys(args)
+        for key in keys:
+            self.store.reject(self._selected, key, reason)
+        if not keys:
+            self._report_loss(None, args[0][:50], reason)
+
+    def _written_keys(self, args: list[bytes]) -> list[bytes]:
+        entry = find(args[0])
+        if entry is None:
+            # The first argument of a module's command is its key, unless that holds an ordinary value.
+            cell = self.store.database(self._selected).cell(args[1]) if len(args) > 1 else None
+            return args[1:2] if cell is None or self.store.rejection(cell) else []
+        if "write" not in entry.flags or not arity_fits(entry, len(args)):
+            return []
+        keys = keys_of(entry, args)
+        if args[0] in STORE_IN_LAST_KEY:
+            return keys[1:]
+        return keys[:1] if args[0].endswith((b"STORE", b"BITOP", b"PFMERGE")) else keys
+
+    def _run(self, args: list[bytes]) -> bytes:
+        handler = self._handlers.get(args[0])
+        if handler is None:
+            return self._run_in_database(args)
+        try:
+            return handler(args)
+        except CommandError as error:
+            return b"-%b\r\n" % error.text
+        except (ValueError, IndexError, FormatError):
+            return b"-ERR invalid arguments\r\n"
+
+    def _run_in_database(self, args: list[bytes]) -> bytes:
+        entry = find(args[0])
+        if entry is None or entry.flags.isdisjoint(("write", "readonly")) or "internal" in entry.flags:
+            return UNSUPPORTED
+        database = self.store.database(self._selected)
+        if entry.group == "stream" and arity_fits(entry, len(args)) and (keys := keys_of(entry, args)):
+            return execute_at(database, args, keys[0], self._start_ms)
+        return database.execute(with_absolute_expiry(args, self._now_ms))
+
+    # -- databases
+
+    def _select(self, args: list[bytes]) -> bytes:
+        self._selected = _database_number(args[1])
+        return OK
+
+    def _swap_databases(self, args: list[bytes]) -> bytes:
+        first, second = map(_database_number, args[1:])
+        store = self.store
+        store.databases[first], store.databases[second] = store.database(second), store.database(first)
+        return OK
+
+    def _flush(self, args: list[bytes]) -> bytes:
+        for number in list(self.store.databases) if args[0] == b"FLUSHALL" else [self._selected]:
+            self.store.flush_database(number)
+        return OK
+
+    def _move(self, args: list[bytes]) -> bytes:
+        moved = self._copy_key(args[1], _database_number(args[2]), args[1], replaces=False)
+        return self._run_in_database([b"DEL", args[1]]) if moved else integer(0)
+
+    def _copy(self, args: list[bytes]) -> bytes:
+        options = [word.upper() for word in args[3:]]
+        number = _database_number(options[options.index(b"DB") + 1]) if b"DB" in options else self._selected
+        if number == self._selected:
+            return self._run_in_database([*args[:3], *([b"REPLACE"] if b"REPLACE" in options else [])])
+        return integer(int(self._copy_key(args[1], number, args[2], replaces=b"REPLACE" in options)))
+
+    def _copy_key(self, key: bytes, number: int, new_key: bytes, *, replaces: bool) -> bool:
+        store = self.store
+        if not store.database(self._selected).cell(key):
+            return False
+        if not replaces and store.database(number).cell(new_key):
+            return False
+        store.copy_key(self._selected, key, number, new_key)
+        return True
+
+    # -- functions and scripts
+
+    def _function(self, args: list[bytes]) -> bytes:
+        subcommand, libraries = args[1].upper(), self.store.libraries
+        if subcommand == b"LOAD":
+            self.store.load_library(args[2:][-1])
+        elif subcommand == b"DELETE":
+            libraries.pop(args[2], None)
+        elif subcommand == b"FLUSH":
+            libraries.clear()
+        elif subcommand == b"RESTORE":
+            codes = decode_dump(args[2])
+            if args[-1].upper() == b"FLUSH":
+                libraries.clear()
+            for code in codes:
+                self.store.load_library(code)
+        else:
+            return UNSUPPORTED
+        return OK
+
+    def _script(self, args: list[bytes]) -> bytes:
+        if args[1].upper() == b"LOAD":
+            self._scripts.execute([b"SET", sha_of(args[2]), args[2]])
+        return OK
+
+    def _evaluate(self, args: list[bytes]) -> bytes:
+        sha = args[1].lower() if args[0] == b"EVALSHA" else sha_of(args[1])
+        if args[0] == b"EVAL":
+            self._scripts.execute([b"SETNX", sha, args[1]])
+        if (cell := self._scripts.cell(sha)) is None:
+            return b"-NOSCRIPT the AOF does not contain the script\r\n"
+        end, selected = 3 + int(args[2]), self._selected
+        reply = self._lua.run(
+            Program(sha, cell[0]), args[3:end], args[end:], self._call, lambda _: None, 2, lambda: b""
+        )
+        self._selected = selected
+        return reply
+
+    def _call(self, args: list[bytes]) -> bytes:
+        name = args[0].upper()
+        return UNSUPPORTED if name in (b"EVAL", b"EVALSHA") else self._run([name, *args[1:]])
+
+    def _time_to_live(self, args: list[bytes]) -> bytes:
+        cell = self.store.database(self._selected).cell(args[1])
+        if cell is None or not cell[2]:
+            return integer(-2 if cell is None else -1)
+        left_ms = max(cell[2] - self._now_ms, 0)
+        return integer(left_ms if args[0] == b"PTTL" else (left_ms + 500) // 1000)
+
+    # -- idempotent producers
+
+    def _add_entry(self, args: list[bytes]) -> bytes:
+        plain = without_producer(args)
+        if plain is not args:
+            self._record_producer(args)
+        return self._run_in_database(plain)
+
+    def _record_producer(self, args: list[bytes]) -> bytes:
+        self._report_loss(self._selected, args[1], LOST_PRODUCERS)
+        return OK
+
+
+def _database_number(text: bytes) -> int:
+    if not text.isdigit() or len(text) > 9:
+        raise ValueError(text)
+    return int(text)

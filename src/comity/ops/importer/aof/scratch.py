@@ -1,0 +1,215 @@
+"""The temporary store in which an AOF is replayed: one state machine for each database, on disk."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from itertools import chain, count
+
+from comity.ops.importer.elements import element_commands
+from comity.ops.importer.rdb_values import Command, Sink, write_entries
+from comity.store.batches import encode_proposal
+from comity.store.engines.rocksdb import RocksEngine
+from comity.store.errors import CommandError
+from comity.store.execution import execute
+from comity.store.layout import HASH_BYTES, Cell
+from comity.store.limits import ReplicatedLimits, StoreLimits
+from comity.store.rdb.file_reader import FileReader
+from comity.store.rdb.files import DATABASE, END, MILLISECONDS, NO_CHECKSUM, RdbFile
+from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.writing import length, string, value_pieces
+from comity.store.scripts.libraries import LibraryError, name_of
+from comity.store.state_machine import StateMachine
+from comity.store.types.elements import MAX_ELEMENTS
+from comity.store.types.streams.dumping import stream_pieces
+from comity.store.values.value import STREAM
+
+REPLAY_CLOCK_MS = 1
+"""The time in the store. Nothing may expire during a replay: a later command may extend a TTL that is past by
+now, or change a key that must stay expired. The AOF has a DEL for each key that expired on its server.
+"""
+CACHE_BYTES = 4 << 20
+ENGINE_MEMORY_BYTES = 16 << 20
+COMMANDS_PER_ENTRY, BYTES_PER_ENTRY = 200, 256 << 10
+
+_LIMITS = StoreLimits(cache_bytes=CACHE_BYTES, replicated=ReplicatedLimits().for_checked_writes())
+_EMPTY_ENTRY = encode_proposal(REPLAY_CLOCK_MS, [])
+
+
+class ScratchDatabase:
+    """One database. It executes commands directly, and applies empty log entries to make flushes possible."""
+
+    def __init__(self, group: int, engine: RocksEngine) -> None:
+        self.machine = StateMachine(group, engine, _LIMITS)
+        self._commands_left = self._bytes_left = 0
+
+    def execute(self, args: list[bytes], now_ms: int = REPLAY_CLOCK_MS) -> bytes:
+        """Execute a command at the time `now_ms`, and return its reply."""
+        if self._commands_left <= 0 or self._bytes_left <= 0:
+            self._start_entry()
+        self._commands_left -= 1
+        self._bytes_left -= sum(map(len, args))
+        context = self.machine.context
+        context.now_ms, context.reply_budget = now_ms, _LIMITS.replicated.answer_bytes
+        reply = execute(context, args)
+        context.now_ms = REPLAY_CLOCK_MS
+        return reply
+
+    def _start_entry(self) -> None:
+        machine = self.machine
+        if machine.dirty_bytes() > CACHE_BYTES and (job := machine.begin_flush()):
+            job.run()
+            machine.end_flush(job)
+        machine.apply(machine.applied + 1, 1, _EMPTY_ENTRY)
+        self._commands_left, self._bytes_left = COMMANDS_PER_ENTRY, BYTES_PER_ENTRY
+
+    def cell(self, key: bytes) -> Cell | None:
+        """Return a key's (value, log index, expiry time), or None."""
+        return self.machine.context.cell(key)
+
+    def cells(self) -> Iterator[tuple[bytes, Cell]]:
+        """Yield each key with its record."""
+        return ((place[HASH_BYTES:], cell) for place, cell in self.machine.context.walk())
+
+    def rdb_pieces(self, key: bytes, cell: Cell) -> Iterator[bytes]:
+        """Encode a key as in an RDB file of Valkey. A `CommandError` comes before the first piece."""
+        value, _, expires_ms = cell
+        if value.__class__ is not bytes and value.kind is STREAM:
+            pieces = stream_pieces(value)
+            if len(value.trees[1]) > MAX_ELEMENTS:  # A group may have too many pending entries to encode.
+                pieces = iter(list(pieces))
+        else:
+            pieces = value_pieces(value, REPLAY_CLOCK_MS, Flavor.VALKEY)
+        expiry = b"%c%b" % (MILLISECONDS, expires_ms.to_bytes(8, "little")) if expires_ms else b""
+        yield expiry + next(pieces) + string(key)
+        context = self.machine.context
+        for piece in pieces:
+            yield piece
+            if context.rows.hot_bytes > CACHE_BYTES:
+                context.rotate()
+
+
+class ScratchStore:
+    """The databases and function libraries of a replay. It is a `Sink` for the AOF's RDB part.
+
+    A key that cannot be imported holds a marked string with the reason. Thus later commands rename, expire,
+    overwrite or delete it like any other key, and only what remains at the end is reported.
+    """
+
+    def __init__(self, directory: str) -> None:
+        self._engine = RocksEngine(directory, ENGINE_MEMORY_BYTES, ENGINE_MEMORY_BYTES)
+        self._groups = count(1)
+        self._marker = os.urandom(16)
+        self.databases: dict[int, ScratchDatabase] = {}
+        self.libraries: dict[bytes, bytes] = {}
+        """The source code of each library, by name."""
+
+    def new_database(self) -> ScratchDatabase:
+        """Return an empty database that has no number."""
+        return ScratchDatabase(next(self._groups), self._engine)
+
+    def database(self, number: int) -> ScratchDatabase:
+        """Return a database, creating it if needed."""
+        if number not in self.databases:
+            self.databases[number] = self.new_database()
+        return self.databases[number]
+
+    def flush_database(self, number: int) -> None:
+        """Delete all keys of a database."""
+        if (database := self.databases.pop(number, None)) and database.machine.flushed:
+            database.machine.erase()
+
+    def rejection(self, cell: Cell | None) -> str:
+        """Return why a key cannot be imported, or ""."""
+        if cell is None or cell[0].__class__ is not bytes or not cell[0].startswith(self._marker):
+            return ""
+        return str(cell[0][len(self._marker) :].partition(b"\0")[0].decode(errors="replace"))
+
+    def copy_key(self, source: int, key: bytes, destination: int, new_key: bytes) -> None:
+        """Copy an existing key to another database."""
+        database = self.database(source)
+        cell = database.cell(key)
+        assert cell is not None
+        pieces = chain([b"%c%b" % (DATABASE, length(destination))], database.rdb_pieces(new_key, cell))
+        write_entries(_rdb_file(pieces), self, REPLAY_CLOCK_MS)
+
+    def copy_to(self, sink: Sink, now_ms: int) -> None:
+        """Write the libraries, and the keys that have not expired by `now_ms`."""
+        for code in self.libraries.values():
+            sink.load_library(code)
+        for number in sorted(self.databases):
+            write_entries(_rdb_file(self._importable_pieces(number, sink, now_ms)), sink, now_ms)
+
+    def _importable_pieces(self, number: int, sink: Sink, now_ms: int) -> Iterator[bytes]:
+        database = self.databases[number]
+        yield b"%c%b" % (DATABASE, length(number))
+        for key, cell in database.cells():
+            if 0 < cell[2] <= now_ms or not sink.wants(number, key):
+                continue
+            if reason := self.rejection(cell):
+                sink.reject(number, key, reason)
+                continue
+            try:
+                yield from database.rdb_pieces(key, cell)
+            except CommandError as error:
+                sink.reject(number, key, error.text.decode(errors="replace"))
+
+    def close(self) -> None:
+        """Release the engine."""
+        self._engine.close()
+
+    # -- the methods of `Sink`
+
+    def wants(self, database: int, key: bytes) -> bool:
+        """Return True, because a selected key may be computed from any other."""
+        return True
+
+    def put_dump(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
+        """Replace a key with a DUMP payload."""
+        self.put_commands(database, key, expires_ms, [(b"RESTORE", key, b"0", dump)])
+
+    def put_elements(
+        self, database: int, key: bytes, expires_ms: int, kind: str, elements: Iterable[bytes]
+    ) -> None:
+        """Replace a key with a value of type `kind`."""
+        commands = [(b"SET", key, *elements)] if kind == "string" else element_commands(key, kind, elements)
+        self.put_commands(database, key, expires_ms, commands)
+
+    def put_commands(self, database: int, key: bytes, expires_ms: int, commands: Iterable[Command]) -> None:
+        """Replace a key with the value that the commands build."""
+        run = self.database(database).execute
+        run([b"DEL", key])
+        for command in commands:
+            if (reply := run(list(command))).startswith(b"-"):
+                self.reject(database, key, reply[1:-2].decode(errors="replace"))
+                break
+        if expires_ms:
+            run([b"PEXPIREAT", key, b"%d" % expires_ms])
+
+    def load_library(self, code: bytes) -> None:
+        """Add or replace a function library."""
+        try:
+            self.libraries[name_of(code).encode()] = code
+        except LibraryError:
+            self.libraries[code.partition(b"\n")[0]] = code  # The destination gives the reason.
+
+    def reject(self, database: int, key: bytes, reason: str) -> None:
+        """Mark a key as one that cannot be imported. It keeps its TTL, and an earlier reason."""
+        found = self.database(database)
+        if not self.rejection(found.cell(key)):
+            found.execute([b"SET", key, b"%b%b\0" % (self._marker, reason.encode()), b"KEEPTTL"])
+
+
+def _rdb_file(pieces: Iterable[bytes]) -> RdbFile:
+    return RdbFile(FileReader(chain([b"VALKEY080"], _chunks(pieces), [bytes((END,)), NO_CHECKSUM])))
+
+
+def _chunks(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Join small pieces, because a `FileReader` copies its window for each chunk."""
+    chunk = bytearray()
+    for piece in pieces:
+        chunk += piece
+        if len(chunk) >= BYTES_PER_ENTRY:
+            yield bytes(chunk)
+            chunk.clear()
+    yield bytes(chunk)

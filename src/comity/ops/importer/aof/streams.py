@@ -1,0 +1,72 @@
+"""Replays stream commands, which record the time, and those of Redis 8 that comity does not have."""
+
+from __future__ import annotations
+
+import hiredis
+
+from comity.formats.resp import OK
+from comity.ops.importer.aof.scratch import ScratchDatabase
+from comity.store.types.streams.dumping import INT64_LIMIT, OWNER_OF_RELEASED
+
+_PRODUCER_OPTIONS = {b"IDMP": 3, b"IDMPAUTO": 2}
+"""The options of XADD for idempotent producers, with the number of their words."""
+_OTHER_OPTIONS = {
+    b"NOMKSTREAM": 1,
+    b"KEEPREF": 1,
+    b"DELREF": 1,
+    b"ACKED": 1,
+    b"MAXLEN": 2,
+    b"MINID": 2,
+    b"LIMIT": 2,
+}
+
+
+def execute_at(database: ScratchDatabase, args: list[bytes], key: bytes, now_ms: int) -> bytes:
+    """Execute a command on one key at the time `now_ms`, without letting the key expire."""
+    cell = database.cell(key)
+    if cell is None or not 0 < cell[2] <= now_ms:
+        return database.execute(args, now_ms)
+    database.execute([b"PERSIST", key])
+    reply = database.execute(args, now_ms)
+    database.execute([b"PEXPIREAT", key, b"%d" % cell[2]])
+    return reply
+
+
+def without_producer(args: list[bytes]) -> list[bytes]:
+    """Return an XADD command without its IDMP or IDMPAUTO option."""
+    at = 2
+    while at + 1 < len(args):
+        option = args[at].upper()
+        if option in _PRODUCER_OPTIONS:
+            return args[:at] + args[at + _PRODUCER_OPTIONS[option] :]
+        if option not in _OTHER_OPTIONS:
+            break
+        at += _OTHER_OPTIONS[option] + (args[at + 1] in (b"=", b"~"))
+    return args
+
+
+def release_entries(database: ScratchDatabase, args: list[bytes], now_ms: int) -> bytes:
+    """Replay `XNACK key group mode IDS count id... [RETRYCOUNT count] [FORCE]` as RESTORE treats its result.
+
+    Raise `ValueError` or `IndexError` for a malformed command.
+    """
+    key, group, mode = args[1], args[2], args[3].upper()
+    end = 6 + int(args[5])
+    options = [word.upper() for word in args[end:]]
+    for entry_id in args[6:end]:
+        parser = hiredis.Reader()
+        parser.feed(reply := database.execute([b"XPENDING", key, group, entry_id, entry_id, b"1"]))
+        if reply.startswith(b"-"):
+            return reply
+        pending = parser.gets()
+        if not pending and b"FORCE" not in options:
+            continue
+        deliveries = pending[0][3] if pending else 0
+        deliveries = {b"SILENT": max(deliveries - 1, 0), b"FATAL": INT64_LIMIT - 1}.get(mode, deliveries)
+        if b"RETRYCOUNT" in options:
+            deliveries = int(options[options.index(b"RETRYCOUNT") + 1])
+        claim = [b"XCLAIM", key, group, OWNER_OF_RELEASED, b"0", entry_id, b"TIME", b"0", b"FORCE", b"JUSTID"]
+        reply = execute_at(database, [*claim, b"RETRYCOUNT", b"%d" % deliveries], key, now_ms)
+        if reply.startswith(b"-"):
+            return reply
+    return OK

@@ -1,0 +1,250 @@
+"""The import of RDB files and AOFs into an embedded store."""
+
+import gzip
+import shutil
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from tests.support.import_sources import FAR_MS, LIBRARY, contents, fill, raw_client, source_server
+from tests.support.reference_server import encoded, server_program
+from tests.support.waiting import until
+
+import comity
+from comity.formats.errors import FormatError
+from comity.ops.importer.aof import scratch
+from comity.ops.importer.file_source import import_file
+from comity.ops.importer.servers import source_options
+from comity.ops.importer.target import Target
+from comity.store.rdb.crc64 import crc64
+from comity.store.rdb.writing import length, string
+
+PAST_MS = 1_600_000_000_000
+SERVER = shutil.which("valkey-server") or server_program()
+MODULE_VALUE = b"\x81" + bytes.fromhex("45e25238df912c03") + b"\5\2{}\2\1\0"
+
+
+class Destination:
+    def __init__(self, store):
+        self.socket = store.redis().connection_pool.connection_kwargs["path"]
+
+    def client(self, database=0):
+        return raw_client(unix_socket_path=self.socket, db=database)
+
+    def strings(self, database=0):
+        client = self.client(database)
+        return {key.decode(): client.get(key).decode() for key in client.keys("*")}
+
+    def load(self, path, **options):
+        """Import a file, and return the reason for each rejection."""
+        with closing(Target(source_options(f"unix://{self.socket}"), **options)) as target:
+            import_file(path, target, lambda size: None)
+            target.verify()
+            assert not target.report.different
+            return {each.key: each.reason for each in target.report.rejections()}
+
+
+@pytest.fixture(scope="module")
+def shared_destination(tmp_path_factory):
+    with comity.open(str(tmp_path_factory.mktemp("target"))) as store:
+        yield Destination(store)
+
+
+@pytest.fixture
+def destination(shared_destination):
+    shared_destination.client().flushall()
+    shared_destination.client().execute_command("FUNCTION", "FLUSH")
+    return shared_destination
+
+
+@pytest.fixture
+def saved(tmp_path):
+    def save(data, name="file"):
+        (tmp_path / name).write_bytes(data)
+        return tmp_path / name
+
+    return save
+
+
+def aof(text):
+    return b"".join(encoded(command.encode().split()) for command in text.split(";"))
+
+
+def rdb(*records):
+    data = b"REDIS0014" + b"".join(records) + b"\xff"
+    return data + crc64(data).to_bytes(8, "little")
+
+
+def record(key, value):
+    return b"\0" + string(key) + string(value)
+
+
+def fill_large(client, field_ttls):
+    """Write values that are too large for one RESTORE."""
+    words = [b"%0500d" % number for number in range(300)]
+    with client.pipeline(transaction=False) as pipe:
+        pipe.set("large string", b"".join(words)).rpush("large list", *words).sadd("large set", *words)
+        pipe.hset("large hash", mapping=dict.fromkeys(words, 1)).zadd("large zset", dict.fromkeys(words, 0.1))
+        for number, word in enumerate(words, 1):
+            pipe.xadd("large stream", {"word": word}, id=number)
+        pipe.xgroup_create("large stream", "g", 0).xreadgroup("g", "c", {"large stream": ">"}, count=3)
+        pipe.xdel("large stream", 2, 300).pexpireat("large stream", FAR_MS)
+        if field_ttls:
+            pipe.execute_command("HPEXPIREAT", "large hash", FAR_MS, "FIELDS", 2, *words[:2])
+        pipe.execute()
+
+
+def check_files_of_server(program, destination, form):
+    settings = ["appendonly yes", "appendfsync always"] * (form != "rdb")
+    with source_server(program, *settings) as port:
+        sources = {number: raw_client(port=port, db=number) for number in (0, 1, 9)}
+        run = sources[0].execute_command
+        field_ttls = run("COMMAND", "INFO", "HPEXPIREAT") != [None]
+        fill(sources[0], field_ttls=field_ttls)
+        fill_large(sources[1], field_ttls)
+        run("FUNCTION", "LOAD", LIBRARY)
+        if form == "rewritten aof":
+            run("BGREWRITEAOF")
+            until("the rewrite ends", lambda: b"aof_rewrite_in_progress:0" in run("INFO", "persistence"))
+        fill(sources[9], field_ttls=field_ttls)
+        run("MOVE", "hash600", 1)
+        run("COPY", "stream", "copied", "DB", 1)
+        run("SWAPDB", 1, 9)
+        run("EVAL", "redis.call('spop', KEYS[1]) redis.call('expire', KEYS[1], 9999)", 1, "set600")
+        run("SAVE")
+        directory = Path(run("CONFIG", "GET", "dir")[1].decode())
+        assert destination.load(directory / "dump.rdb" if form == "rdb" else directory) == {}
+        for number, source in sources.items():
+            found = contents(destination.client(number), field_ttls=field_ttls)
+            assert found == contents(source, field_ttls=field_ttls)
+        assert destination.client().fcall("one", 0) == 1
+        assert destination.client().xpending_range("stream", "group", "-", "+", 1)[0][2] < 600_000
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(SERVER is None, reason="neither valkey-server nor redis-server 7 is installed")
+@pytest.mark.parametrize("form", ["rdb", "aof", "rewritten aof"])
+def test_files_of_a_real_server_give_the_same_data(destination, form, monkeypatch):
+    monkeypatch.setattr(scratch, "CACHE_BYTES", 10_000)  # The replay then writes to its disk.
+    check_files_of_server(SERVER, destination, form)
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_commands_after_a_preamble_are_applied(destination, saved, pack):
+    data = rdb(record(b"a", b"old"), record(b"gone", b"1")) + aof("SET a new;DEL gone;SELECT 3;SET b 3")
+    assert destination.load(saved(pack(data))) == {}
+    assert (destination.strings(), destination.strings(3)) == ({"a": "new"}, {"b": "3"})
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        rdb(record(b"a", b"1"), record(b"b", b"value")).replace(b"value", b"valve"),
+        rdb(record(b"a", b"1"))[:-1],
+        gzip.compress(rdb(record(b"a", b"1")))[:-3],
+        aof("SET a 1") + b"garbage\r\n" + aof("SET b 1"),
+        aof("SET a 1;SELECT x;SET b 1"),
+        b"text",
+        b"",
+    ],
+    ids=["checksum", "truncated", "gzip", "damaged AOF", "SELECT", "other file", "empty"],
+)
+def test_damaged_file_is_rejected_before_anything_is_written(destination, saved, data):
+    with pytest.raises(FormatError):
+        destination.load(saved(data))
+    assert destination.strings() == {}
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize("tail", [b"", aof("PING")])
+def test_unsupported_types_are_listed_and_the_rest_arrives(destination, saved, dry_run, tail):
+    array = b"\x1c\3arr\2\1\1\0\3\1x\1\1" + bytes(8)
+    data = rdb(b"\xf7" + MODULE_VALUE, b"\7\4json" + MODULE_VALUE, array, record(b"a", b"1")) + tail
+    assert destination.load(saved(data), dry_run=dry_run) == {
+        b"json": "the module type ReJSON-RL is not supported",
+        b"arr": "the array type is not supported",
+    }
+    assert destination.strings() == ({} if dry_run else {"a": "1"})
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_element_past_the_limit_is_listed_and_later_keys_arrive(destination, saved, dry_run):
+    elements = string(bytes(2 << 20)) + string(b"x") * 3000
+    destination.client().config_set("proto-max-bulk-len", "1mb")
+    rejected = destination.load(
+        saved(rdb(b"\1\1l" + length(3001) + elements, record(b"a", b"1"))), dry_run=dry_run
+    )
+    destination.client().config_set("proto-max-bulk-len", 0)
+    assert list(rejected) == [b"l"]
+    assert destination.strings() == ({} if dry_run else {"a": "1"})
+
+
+def test_keys_expire_after_the_replay_and_not_during_it(destination, saved):
+    text = f"SET kept 1 PXAT {PAST_MS};PEXPIREAT kept {FAR_MS};SET gone 1 PXAT {PAST_MS};INCR gone"
+    text += f";HSET h f 1;HPEXPIREAT h {PAST_MS} FIELDS 1 f;HINCRBY h f 1"
+    text += f";XADD s 1 f v;PEXPIREAT s {PAST_MS};XADD s 2 f v;PERSIST s"
+    assert destination.load(saved(aof(text))) == {}
+    assert sorted(destination.client().keys()) == [b"kept", b"s"]
+    assert destination.client().xlen("s") == 2
+
+
+@pytest.mark.parametrize("text", ["SETEX k 900 v", "SET k v NX EX 900", "SET k v;PEXPIRE k 900000"])
+def test_relative_expiry_counts_from_the_timestamp_or_from_the_import(destination, saved, text):
+    written = int(time.time()) - 500
+    destination.load(saved(b"#TS:%d\r\n" % written + aof(text)))
+    assert destination.client().expiretime("k") == written + 900
+    destination.load(saved(aof(text)))
+    assert 800 < destination.client().ttl("k") <= 900
+
+
+def test_replay_replaces_the_keys_of_the_file_and_spares_others(destination, saved):
+    destination.client().mset({"other": 1, "n": 50})
+    assert destination.load(saved(aof("SET x 1;FLUSHALL;INCR t;RENAME t n;SET y 1")), match=b"[nx]") == {}
+    assert destination.strings() == {"other": "1", "n": "1"}
+
+
+@pytest.mark.parametrize("tail", [aof("SET b 1")[:-3], b"*3\r", aof("MULTI;SET b 1")])
+def test_incomplete_tail_is_reported_and_the_rest_arrives(destination, saved, tail):
+    (reason,) = destination.load(saved(aof("MULTI;SET a 1;EXEC") + tail)).values()
+    assert "incomplete" in reason
+    assert destination.strings() == {"a": "1"}
+
+
+def test_key_of_a_failed_command_is_listed_unless_it_is_deleted_later(destination, saved):
+    text = "JSON.SET a $ 1;RENAME a b;JSON.SET c $ 1;DEL c;SET s x;SUNIONSTORE u s"
+    assert sorted(destination.load(saved(aof(text)))) == [b"b", b"u"]
+    assert destination.strings() == {"s": "x"}
+
+
+def test_scripts_in_an_old_aof_are_run(destination, saved):
+    script = b"redis.call('select', 2) return redis.call('incrby', KEYS[1], ARGV[1])"
+    sha = destination.client().script_load(script)
+    data = encoded([b"EVAL", script, b"1", b"n", b"5"]) + encoded([b"EVALSHA", sha, b"1", b"n", b"2"])
+    assert destination.load(saved(data + aof("SET a 1"))) == {}
+    assert (destination.strings(), destination.strings(2)) == ({"a": "1"}, {"n": "7"})
+
+
+def test_stream_commands_of_redis_8_are_translated(destination, saved):
+    text = "XADD s IDMP p i 1-1 f v;XGROUP CREATE s g 0;XREADGROUP GROUP g c STREAMS s >"
+    text += ";XNACK s g SILENT IDS 1 1-1"
+    assert list(destination.load(saved(aof(text)))) == [b"s in database 0"]
+    ((entry_id, consumer, _, deliveries),) = destination.client().xpending_range("s", "g", "-", "+", 9)
+    assert (entry_id, consumer, deliveries) == (b"1-1", b"", 0)
+
+
+def test_manifest_gives_the_order_and_no_part_is_imported_alone(destination, saved, tmp_path):
+    lines = b'file old seq 1 type h\nfile "a b" seq 2 type i\nfile base seq 2 type b\nfile c seq 3 type i\n'
+    saved(lines, "a.manifest")
+    base = saved(rdb(record(b"k", b"1")), "base")
+    saved(gzip.compress(aof("APPEND k 2;SELECT 1")), "a b.gz")
+    with pytest.raises(FormatError, match="lists c, which is missing"):
+        destination.load(tmp_path)
+    saved(aof("APPEND k 3"), "c")
+    with pytest.raises(FormatError, match="only one part"):
+        destination.load(base)
+    assert destination.load(tmp_path) == {}
+    assert destination.strings() == {"k": "123"}
+    saved(aof("APPEND k 2;SELECT 1")[:-1], "a b")
+    with pytest.raises(FormatError, match="a b: the file ends in an incomplete"):
+        destination.load(tmp_path)
