@@ -83,7 +83,7 @@ def test_probe_writes_to_the_database_that_it_checks(node, tmp_path):
 def test_import_writes_to_the_database_in_the_url_and_warns_of_others(node):
     output = run(node, "import", f"redis://{node.endpoint.redis_address}/1", database=5)
     assert in_database(node, 5).get("a") == "one"
-    assert "other databases (0, 5); pass --all-databases" in output
+    assert "skipped the keys in other databases (0, 5)" in output
 
 
 def test_restore_copies_a_database_into_an_empty_one_only(node, tmp_path):
