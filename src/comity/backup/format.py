@@ -143,11 +143,15 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Packer:
-    """Collects records into backup segments (packs), and passes each finished pack to `write`."""
+    """Collects records into backup segments (packs), and passes each finished pack to `write`.
 
-    def __init__(self, run: str, write: Callable[[PackName, Pack], None]) -> None:
+    A pack is full at `max_bytes`, by default `PACK_BYTES`.
+    """
+
+    def __init__(self, run: str, write: Callable[[PackName, Pack], None], max_bytes: int = 0) -> None:
         self.run = run
         self._write = write
+        self._max_bytes = max_bytes or PACK_BYTES
         self._pack_number = 1
         self._pack_bytes = 0
         self.pieces: list[AnyPiece] = []
@@ -156,7 +160,7 @@ class Packer:
         """Add a record of about `size` bytes, and finish the pack if it is full."""
         self.pieces.append(piece)
         self._pack_bytes += size
-        if self._pack_bytes >= PACK_BYTES:
+        if self._pack_bytes >= self._max_bytes:
             self.start_pack()
 
     def start_pack(self) -> int:

@@ -97,3 +97,24 @@ def test_export_sessions_are_limited_and_end_with_their_connections(backup):
     for connection in connections:
         host.client_input.on_disconnect(connection)
     assert len(host.context.backup_buffers.readers) == 1
+
+
+def test_file_follows_swapped_databases_and_keeps_keys_of_dropped_keyspaces(backup, tmp_path):
+    for name in ("named", "kept"):
+        backup.do("KEYSPACE", "CREATE", name)
+        backup.cluster.run(500)
+        backup.do("SET", f"{name}:a", "v")
+    backup.do("KEYSPACE", "DROP", "kept", "KEEP")
+    backup.do("SET", "b", "v")
+    backup.do("MOVE", "b", 1)
+    backup.do("SWAPDB", 1, 2)
+    first, _, second = exported(backup, tmp_path)[Flavor.REDIS][:-8].rpartition(b"\xfe\2")
+    assert first.count(record(b"named:a", b"v")) == first.count(record(b"kept:a", b"v")) == 1
+    assert second == record(b"b", b"v") + b"\xff"
+
+
+def test_keyspace_in_an_external_backend_is_named_in_a_warning(backup, tmp_path):
+    backup.do("KEYSPACE", "CREATE", "far", "REPLICATION", "engine", "URL", "simulated://engine")
+    backup.cluster.run(500)
+    with snapshot.take_snapshot(backup, ["1"], tmp_path, lambda: None) as taken:
+        assert snapshot.external_keyspaces_warning(taken.image).endswith("not exported: far")

@@ -78,15 +78,18 @@ def recovery_point_before(listing: Mapping[PackName, int], at_ms: int | None) ->
 
 
 @contextmanager
-def scratch_storage(within: Path | None, *, encrypted: bool) -> Iterator[tuple[Path, Engine]]:
+def scratch_storage(
+    within: Path | None, *, encrypted: bool, memory_bytes: int = 0
+) -> Iterator[tuple[Path, Engine]]:
     """Create a temporary directory with an empty storage engine, encrypted with a throwaway key if
-    `encrypted` is set.
+    `encrypted` is set. `memory_bytes` replaces the default sizes of its block cache and its memory table.
     """
     from comity.store.engines.rocksdb import RocksEngine
 
+    sizes = (memory_bytes, memory_bytes) if memory_bytes else ()
     with (
         tempfile.TemporaryDirectory(prefix=".comity-scratch-", dir=within) as path,
-        closing(RocksEngine(os.path.join(path, "image"))) as engine,
+        closing(RocksEngine(os.path.join(path, "image"), *sizes)) as engine,
     ):
         yield Path(path), EncryptedEngine(engine, ephemeral_cipher()) if encrypted else engine
 

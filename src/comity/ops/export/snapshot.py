@@ -29,6 +29,9 @@ CAPTURE_INTERVAL_S = 1.0
 QUICK_RETRIES_S = 5.0
 """After this long without progress, attempts slow down to `CAPTURE_INTERVAL_S`."""
 MAX_SNAPSHOT_ATTEMPTS = 10
+SEGMENT_BYTES = 2 << 20
+ENGINE_MEMORY_BYTES = 8 << 20
+"""The temporary data is written and read in order, so larger buffers would not help."""
 
 
 class Snapshot(NamedTuple):
@@ -66,7 +69,7 @@ class _ScratchArchive(Archive):
 
 def _capture(nodes: Nodes, seeds: Collection[str], archive: _ScratchArchive) -> PackName:
     """Copy the cluster until there is a complete recovery point, and return the name of its segment."""
-    capture = BackupCapture(nodes, seeds, Packer(EXPORT_RUN, archive.add), Progress)
+    capture = BackupCapture(nodes, seeds, Packer(EXPORT_RUN, archive.add, SEGMENT_BYTES), Progress)
     progress_s = nodes.now_s()
     while True:
         began_s = nodes.now_s()
@@ -97,7 +100,7 @@ def take_snapshot(
     `on_captured` is called once the nodes are no longer needed. The temporary data is always encrypted,
     because the cluster's own data may be.
     """
-    with scratch_storage(scratch, encrypted=True) as (path, engine):
+    with scratch_storage(scratch, encrypted=True, memory_bytes=ENGINE_MEMORY_BYTES) as (path, engine):
         archive = _ScratchArchive(path / "segments")
         name = _capture(nodes, seeds, archive)
         on_captured()
