@@ -610,6 +610,7 @@ class ScriptExecutor(Commands):
         def execute() -> None:
             if overlay is not None and not script.interruption:
                 _execute_on_overlay(item, overlay)
+                script.end_slice()  # Encoding the writes takes a slice of its own.
 
         def on_finished(interruption: bytes) -> None:
             """Propose the script's writes, or else requeue, retry, reject or hand over the request."""

@@ -16,6 +16,7 @@ from comity.store.command import command
 from comity.store.commands.arguments import integer
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
+from comity.store.scripts.merged_pushes import MIN_MERGED_COMMANDS, merge_pushes
 
 Read = tuple[bytes, int, int]
 """A key that was read, for validation at commit: (key, version, log index of the last deletion in its hash
@@ -92,7 +93,8 @@ def execute_as_of(ctx: CommandContext, commands: Sequence[list[bytes]], tried_ms
     if ctx.format >= WITH_DATABASES:
         ctx.limits = limits.for_checked_writes()
     try:
-        for each in commands:
+        merges = len(commands) >= MIN_MERGED_COMMANDS and not ctx.changes.enabled
+        for each in merge_pushes(commands) if merges else commands:
             ctx.reply_budget = 1
             ctx.execute(ctx, each)
     finally:

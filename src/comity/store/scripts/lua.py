@@ -66,6 +66,8 @@ MAX_VARARGS = 100
 """Up to this many keys and arguments are passed as Lua varargs. More go in tables, to spare the Lua stack."""
 MAX_UNSLICED_ELEMENTS, ELEMENTS_PER_SLICE = 5000, 250
 """The longest array that is passed to a script in one step, and the size of the parts of a longer one."""
+RESULT_ELEMENTS_PER_SLICE = 10_000
+"""A slice ends after this many elements of an array that a script returns."""
 ELEMENT_OVERHEAD_BYTES = 16
 """The overhead charged for each element of a script's reply, on top of its length."""
 
@@ -515,6 +517,9 @@ class Lua:
         parts: list[bytes] = []
         while (value := found[len(parts) + 1]) is not None:
             parts.append(self._encode_result(value, protocol))
+            if not len(parts) % RESULT_ELEMENTS_PER_SLICE and self._on_slice_ended():
+                self.aborted = True
+                raise ScriptError(self._interruption[1:-2])
         return resp.array(parts)
 
 

@@ -49,8 +49,11 @@ def list_tree(ctx: CommandContext, key: bytes) -> Tree | None:
 def _push(ctx: CommandContext, key: bytes, elements: list[bytes], left: bool) -> bytes:
     value = ctx.for_update(key, LIST)
     tree = value.trees[0]
-    for element in elements:
-        tree.insert(0 if left else len(tree), element)
+    if left or len(elements) == 1:
+        for element in elements:
+            tree.insert(0 if left else len(tree), element)
+    else:
+        tree.extend(elements)
     ctx.save(key, value)
     ctx.signal_ready(key)
     return number(len(tree))

@@ -114,6 +114,26 @@ class Tree:
         at += position > 0
         self._finish_insert(path, leaf, at, 0, value)
 
+    def extend(self, values: Sequence[bytes]) -> None:
+        """Append values to a sequence, one leaf at a time. The nodes end up as after single insertions."""
+        rows, start, last = self.nodes.rows, 0, len(values) - 1
+        while start <= last:
+            path, leaf, _ = self._writable_leaf_at(max(0, len(self) - 1))
+            room = (rows.leaf_entries if path else rows.max_inline_entries) - len(leaf.values)
+            stop, end, size = start, start if rows.journals else min(last, start + room), leaf.size
+            while stop < end and size + len(values[stop]) <= MAX_LEAF_BYTES:
+                size += len(values[stop])
+                stop += 1
+            if stop > start:
+                leaf.values += values[start:stop]
+                self.nodes.content_bytes += size - leaf.size
+                if path:
+                    rows.dirty_bytes += ENTRY_BYTES * (stop - start) + size - leaf.size
+                    self._adjust_counts(path, stop - start)
+                leaf.size = size
+            self._finish_insert(path, leaf, len(leaf.values), 0, values[stop])  # This one may split the leaf.
+            start = stop + 1
+
     def pop(self, left: bool, check: Callable[[Any], None]) -> Any:
         """Remove and return the first or last value of a sequence. `check` sees it first, and may raise to
         cancel.

@@ -213,3 +213,11 @@ def test_long_array_is_passed_to_a_script_in_slices(cluster):
     cluster.run(10)
     assert cluster.received(1, client) == b""
     assert reply_of(cluster, 1, client) == b":11999\r\n"
+
+
+def test_long_result_is_encoded_in_slices_and_its_writes_commit_once(cluster):
+    text = "redis.call('INCR', 'n') local l = {} for n = 1, 20000 do l[n] = n end return l"
+    client = start(cluster, 1, ("EVAL", text, 0))
+    assert cluster.received(1, client) == b""
+    assert reply_of(cluster, 1, client) == b"*20000\r\n" + b"".join(b":%d\r\n" % n for n in range(1, 20001))
+    assert cluster.call(2, ("GET", "n")) == b"$1\r\n1\r\n"

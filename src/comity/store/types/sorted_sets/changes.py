@@ -21,6 +21,7 @@ from comity.store.types.sorted_sets.order import (
     Scored,
     check_lex_bounds,
     check_score_bounds,
+    decode_scored_members,
     lex_range_to_ranks,
     members_reply,
     put,
@@ -168,7 +169,7 @@ def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Score
     charge_returned_elements(
         ctx, [member for member, _ in scored_members_in_rank_range(value.trees[1], start, stop)]
     )
-    found = remove_between(ctx, key, value, start, stop)
+    found = decode_scored_members(remove_between(ctx, key, value, start, stop))
     return found if lowest else found[::-1]
 
 

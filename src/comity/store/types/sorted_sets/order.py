@@ -26,6 +26,8 @@ SCORE_BYTES = 8
 Scored = tuple[bytes, float]
 """A member and its score."""
 
+_CHUNK_MEMBERS = 256
+"""A reply is built from this many members at a time, so that their copies reuse the same memory."""
 _double = Struct(">d")
 _word = Struct(">Q")
 _SIGN = 1 << 63
@@ -94,24 +96,29 @@ def remove(value: Value, member: bytes) -> bool:
     return True
 
 
-def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, stop: int) -> list[Scored]:
-    """Remove and return the members with ranks [start, stop), and save the set."""
+def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, stop: int) -> list[bytes]:
+    """Remove the members with ranks [start, stop), save the set, and return their score-ordered keys."""
     members, order = value.trees
-    found = scored_members_in_rank_range(order, start, stop)
+    found = places_in_rank_range(order, start, stop)
     if len(found) == len(order):
         ctx.delete(key)
         return found
     order.cut(start, stop)
-    for member, _ in found:
-        members.remove(member_key(member))
+    for place in found:
+        members.remove(member_key(place[SCORE_BYTES:]))
     ctx.save(key, value)
     return found
 
 
+def places_in_rank_range(order: Tree, start: int, stop: int) -> list[bytes]:
+    """Return the keys of the score-ordered tree with ranks [start, stop)."""
+    check_count(stop - start)
+    return check_bytes(order.span_keys(start, stop))
+
+
 def scored_members_in_rank_range(order: Tree, start: int, stop: int) -> list[Scored]:
     """Return the members with ranks [start, stop) and their scores."""
-    check_count(stop - start)
-    return decode_scored_members(order.span_keys(start, stop))
+    return decode_scored_members(places_in_rank_range(order, start, stop))
 
 
 def decode_scored_members(places: list[bytes]) -> list[Scored]:
@@ -170,6 +177,17 @@ def _rank_by_member(order: Tree, member: bytes) -> int:
 def score_reply(ctx: CommandContext, score: float) -> bytes:
     """Encode a score as a RESP3 double or a RESP2 bulk string."""
     return b",%b\r\n" % format_double(score) if ctx.protocol == 3 else bulk(format_double(score))
+
+
+def places_reply(ctx: CommandContext, places: list[bytes], with_scores: bool) -> bytes:
+    """Encode keys of the score-ordered tree as `members_reply` does, decoding scores only on request."""
+    if with_scores:
+        return members_reply(ctx, decode_scored_members(places), with_scores)
+    chunks = (
+        [place[SCORE_BYTES:] for place in places[at : at + _CHUNK_MEMBERS]]
+        for at in range(0, len(places), _CHUNK_MEMBERS)
+    )
+    return strings_reply(ctx, len(places), chunks)
 
 
 def members_reply(

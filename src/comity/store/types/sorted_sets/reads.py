@@ -20,9 +20,10 @@ from comity.store.types.sorted_sets.order import (
     decode_scored_members,
     lex_range_to_ranks,
     members_reply,
+    places_in_rank_range,
+    places_reply,
     score_range_to_ranks,
     score_reply,
-    scored_members_in_rank_range,
     sortable_score,
     sorted_set,
     tree_contents,
@@ -109,8 +110,8 @@ _BOUND_VALIDATORS: dict[BoundsToRanks, Callable[[bytes, bytes], None]] = {
 
 def query_range(
     ctx: CommandContext, args: list[bytes], at: int, ends: BoundsToRanks, options: frozenset[bytes]
-) -> tuple[list[Scored], bool]:
-    """Run a range query on the key at index `at`, and return (members, whether WITHSCORES was given).
+) -> tuple[list[bytes], bool]:
+    """Run a range query on the key at index `at`, and return (score-ordered keys, whether to add scores).
 
     `ends` converts the bounds to ranks, unless BYSCORE or BYLEX overrides it. `options` holds the options
     that the command allows, plus REVERSED if it always runs backwards.
@@ -163,8 +164,8 @@ def query_range(
         )
     if stop <= start:
         return [], with_scores
-    members = scored_members_in_rank_range(order, start, stop)
-    return members[::-1] if reverse else members, with_scores
+    places = places_in_rank_range(order, start, stop)
+    return places[::-1] if reverse else places, with_scores
 
 
 _RANK_RANGE_OPTIONS = frozenset({b"WITHSCORES"})
@@ -176,43 +177,44 @@ _ZRANGESTORE_OPTIONS = frozenset({b"BYSCORE", b"BYLEX", b"REV", b"LIMIT"})
 
 def zrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGE: return a range of members by rank, score or lexicographical order."""
-    return members_reply(
+    return places_reply(
         ctx, *query_range(ctx, args, 1, index_range_to_ranks, _ZRANGESTORE_OPTIONS | _RANK_RANGE_OPTIONS)
     )
 
 
 def zrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGE: deprecated form of ZRANGE with REV."""
-    return members_reply(
+    return places_reply(
         ctx, *query_range(ctx, args, 1, index_range_to_ranks, _RANK_RANGE_OPTIONS | _REVERSED)
     )
 
 
 def zrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE."""
-    return members_reply(ctx, *query_range(ctx, args, 1, score_range_to_ranks, _SCORE_RANGE_OPTIONS))
+    return places_reply(ctx, *query_range(ctx, args, 1, score_range_to_ranks, _SCORE_RANGE_OPTIONS))
 
 
 def zrevrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE and REV."""
-    return members_reply(
+    return places_reply(
         ctx, *query_range(ctx, args, 1, score_range_to_ranks, _SCORE_RANGE_OPTIONS | _REVERSED)
     )
 
 
 def zrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGEBYLEX: deprecated form of ZRANGE with BYLEX."""
-    return members_reply(ctx, *query_range(ctx, args, 1, lex_range_to_ranks, _LEX_RANGE_OPTIONS))
+    return places_reply(ctx, *query_range(ctx, args, 1, lex_range_to_ranks, _LEX_RANGE_OPTIONS))
 
 
 def zrevrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGEBYLEX: deprecated form of ZRANGE with BYLEX and REV."""
-    return members_reply(ctx, *query_range(ctx, args, 1, lex_range_to_ranks, _LEX_RANGE_OPTIONS | _REVERSED))
+    return places_reply(ctx, *query_range(ctx, args, 1, lex_range_to_ranks, _LEX_RANGE_OPTIONS | _REVERSED))
 
 
 def zrangestore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGESTORE: store a range of members."""
-    found, _ = query_range(ctx, args, 2, index_range_to_ranks, _ZRANGESTORE_OPTIONS)
+    places, _ = query_range(ctx, args, 2, index_range_to_ranks, _ZRANGESTORE_OPTIONS)
+    found = decode_scored_members(places)
     return store(ctx, args[1], found)
 
 

@@ -1,0 +1,33 @@
+"""Merges consecutive RPUSH commands, because job queues push one element at a time in a script's loop.
+
+A replica applies a script's writes in one step, which this shortens. Merging is a local choice: a replica
+whose change feed has listeners needs each command, and reaches the same state without merging.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+MIN_MERGED_COMMANDS = 32
+"""Shorter lists of commands are not worth the search."""
+
+
+def merge_pushes(commands: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
+    """Yield commands with the same effect, in which each run of RPUSH on one key has at most two commands.
+
+    The first stays apart, because a log entry charges a collection's memory at its first write to it.
+    """
+    key: bytes | None = None
+    elements: list[bytes] = []
+    for args in commands:
+        pushed_key = args[1] if len(args) > 2 and args[0] in (b"RPUSH", b"rpush") else None
+        if key is not None and pushed_key == key:
+            elements += args[2:]
+            continue
+        if key is not None and elements:
+            yield [b"RPUSH", key, *elements]
+            elements = []
+        key = pushed_key
+        yield args
+    if key is not None and elements:
+        yield [b"RPUSH", key, *elements]
