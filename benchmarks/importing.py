@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 
 import redis
 
@@ -18,8 +19,10 @@ FILL_KEYS = 10_000
 
 def measure(keys: int) -> tuple[float, float]:
     """Return the seconds and the peak MiB of an import of `keys` strings into a new one-node cluster."""
-    with Redis() as source, Comity(nodes=1) as target:
-        source.start()
+    with ExitStack() as stack:
+        source = stack.enter_context(Redis())
+        source.start()  # It must hold its port before the cluster chooses free ones.
+        target = stack.enter_context(Comity(nodes=1))
         target.start()
         with redis.Redis("127.0.0.1", source.port) as client:
             for first in range(0, keys, FILL_KEYS):

@@ -115,7 +115,7 @@ class LiveImport:
         scans = [(master, match) for master in masters]
         if self._servers.is_comity:
             scans += comity_source.keyspace_scans(
-                self._servers.connection(masters[0]), masters[0], database, match
+                self._servers.connection(masters[0]), masters[0], database, self._target
             )
         return scans
 
