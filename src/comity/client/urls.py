@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import fields
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import parse_qs, urlencode
 
 from comity.client.options import Options
 from comity.values.urls import (
@@ -54,8 +56,9 @@ def keywords_from_url(
         where, _, path = location.partition("/")
         login, at, hosts = where.rpartition("@")
         nodes = hosts.split(",")
-        database = {"db": parse_database(path)} if path.strip("/") else {}
-        options = database | options
+        if path.strip("/"):
+            with _warn_instead():
+                options = {"db": parse_database(path)} | options
         found = dict(parse(f"redis://{login}{at}{nodes[0]}"))
         if len(nodes) > 1:
             found["nodes"] = nodes
@@ -65,12 +68,31 @@ def keywords_from_url(
             found["ssl"] = True
     found.pop("connection_class", None)
     keywords = {**given, **options, **found}
-    require_tls_for(options, secure=bool(keywords.get("ssl")))
+    with _warn_instead():
+        require_tls_for(options, secure=bool(keywords.get("ssl")))
     return keywords
 
 
+@contextmanager
+def _warn_instead() -> Iterator[None]:
+    """Turn a `UrlError` into a warning, for a part of a URL that redis-py and earlier releases ignore."""
+    try:
+        yield
+    except UrlError as error:
+        warnings.warn(f"a part of the URL is ignored: {error}", stacklevel=1)
+
+
+def _first_values(query: str) -> str:
+    """Return a query with only the first value of each option, which is the one that redis-py uses."""
+    first = urlencode({name: values[0] for name, values in parse_qs(query).items()})
+    parse_query(first)  # An invalid value is an error.
+    with _warn_instead():
+        parse_query(query)
+    return first
+
+
 def _query_keywords(query: str, base: type, parse: Callable[[str], Mapping[str, Any]]) -> dict[str, Any]:
-    options = parse_query(query)
+    options = parse_query(_first_values(query))
     if "timeout" in options:  # In redis-py, the longest wait for a connection of a blocking pool.
         options["wait_s"] = options.pop("timeout")
     known = {*inspect.signature(base).parameters, *(field.name for field in fields(Options)), *_TRUST_OPTIONS}

@@ -54,20 +54,34 @@ def test_measuring_commands_reject_connection_options():
     ("url", "reason"),
     [
         ("http://a:1", "valkey://"),
-        ("redis://a:1/x", "not a database number"),
         ("redis://a:1?db=-1", "whole number"),
         ("redis://a:1?socket_timout=1", "did you mean 'socket_timeout'"),
         ("redis://a:1?socket_timeout=soon", "such as 250ms"),
-        ("redis://a:1?socket_keepalive", "NAME=VALUE"),
-        ("redis://a:1?db=1&db=2", "two values"),
         ("redis://a:1?retry=3", "not supported"),
-        ("redis://a:1?ssl_cert_reqs=none", "needs TLS"),
         ("rediss://a:1?ssl=no", "contradicts"),
     ],
 )
 def test_url_that_cannot_be_honored_is_rejected(read, url, reason):
     with pytest.raises(ValueError, match=reason):
         read(url)
+
+
+@CLIENTS
+@pytest.mark.parametrize(
+    ("url", "reason"),
+    [
+        ("redis://a:1/x", "not a database number"),
+        ("redis://a:1?socket_keepalive", "NAME=VALUE"),
+        ("redis://a:1?db=1&db=2", "two values"),
+        ("redis://a:1?ssl_cert_reqs=none", "needs TLS"),
+    ],
+)
+def test_part_that_redis_py_ignores_is_rejected_by_commands_and_warned_of_by_clients(client, url, reason):
+    with pytest.raises(ValueError, match=reason):
+        resolve_url(url)
+    with pytest.warns(UserWarning, match=reason):
+        made = client.from_url(url)
+    assert made.connection_pool.connection_kwargs.get("db", 0) == (1 if "db=1" in url else 0)
 
 
 @CLIENTS
