@@ -27,7 +27,7 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
     cluster: Any = SimpleNamespace(
         world=SimpleNamespace(now_ns=0, after=lambda *_: None),
         recorder=recorder,
-        case=SimpleNamespace(seed=1, liars=(), faults=()),
+        case=SimpleNamespace(seed=1, liars=(), faults=(), settings=SimpleNamespace(database=0)),
         trial=SimpleNamespace(source="", prefix=""),
         processes={1: node},
         retries={},
