@@ -32,12 +32,14 @@ else:
 
 LABEL_OBJECT_NAME = "label"
 PLAIN, ENCRYPTED = b"comity back-up 1 plain", b"comity back-up 1 sealed"
+"""The header lines of an unencrypted and of an encrypted object."""
 CHECKSUM_BYTES = 16
 MAX_BODY_BYTES = 1 << 30
 """The size limit of a decompressed object. It is far above the usual size of a backup segment, because a
 segment may end with the largest log entry or value that a node accepts.
 """
 PREFETCH_PACKS = 8
+"""The number of backup segments that are fetched in parallel."""
 RECOVERY_POINT_GAP_MS = 5000
 """Recovery points that are at least this far apart are reported as having a gap between them."""
 

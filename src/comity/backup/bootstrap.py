@@ -41,11 +41,13 @@ from comity.store.commands.migration import as_element_commands, copy_commands
 from comity.store.meta import EMPTY, encode_meta
 
 SKIPPED_GROUP_IDS = 1 << 20
+"""The number of group IDs left unused, since the old cluster may have allocated more after the backup."""
 MAX_LOG_ENTRIES_PER_S = 1 << 12
 """An upper bound on a log's average growth, in entries per second. A restored log starts at this rate times
 the Unix time, so its indexes are above those of every older log.
 """
 BATCH_COMMANDS, BATCH_BYTES = 1000, 512 << 10
+"""The number of commands, and their size in bytes, at which a batch of restore commands is full."""
 REQUEST_TIMEOUT_NS = 600 * 10**9
 
 
@@ -53,7 +55,9 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
     """Return the new cluster's catalogue, with every group on one node and no migrations.
 
     Groups keep their desired replica counts and grow as members are added. Plugin protocols are replaced by
-    Raft, because their source may be missing and they may not support membership changes.
+    Raft, because their source may be missing and they may not support membership changes. A keyspace that was
+    not in the old catalogue becomes a Raft keyspace with three desired replicas. Keyspaces in external
+    backends are left out unless `image.adopt_external` is set.
     """
     old, alone, known = image.catalogue, (node,), load()
     placed = {

@@ -36,11 +36,13 @@ the recovery point. A paused node resumes by itself after 50 ms.
 COMMIT_POLL_PAUSE_S, MAX_COMMIT_POLL_PAUSES = 0.01, 50
 """The pause between polls for entries that are not committed yet, and the maximum number of pauses."""
 KEYED_COPY_TIMEOUT_S = 2.0
+"""How long one recovery point may spend reading the changed keys of leaderless keyspaces."""
 PARTIAL_POINT_AFTER_S = 3.0
 """After this long without a complete recovery point, partial recovery points are stored too. In those, the
 copy of some replication group is missing or out of date.
 """
 MAX_DIGEST_SAMPLES = 4
+"""The maximum number of logs whose state digest is requested for one recovery point."""
 
 
 class BackupCapture:
@@ -235,7 +237,9 @@ class BackupCapture:
             copy.request_snapshot()
 
     def fetch_snapshot_piece(self) -> int | None:
-        """Fetch the next piece of a snapshot. Return its size in bytes, or None if no snapshot is pending."""
+        """Fetch the next piece of a snapshot. Return its cost in bytes for rate limiting, or None if no
+        snapshot can be continued now.
+        """
         copy = self._snapshotting_copy
         if copy is None or not copy.snapshot_pending or copy.number not in self._groups:
             waiting = [each for each in self._copies.values() if each.snapshot_pending]

@@ -19,6 +19,7 @@ from comity.store.snapshots import SnapshotChunkData
 
 PACK_BYTES = 16 << 20
 WHOLE, PARTIAL, DATA = "whole", "partial", "data"
+"""The kinds of backup segment: with a complete recovery point, with a partial one, and with none."""
 _NAME = re.compile(r"(\w{1,40})-(\d{10})-(\d{1,10})-(\d{1,14})\.(whole|partial|data)")
 
 

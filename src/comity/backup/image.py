@@ -28,6 +28,7 @@ NO_ORIGIN = (0, 0)
 entry, so applying entries produces no client replies.
 """
 FLUSH_BYTES = 32 << 20
+"""The amount of unwritten data above which a restore flushes to the storage engine."""
 
 
 def apply(machine: StateMachine, entry: Committed) -> None:
@@ -127,8 +128,8 @@ class Image:
                 apply_commands(self.machines[number], [encode_decide(name, participants, committed, 0)])
 
     def cells(self, keyspace: str) -> Iterator[tuple[StateMachine, bytes, Cell]]:
-        """Yield (state machine, key, stored record) for each key of a keyspace. A key appears once, even if
-        an unfinished migration left it in two groups.
+        """Yield (state machine, key, stored record) for each unexpired key of a keyspace, except the
+        consistency probe's keys. A key appears once, even if an unfinished migration left it in two groups.
         """
         # Outside database 0, a key's prefix has no meaning.
         owns_every_key = databases.database_of(self.catalogue, keyspace) != 0

@@ -16,7 +16,9 @@ from comity.node.runtime.backup_messages import MAX_KEYS, Changed, Group, KeyPag
 from comity.replica import LINEARIZABLE
 
 MAX_PENDING_KEYS = 1_000_000
+"""With more keys than this waiting to be read, the copy starts over with a scan of all keys."""
 MAX_RECENT_KEYS = MAX_PENDING_KEYS // 4
+"""The maximum number of changed keys that are remembered for reading again."""
 RECENT_CHANGE_WINDOW_S = 10.0
 """How long a changed key is remembered for reading again. A write that one replica has reported may reach its
 quorum this much later: twice the request deadline.
@@ -41,11 +43,13 @@ class RegisterCopy:
     """Copies one leaderless replication group, in which each key is a separately replicated register.
 
     `number` is the group's ID. `base` says where a restore starts, and is None while the copy is not
-    restorable. `exact` is True if the backup has every write that was acknowledged before the last poll for
-    changed keys.
+    restorable. `exact` is True if the copy is restorable, enough replicas answered the last poll for changed
+    keys, and all queued keys have been read. Even then, it may lack acknowledged writes: see
+    `comity.backup.gaps`.
     """
 
     position = (0, 0)
+    """A placeholder for the log position in a recovery point, since a leaderless group has no log."""
 
     def __init__(self, number: int, nodes: Nodes, packer: Packer) -> None:
         self.number, self.nodes, self.packer = number, nodes, packer
@@ -72,7 +76,7 @@ class RegisterCopy:
     def copy_changed_keys(self, group: Group, replicas: Sequence[str], until_s: float) -> None:
         """Poll the replicas for changed keys, and add their values to the backup until the time `until_s`.
 
-        `replicas` has the replicas' addresses, longest-serving first.
+        `replicas` has the addresses of the reachable replicas. Earlier ones are preferred for reading values.
         """
         self._poll_counts.update(replicas)
         changed_keys = self.nodes.request(

@@ -13,7 +13,9 @@ from comity.store.snapshots import SnapshotChunkData
 
 EMPTY_LOG_POSITION = (0, 0)
 SAMPLE_INTERVAL_S = 10.0
+"""The minimum time between requests for a group's state digest."""
 STALL_TIMEOUT_S = 5.0
+"""How long a snapshot may make no progress before it is fetched again, from the next replica."""
 
 
 def barrier_position(group: Group, positions: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
@@ -144,7 +146,9 @@ class LogCopy:
         self.request_snapshot()
 
     def request_snapshot(self) -> None:
-        """Schedule a new snapshot."""
+        """Schedule a new snapshot unless one is in progress. An empty log needs none: its restore starts from
+        the next backup segment.
+        """
         if self.position == EMPTY_LOG_POSITION:
             self.base = Base(self.packer.start_pack())
         elif self.snapshot is None:

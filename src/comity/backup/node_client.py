@@ -14,6 +14,7 @@ from comity.node.runtime.backup_messages import Request, encode
 
 REPLY_TIMEOUT_S = 1.0
 DISCONNECT_AFTER_S = 10.0
+"""A connection that still owes a reply this long after its last request is closed."""
 
 
 class Nodes(Protocol):

@@ -76,6 +76,7 @@ class Replay:
                 self._apply(waiting)
 
     def _read_deferred(self) -> Iterator[AnyPiece]:
+        """Yield the records that were set aside until all snapshots were installed."""
         self._deferred_file.seek(0)
         while size := int.from_bytes(self._deferred_file.read(8), "big"):
             yield msgspec.msgpack.decode(self._cipher.decrypt(self._deferred_file.read(size)), type=AnyPiece)
@@ -97,6 +98,9 @@ class Replay:
                         self._count_dirty_bytes(len(entry.payload) + machine.generated_bytes)
 
     def _verify_digest(self, machine: StateMachine) -> None:
+        """Raise `StateError` if the backup has a live replica's digest for this log position and the state
+        differs.
+        """
         digest = self._expected_digests.pop((machine.group, (machine.applied_term, machine.applied)), None)
         if digest is not None and digest != sampled_digest_of(machine.context, machine.applied):
             name = self.image.groups[machine.group].name
@@ -104,6 +108,7 @@ class Replay:
         self.image.matched_digests += digest is not None
 
     def _count_dirty_bytes(self, size: int) -> None:
+        """Count newly written bytes, and flush all state machines once they exceed `FLUSH_BYTES`."""
         self._dirty_bytes += size
         if self._dirty_bytes > FLUSH_BYTES:
             self._dirty_bytes = 0

@@ -25,7 +25,9 @@ MAX_STRING_BYTES = 15 << 20
 
 
 def definition_of(image: Image, keyspace: str) -> list[str]:
-    """Return the KEYSPACE CREATE arguments that reproduce a keyspace's definition."""
+    """Return the KEYSPACE CREATE arguments that reproduce a keyspace's replication mode, consistency level,
+    options and partitioning. Its replica count, placement and range boundaries are not included.
+    """
     shards, args = image.shard_maps[keyspace], []
     for group in image.catalogue.groups_of(keyspace)[:1]:
         args += ["REPLICATION", group.replication, "CONSISTENCY", group.level]
@@ -56,6 +58,7 @@ def restore_commands(image: Image, keyspace: str, name: str) -> Iterator[list[li
 
 
 def _commands(machine: StateMachine, old: bytes, key: bytes, cell: Cell) -> Iterator[list[bytes]]:
+    """Yield the commands that recreate the stored record `cell` of the key `old` under the name `key`."""
     value, _, expires_ms = cell
     if value.__class__ is bytes and len(value) <= MAX_STRING_BYTES:
         yield [b"SET", key, value, *((b"PXAT", b"%d" % expires_ms) if expires_ms else ())]

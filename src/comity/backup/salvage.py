@@ -44,7 +44,9 @@ class SalvagedGroup(NamedTuple):
 
 @contextmanager
 def open_offline(settings: ServerConfig) -> Iterator[Host]:
-    """Open a stopped node and apply all its logs, in memory only. Raises `StartError` and `StoreError`."""
+    """Open a stopped node and apply all its logs, in memory only. Raises `StartError`, `StoreError` and
+    `BackupError`.
+    """
     node = Node(settings, lambda *_, **__: None)
     try:
         host = node.open_offline(DriverHooks(on_replica_created=_apply_whole_log))
@@ -141,6 +143,7 @@ def _may_have_deleted_migrated_keys(image: Image, machine: StateMachine) -> bool
 
 
 def _merge_keyed_replicas(number: int, replicas: Sequence[Replica], engine: Engine) -> StateMachine:
+    """Combine the keys of a leaderless group's replicas into one new state machine."""
     machine = StateMachine(number, engine, answers_for=NO_ORIGIN)
     for replica in reversed(replicas):
         assert isinstance(replica, KeyedReplica)

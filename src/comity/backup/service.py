@@ -22,11 +22,14 @@ CAPTURE_LEAD_MS = 100
 selects it.
 """
 RETRY_S = 0.15
+"""The minimum pause between attempts to capture a recovery point."""
 CANCELLED_EXIT_DELAY_S = 2.0
+"""How long the nodes must be configured for another backup run, or for none, before this one exits."""
 FINAL_UPLOAD_TIMEOUT_S = 15.0
 """How long shutdown waits for the remaining backup segments to be uploaded."""
 HOUR_S = 3600
 MAX_TEXT_LENGTH = 1000
+"""The length at which the URL and the messages in a status report are cut."""
 
 
 class Plan(NamedTuple):
@@ -128,6 +131,7 @@ class Service:
         self.nodes.sleep(until_s - time.monotonic())
 
     def _expire_packs(self) -> None:
+        """Periodically delete the backup segments that the retention period no longer needs."""
         archive = self.spool.archive
         while True:
             time.sleep(min(HOUR_S, self.plan.keep_s / 2))
@@ -140,6 +144,7 @@ class Service:
                 self.report(f"could not remove expired segments: {error}")
 
     def _verify(self) -> None:
+        """Periodically run a test restore. After a failure, request new snapshots."""
         while self.plan.verify_s:
             time.sleep(min(HOUR_S, self.plan.verify_s) if self._verify_error else self.plan.verify_s)
             if not self.spool.newest_ms:

@@ -99,6 +99,6 @@ class Spool:
             (self._wakeup if self.upload_queued() else self._closed).wait(RETRY_S)
 
     def close(self) -> None:
-        """Stop uploading. Queued backup segments stay on disk for the next process."""
+        """Stop uploading. Queued backup segments that are on disk stay there for the next process."""
         self._closed.set()
         self._lock.close()

@@ -15,6 +15,7 @@ from comity.observe.messages import shown_subject
 from comity.values.scalars import parse_whole_duration
 
 SILENCES_SETTING = "comity-alerts-off"
+"""The setting that lists the silenced alerts, each as `RULE` or `RULE@END` with the end in Unix seconds."""
 
 MAX_SILENCE_DAYS = 1_000_000
 """A longer silence could end after the last year that can be printed."""

@@ -42,6 +42,7 @@ from comity.ops.backup.control import (
 from comity.values.scalars import InvalidValueError, parse_size, parse_whole_duration
 
 MAX_HEALTHY_AGE_MS = 5000
+"""The backup process counts as up to date while its newest recovery point is at most this old."""
 
 app = typer.Typer(add_completion=False)
 
@@ -142,9 +143,11 @@ def start(
 
 
 def _serve(service: Service) -> None:
+    """Run the backup until it is stopped."""
     began_s, ready, last_problem = time.monotonic(), False, ""
 
     def each_time(progress: Progress) -> None:
+        """Print the "ready" line once, and after that log whenever the backup's problem changes."""
         nonlocal ready, last_problem
         problem = progress.trouble if progress.age_ms > MAX_HEALTHY_AGE_MS else ""
         if not ready and (

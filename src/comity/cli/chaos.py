@@ -313,6 +313,8 @@ class _Run(Run):
             return check_run(evidence)
 
     def _fault_recorder(self, trial: Workload) -> Callable[[FaultEvent], None]:
+        """Return a callback that records the start or the healing of a fault in the workload's history."""
+
         def note(event: FaultEvent) -> None:
             trial.record_fault("heal" if event.healed_ns else event.kind, event.detail)
 
@@ -325,6 +327,9 @@ class _Run(Run):
         return f"{ok:,} ok, {fail:,} failed, {info:,} unknown; {len(self.events)} faults; {doing}"
 
     def _read_final_values(self, trial: Workload, progress: Progress) -> list[str]:
+        """Read the final value of every key. Return a list with the error if that fails, or else an empty
+        one.
+        """
         task = progress.add_task("reading every key", total=None, status="")
         try:
             trial.read_everything(lambda done, total: progress.update(task, completed=done, total=total))
@@ -333,6 +338,9 @@ class _Run(Run):
         return []
 
     def _digests(self, progress: Progress) -> tuple[dict[int, tuple[int, str]], list[str]]:
+        """Return the state digests of the honest replicas by node ID, and a list with the error if they do
+        not converge.
+        """
         progress.add_task("comparing replicas", total=None, status="")
         try:
             if self.byzantine is not None:

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 MEMORY_FACTOR = 6
 """The approximate ratio of a parsed history's memory use to its file size."""
 GZIP_RATIO = 10
+"""The assumed compression ratio of a `.gz` history, for estimating its memory use."""
 
 
 def _models() -> list[str]:
@@ -196,6 +197,7 @@ def _check_by_key(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis
         with stream_history(file, request.format_name, on_progress) as (reading, batches):
 
             def until_read() -> Iterator[Any]:
+                """Yield the batches of operations, and close the reading progress bar after the last one."""
                 with bar:
                     yield from batches
 
@@ -227,6 +229,7 @@ def _warn(sentence: str) -> None:
 
 
 def _semantics(reading: Reading, options: dict[str, str | None]) -> Any:
+    """Return the history's semantics, overridden by --initial, --nil-read and --failed-cas."""
     import msgspec
 
     from comity.checkers import UnsuitableHistory

@@ -20,6 +20,7 @@ RENAMED_OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     "alerts": {"--hear": "--unsilence"},
     "serve": {"--invitation": "--join-token", "--key-file": "--cluster-key-file"},
 }
+"""For each command, the new name of each renamed option that takes a value."""
 RENAMED_SWITCHES: Final[Mapping[str, Mapping[str, str]]] = {
     "up": {"--watch": "--probe", "--no-watch": "--no-probe"},
 }

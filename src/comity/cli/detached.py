@@ -25,11 +25,11 @@ def detach(
 ) -> int:
     """Start `comity WORDS` in a new session, with `environment` added to this process's variables.
 
-    The command's output is appended to `log`, which is created readable only by this user. It is also
-    copied to standard error until a line starts with "ready", which goes to standard output.
+    The command's output is appended to `log`, which is created readable only by this user. It is also copied
+    to standard error until a line starts with "ready", which goes to standard output.
 
-    Return 0 if the command is ready and keeps running. Otherwise, return its exit code, or 1 after a
-    timeout. The command is stopped after a timeout or Ctrl-C.
+    Return 0 if the command is ready and keeps running. Otherwise, return its exit code, 1 after a timeout, or
+    2 if the log cannot be written. The command is stopped after a timeout or Ctrl-C.
     """
     command = [sys.executable, "-u", "-m", "comity", *words]
     process = ServerProcess(words[0], command, log, environment=environment, log_command=False)

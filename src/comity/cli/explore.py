@@ -41,6 +41,7 @@ EXIT_CODE_BY_VERDICT = {
     search.NOTHING_TESTED: exit_codes.NOTHING_TESTED,
 }
 INTERRUPT = "Ctrl-C"
+"""The value of `Result.cut_by` for a search that the user interrupted."""
 LARGER_BOUNDS_HINT = (
     "A bug may need larger bounds: try --operations 3 --duplicates 1, or more --crashes or --timeouts."
 )
@@ -76,6 +77,9 @@ class SearchMonitor:
         self.result = Result()
 
     def __call__(self, result: Result) -> str:
+        """Record and display the search's progress. Return the name of the exceeded limit, or "" if there is
+        none.
+        """
         self.result, now, megabytes = result, time.monotonic(), resident_bytes() >> 20
         if now - self.last_shown_s > (0.2 if self.console.is_terminal else 10):
             self.last_shown_s = now
@@ -102,13 +106,13 @@ class SearchMonitor:
         """
         limit = ""
 
-        def look(*_: object) -> None:
+        def check_limits(*_: object) -> None:
             nonlocal limit
             if limit:
                 raise LimitExceeded(limit)
             limit = self._exceeded_limit(time.monotonic(), resident_bytes() >> 20)
 
-        before = signal.signal(signal.SIGPROF, look)
+        before = signal.signal(signal.SIGPROF, check_limits)
         signal.setitimer(signal.ITIMER_PROF, LIMIT_CHECK_INTERVAL_S, LIMIT_CHECK_INTERVAL_S)
         try:
             yield

@@ -28,6 +28,7 @@ from comity.simulator import two_phase as commitment
 app = typer.Typer(add_completion=False)
 
 CONTROL_EXPERIMENT_STEPS = 300
+"""The step limit of the control experiments when no experiment is named on the command line."""
 REPLAYABLE_EXPERIMENTS = [name for name, experiment in flp.EXPERIMENTS.items() if experiment.flp_applies]
 
 Seed = Annotated[int, typer.Option(min=0, help="Random seed, or the first seed of several runs.")]
@@ -281,6 +282,7 @@ def _load_adversary(file: Path) -> flp.Adversary:
     """Load an adversary from a Python file. The file is run again for each seed, so no state carries over."""
 
     def guarded(call: Callable[..., Any], argument: object) -> Any:
+        """Call the user's code with its output sent to standard error. If it raises, report that and exit."""
         try:
             with redirect_stdout(sys.stderr):
                 return call(argument)
@@ -290,6 +292,7 @@ def _load_adversary(file: Path) -> flp.Adversary:
             fail("lab", f"{file}{line}: {type(error).__name__}: {error}", exit_codes.UNUSABLE)
 
     def checked(system: System) -> Event:
+        """Ask the user's `choose` for the next event, and exit unless that event is pending."""
         pending, event = list(system.pending), guarded(choose, system)
         if event not in pending:
             fail(

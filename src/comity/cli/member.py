@@ -18,6 +18,7 @@ from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_membe
 ELECTION_WAIT_S = 3.0
 COLUMNS = ("node", "role", "health", "peer", "redis", "admin")
 ROLES = {"learners": "learner", "outgoing": "voter", "voters": "voter"}
+"""The role to display for each node set of a membership. Outgoing nodes vote until a change completes."""
 
 app = typer.Typer(add_completion=False, help="List, add or remove members, or transfer leadership.")
 
@@ -51,6 +52,7 @@ def _members(seen: list[NodeStatus]) -> list[dict[str, Any]]:
     """Return the membership according to the most up-to-date node that responded."""
 
     def freshness(each: NodeStatus) -> tuple[int, bool, int]:
+        """Rank a node by its view of the metadata group: term, whether it leads, and applied index."""
         group = each.keyspaces.get("default", {})
         return group.get("term", 0), group.get("leader") == each.node, group.get("applied", 0)
 

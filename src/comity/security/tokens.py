@@ -37,8 +37,8 @@ def deleted_user_key(user: bytes) -> str:
 
 
 def user_deleted_at_ms(revoked: Mapping[str, int], user: bytes) -> int:
-    """Return when a user of this name was last deleted, according to the revocation list, or 0. Tokens issued
-    until then are invalid.
+    """Return when a user of this name was last deleted, plus `MAX_CLOCK_SKEW_MS`, or 0 if the revocation list
+    has no such deletion. The user's tokens that were issued before this time are invalid.
     """
     return revoked.get(deleted_user_key(user), MAX_LIFETIME_MS) - MAX_LIFETIME_MS
 

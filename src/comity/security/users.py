@@ -244,6 +244,9 @@ def _parse_databases(text: bytes) -> tuple[int, ...]:
 
 
 def _with_key_rule(selector: Selector, rule: bytes) -> Selector:
+    """Return the selector with a key rule added: `~pattern`, or a form such as `%R~pattern` that limits the
+    access.
+    """
     if selector.all_keys:
         raise RuleError(
             "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any "
@@ -345,7 +348,7 @@ def _format_selector(selector: Selector) -> bytes:
 
 
 def databases_of(selector: Selector) -> bytes:
-    """Format the rule of a selector that is restricted to some databases."""
+    """Format a selector's `db=` rule. Return b"" if the selector allows all databases or none."""
     return b"db=" + b",".join([b"%d" % each for each in selector.databases]) if selector.databases else b""
 
 
