@@ -13,7 +13,6 @@ from urllib.parse import unquote, urlsplit
 from comity.backup.errors import BackupError, TargetError
 from comity.security.redaction import redact_url
 from comity.server.pki_dir import write_private_file
-from comity.server.replacement import sync_directory
 
 
 class Target(Protocol):
@@ -61,7 +60,6 @@ class Folder:
                 self.path.mkdir(0o700, parents=True, exist_ok=True)
                 self._directory_created = True
             write_private_file(self.path / name, data)
-            sync_directory(self.path)
 
     def get(self, name: str) -> bytes | None:
         with _as_target_error(self.url):

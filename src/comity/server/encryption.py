@@ -19,6 +19,7 @@ from typing import Any
 
 from comity.security.ciphers import KEY_BYTES, MAX_KEYS, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
 from comity.server.errors import DataDirectoryError, SettingsError, StartError
+from comity.server.replacement import sync_directory
 from comity.text_input import MAX_KEY_BYTES, read_text
 
 KEYS_FILE = "keys.json"
@@ -119,6 +120,7 @@ class DataKeys:
             file.flush()
             os.fsync(file.fileno())
         os.replace(draft, self.path)
+        sync_directory(os.path.dirname(self.path) or os.curdir)
 
     def cipher(self) -> Cipher:
         """Return a new cipher with its own nonce prefix. It picks up rotated data keys while the key file is

@@ -23,6 +23,7 @@ from comity.security.passwords import argon2_hash
 from comity.server import certificates, tls
 from comity.server.certificates import DEFAULT_DAYS, NODE, USER, CertificatePair, Identity
 from comity.server.errors import SettingsError
+from comity.server.replacement import sync_directory
 from comity.text_input import MAX_LIST_BYTES, read_json, read_pem
 
 CA_KEY_FILE = "ca.key"
@@ -174,7 +175,7 @@ def create_pki_directory(
 
 
 def write_private_file(path: Path, data: bytes) -> None:
-    """Replace a file atomically, readable only by its owner."""
+    """Replace a file atomically and durably, readable only by its owner."""
     draft = path.with_name(path.name + ".new")
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with open(descriptor, "wb") as file:
@@ -182,3 +183,4 @@ def write_private_file(path: Path, data: bytes) -> None:
         file.flush()
         os.fsync(file.fileno())
     os.replace(draft, path)
+    sync_directory(path.parent)

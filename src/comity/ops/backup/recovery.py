@@ -206,10 +206,13 @@ def _swap_files(home: Path, new: Path, aside: Path, paths: Sequence[Path]) -> No
     for other in paths:
         if other != home and other.parent == home.parent and not other.is_mount():
             other.rename(other.with_name(f"{other.name}.{aside.name}"))
+            sync_directory(home.parent)
     old = [each for each in home.iterdir() if each != new and each.name != "lost+found"]
     aside.mkdir(0o700)
     for each in sorted(old, key=lambda each: each.name != "identity.json"):
         each.rename(aside / each.name)
+    sync_directory(aside)
+    sync_directory(home)
     for each in sorted(new.iterdir(), key=lambda each: each.name == "identity.json"):
         each.rename(home / each.name)
     new.rmdir()
