@@ -40,6 +40,10 @@ class PromiseBroken(CheckerError, AssertionError):
         self.analysis = analysis
 
 
+class _NotAwaited(CheckerError):
+    """A wrapped method returned an awaitable. Its work may have started, so its outcome is unknown."""
+
+
 class Method(NamedTuple):
     """Maps a client method to an operation: its name `f`, and the positions of the key and value arguments
     (or None).
@@ -106,11 +110,11 @@ class Recording:
         pending = Pending(value)
         try:
             yield pending
-        except self.definite:
-            recorder.fail(process, time_ns=self._now())
-            raise
-        except BaseException:
-            recorder.info(process, time_ns=self._now())
+        except BaseException as error:
+            if isinstance(error, self.definite) and not isinstance(error, _NotAwaited):
+                recorder.fail(process, time_ns=self._now())
+            else:
+                recorder.info(process, time_ns=self._now())
             raise
         recorder.ok(process, pending.result, time_ns=self._now())
 
@@ -179,9 +183,9 @@ class _RecordingProxy:
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._client, name)
         method = self._methods.get(name)
-        return attribute if method is None else self._recorded(attribute, method)
+        return attribute if method is None else self._recorded(name, attribute, method)
 
-    def _recorded(self, function: Callable[..., Any], method: Method) -> Callable[..., Any]:
+    def _recorded(self, name: str, function: Callable[..., Any], method: Method) -> Callable[..., Any]:
         recording = self._recording
 
         def call(*arguments: Any, **named: Any) -> Any:
@@ -191,10 +195,10 @@ class _RecordingProxy:
                 return awaited(key, value, function(*arguments, **named))
             with recording.operation(method.f, key, value) as pending:
                 result = function(*arguments, **named)
-                if not inspect.isawaitable(result):
-                    pending.ok(result if method.value is None else value)
-                    return result
-            raise CheckerError(f"{function.__name__} returned an awaitable: await it through acall")
+                if inspect.isawaitable(result):
+                    raise _NotAwaited(f"{name} returned an awaitable: await it through acall")
+                pending.ok(result if method.value is None else value)
+            return result
 
         async def awaited(key: Any, value: Any, coroutine: Awaitable[Any]) -> Any:
             with recording.operation(method.f, key, value) as pending:

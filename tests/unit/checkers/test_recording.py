@@ -148,3 +148,18 @@ def test_plugin_fails_test_whose_history_violates_its_model(
 @pytest.mark.parametrize("name", ["locked_dict", "sqlite_transactions"])
 def test_example_runs_successfully(name: str) -> None:
     assert runpy.run_path(str(EXAMPLES / f"{name}.py"))["main"]() == 0
+
+
+@pytest.mark.parametrize("definite", [(), (Exception,)])
+def test_wrapped_call_that_returns_an_awaitable_is_indeterminate(definite) -> None:
+    class Client:
+        def set(self, key, value):
+            return self
+
+        def __await__(self):
+            yield
+
+    recording = Recording(definite)
+    with pytest.raises(CheckerError, match="set returned an awaitable"):
+        recording.wrap(Client(), {"set": Method("write", 0, 1)}).set("x", 1)
+    assert [operation.outcome for operation in recording.history.operations] == [Outcome.INFO]

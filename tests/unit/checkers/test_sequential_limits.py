@@ -38,4 +38,4 @@ def test_memory_limit_accounts_for_size_of_cached_states() -> None:
     limits = Limits(memory_bytes=100_000, clock_ns=lambda: 0)
     verdict = sequential.check(unanswered(41), data_type_named("counter"), limits)
     assert verdict.status is Status.UNKNOWN
-    assert "cached states" in verdict.explanation
+    assert "memory limit" in verdict.explanation

@@ -225,8 +225,10 @@ class _Search:
                 key = key_of()
                 failed.add(key)
                 self.bytes += STATE_BYTES + sum(map(sys.getsizeof, (*key, *states.values())))
-                if len(failed) >= self.limits.states or self.bytes > self.limits.memory_bytes:
+                if len(failed) >= self.limits.states:
                     return self._unknown("limit on cached states", self.most_ordered, total)
+                if self.bytes > self.limits.memory_bytes:
+                    return self._unknown("memory limit", self.most_ordered, total)
                 if not stack:
                     return self._violation(self.most_ordered, total)
                 take_back(stack[-1][0])

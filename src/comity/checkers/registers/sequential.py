@@ -134,8 +134,10 @@ def search(problem: RegisterHistory, closure: Closure, budget: Budget, states: i
             length, _ = stack.pop()
             take_back(length)
             failed.add((frozenset(ready), frozenset(holds.values())))
-            if len(failed) > states or len(failed) * 500 > budget.memory_bytes:
+            if len(failed) > states:
                 raise LimitReached("limit on cached states")
+            if len(failed) * 500 > budget.memory_bytes:
+                raise LimitReached("memory limit")
             if not stack:
                 return None
             take_back(stack[-1][0])
