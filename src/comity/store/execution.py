@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from comity.formats.resp import OK
+from comity.formats.versions import WITH_DATABASES
 from comity.store import replies
 from comity.store.batches import PLAIN_SET
 from comity.store.command import Apply, Command
@@ -153,6 +154,9 @@ def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
     if entry is None:
         return unknown_command(args)
     if not entry[1] <= len(args) <= entry[2]:
+        if ctx.format < WITH_DATABASES and find(args[0]) is None:
+            # Older releases abandon the enclosing command here, and their entries must replay the same way.
+            raise ValueError("an internal command has the wrong number of arguments")
         return _wrong_arity(args)
     if ctx.reply_budget <= 0 and not entry[3]:
         return READ_REPLY_TOO_LARGE
@@ -194,9 +198,7 @@ def keys_in(args: list[bytes]) -> list[bytes]:
 
 
 def _wrong_arity(args: list[bytes]) -> bytes:
-    command = find(args[0])
-    assert command is not None
-    return wrong_arity(command)
+    return wrong_arity(find(args[0]) or INTERNAL[args[0].upper()])
 
 
 def invalid_read_reply(args: list[bytes]) -> bytes:

@@ -96,7 +96,7 @@ def flags_of(text: bytes) -> tuple[str, ...] | None:
     """
     if not text.startswith(b"#!"):
         return None
-    engine, *options = text.partition(b"\n")[0][2:].split()
+    engine, *options = text.partition(b"\n")[0][2:].split() or [b""]
     if engine.lower() != b"lua":
         raise ScriptError(b"ERR Unexpected engine in script shebang: %b" % engine[:128])
     flags: list[str] = []
