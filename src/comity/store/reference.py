@@ -44,6 +44,7 @@ version that introduced the command; comity's own commands report 7.0.0. *Path* 
 |---|---|
 | log | Replicated before the reply. This includes `TTL` and similar reads, which use the leader's time |
 | read | Read at the connection's consistency level; see `COMITY.CONSISTENCY` |
+| script | Executed on one replica. The log validates its reads and replicates its writes before the reply |
 | node | Handled by the node that the client is connected to |
 """
 
@@ -181,6 +182,8 @@ def _row(entry: Command) -> str:
 
 
 def _execution_path(entry: Command) -> str:
+    if "script" in entry.flags:
+        return "script"
     if entry.name in (b"EXEC", b"CLIENT|ONCE") or "write" in entry.flags or "timed" in entry.flags:
         return "log"
     return "node" if "connection" in entry.flags else "read"
