@@ -41,19 +41,19 @@ WARNINGS = frozenset(
         "torn end of the log cut",
     }
 )
-"""Events that are logged at the warning level, unless their name contains "failed" or they are planned."""
+"""Events that are logged at the warning level, unless they are planned."""
 
 _MAX_EVENTS_PER_WINDOW = 20
 _WINDOW_NS = 10_000_000_000
 
 
 def level_of(event: str, fields: Mapping[str, Any] | None = None) -> str:
-    """Return an event's log level: error if its name contains "failed", warning if it is in `WARNINGS` and
-    lacks a true `planned` field, and otherwise info.
+    """Return an event's log level: warning if it is in `WARNINGS` and lacks a true `planned` field, error if
+    it is not listed there and its name contains "failed", and otherwise info.
     """
-    if "failed" in event:
-        return "error"
-    return "warning" if event in WARNINGS and not (fields and fields.get("planned")) else "info"
+    if event in WARNINGS:
+        return "info" if fields and fields.get("planned") else "warning"
+    return "error" if "failed" in event else "info"
 
 
 class EventRateLimiter:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import hiredis
 
 from comity.keyspaces.catalogue import ACTIVE
+from comity.observe.log import WARNINGS
 from comity.observe.messages import message_of, shown_fields
 from comity.server.clients import Loopback
 from comity.server.config import load
@@ -452,7 +453,9 @@ _LOG = logging.getLogger("comity")
 
 def _log_event(event: str, **fields: Any) -> None:
     error = fields.pop("exc_info", None)
-    level = logging.ERROR if "failed" in event else logging.INFO
+    level = logging.INFO
+    if "failed" in event:
+        level = logging.WARNING if event in WARNINGS else logging.ERROR
     if _LOG.isEnabledFor(level):
         text = " ".join(f"{name}={value}" for name, value in shown_fields(fields).items())
         _LOG.log(level, "%s %s", message_of(event, fields), text, exc_info=error)

@@ -64,4 +64,5 @@ def test_level_is_derived_from_event_name() -> None:
     assert level_of("journal write failed") == "error"
     for event in ("peer lost", "quorum lost", "keyspace has no leader", "gray failure"):
         assert level_of(event) == "warning"
+    assert level_of("compaction failed and will be retried") == "warning"
     assert level_of("host started") == "info"
