@@ -89,7 +89,7 @@ class EngineCore(KeyedCore):
         as a failure.
         """
         self.large_value_sizes: OrderedDict[bytes, int] = OrderedDict()
-        """The last size above `LARGE_VALUE_BYTES` seen for each key. An entry stays if the value shrinks."""
+        """The size of each value that exceeded `LARGE_VALUE_BYTES` when this node last read or wrote it."""
         self.keys_with_ttl: list[bytes] = []
         """The keys just read from the backend that have a TTL. The node drains this list."""
         self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
@@ -291,6 +291,8 @@ class EngineCore(KeyedCore):
             self.large_value_sizes[key] = len(value)
             if len(self.large_value_sizes) > MAX_LARGE_VALUE_KEYS:
                 self.large_value_sizes.popitem(last=False)
+        else:
+            self.large_value_sizes.pop(key, None)
         return value, outcomes, work
 
     def _write(self, rows: list[Row], pending: dict[bytes, Outcomes]) -> None:

@@ -15,6 +15,7 @@ from comity.backup.salvage import salvage
 from comity.formats.versions import Formats
 from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import ERASED, EngineError, Fenced, Row, Space, Unavailable, place_of
+from comity.protocols.engine.core import LARGE_VALUE_BYTES
 from comity.store.engines.memory import MemoryEngine
 
 ENGINE = "REPLICATION engine URL simulated://engine"
@@ -269,3 +270,12 @@ def test_explain_in_a_transaction_leaves_the_replies_in_order(cluster: BackendCl
     cluster.run(100)
     replies = cluster.received(1, connection).splitlines()
     assert [reply[:4] for reply in replies] == [b"+OK", b"-ERR", b"-EXE", b"+PON"]
+
+
+@pytest.mark.parametrize("command", ["SET far:a small", "DEL far:a"])
+def test_size_of_a_large_value_is_forgotten_once_it_is_gone(cluster: BackendCluster, command: str) -> None:
+    router = cluster.hosts[1].router
+    assert cluster.ask(f"SET far:a {'x' * (LARGE_VALUE_BYTES + 1)}") == OK
+    assert router.key_size(0, b"far:a") > LARGE_VALUE_BYTES
+    cluster.ask(command)
+    assert router.key_size(0, b"far:a") == 0
