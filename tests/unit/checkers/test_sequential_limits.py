@@ -39,3 +39,9 @@ def test_memory_limit_accounts_for_size_of_cached_states() -> None:
     verdict = sequential.check(unanswered(41), data_type_named("counter"), limits)
     assert verdict.status is Status.UNKNOWN
     assert "memory limit" in verdict.explanation
+
+
+def test_state_limit_is_named_when_memory_suffices() -> None:
+    limits = Limits(states=50, clock_ns=lambda: 0)
+    verdict = sequential.check(unanswered(41), data_type_named("counter"), limits)
+    assert "limit on cached states" in verdict.explanation
