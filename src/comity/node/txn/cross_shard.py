@@ -92,6 +92,8 @@ class CrossShardRequest(msgspec.Struct, eq=False):
     """The catalogue version with which the keys were routed to groups."""
     is_long: bool = False
     """Whether the request contains a script that has to run in slices."""
+    is_caught_up: bool = False
+    """Whether this node has caught up with the metadata group since the request arrived."""
 
 
 def _reply_ok(_: list[bytes]) -> bytes:
@@ -372,6 +374,18 @@ class CrossShardExecutor(Commands):
         reply = state.execute(overlay)
         return overlay, reply, overlay.outcomes()
 
+    def _catch_up_and_restart(self, state: CrossShardRequest) -> None:
+        """Run a request again once this node knows all the databases that its FLUSHALL must empty."""
+        retry = msgspec.structs.replace(
+            state, is_caught_up=True, fetched=None, fetched_bytes=0, fetch_rounds=0, reserved_keys=()
+        )
+
+        def done(error: bytes | None) -> None:
+            if not self._reject(retry, error):
+                self._start(retry)
+
+        self.databases.catch_up_for_script(done)
+
     def _fetch_again(self, state: CrossShardRequest) -> None:
         self._fetched_bytes -= state.fetched_bytes
         state.fetched_bytes = state.fetch_rounds = 0
@@ -408,6 +422,9 @@ class CrossShardExecutor(Commands):
             return
         if overlay.abort_reason:
             self.clients.deliver([request], [overlay.abort_reason])
+            return
+        if overlay.script_flushed_all and not state.is_caught_up:
+            self._catch_up_and_restart(state)
             return
         parts: dict[int, TxnParticipant] = {}
         groups: dict[int, GroupHandle] = {}

@@ -22,6 +22,8 @@ DATABASE_COMMANDS = frozenset({b"SELECT", b"MOVE", b"COPY"})
 
 NEEDS_OTHER_DATABASE = b"-ERR the script needs another database, and will run again\r\n"
 """The `Overlay.abort_reason` of a discarded attempt. No client sees it."""
+NEEDS_CATALOGUE = b"-ERR the script needs the current list of databases, and will run again\r\n"
+"""Likewise for an attempt that ran FLUSHALL before this node had caught up with the metadata group."""
 FLUSHALL_UNSUPPORTED = (
     b"-ERR a script on a named keyspace cannot run FLUSHALL across databases or keyspaces; use FLUSHDB\r\n"
 )

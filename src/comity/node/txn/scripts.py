@@ -36,6 +36,7 @@ from comity.node.txn.script_cache import ScriptCache
 from comity.node.txn.script_clock import ScriptClock
 from comity.node.txn.script_databases import (
     DATABASE_COMMANDS,
+    NEEDS_CATALOGUE,
     NEEDS_OTHER_DATABASE,
     call_on_one_group,
     flush_on_one_group,
@@ -307,9 +308,11 @@ class ScriptExecutor(Commands):
                 reply = call_on_one_group(self.cross_shard.databases, connection, database, overlay, words)
                 if reply is not None:
                     return reply
-            if name in FLUSH_COMMANDS and on_one_group:
-                reply = flush_on_one_group(self.cross_shard.databases, group, overlay, name)
-                if reply is not None:
+            if name in FLUSH_COMMANDS:
+                overlay.script_flushed_all |= name == b"FLUSHALL" and self.context.format >= WITH_DATABASES
+                if on_one_group and (
+                    reply := flush_on_one_group(self.cross_shard.databases, group, overlay, name)
+                ):
                     return reply
             if only is None and on_one_group:
                 of_key = table.route_key
@@ -521,11 +524,13 @@ class ScriptExecutor(Commands):
             else:
                 continue
             _execute_on_overlay(item, overlay)
-            if overlay.abort_reason in (OUTGROWN, NEEDS_OTHER_DATABASE):
+            if overlay.abort_reason in (OUTGROWN, NEEDS_OTHER_DATABASE, NEEDS_CATALOGUE):
                 if item.is_pipelined:
                     self._requeue([item])
                 elif overlay.abort_reason == NEEDS_OTHER_DATABASE:
                     self._run_across_databases(group, item)
+                elif overlay.abort_reason == NEEDS_CATALOGUE:
+                    self._catch_up_and_retry(group, item)
                 else:
                     item.is_long, item.footprint = True, frozenset()
                     waiting.appendleft(item)
@@ -561,6 +566,22 @@ class ScriptExecutor(Commands):
         self.cross_shard.begin(
             request.connection, request.info, keys, item.execute, item.requeue, watches, database
         )
+
+    def _catch_up_and_retry(self, group: GroupHandle, item: SpeculativeRequest) -> None:
+        """Queue a request again once this node knows all the databases that its FLUSHALL must empty."""
+        catalogue_version = self.context.catalogue_version
+
+        def done(error: bytes | None) -> None:
+            if error is not None and error is not HELD:
+                self._answer([item], [error])
+            elif error is HELD or self.context.catalogue_version != catalogue_version:
+                self._requeue([item])  # Its keys may have a new owner.
+            else:
+                item.is_caught_up = True
+                self._queues.setdefault(group.number, SpeculationQueue()).incoming.appendleft(item)
+                self._schedule(group.number)
+
+        self.cross_shard.databases.catch_up_for_script(done)
 
     def _take_pipelined(self, group: LogReplicaBase, before: SpeculativeRequest) -> SpeculativeRequest | None:
         """Dequeue the script that follows `before` on its connection, if it can join the same batch."""
@@ -624,6 +645,8 @@ class ScriptExecutor(Commands):
                 self._retry(queue, [item])
             elif overlay.abort_reason == NEEDS_OTHER_DATABASE:
                 self._run_across_databases(group, item)
+            elif overlay.abort_reason == NEEDS_CATALOGUE:
+                self._catch_up_and_retry(group, item)
             else:
                 conflict_set = ConflictSet()
                 footprint = {*overlay.touched_keys, item.request.connection.number}
@@ -730,10 +753,12 @@ def _execute_on_overlay(item: SpeculativeRequest, overlay: Overlay) -> None:
     and store a null reply, as EXEC does.
     """
     overlay.touched_keys.clear()
-    overlay.effects, overlay.written_bytes = [], 0
+    overlay.effects, overlay.written_bytes, overlay.script_flushed_all = [], 0, False
     if not item.watches or all(overlay.underlying.unchanged(*watch) for watch in item.watches):
         item.reply = item.execute(overlay)
     else:
         item.watches, item.reply = (), resp.null_array(item.request.connection.protocol)
+    if overlay.script_flushed_all and not item.is_caught_up:
+        overlay.abort_reason = overlay.abort_reason or NEEDS_CATALOGUE
     if overlay.abort_reason:
         item.reply, overlay.effects = overlay.abort_reason, []

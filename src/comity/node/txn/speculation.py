@@ -48,6 +48,8 @@ class SpeculativeRequest(msgspec.Struct, eq=False):
     """The number of earlier attempts that failed with a version conflict."""
     is_long: bool = False
     """Whether the request has to run in slices; see `long_scripts`."""
+    is_caught_up: bool = False
+    """Whether this node has caught up with the metadata group since the request arrived."""
     is_pipelined: bool = False
     """Whether the request was taken from its connection's queue behind another; see `script_pipeline`."""
 

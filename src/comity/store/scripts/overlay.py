@@ -89,6 +89,7 @@ class Overlay(CommandContext):
         "reads",
         "reply_bytes_left",
         "revalidates",
+        "script_flushed_all",
         "touched_keys",
         "underlying",
         "written_bytes",
@@ -107,6 +108,8 @@ class Overlay(CommandContext):
         self.flush_all = self._flush_all
         self.all_keys_deleted = False
         """Whether a command has flushed the overlay, which hides all underlying keys."""
+        self.script_flushed_all = False
+        """Whether a script has called FLUSHALL, which depends on the current list of databases."""
         self.reads: dict[bytes, Read] = {}
         self.effects: list[list[bytes]] = []
         self.touched_keys: set[bytes] = set()

@@ -51,3 +51,25 @@ def test_flushall_in_a_transaction_covers_a_database_that_the_node_has_not_heard
     cluster.cut.clear()
     assert late.receive(2) == [[OK], b"PONG"]
     assert writer("EXISTS k") == 0
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.parametrize("known_database", [0, 2])
+def test_flushall_in_a_script_covers_a_database_that_the_node_has_not_heard_of(
+    known_database, in_transaction
+):
+    cluster = started()
+    leader = cluster.elect()
+    behind = leader % 3 + 1
+    assert Client(cluster, behind, known_database)("SET old v") == OK
+    writer, late = Client(cluster, leader, 1), Client(cluster, behind)
+    cluster.cut |= {(node, behind) for node in cluster.hosts}
+    assert writer("SET k new") == OK
+    script = "EVAL return(redis.call('flushall')) 0"
+    commands = ["MULTI", script, "EXEC"] if in_transaction else [script]
+    late.send(*commands, "SET later v")
+    cluster.run(50)
+    cluster.cut.clear()
+    assert late.receive(len(commands) + 1)[-2:] == [[OK] if in_transaction else OK, OK]
+    assert writer("EXISTS k") == 0
+    assert late("KEYS *") == [b"later"]
