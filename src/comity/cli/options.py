@@ -1,6 +1,7 @@
 """Options shared by several commands, declared once so that they have the same name everywhere.
 
-The names match the arguments of KEYSPACE CREATE. `deprecated_options` handles older names.
+The options that define a keyspace are named after the arguments of KEYSPACE CREATE. `deprecated_options`
+handles older names.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from comity.simulator.campaign import Summary
 
 LINE_EVERY_S = 30.0
+"""The minimum time between progress lines when there is no terminal."""
 RATE_WINDOW_S = 900.0
 """The minimum period over which the rate for the ETA is measured, once that much time has passed. It is long
 because results arrive in batches.

@@ -1,4 +1,6 @@
-"""`comity simulate --replication two-phase-classic`: a transaction whose coordinator crashes."""
+"""`comity simulate --replication two-phase` or `two-phase-classic`: a transaction whose coordinator
+crashes.
+"""
 
 from __future__ import annotations
 

@@ -43,6 +43,7 @@ def hunt_mutants(simulations: Simulations, protocol: str) -> NoReturn:
     found: dict[str, MutantSearch] = {}
 
     def take(hunted: MutantSearch) -> str:
+        """Record one mutant's result, and return the text for the progress bar."""
         found[hunted.mutant] = hunted
         return f"{hunted.mutant}: {_format_outcome(hunted)}"
 

@@ -27,9 +27,12 @@ if TYPE_CHECKING:
     from comity.simulator.simulation import Result
 
 SHRINK_RUNS = 400
+"""The maximum number of simulations spent on shrinking one failing case."""
 SHRINK_SECONDS = 120
 MAX_SHRUNK_FAILURES = 3
+"""The number of failing seeds per replication mode whose cases are shrunk and saved."""
 SHOWN_SEEDS = 10
+"""The number of seeds without a result that are listed for each reason."""
 Found = TypeVar("Found")
 
 SUMMARY_BY_EXIT_CODE = {
@@ -268,11 +271,13 @@ class Simulations:
             )
 
     def summary_line(self, code: int) -> str:
+        """Return the report's last line for an exit code."""
         if self.schedule_unmatched and code == exit_codes.NOTHING_TESTED:
             return "the schedule was not tested: one of its delays or losses matched nothing"
         return SUMMARY_BY_EXIT_CODE[code]
 
     def parse_window(self, words: str) -> Any:
+        """Parse the value of --window into a diagram's time range, or return None if it is empty."""
         from comity.simulator.diagrams.space_time import Window
 
         if not words:
@@ -340,6 +345,7 @@ class Simulations:
         return write_case(self.shrink_case(case) if self.shrinking_enabled else case, self.out)
 
     def shrink_case(self, case: Case) -> Case:
+        """Return a smaller case that still fails, and record its violation in `shrunk_violations`."""
         from rich.progress import BarColumn, Progress, TextColumn
 
         from comity.simulator.shrinking.shrinker import shrink
@@ -409,6 +415,7 @@ class Simulations:
         before = time.perf_counter_ns()
 
         def take(found: tuple[int, Result, int]) -> str:
+            """Add one (plan index, result, CPU time) to that plan's summary, and return the progress text."""
             place, result, cpu_ns = found
             summaries[place].add(result, cpu_ns)
             done[place].add(result.seed)
@@ -461,6 +468,9 @@ class Simulations:
         self.progress_console.print(sentence, markup=False, soft_wrap=True)
 
     def report(self, plan: Plan, summary: Summary, saved: dict[int, dict[str, str]]) -> None:
+        """Print the violations and statistics of a run of many seeds. `saved` has the written files
+        by seed.
+        """
         for number, violation in summary.failures.items():
             self.print_violation(number, violation, "\n")
             self.print_paths(saved.get(number, {"run": f"comity simulate {_rerun_arguments(plan, number)}"}))
@@ -500,7 +510,7 @@ class Simulations:
             self.console.print(self.summary_line(self.worst_exit_code([exit_code_of(summary)])))
 
     def print_lost_seeds(self, summary: Summary, kind: str = "") -> None:
-        """Print the seeds that have no result, grouped by reason."""
+        """Print the seeds that have no result, grouped by reason. Each line starts with the text `kind`."""
         for reason in dict.fromkeys(summary.lost.values()):
             seeds = [str(seed) for seed, why in summary.lost.items() if why == reason]
             more = f" and {len(seeds) - SHOWN_SEEDS:,} more" if len(seeds) > SHOWN_SEEDS else ""

@@ -121,6 +121,9 @@ def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None
 
 
 def _row(each: NodeStatus, group: dict[str, Any], furthest: int) -> tuple[object, ...]:
+    """Return a node's table row. `furthest` is the highest commit index that any node reports for
+    the group.
+    """
     if each.status is None:
         return (each.node, each.redis or "-", "unreachable", *"----")
     role = group.get("role", "no replica")

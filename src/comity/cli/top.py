@@ -16,6 +16,7 @@ from comity.cli.options import AsJson, Url
 from comity.cli.value_options import duration_option
 
 Cluster = dict[str, Any]
+"""One sample: the decoded reply to COMITY.CLUSTER."""
 Row = dict[str, Any]
 
 LOAD_COLUMNS = ("commands/s", "p50", "p99", "log_write_p99", "busy")

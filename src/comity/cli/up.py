@@ -201,7 +201,10 @@ def _create_charter(directory: Path, name: str, numbers: list[int], host: str, b
 
 
 def _prepare_tls_secrets(data: Path, numbers: list[int], host: str) -> Path:
-    """Create or renew the cluster's TLS secrets, log this process in as admin, and return their directory."""
+    """Create or renew the cluster's TLS secrets, log this process in as admin, and return their directory.
+
+    For a new cluster, also create the key for encryption at rest.
+    """
     from comity.server import pki_dir, tls
     from comity.server.errors import SettingsError
 

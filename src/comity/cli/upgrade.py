@@ -68,6 +68,12 @@ def finalize(url: Url = "") -> None:
 
 
 def _upgrade_state(url: str) -> dict[str, Any]:
+    """Query all members and return the state of the upgrade, which is one of the keys of `ADVICE`, with
+    details.
+
+    `waits_for` lists the unreachable nodes or, if there are none, the nodes that cannot read the newest
+    format.
+    """
     try:
         nodes = [_node_versions(each) for each in query_members(url)]
     except ValueError as error:
@@ -85,6 +91,9 @@ def _upgrade_state(url: str) -> dict[str, Any]:
 
 
 def _node_versions(seen: NodeStatus) -> dict[str, Any]:
+    """Return a node's release, the format that it `writes` and the newest that it `reads`. All three are None
+    if the node is unreachable.
+    """
     reported = seen.status or {}
     return {
         "node": seen.node,

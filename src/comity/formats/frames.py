@@ -35,13 +35,16 @@ decode.
 """
 
 PART_KIND = 251
+"""The message type code of one part of a split message."""
 PART_BYTES = 1 << 20
 
 _LONG_ARRAY = b"\xdd"
 """The msgpack marker of an array with more than `MAX_MESSAGES` elements."""
 
 ZERO_COPY_BYTES = 1 << 16
-"""Messages at least this long are framed and parsed without copying. Their msgpack length has 4 bytes."""
+"""The size from which copying is avoided: for the last message of a frame when encoding, and for a frame's
+messages when its body is this long. A message of this size has a 4-byte msgpack length.
+"""
 
 _HEADER = struct.Struct(">II")
 _encode = msgspec.msgpack.Encoder().encode

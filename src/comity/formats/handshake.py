@@ -36,6 +36,7 @@ SIGNED_HELLO_FIELDS, SIGNED_CHALLENGE_FIELDS = 9, 4
 """The number of leading fields of each message that the HMAC covers."""
 
 DIALLER = b"comity dialler"
+"""The role in the HMAC of the node that connects. The two roles keep a proof from being reflected."""
 LISTENER = b"comity listener"
 
 

@@ -42,9 +42,11 @@ _COUNT_DIGITS = 2
 _join = b"".join
 _CHEAP_TO_JOIN = 64 << 10
 _LONG_BYTES = 4 << 10
+"""A first command longer than this is parsed header by header instead of by hiredis."""
 _SKIPPING = b"*"
 """The content of the buffer while a request is skipped. The fast paths are taken only if it is empty."""
 _SHORT_BYTES = 512
+"""A chunk shorter than this is first tried as one request, by splitting it at its line ends."""
 _ARRAY_HEADER_BY_LINE_COUNT = {6: b"*2", 8: b"*3"}
 """Maps the line count of a request with two or three arguments to its expected array header."""
 _BULK_HEADERS = [b"$%d" % size for size in range(_SHORT_BYTES)]

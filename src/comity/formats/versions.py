@@ -18,7 +18,7 @@ format what is new in it
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
 advances when an upgrade is finalized (`comity.node.control.cluster_version`). The format is recorded once per
 WAL segment and in the meta record of a state or snapshot, and peers exchange their supported range in the
-handshake. So individual records and messages need no version.
+handshake. So messages and most records need no version of their own. Log entries have one from format 8 on.
 
 A new format gets a line above and the next number in `SUPPORTED`. Fields may be appended to a message or
 record without a new format, provided that nodes that do not know them can ignore them.

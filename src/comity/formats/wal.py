@@ -42,6 +42,7 @@ MAGIC = b"CWL1"
 HEADER_BYTES = 24
 MAX_BODY_BYTES = 1 << 30
 BLOCK_BYTES = 512
+"""The unit that a crash is assumed to leave either completely written or not written at all."""
 SUFFIX = ".wal"
 
 _HEADER = struct.Struct(">4sIQI")

@@ -20,6 +20,7 @@ from comity.ops.redis_connection import explain_error
 CONNECT_TIMEOUT_S = 5.0
 REPLY_TIMEOUT_S = 30.0
 PREPARED_REQUESTS = 2000
+"""The maximum number of distinct pipelines that are encoded in advance and then sent in rotation."""
 TESTS = ("set", "get", "incr", "mset", "ping")
 
 

@@ -142,6 +142,9 @@ def double_votes(charter: Charter, statuses: dict[int, ReplicaStatus | str]) -> 
 
 
 def _query_replica(charter: Charter, replica: Replica, *amendment: bytes) -> ReplicaStatus | str:
+    """Return a replica's status or an error message. With `amendment`, also submit that encoded charter
+    version.
+    """
     ca = os.environ.get("COMITY_CA", "")
     options = login.Login(secure=bool(ca), ca=ca).for_redis
     options |= {"protocol": 2, "redis_connect_func": connect_without_client_info}  # SETINFO needs a login.
@@ -187,6 +190,9 @@ def _public_key(directory: Path, owner: str) -> bytes:
 
 
 def _sign(path: Path, before: list[Charter], charter: Charter) -> None:
+    """Sign a charter with the operator key, validate it, and write it to `path` after the versions in
+    `before`.
+    """
     signed = charter.signed(read_signing_key_file(path.parent / "operator.key"))
     if error := signed.invalid_reason(before[-1] if before else None):
         raise CharterError(f"invalid charter: {error}")

@@ -23,6 +23,7 @@ def join(settings: ServerConfig, note: Callable[..., None]) -> None:
     """Add this node to the cluster as a learner, retrying in a background thread until that succeeds.
 
     Do nothing if the node has a join token or secrets: on a secure cluster, the operator adds the gateway.
+    Otherwise, raise `SettingsError` if the settings list no other member.
     """
     if settings.invitation or settings.secrets:
         return

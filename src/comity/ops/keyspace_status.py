@@ -140,9 +140,9 @@ def merge_shard_info(known: KeyspaceStatus, others: Sequence[KeyspaceStatus]) ->
 
 
 def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[KeyspaceStatus]:
-    """Yield a keyspace's status until it is active or, with `gone`, until it has been dropped.
+    """Yield a keyspace's status until it is active. With `gone`, also stop once it has been dropped.
 
-    Raise `CommandError` if the change failed, or if the status is unavailable for too long.
+    Raise `CommandError` if the status is unavailable for too long or, without `gone`, if the change failed.
     """
     last_seen_s = time.monotonic()
     while True:

@@ -52,8 +52,8 @@ def parse_time_ms(at: str) -> int:
 
 
 def choose_recovery_point(listing: Mapping[PackName, int], at: str) -> PackName:
-    """Return the name of the backup segment with the latest recovery point at or before the time `at`, or
-    with the latest complete one if `at` is empty. Raise `BackupError` if there is none.
+    """Return the name of the backup segment with the latest recovery point, complete or partial, at or before
+    the time `at`. If `at` is empty, use the latest complete one. Raise `BackupError` if there is none.
     """
     return recovery_point_before(listing, parse_time_ms(at) if at else None)
 
@@ -95,8 +95,8 @@ def scratch_storage(
 
 
 def disk_key(data: Path, given: str) -> str:
-    """Return the source of the key for encryption at rest: `given`, or else the key that `comity up
-    --secure` keeps in `data`.
+    """Return the source of the key for encryption at rest: `given`, or else the key that `comity up --secure`
+    keeps in `data`, or "" if there is neither.
     """
     return given or (f"file:{data / DISK_KEY}" if (data / DISK_KEY).exists() else "")
 

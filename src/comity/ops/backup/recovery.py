@@ -53,7 +53,8 @@ class Recovery:
     """A planned recovery. The constructor reads the survivors' data, and only `apply` replaces it.
 
     The survivors' directories stay locked until `stack` closes. `warn` receives a message for each directory
-    that is treated as lost.
+    that is treated as lost because its files are missing or damaged. A survivor that has applied no entry of
+    the metadata log is ignored without a message.
     """
 
     def __init__(

@@ -17,6 +17,7 @@ from comity.version import __version__
 MAX_CLOCK_SKEW_MS = 500
 """The clock skew between two nodes above which `comity doctor` warns."""
 MAX_LOCAL_CLOCK_OFFSET_MS = 5_000
+"""`comity doctor` warns if every node's clock differs from this machine's by more than this."""
 
 
 def _has_lost_state(node: NodeStatus) -> bool:

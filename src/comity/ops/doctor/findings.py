@@ -8,8 +8,8 @@ FINE, WARNING, PROBLEM = "ok", "warning", "problem"
 
 
 class Finding(NamedTuple):
-    """The result of a check. The level `PROBLEM` means that a node cannot serve or data is at risk; a
-    `WARNING` can wait.
+    """The result of a check. The level `PROBLEM` makes `comity doctor` exit with code 1, for example if a
+    node cannot serve, an alert is active or a check could not run. A `WARNING` does not.
     """
 
     level: str

@@ -38,6 +38,7 @@ class LiveImport:
         self._trackers: list[ChangeTracker] = []
         self._libraries: set[bytes] = set()
         self._scan = 0
+        """The number of the latest scan of all keys."""
         self._needs_scan = True
 
     def passes(self, limit: int) -> Iterator[int]:
@@ -76,6 +77,9 @@ class LiveImport:
                 time.sleep(RECONNECT_PAUSE_S)
 
     def _pass(self) -> int:
+        """Copy the keys that notifications name or, if that changes nothing or a scan is due, scan all keys.
+        Return the number of changes, which is at least 1 if the source's layout changed during the scan.
+        """
         self._servers.discover()
         if not self._needs_scan and (changes := self._copy_notified()):
             return changes
@@ -111,6 +115,7 @@ class LiveImport:
         return changes + self._copy_named(self._ledger.missed_by(self._scan))
 
     def _scans(self, database: int) -> list[tuple[Address, bytes]]:
+        """Return the (server address, key pattern) of each SCAN that is needed to list a database."""
         masters, match = self._servers.masters, self._target.match
         scans = [(master, match) for master in masters]
         if self._servers.is_comity:

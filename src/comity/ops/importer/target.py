@@ -32,7 +32,10 @@ CLOCK_MARGIN_MS = 5000
 
 
 class Target:
-    """Writes take effect in the order of the calls. Every `database` argument is the source's number."""
+    """Writes imported keys to the destination, in the order of the calls.
+
+    Every `database` argument is the database's number in the source.
+    """
 
     def __init__(
         self,
@@ -209,6 +212,7 @@ class Target:
     # -- internals
 
     def _number(self, database: int) -> int:
+        """Return the destination's number for a selected database of the source."""
         return database if self._databases is None else self._databases[database]
 
     def _database_error(self, database: int) -> str:
@@ -224,6 +228,9 @@ class Target:
         return self._database_errors[number]
 
     def _admits(self, database: int, key: bytes, expires_ms: int) -> bool:
+        """Return whether to write a key: it is selected, has not expired, and its database exists in the
+        destination. A missing database is reported as a rejection.
+        """
         if not self.wants(database, key) or 0 < expires_ms <= time.time() * 1000:
             return False
         if error := self._database_error(database):
@@ -231,6 +238,7 @@ class Target:
         return not error
 
     def _record(self, database: int, key: bytes, error: str, keys: int = 1) -> None:
+        """Record the outcome of a write: a rejection if `error` is set, or else `keys` more imported keys."""
         if self._sample is not None:
             self._sample.discard(database, key)
         if error:

@@ -24,14 +24,16 @@ STOP_TIMEOUT_S = 15.0
 PROBE_STOP_TIMEOUT_S = 2.0
 KEYSPACES_TIMEOUT_S = 15.0
 SLOW_START_S = 3.0
-"""If the nodes are not ready after this long, warn already then about members whose data directory is
-missing.
+"""The time after which to warn about members without a data directory, even if the nodes are not
+ready yet.
 """
 MEMBERSHIP_CHECK_S = 5.0
 """The interval between checks for nodes that were removed from the cluster."""
 DEFAULT_BASE_PORT = 7001
 CLUSTER_PORT = ("cluster", 300)
+"""The name of the port for Redis Cluster clients, and its offset from the Redis port."""
 SENTINEL_PORTS = (("replica", 400), ("sentinel", 500))
+"""The names of the ports for Sentinel clients, and their offsets from the Redis port."""
 USAGE_EXIT_CODE = 2
 """The exit code of a node with invalid settings. Such a node is not restarted."""
 
@@ -95,7 +97,10 @@ class LocalCluster:
         return f"{self.host}:{self.base_port + offset + node - 1}"
 
     def run(self, numbers: Sequence[int]) -> int:
-        """Run the nodes until a stop is requested. Return the exit code, which is 0 unless a node failed."""
+        """Run the nodes until a stop is requested, or until all have exited and none will be restarted.
+
+        Return the exit code, which is 0 unless the cluster could not start or a node is down at the end.
+        """
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             # Always handle SIGINT, which shells ignore for background commands. Respect nohup, which ignores
             # SIGHUP.
