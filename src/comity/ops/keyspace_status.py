@@ -142,7 +142,7 @@ def merge_shard_info(known: KeyspaceStatus, others: Sequence[KeyspaceStatus]) ->
 def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[KeyspaceStatus]:
     """Yield a keyspace's status until it is active. With `gone`, also stop once it has been dropped.
 
-    Raise `CommandError` if the status is unavailable for too long or, without `gone`, if the change failed.
+    Raise `CommandError` if the status is unavailable for too long or if the change failed.
     """
     last_seen_s = time.monotonic()
     while True:
@@ -158,7 +158,7 @@ def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[Keyspace
         if found is not None:
             yield found
         time.sleep(POLL_S)
-    if found.info.get("trouble") and not gone:
+    if found.info.get("trouble") and (found.state or not gone):
         raise CommandError(f"keyspace {name!r} was not changed: {found.info['trouble']}", 1)
 
 
