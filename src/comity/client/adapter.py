@@ -139,7 +139,7 @@ def retries_of(retry: Any) -> int:
     return int(retry.get_retries() if hasattr(retry, "get_retries") else retry._retries)  # noqa: SLF001
 
 
-def with_defaults(given: Mapping[str, Any], retry_class: Any) -> dict[str, Any]:
+def with_redis_py_8_defaults(given: Mapping[str, Any], retry_class: Any) -> dict[str, Any]:
     """Return the keywords for redis-py's client, completed with the defaults of redis-py 8.
 
     Without them, older versions would have an unlimited pool and would not reconnect a subscription, and

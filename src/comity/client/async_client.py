@@ -31,7 +31,7 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         adapter.check()
         with apply_trust_options(self, given, Retry):
             options = Options.extract(given)
-            super().__init__(**adapter.with_defaults(given, Retry))
+            super().__init__(**adapter.with_redis_py_8_defaults(given, Retry))
         plain = self.connection_pool
         if given.get("connection_pool") is None and plain.connection_class in FAILOVER_CLASSES:
             self.connection_pool = AsyncConnectionPool(plain, options)

@@ -129,7 +129,7 @@ class Client(ExecutorMixin, redis.Redis):
 
 def _with_defaults(args: tuple[Any, ...], given: dict[str, Any]) -> dict[str, Any]:
     """Return the keywords for redis-py, without defaults for the arguments that were passed by position."""
-    options = adapter.with_defaults(given, Retry)
+    options = adapter.with_redis_py_8_defaults(given, Retry)
     positional = list(inspect.signature(redis.Redis.__init__).parameters)[1 : 1 + len(args)] if args else ()
     return {name: value for name, value in options.items() if name in given or name not in positional}
 

@@ -23,8 +23,8 @@ MIN_REFRESH_INTERVAL_S = 0.1
 REPLY_TIMEOUT_S = 1.0
 """A node that takes longer than this to reply counts as unreachable."""
 LOGIN_OPTIONS = ("username", "password", "credential_provider", "db")
-"""The client options, besides TLS, that the refresher's own connections inherit. COMITY.ROUTES describes the
-selected database.
+"""The client options, besides TLS, that the refresher's connections inherit. `db` is included because
+COMITY.ROUTES describes only the selected database.
 """
 
 

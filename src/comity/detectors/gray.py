@@ -103,7 +103,9 @@ class GrayFailures:
         self._symptoms: dict[_Key, _Symptom] = {}
 
     def report(self, now_ns: int, report: Report) -> None:
-        """Replace a node's previous report. An invalid report is counted and dropped."""
+        """Replace a node's previous report. Count and drop an invalid report, and a new node's report once
+        `max_members` nodes have reported.
+        """
         known = report.node in self._reports
         full = len(self._reports) >= self.options.max_members and not known
         ages = report.heard.values()

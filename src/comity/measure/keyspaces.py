@@ -240,7 +240,7 @@ def run(plan: Plan, seed: int) -> Run:
     return Run(
         seed=seed,
         cut=side,
-        observations=_observations(plan, probes, side, starts),
+        observations=_observations_from_samples(plan, probes, side, starts),
         converged_ms=converged_ms,
         acknowledged=acknowledged,
         lost=lost,
@@ -250,7 +250,7 @@ def run(plan: Plan, seed: int) -> Run:
     )
 
 
-def _observations(
+def _observations_from_samples(
     plan: Plan, probes: Probes, side: Sequence[int], starts: dict[str, int]
 ) -> list[Observation]:
     found = []

@@ -21,9 +21,8 @@ _DURATION_UNIT_BY_SUFFIX = {"ns": "ns", "us": "us", "ms": "ms", "s": "s", "secon
 
 
 def parse_field(name: str, kind: Any, value: Any) -> Any:
-    """Return the value of a setting of type `kind`. Raise `InvalidValueError`.
-
-    Only text is parsed, and only for a boolean, a size or a duration. The caller checks types and ranges.
+    """Parse a string given for a boolean, size or duration setting, and return any other value unchanged.
+    Raise `InvalidValueError` if the string is malformed. The caller checks types and ranges.
     """
     if not isinstance(value, str):
         return value

@@ -80,10 +80,12 @@ def test_declared_range_of_redis_py_equals_checked_range():
 
 def test_defaults_for_redis_py_5_verify_host_names_and_keep_given_options(monkeypatch):
     monkeypatch.setattr(redis, "__version__", "5.2.0")
-    assert adapter.with_defaults({"ssl": True}, Retry)["ssl_check_hostname"]
-    assert not adapter.with_defaults({"ssl": True, "ssl_cert_reqs": "none"}, Retry)["ssl_check_hostname"]
+    assert adapter.with_redis_py_8_defaults({"ssl": True}, Retry)["ssl_check_hostname"]
+    assert not adapter.with_redis_py_8_defaults({"ssl": True, "ssl_cert_reqs": "none"}, Retry)[
+        "ssl_check_hostname"
+    ]
     given = {"max_connections": 3, "retry": None, "socket_timeout": None, "ssl_check_hostname": False}
-    assert given.items() <= adapter.with_defaults(given, Retry).items()
+    assert given.items() <= adapter.with_redis_py_8_defaults(given, Retry).items()
     assert comity.Client("127.0.0.1", 1, 0, None, 7).connection_pool.connection_kwargs["socket_timeout"] == 7
 
 

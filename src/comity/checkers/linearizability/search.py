@@ -93,7 +93,9 @@ class _Frame(msgspec.Struct, gc=False):
     horizon: int
     depth: int
     options: list[tuple[int, Any]]
-    """The untried choices as (entry for `_Search.order`, next state); the last is tried first."""
+    """The untried choices as (operation, state after it); the last is tried first. The operation is a
+    required one's position, or `-1 - group` for an optional one.
+    """
     optional_tried: bool
     state_before_optional: Any
     """If an optional operation (at position `last_optional`) led here, the state before it; otherwise

@@ -70,8 +70,8 @@ class Links:
         return len(sent) * (self.nodes - 1), sum(len(CODEC.encode(each)) for each in sent) * (self.nodes - 1)
 
     def _departures(self, node: NodeId) -> list[tuple[int, Any]]:
-        """Run the real detector with a single peer to get its heartbeats, which do not depend on the
-        membership.
+        """Return a node's heartbeats as (departure time, message), by running its real detector. One peer is
+        enough, because all peers get the same heartbeats.
         """
         other = 1 if node != 1 else 2
         detector = self.contender.build(node, (other,), SeededRng(self.seed, f"node {node}"))

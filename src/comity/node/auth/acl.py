@@ -235,21 +235,21 @@ class AccessControl:
         self._timer.set(until_ns)
         self._lease_was_held |= self.context.now_ns < until_ns < NEVER
         if self.lease_expired:
-            self._set_lease_expired(doubtful=False)
+            self._set_lease_expired(expired=False)
 
     def expire_lease(self) -> None:
         """Expire the ACL lease, which rejects most commands until it is renewed."""
         self.lease_until_ns = NEVER
         self._timer.set(NEVER)
-        self._set_lease_expired(doubtful=True)
+        self._set_lease_expired(expired=True)
         # A starting node has no lease yet, which is normal and not worth a warning.
         self.context.log_event(
             "nothing heard of the control group: nobody's rights are honoured",
             planned=not self._lease_was_held,
         )
 
-    def _set_lease_expired(self, *, doubtful: bool) -> None:
-        self.lease_expired = doubtful
+    def _set_lease_expired(self, *, expired: bool) -> None:
+        self.lease_expired = expired
         for connection in self.clients.connections.values():
             self._update_restricted(connection)
 

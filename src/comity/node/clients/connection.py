@@ -308,7 +308,7 @@ class Connection(msgspec.Struct, eq=False):
 
     @property
     def next_database(self) -> int:
-        """The database in which the next command will run, considering a SELECT that is still queued."""
+        """The database in which the next command will run, considering a SELECT that is queued in MULTI."""
         return self.database if self.multi_database is None else self.multi_database
 
     @property

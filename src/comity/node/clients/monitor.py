@@ -25,7 +25,7 @@ _NODE_CLIENT_ID = b"node:"
 proxies.
 """
 _ESCAPE_BY_BYTE = {9: b"\\t", 10: b"\\n", 13: b"\\r", 7: b"\\a", 8: b"\\b", 34: b'\\"', 92: b"\\\\"}
-_QUOTED = [
+_PRINTABLE_FORM_BY_BYTE = [
     _ESCAPE_BY_BYTE.get(byte) or (bytes((byte,)) if 32 <= byte < 127 else b"\\x%02x" % byte)
     for byte in range(256)
 ]
@@ -137,7 +137,7 @@ def _redacted(words: list[bytes]) -> list[bytes]:
 
 
 def _quoted(word: bytes) -> bytes:
-    return b'"%b"' % b"".join([_QUOTED[byte] for byte in word[:MONITOR_ARGUMENT_BYTES]])
+    return b'"%b"' % b"".join([_PRINTABLE_FORM_BY_BYTE[byte] for byte in word[:MONITOR_ARGUMENT_BYTES]])
 
 
 def _shortened(word: bytes) -> bytes:

@@ -46,8 +46,8 @@ class PeerListener(Protocol):
         """Handle a possible change of the metadata group's members."""
 
     def on_first_release_data(self) -> None:
-        """Handle a handshake that shows that the cluster was created by the first release and still writes
-        that release's data format, see `UNNUMBERED`.
+        """Handle a peer's report that the cluster has data from comity's first release, and that its upgrade
+        is not finalized (see `UNNUMBERED`).
         """
 
     def on_directory_recorded(self) -> None:

@@ -128,7 +128,9 @@ class KeyRouter:
         return not same
 
     def set_swap_epochs(self, epochs: Mapping[int, int], database_by_group: Mapping[int, int]) -> None:
-        """Set `swap_epochs`, and give each group the epoch of its database."""
+        """Store each database's swap epoch, a number that increases when a SWAPDB of it begins or ends, and
+        copy it to the database's groups.
+        """
         self.swap_epochs = epochs
         for group in self.active_groups() if epochs else ():
             group.swap_epoch = epochs.get(database_by_group.get(group.number, 0), 0)

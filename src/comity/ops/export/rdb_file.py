@@ -17,7 +17,7 @@ from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.writing import length, string, value_pieces
 from comity.store.scripts.libraries import FUNCTION_OPCODE
-from comity.store.types.streams.dumping import stream_pieces
+from comity.store.types.streams.dumping import encode_stream_chunks
 from comity.store.values.field_ttl import last_expiry_ms
 from comity.store.values.value import HASH, STREAM
 from comity.version import __version__
@@ -98,7 +98,9 @@ class RdbFile:
         if expires_ms:
             yield EXPIRY_MS + expires_ms.to_bytes(8, "little")
         is_stream = value.__class__ is not bytes and value.kind is STREAM
-        pieces = stream_pieces(value) if is_stream else value_pieces(value, context.now_ms, self._flavor)
+        pieces = (
+            encode_stream_chunks(value) if is_stream else value_pieces(value, context.now_ms, self._flavor)
+        )
         yield next(pieces) + string(key)
         for piece in pieces:
             yield piece

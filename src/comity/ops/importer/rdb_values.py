@@ -29,7 +29,7 @@ Command = Sequence[bytes]
 
 
 class Sink(Protocol):
-    """Receives the contents of a file. `Target` describes the methods."""
+    """Receives the keys and function libraries that are read from an RDB file."""
 
     def wants(self, database: int, key: bytes) -> bool:
         """Return whether a key is selected."""

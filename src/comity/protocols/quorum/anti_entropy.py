@@ -271,7 +271,7 @@ class AntiEntropy:
         self.report.count("keys_pushed", len(keys))
         self.send_step(now_ns, current, Push, keys, cells)
 
-    def on_pushed(self, now_ns: int, sender: NodeId, pushed: Pushed) -> None:
+    def on_push_ack(self, now_ns: int, sender: NodeId, pushed: Pushed) -> None:
         """Continue the round now that the peer has persisted the pushed copies."""
         current = self.current_round
         if current is not None and current.awaits(sender, pushed, Push):

@@ -131,7 +131,7 @@ class QuorumCore(RegisterCore):
             Listing: self.anti_entropy.on_listing,
             Missing: self.anti_entropy.on_missing,
             Push: self.anti_entropy.on_push,
-            Pushed: self.anti_entropy.on_pushed,
+            Pushed: self.anti_entropy.on_push_ack,
             Agreed: self.anti_entropy.on_agreed,
         }
 

@@ -328,7 +328,9 @@ class CrdtContext:
         return self.value(key, kind) or value_of(kind, {})
 
     def save(self, key: bytes, value: Value) -> None:
-        """Remove from the CRDT the elements that are no longer in `value`."""
+        """Apply a handler's removals: delete from the CRDT each element that is missing from `value`, the
+        copy that `for_update` returned.
+        """
         kept = {place[HASH_BYTES:] for place in value.trees[0].span_keys()}
         if not kept:
             self.changes.remove()

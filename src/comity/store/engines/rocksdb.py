@@ -176,16 +176,16 @@ class RocksEngine:
     @property
     def block_cache_bytes(self) -> int:
         """The capacity of the block cache."""
-        return self._open_database().property_int_value("rocksdb.block-cache-capacity") or 0
+        return self._require_database().property_int_value("rocksdb.block-cache-capacity") or 0
 
-    def _open_database(self) -> Rdict:
+    def _require_database(self) -> Rdict:
         if self._database is None:
             raise EngineError("the engine is closed", self.path, "open it again", damage=True)
         return self._database
 
     def get(self, key: bytes) -> bytes | None:
         try:
-            return self._open_database().get(key)
+            return self._require_database().get(key)
         except EngineError:
             raise
         except Exception as error:
@@ -193,7 +193,7 @@ class RocksEngine:
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         try:
-            found: list[bytes | None] = self._open_database().get(list(keys))  # type: ignore[assignment]
+            found: list[bytes | None] = self._require_database().get(list(keys))  # type: ignore[assignment]
         except EngineError:
             raise
         except Exception as error:
@@ -240,7 +240,7 @@ class RocksEngine:
             raise self._enter_read_only(error) from error
 
     def _wait_for_compaction(self) -> None:
-        database = self._open_database()
+        database = self._require_database()
         max_files = LEVEL_ZERO_FILES if self._table_bytes == TABLE_BYTES else SMALL_DISK_LEVEL_ZERO_FILES
         errors = self._background_errors()
         for _ in range(MAX_COMPACTION_POLLS):
@@ -255,7 +255,7 @@ class RocksEngine:
             raise EngineError(
                 "the database no longer accepts writes", self.path, "check the disk and restart the node"
             )
-        return self._open_database()
+        return self._require_database()
 
     def _enter_read_only(self, error: Exception) -> EngineError:
         """Stop accepting writes after `error`, and return the `EngineError` to raise.
@@ -264,7 +264,7 @@ class RocksEngine:
         """
         self._read_only = True
         with contextlib.suppress(Exception):
-            self._open_database().cancel_all_background(False)
+            self._require_database().cancel_all_background(False)
         return _engine_error(error, self.path)
 
     def recover(self) -> None:
@@ -296,7 +296,7 @@ class RocksEngine:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the (key, value) pairs with start <= key < end, in byte order, as of this call."""
-        return self.scan_iterator(self._open_database().iter(), start, end)
+        return self.scan_iterator(self._require_database().iter(), start, end)
 
     def scan_iterator(self, iterator: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield a range from `iterator`. Raise at a corrupt block, where rocksdict's own iteration
@@ -319,7 +319,7 @@ class RocksEngine:
             raise _engine_error(error, self.path) from error
 
     def view(self) -> RocksView:
-        view = RocksView(self, self._open_database().iter())
+        view = RocksView(self, self._require_database().iter())
         self._views.append(view)
         return view
 
@@ -343,7 +343,7 @@ class RocksEngine:
         return min(MAX_OPENING_BYTES, 2 * self._table_bytes)
 
     def _background_errors(self) -> int:
-        return self._open_database().property_int_value("rocksdb.background-errors") or 0
+        return self._require_database().property_int_value("rocksdb.background-errors") or 0
 
     def _overlapping_sst_files(self, start: bytes, end: bytes) -> list[tuple[bytes, int]]:
         """Return the first key and the size of each SST file that overlaps the range."""
@@ -383,7 +383,7 @@ class RocksEngine:
         """Write a copy to `path`, sharing unchanged files where the file system allows it."""
         self.sync()
         try:
-            Checkpoint(self._open_database()).create_checkpoint(path)
+            Checkpoint(self._require_database()).create_checkpoint(path)
         except EngineError:
             raise
         except Exception as error:
@@ -397,7 +397,7 @@ class RocksEngine:
     def _close_database(self) -> None:
         for view in [*self._views]:
             view.close()
-        database, self._database = self._open_database(), None
+        database, self._database = self._require_database(), None
         with contextlib.suppress(Exception):  # Closing repeats any earlier write error.
             database.close()
 

@@ -21,7 +21,7 @@ from comity.store.rdb.writing import length, string, value_pieces
 from comity.store.scripts.libraries import LibraryError, name_of
 from comity.store.state_machine import StateMachine
 from comity.store.types.elements import MAX_ELEMENTS
-from comity.store.types.streams.dumping import stream_pieces
+from comity.store.types.streams.dumping import encode_stream_chunks
 from comity.store.values.value import STREAM
 
 REPLAY_CLOCK_MS = 1
@@ -75,7 +75,7 @@ class ScratchDatabase:
         """Encode a key as in an RDB file of Valkey. A `CommandError` comes before the first piece."""
         value, _, expires_ms = cell
         if value.__class__ is not bytes and value.kind is STREAM:
-            pieces = stream_pieces(value)
+            pieces = encode_stream_chunks(value)
             if len(value.trees[1]) > MAX_ELEMENTS:  # A group may have too many pending entries to encode.
                 pieces = iter(list(pieces))
         else:

@@ -69,10 +69,10 @@ def _signed(number: int) -> int:
 
 def encode_stream(value: Value) -> bytes:
     """Encode a stream as a DUMP payload without the footer."""
-    return b"".join(stream_pieces(value))
+    return b"".join(encode_stream_chunks(value))
 
 
-def stream_pieces(value: Value) -> Iterator[bytes]:
+def encode_stream_chunks(value: Value) -> Iterator[bytes]:
     """Encode a stream one listpack at a time. The first piece is the RDB type byte alone."""
     tree, metadata = value.trees[0], metadata_of(value)
     starts = range(0, len(tree), ENTRIES_PER_LISTPACK)
