@@ -24,7 +24,7 @@ def test_export_save_and_sync_each_produce_a_complete_file(tmp_path, capsys):
             assert replies.readline() == b"+OK\r\n"
             header, _, sent = replies.read().lstrip(b"\n").partition(b"\r\n")
     assert not code
-    assert out.startswith("exported 1 keys")
+    assert out.startswith("exported 1 key as of")
     assert header == b"$%d" % len(sent)
     assert sorted(each.name for each in exports.iterdir()) == ["cli.rdb", "dump.rdb"]
     for data in (sent, *(each.read_bytes() for each in exports.iterdir())):

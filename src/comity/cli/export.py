@@ -13,6 +13,7 @@ import typer
 from comity.backup.errors import format_time
 from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, Url
+from comity.cli.progress import pluralize
 from comity.ops.export.to_file import export_to_file
 from comity.store.rdb.flavors import Flavor
 
@@ -61,8 +62,10 @@ def export(
             result = export_to_file(url, path, flavor, scratch, skip_external=skip_external)
     finally:
         signal.signal(signal.SIGTERM, previous)
-    lines = [f"exported {sum(result.keys_by_database.values()):,} keys as of {format_time(result.at_ms)} UTC"]
-    lines += [f"  database {number}: {keys:,} keys" for number, keys in result.keys_by_database.items()]
+    total = sum(result.keys_by_database.values())
+    lines = [f"exported {pluralize(total, 'key')} as of {format_time(result.at_ms)} UTC"]
+    for number, keys in result.keys_by_database.items():
+        lines.append(f"  database {number}: {pluralize(keys, 'key')}")
     if result.libraries:
         lines.append(f"  function libraries: {result.libraries}")
     if result.has_field_ttls:
