@@ -268,7 +268,9 @@ class Reactions:
         return Reaction(self._intern_local_state(node_state._replace(waiting=waiting)), sent, tuple(facts))
 
     def record_step(self, local: LocalState, after: LocalState) -> None:
-        """Record that the search moved a node from `local` to `after`. Raises `NotIgnorable`."""
+        """Record that a node went from state `local` to `after`. Raises `NotIgnorable` if `after`, or a later
+        state, reacts to a message that was dropped as ignorable in `local`.
+        """
         if after not in local.successors:
             local.successors[after] = None
             for message in list(local.dropped):

@@ -1,7 +1,8 @@
 """Measurement of failover time: one node is killed while clients keep writing through the others.
 
 Each client writes in a closed loop, alternating between its own key and a shared one. The failover time (gap)
-is the longest interval between two acknowledgements to one client.
+is the longest that any client goes without an acknowledgement, from its last one before the kill to the end
+of the trial.
 """
 
 from __future__ import annotations

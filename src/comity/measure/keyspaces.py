@@ -37,6 +37,7 @@ STEP_NS = 50 * MILLISECOND_NS
 STEADY = "steady"
 PARTITION = "partition"
 AFTER = "after"
+"""The phases of a run: before, during and after the network partition."""
 
 
 class KeyspaceMode(msgspec.Struct, frozen=True, kw_only=True):

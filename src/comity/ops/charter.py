@@ -190,8 +190,8 @@ def _public_key(directory: Path, owner: str) -> bytes:
 
 
 def _sign(path: Path, before: list[Charter], charter: Charter) -> None:
-    """Sign a charter with the operator key, validate it, and write it to `path` after the versions in
-    `before`.
+    """Sign a new version of a charter (a Byzantine keyspace's definition) with the operator key, and validate
+    it. Write the earlier versions, `before`, and then this one to `path`.
     """
     signed = charter.signed(read_signing_key_file(path.parent / "operator.key"))
     if error := signed.invalid_reason(before[-1] if before else None):

@@ -82,6 +82,9 @@ class Register(DataType):
         return [_goal(operation, origins) for operation in required]
 
     def use(self, operation: Operation) -> Use:
+        """Return the value that an operation requires the register to have, and the operation's
+        effect on it.
+        """
         if operation.f in READS:
             return Use(operation.result, "nothing")
         if operation.f in WRITES:

@@ -120,8 +120,8 @@ class NodeFaults:
 
 
 def _pauses(stream: SeededRng, duration_ns: int, scenario: Scenario) -> Windows:
-    """Generate one node's pauses. Each 100 ms step starts one with equal probability, however short
-    the run.
+    """Generate one node's pauses. Every 100 ms outside a pause, one starts with a fixed probability, so even
+    a short run can have some.
     """
     begins: list[int] = []
     ends: list[int] = []

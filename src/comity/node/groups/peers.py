@@ -68,6 +68,7 @@ class Peers:
     check_join_token: Callable[[int, str, str], str]
     """Given a node, its data directory and its join token, returns why it may not join, or "" if it may."""
     listener: PeerListener
+    """Receives the events of peer connections."""
 
     def __post_init__(self) -> None:
         self.formats_by_node: dict[int, Formats] = {self.context.node: self.config.formats}

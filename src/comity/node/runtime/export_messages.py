@@ -51,7 +51,7 @@ class Request(msgspec.Struct, frozen=True, tag="Request"):
 
 
 class Captured(msgspec.Struct, frozen=True, tag="Captured"):
-    """The notice that the process will send no further `Request`."""
+    """The export process's notice that it has captured the snapshot and will send no further `Request`."""
 
 
 class Size(msgspec.Struct, frozen=True, tag="Size"):

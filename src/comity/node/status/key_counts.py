@@ -1,4 +1,4 @@
-"""The Keyspace section of INFO: the number of keys in each database."""
+"""The Keyspace section of INFO: the number of keys in this node's replicas of each database."""
 
 from __future__ import annotations
 

@@ -156,7 +156,9 @@ class Target:
             self.report.reject(NO_DATABASE, header, error)
 
     def administer(self, *args: bytes) -> str:
-        """Execute a command that is safe to repeat, after all writes. Return its error message, or ""."""
+        """Wait for pending writes, then execute an idempotent command. Return its error message, or "" on
+        success.
+        """
         self.flush()
         return "" if self.dry_run else self._writer.run(0, [args], repeatable=True)
 

@@ -291,8 +291,8 @@ class _Options:
         self.center = (0.0, 0.0) if score is None else decode_position(score)
 
     def parse_options(self, args: list[bytes], stores: bool, old: bool) -> None:
-        """Parse the trailing options. `old` selects the syntax of GEORADIUS with STORE, and `stores` that of
-        GEOSEARCHSTORE.
+        """Parse the trailing options. `old` is True for GEORADIUS and GEORADIUSBYMEMBER (not their _RO
+        forms), which accept `STORE key` and `STOREDIST key`. `stores` is True for GEOSEARCHSTORE.
         """
         args = args[::-1]  # noqa: FURB187 - the arguments stay as they are
         while args:

@@ -84,7 +84,9 @@ class ExpiryReclaimer:
         self._stable_ms = 0
         """The Unix time up to which this gossip replica is known to have all replicas' writes."""
         self._in_flight_sizes: dict[bytes, int] = {}
-        """The keys with an operation in flight, and the sizes of their records."""
+        """The keys with an operation in flight, and the sizes of their records (0 for the write of
+        a marker).
+        """
 
     def _record_deadline_ms(self, cell: bytes) -> int:
         """Return the earliest deadline in a stored record, or 0 if it has none or is corrupt.

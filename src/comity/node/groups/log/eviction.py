@@ -27,8 +27,9 @@ MAX_SAMPLES = 16
 EVICT_ONE_IN = 4
 """One in this many keys of a sample is evicted."""
 MAX_PROBE_KEYS = 1000
-"""A shard with more evictable keys than this is assumed to have some that clients wrote. In a smaller one,
-the keys of the node's own probe traffic, which are never evicted, are counted and left out.
+"""In a shard with at most this many evictable keys, the keys of the consistency probe, which are never
+evicted, are subtracted before deciding whether anything can be evicted. A larger shard is assumed to have
+clients' keys.
 """
 OUT_OF_MEMORY = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 
