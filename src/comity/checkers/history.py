@@ -21,6 +21,7 @@ NEMESIS = "nemesis"
 """The process name for fault-injection events, which are stored separately from operations."""
 
 Process = int | str
+"""Identifies a client that runs one operation at a time (Jepsen's sense, not an OS process)."""
 
 
 class EventType(enum.StrEnum):
@@ -66,6 +67,7 @@ class Operation(msgspec.Struct, frozen=True, gc=False):
     """The operation's 0-based position in the history, in invocation order."""
     process: Process
     f: str
+    """The operation's name, such as "read"."""
     key: Any
     value: Any
     """The argument of the invocation."""
@@ -226,6 +228,7 @@ class HistoryBuilder:
         self._faults: list[tuple[int, Event]] = []
         self._pending_by_process: dict[Process, _PendingInvocation] = {}
         self._indeterminate: set[Process] = set()
+        """The processes that may not invoke again, because their last operation was indeterminate."""
         self._allows_process_reuse = reuse
         self._event_count = 0
 

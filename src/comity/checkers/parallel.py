@@ -29,7 +29,7 @@ def check_in_parallel(
     """Run `linearizability.check` with the keys spread over `jobs` processes (0 means one per core)."""
     jobs = jobs or os.cpu_count() or 1
 
-    def decide_side_by_side(
+    def decide_on_workers(
         data_type: DataType, objects: Objects, limits: Limits
     ) -> Mapping[Hashable, KeyResult]:
         share = msgspec.structs.replace(limits, memory_bytes=max(limits.memory_bytes // jobs, 1 << 20))
@@ -43,7 +43,7 @@ def check_in_parallel(
         return answers
 
     with open_workers(backend, jobs) as workers:
-        return linearizability.check(history, data_type, limits, decide_side_by_side)
+        return linearizability.check(history, data_type, limits, decide_on_workers)
 
 
 @contextmanager

@@ -84,6 +84,7 @@ def _check(item: pytest.Item, recording: Recording) -> None:
 
 
 def _save(item: pytest.Item, recording: Recording, broken: Any) -> str:
+    """Save the history and a report if --comity-save is set; return a note for the failure message."""
     directory = item.config.getoption("--comity-save")
     if not directory:
         return "\n(pass --comity-save DIR to save the history and an HTML report)"

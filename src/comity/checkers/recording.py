@@ -186,6 +186,7 @@ class _RecordingProxy:
         return attribute if method is None else self._recorded(name, attribute, method)
 
     def _recorded(self, name: str, function: Callable[..., Any], method: Method) -> Callable[..., Any]:
+        """Wrap `function`, the client's method `name`, so that each call is recorded."""
         recording = self._recording
 
         def call(*arguments: Any, **named: Any) -> Any:
@@ -210,6 +211,7 @@ class _RecordingProxy:
 
 
 def _current_client() -> Hashable:
+    """Return the current asyncio task, or else the current thread."""
     try:
         task = asyncio.current_task()
     except RuntimeError:

@@ -166,6 +166,7 @@ def _numbered_events(
     source: str,
     progress: Callable[[int], None] | None,
 ) -> Iterator[tuple[int, Event]]:
+    """Yield (line number, event), reporting progress and adding `source` to errors."""
     count = 0
     try:
         for count, located in enumerate(chosen.events(cast(BinaryIO, peeked)), start=1):

@@ -46,7 +46,7 @@ _CHARACTERS = {
     "backspace": "\b",
 }
 _CONSTANTS: dict[str, Any] = {"nil": None, "true": True, "false": False}
-_SPECIAL = {"##Inf": math.inf, "##-Inf": -math.inf, "##NaN": math.nan}
+_SPECIAL_FLOATS = {"##Inf": math.inf, "##-Inf": -math.inf, "##NaN": math.nan}
 _CLOSING_BRACKETS = {"[": "]", "(": ")", "{": "}", "#{": "}"}
 
 
@@ -64,6 +64,7 @@ class _OpenCollection:
 
     def __init__(self, kind: str, line: int) -> None:
         self.kind = kind
+        """The opening bracket; empty for the top level of the file."""
         self.line = line
         self.items: list[Any] = []
         self.pending_prefixes: list[str] = []
@@ -80,6 +81,7 @@ class EdnReader:
     def __init__(self) -> None:
         self._stack: list[_OpenCollection] = [_OpenCollection("", 1)]
         self._atoms: dict[str, Any] = dict(_CONSTANTS)
+        """A cache of parsed keywords, symbols and numbers, by token."""
         self._form_size = 0
 
     def forms(self, lines: Iterable[tuple[int, str]]) -> Iterator[Form]:
@@ -162,7 +164,7 @@ class EdnReader:
                     else _CHARACTERS.get(name, name)
                 )
             else:
-                value = _SPECIAL[token]
+                value = _SPECIAL_FLOATS[token]
             top = self._stack[-1]
             if top.pending_prefixes and self._drop_pending():
                 continue
@@ -194,6 +196,7 @@ class EdnReader:
         return False
 
     def _close(self, token: str, number: int) -> _OpenCollection:
+        """Pop and return the collection that the bracket `token` on line `number` closes."""
         if len(self._stack) == 1:
             raise HistoryError(f"unmatched {token}", "", number)
         begun = self._stack.pop()
@@ -206,6 +209,7 @@ class EdnReader:
         return begun
 
     def _collection(self, begun: _OpenCollection, number: int) -> Any:
+        """Convert a closed collection to a tuple, frozenset, dict or `Table`."""
         items = begun.items
         if begun.kind in "[(":
             return tuple(items)
@@ -222,6 +226,7 @@ class EdnReader:
         return Table(sorted(pairs.items(), key=canonical))
 
     def _atom(self, token: str, number: int) -> Any:
+        """Parse a keyword, symbol or number on line `number`, and cache its value."""
         first = token[0]
         value: Any
         if first == ":":

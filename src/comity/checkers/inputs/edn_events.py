@@ -22,6 +22,7 @@ class _EventConverter:
     def __init__(self, strict: bool) -> None:
         self._requires_process = strict
         self._pending_unnamed: list[str] = []
+        """The process names invented for invocations without :process that have not completed."""
         self._unnamed_count = 0
 
     def convert(self, fields: Any) -> Iterator[Event]:
@@ -132,6 +133,7 @@ def _is_elle(head: bytes) -> bool:
 
 
 def _is_jepsen(head: bytes) -> bool:
+    """Return True if the first event has an :index, which Knossos's histories lack."""
     return ":index" in first_map(head)
 
 

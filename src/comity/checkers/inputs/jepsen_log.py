@@ -20,13 +20,16 @@ from comity.checkers.inputs.lines import Format, text_lines
 from comity.checkers.semantics import Semantics
 
 _PREFIX = r".{0,500}?jepsen\.\S{1,200}\s+(?:-\s+)?"
+"""Matches what precedes an event on a log line, up to and including the logger's name."""
 _EVENT = re.compile(
     rf"(?:{_PREFIX})?(\d{{1,100}}|:?nemesis)\s+:(invoke|ok|fail|info)\s+:(\S+)\s*(.*)", re.DOTALL
 )
 _LOG_LINE = re.compile(r".*?(?:INFO|WARN|ERROR|DEBUG)\b|.*\bjepsen\.|\s*at |\s*Caused by|\s*\Z", re.DOTALL)
+"""Matches a line that is expected between events: a log message, a stack trace or a blank."""
 _LEVEL, _TIME = "(?:TRACE|DEBUG|INFO|WARN|ERROR)", r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d\S{0,20}"
 _DATED_LINE = re.compile(rf"{_LEVEL} +\[{_TIME}\]|{_TIME}\s+{_LEVEL}\b")
 _DAMAGED_EVENT = re.compile(rf"(?:{_PREFIX})?(?:\d+\s+|\S+\t):(?:invoke|ok|fail|info)\b")
+"""Matches the start of an event; a line that matches this but not `_EVENT` is corrupt."""
 _COLOUR = re.compile(r"\x1b\[[\d;]*m")
 
 

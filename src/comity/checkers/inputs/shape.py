@@ -12,7 +12,7 @@ from comity.checkers.history import History, Operation, Outcome
 SAMPLE_OPERATIONS = 20_000
 """Number of operations sampled to infer the data type."""
 
-_TRANSACTIONS = frozenset({"txn", "transaction"})
+_TRANSACTION_NAMES = frozenset({"txn", "transaction"})
 
 
 def guess_type(history: History) -> str | None:
@@ -20,7 +20,7 @@ def guess_type(history: History) -> str | None:
     names = {o.f for o in history.operations[:SAMPLE_OPERATIONS]}
     if not names:
         return None
-    if names & _TRANSACTIONS:
+    if names & _TRANSACTION_NAMES:
         return _transaction_type(history)
     if names <= {"add", "read", "remove", "contains"} and "add" in names:
         collections = any(
@@ -56,7 +56,7 @@ wins.
 def _transaction_type(history: History) -> str | None:
     kinds: set[str] = set()
     for operation in history.operations[:SAMPLE_OPERATIONS]:
-        if operation.f not in _TRANSACTIONS or not isinstance(operation.value, tuple):
+        if operation.f not in _TRANSACTION_NAMES or not isinstance(operation.value, tuple):
             continue
         for step in operation.value:
             if isinstance(step, tuple) and step:

@@ -59,6 +59,7 @@ class AppendPruner:
     ) -> None:
         self._lookahead = lookahead
         self._lengths = sorted({len(text) for text in (*written, *appended) if text is not None})
+        """The distinct lengths of the written and appended strings, ascending."""
         self._written_strings = {*written, *appended}
         found = {
             action.view.value for action in actions if action.view is not None and not action.view.writes
@@ -66,6 +67,7 @@ class AppendPruner:
         self._read_strings = sorted(text for text in found if isinstance(text, str) and text)
         self.placeholder = (self._read_strings[-1] if self._read_strings else "") + "."
         self._start_states_by_read: dict[str, list[str | None]] = {}
+        """For each string read, the written values (None for nil) from which appends can build it."""
         self._reads_starting_with_append: list[str] = []
         seen: set[str] = set()
         places = Counter[str]()
@@ -79,7 +81,9 @@ class AppendPruner:
                 seen.update(parts)
                 places.update(parts[1:] if parts[0] in written else parts)
         self.is_never_read: list[bool] = []
+        """For each required operation, True if it writes or appends a string that no read contains."""
         self._is_append_observed: list[bool] = []
+        """For each required operation, True if it appends a string of which every append was read."""
         for action in actions:
             tail, view = action.appends, action.view
             self._is_append_observed.append(tail is not None and places[tail] >= appended[tail])

@@ -113,6 +113,7 @@ def _queue_item(operation: Operation, data_type: Queue) -> Hashable:
 
 
 def _lock_hold_items(operations: Sequence[Operation]) -> list[Hashable]:
+    """Label each operation with its process's latest acquire, which pairs a release with it."""
     numbers: dict[Process, int] = {}
     holds: list[Hashable] = []
     for operation in operations:
@@ -123,6 +124,7 @@ def _lock_hold_items(operations: Sequence[Operation]) -> list[Hashable]:
 
 
 def _filter_read(operation: Operation, kept: set[Hashable]) -> Operation:
+    """Return `operation` with only the elements in `kept` in its result, if it is a set read."""
     if operation.f != "read" or operation.outcome is not Outcome.OK:
         return operation
     found = tuple(element for element in read_elements(operation.result) if ("element", element) in kept)

@@ -83,6 +83,7 @@ def decide(
 def _decide_parts(
     data_type: DataType, parts: Sequence[Sequence[Operation]], limits: Limits, deadline_ns: int | None
 ) -> KeyResult:
+    """Decide independent sub-histories of one key, which is linearizable only if all of them are."""
     nodes = states = 0
     open_: SearchResult | None = None
     for part in parts:

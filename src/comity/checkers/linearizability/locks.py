@@ -62,11 +62,13 @@ def has_lock_order(problem: Problem) -> bool | None:
 
 
 def _token(operation: Operation) -> int | None:
+    """Return the fencing token that an acquire returned, if any."""
     result = operation.result
     return result if isinstance(result, int) and not isinstance(result, bool) else None
 
 
 def _holds_are_sequential(holds: list[Hold]) -> bool:
+    """Return True if the holds can run in this order without overlap and with rising fencing tokens."""
     moment = -1
     token: int | None = None
     for hold in holds:

@@ -25,6 +25,7 @@ class Lookahead:
     def __init__(self, required: Sequence[Use], optional: Sequence[Use]) -> None:
         self._needed_states = [use.needs for use in required]
         self._optional_from = len(required)
+        """The offset of the optional operations in the per-operation lists."""
         self.overwrites = [use.kind in {"value", "nothing"} for use in required]
         """For each required operation, True if it sets a fixed state or leaves the state unchanged."""
         self._need_counts: dict[Any, int] = {}
@@ -37,12 +38,17 @@ class Lookahead:
         uses = (*required, *optional)
         growths = {use.grows for use in uses if use.grows}
         self._growth = growths.pop() if len(growths) == 1 else ""
+        """The `Use.grows` that all growing operations share; empty if there are none or they differ."""
         self._resets = [use.kind != "nothing" and (not use.grows or not self._growth) for use in uses]
+        """For each operation, True if it may change the state other than by growing it."""
         self._resets_left = sum(self._resets)
         texts = [(len(use.needs), place) for place, use in enumerate(required) if isinstance(use.needs, str)]
         self._longest_need_position = max(texts)[1] if texts else -1
+        """The position of the required operation that needs the longest string, or -1."""
         self._longest_placed = False
+        """True while the operation at `_longest_need_position` is linearized."""
         self._producer_counters: list[tuple[dict[Any, int], Any]] = []
+        """For each operation, the table and key under which it counts as a producer."""
         for use in uses:
             counts, key = self._producer_counter(use)
             counts[key] = counts.get(key, 0) + 1
@@ -126,6 +132,7 @@ class Lookahead:
         return any(self._outgrown(state, place) for place in window)
 
     def _outgrown(self, state: Any, place: int) -> bool:
+        """Return True if growing `state` cannot give the state that the operation at `place` needs."""
         needed = self._needed_states[place]
         if needed is ANYTHING or needed == state:
             return False

@@ -55,6 +55,7 @@ class StopReason(enum.Enum):
 
     FOUND = "found"
     NONE = "none"
+    """The search was exhaustive and found no linearization."""
     TIME = "time limit"
     STATES = "limit on cached states"
     MEMORY = "memory limit"
@@ -97,6 +98,7 @@ class _Frame(msgspec.Struct, gc=False):
     required one's position, or `-1 - group` for an optional one.
     """
     optional_tried: bool
+    """True if no optional operations remain to be added to `options`."""
     state_before_optional: Any
     """If an optional operation (at position `last_optional`) led here, the state before it; otherwise
     `REFUSED`.
@@ -131,14 +133,19 @@ class _Search:
         self.limits = limits
         self.deadline_ns = deadline_ns
         self.furthest_from = furthest_from
+        """Only partial orders that reach this event index are candidates for `best_order`."""
         self.use_lookahead = ahead
         count = len(problem.required)
         self.count = count
+        """The number of required operations."""
         self.steps = [action.step for action in problem.actions]
+        """The state transition function of each required operation."""
         self.observes = [action.observes for action in problem.actions]
+        """For each required operation, True if it is read-only."""
         self.invoked = [*problem.invoked, NEVER]
         self.returned = problem.returned
         self.goals = problem.data_type.goals(problem.required, problem.optional) if problem.optional else None
+        """For each required operation, its pruning predicate (`DataType.goals`)."""
         self.lookahead = _lookahead_of(problem)
         self.append_pruner = None if self.lookahead is None else append_pruner_of(problem, self.lookahead)
         # Circular doubly linked list of the remaining operations, in invocation order. `count` is the
@@ -146,16 +153,22 @@ class _Search:
         self.following = [*range(1, count + 1), 0]
         self.preceding = [count, *range(count)]
         self.used_per_group = [0] * len(problem.same_effect_groups)
+        """The number of linearized optional operations in each group of equal effects."""
         # The partial linearization: a required operation's position, or -1 - group for an optional one.
         self.order: list[int] = []
         self.placed_count = 0
         self.failed_configurations: dict[tuple[int, int, Any], list[int]] = {}
+        """Maps (first_unplaced, placed_mask, state) to the `used_optional` sets with which it failed."""
         self.states = 0
+        """The number of configurations cached as failed."""
         self.bytes = 0
+        """The estimated memory use of `failed_configurations`."""
         self.nodes = 0
+        """The number of configurations visited."""
         self.furthest_event = -1
         self.best_order: tuple[int, ...] = ()
         self.best_score = (-1, -1, 0)
+        """The (horizon, required operations placed, -depth) of `best_order`; higher is better."""
 
     # -- placing and undoing
 

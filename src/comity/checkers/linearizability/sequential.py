@@ -48,7 +48,9 @@ class _Search:
         self.operations: list[Operation] = []
         self.actions: list[Action] = []
         self.objects: list[Hashable] = []
+        """The key of the object on which each of `operations` acts."""
         self.program_orders: list[list[int]] = []
+        """For each process, the positions in `operations` of those with a known outcome."""
         self.optional: list[tuple[int, int, int]] = []
         """For each indeterminate operation: (position, process number, count of the process's earlier
         operations).
@@ -56,6 +58,7 @@ class _Search:
         self.failed_configurations: set[Any] = set()
         """Configurations known to fail, shared by all attempts."""
         self.bytes = 0
+        """The estimated memory use of `failed_configurations`."""
         self.steps = 0
         self.most_ordered = 0
         """The largest number of required operations ordered so far."""

@@ -124,6 +124,7 @@ def _by_inclusion(results: Mapping[int, Collection[Any]]) -> list[tuple[int, set
 def _inclusion_chain(
     places: Sequence[int], results: Mapping[int, Collection[Any]]
 ) -> list[tuple[int, set[Any]]] | None:
+    """Return (position, new elements) per read in `places`, or None if one lacks an earlier element."""
     found: set[Any] = set()
     ordered: list[tuple[int, set[Any]]] = []
     for place in places:

@@ -129,10 +129,12 @@ class _CoverageTree:
 
     def __init__(self, stretches: int) -> None:
         self.size = 1
+        """The number of leaves, a power of two."""
         while self.size < stretches:
             self.size *= 2
         self.minima = [0] * (2 * self.size)
         self.added = [0] * (2 * self.size)
+        """For each node, the amount added to its whole range and not included in its children's minima."""
 
     def build(self, counts: list[int]) -> None:
         self.minima[self.size : self.size + len(counts)] = counts
@@ -222,6 +224,7 @@ class _NextRemaining(msgspec.Struct, gc=False):
     """
 
     following: list[int]
+    """The parent of each position: itself if it remains, otherwise a later position."""
 
     def next(self, place: int) -> int:
         following = self.following

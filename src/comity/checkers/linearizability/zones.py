@@ -133,6 +133,7 @@ def order_of(problem: Problem, events: int) -> list[Operation]:
     span = max(problem.invoked, default=0) + 2
 
     def add(operation: Operation, view: RegisterView) -> None:
+        """Append `operation` to `known` and its sort key to `keys`, unless it is a write without a zone."""
         cluster = clusters[view.value]
         if cluster.first_return != NEVER:
             low = min(cluster.first_return, cluster.last_invocation) + 1

@@ -47,6 +47,7 @@ class RegisterHistory:
         """Maps the position of each write that was read to the positions of its reads."""
         self.thin_air_read: ThinAirRead | None = None
         self.writes: list[int] = []
+        """The positions of the writes; `writes[i]` has bit i in a bit set of writes."""
         self.deleted: dict[int, Operation] = {}
         self._index_operations(history, semantics)
 

@@ -111,6 +111,7 @@ def monotonic_reads(problem: RegisterHistory, budget: Budget) -> Conflict | None
 def _non_monotonic_read(
     problem: RegisterHistory, process: Process, newer: int, older: int, what: str, more: int = -1
 ) -> Conflict:
+    """Build the conflict in which read `newer` is followed by read `older`; `more` is an extra witness."""
     sources = [problem.writer[newer], problem.writer[older]]
     places = [*(s for s in sources if s != INITIAL), newer, older, *([more] if more >= 0 else [])]
     return Conflict(
@@ -126,8 +127,11 @@ class _WritesByProcessAndKey:
 
     def __init__(self, problem: RegisterHistory) -> None:
         self.positions: dict[tuple[Process, Hashable], list[int]] = {}
+        """The index of each write within its process."""
         self.places: dict[tuple[Process, Hashable], list[int]] = {}
+        """The index of each write in `RegisterHistory.operations`; parallel to `positions`."""
         self.authors: dict[Hashable, list[Process]] = {}
+        """The processes that wrote each key."""
         for process, chain in problem.by_process.items():
             for place in chain:
                 if problem.is_write[place] and problem.is_acknowledged(place):
@@ -180,6 +184,7 @@ def monotonic_writes(problem: RegisterHistory, budget: Budget) -> Conflict | Non
 def _out_of_order(
     problem: RegisterHistory, process: Process, author: Process, newer: int, older: int, missed: int
 ) -> Conflict:
+    """Build the conflict in which read `older`, after read `newer`, misses `author`'s write `missed`."""
     sources = [problem.writer[newer], problem.writer[older], missed]
     places = [*(source for source in sources if source != INITIAL), newer, older]
     return Conflict(

@@ -222,6 +222,7 @@ Urgency = dict[int, int]
 
 
 def _own_urgency(by_completion: Sequence[Cluster]) -> Urgency:
+    """Give each cluster the invocation of its own last read as its priority."""
     return {id(cluster): cluster.last_read_invoked for cluster in by_completion}
 
 
@@ -282,6 +283,7 @@ class _Search:
             sum(1 << n for n, other in enumerate(region) if other.write_invoked > cluster.first_completion)
             for cluster in region
         ]
+        """For each cluster, the bit set of clusters whose write must follow its write in real time."""
         self.made_stale_by = [
             sum(
                 1 << n

@@ -44,7 +44,7 @@ MODEL_MEANINGS: Final = {
 }
 """A one-line description of each model."""
 
-_CYCLES: Final = {
+_CYCLE_MEANINGS: Final = {
     "G0": "transactions overwrote each other's writes in a cycle",
     "G1c": "write and read dependencies between transactions form a cycle",
     "G-single": "a transaction saw some earlier writes and missed others (a cycle with one rw edge)",
@@ -53,9 +53,9 @@ _CYCLES: Final = {
 }
 
 ANOMALY_MEANINGS: Final = {
-    **_CYCLES,
-    **{f"{name}-process": f"{words}, counting program order" for name, words in _CYCLES.items()},
-    **{f"{name}-realtime": f"{words}, counting real-time order" for name, words in _CYCLES.items()},
+    **_CYCLE_MEANINGS,
+    **{f"{name}-process": f"{words}, counting program order" for name, words in _CYCLE_MEANINGS.items()},
+    **{f"{name}-realtime": f"{words}, counting real-time order" for name, words in _CYCLE_MEANINGS.items()},
     "G1a": "a transaction read a value written by an aborted transaction",
     "G1b": "a transaction read an intermediate value that its writer later overwrote",
     "internal": "a transaction did not see its own earlier writes",

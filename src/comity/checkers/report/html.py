@@ -20,7 +20,7 @@ MAX_OPERATIONS = 200_000
 """Length of the window of operations drawn around the first finding of a longer history. Operations that a
 finding names are drawn in addition.
 """
-VALUE_CHARACTERS = 120
+MAX_VALUE_CHARACTERS = 120
 MAX_ELEMENTS = 24
 """Maximum collection elements printed. A longer list or set shows its first four and its last ones,
 which distinguish versions; a longer mapping shows its first ones.
@@ -113,6 +113,7 @@ def _next_weaker(model: str, names: Sequence[str]) -> list[str]:
 
 
 def _shown_operations(history: History, verdicts: Sequence[dict[str, Any]]) -> Sequence[Operation]:
+    """Return all operations or, in a long history, a window plus those that the findings name."""
     operations = history.operations
     if len(operations) <= MAX_OPERATIONS:
         return operations
@@ -138,6 +139,7 @@ def _first_timestamp_ns(history: History) -> int | None:
 
 
 def _microseconds(time_ns: int | None, began_ns: int | None) -> int:
+    """Return the microseconds since `began_ns`, or -1 if either time is unknown."""
     return -1 if time_ns is None or began_ns is None else max(0, (time_ns - began_ns) // 1000)
 
 
@@ -178,6 +180,7 @@ def _columns(
 
 
 def _argument_text(o: Operation) -> Any:
+    """Return the operation's entry in the "asked" column (see `_columns`)."""
     if o.f == "txn" and _is_transaction(o.value):
         done = o.result if o.outcome is Outcome.OK and _is_transaction(o.result) else o.value
         steps = [_micro_operation(step, o.outcome) for step in done[:MAX_MICRO_OPERATIONS]]
@@ -192,6 +195,7 @@ def _argument_text(o: Operation) -> Any:
 
 
 def _result_text(o: Operation) -> Any:
+    """Return the operation's entry in the "answer" column (see `_columns`)."""
     if o.outcome is not Outcome.OK or (o.f == "txn" and _is_transaction(o.value)):
         return 0
     if o.f in _READS:
@@ -239,6 +243,7 @@ def _precise_first(verdicts: Sequence[Verdict]) -> list[Verdict]:
 
 
 def _verdict(verdict: Verdict) -> dict[str, Any]:
+    """Convert a verdict to the JSON data of one finding on the page."""
     broken: Sequence[str] = (verdict.model,)
     if verdict.status is Status.VIOLATION and verdict.model in TRANSACTIONAL:
         broken = transactions.breaks(verdict)
@@ -273,14 +278,14 @@ def _verdict(verdict: Verdict) -> dict[str, Any]:
 
 def _text(value: Any) -> str:
     """Format a value as `[1 2 3]`, `{x: 1}` or nil, eliding the middle of a long one."""
-    return _shortened(_format_value(value), VALUE_CHARACTERS)
+    return _shortened(_format_value(value), MAX_VALUE_CHARACTERS)
 
 
 def _quoted_text(value: Any) -> str:
     """Format a value like `_text`, but quote a string that contains whitespace."""
     spaced = isinstance(value, str) and any(c.isspace() for c in value)
     return _shortened(
-        json.dumps(value, ensure_ascii=False) if spaced else _format_value(value), VALUE_CHARACTERS
+        json.dumps(value, ensure_ascii=False) if spaced else _format_value(value), MAX_VALUE_CHARACTERS
     )
 
 

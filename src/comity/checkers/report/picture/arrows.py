@@ -105,10 +105,12 @@ def route(arrows: Sequence[Arrow], boxes: Mapping[int, Box]) -> list[RoutedArrow
 
 
 def _length(source: Box, target: Box) -> float:
+    """Return a distance between two boxes in which vertical separation counts most."""
     return abs(source.top - target.top) + abs(source.left + source.right - target.left - target.right) / 8
 
 
 def _curves(arrow: Arrow, boxes: Mapping[int, Box]) -> list[_Curve]:
+    """Return the candidate curves for `arrow`."""
     source, target = boxes[arrow.source], boxes[arrow.target]
     curves = []
     for start, end in itertools.product(ANCHOR_POSITIONS, ANCHOR_POSITIONS):
@@ -196,6 +198,7 @@ def _path(curve: _Curve) -> str:
 
 
 def _head(curve: _Curve) -> str:
+    """Return the SVG path of the arrowhead."""
     x, y = curve.points[-1]
     ux, uy = _direction(curve)
     bx, by = x - ARROWHEAD_LENGTH * ux, y - ARROWHEAD_LENGTH * uy

@@ -32,6 +32,7 @@ from comity.svg import Markup, circle, document, element, path, rect, text
 
 HEADER_TOP = 64.0
 PILL_ROW_HEIGHT = 30.0
+"""The height of one row of the rounded labels (pills) in the header."""
 
 EDGE_CAPTIONS = {
     "ww": "B overwrites A",
@@ -55,6 +56,7 @@ class _Drawing:
     def __init__(self, shown: Selection) -> None:
         self.selection = shown
         self.pills = self._pill_rows()
+        """The rounded labels of the header, as rows of (text, colour, x, width)."""
         self.layout = Layout(shown, self._header_width(), HEADER_TOP + self._header_height())
         self.bars = self.layout.bars
         self.width = self.layout.width
@@ -168,6 +170,7 @@ class _Drawing:
         return element("g", *parts, element("title", _tooltip(o)), class_=classes)
 
     def _badges(self) -> Iterator[Markup]:
+        """Draw the number of each linearized operation, and a cross on each that cannot be ordered."""
         points = self._linearization_points()
         for index, number in self.selection.order.items():
             if index not in points:

@@ -12,6 +12,7 @@ CHARACTER_WIDTH = 7.85
 """Width of a label character in pixels: common monospaced fonts are about 0.6 of the font size, here 13."""
 PADDING = 12.0
 LINE_CHARACTERS = 26
+"""The length at which a transaction's label wraps."""
 NARROW_CHARACTERS = 16
 """Replaces `LINE_CHARACTERS` as the line length of a transaction's label in a picture that is too wide."""
 MAX_LINES = 3
@@ -21,15 +22,15 @@ READS = frozenset({"read", "get", "r", "GET"})
 
 _SHOWS_NIL_RESULT = READS | {"dequeue", "pop", "poll"}
 """Operations for which a nil result is meaningful and so is shown."""
-_NARROW = frozenset("ijl.,:;'|!()[]- ftr")
-_WIDE = frozenset("mwMW@→")
+_NARROW_GLYPHS = frozenset("ijl.,:;'|!()[]- ftr")
+_WIDE_GLYPHS = frozenset("mwMW@→")
 
 
 def label_of(o: Operation, narrow: bool) -> list[str]:
     """Return the lines of an operation's label: `write x 1`, `read x → 1`, `r x [1]  append y 2`."""
     ok = o.outcome is Outcome.OK
     steps = o.result if ok and isinstance(o.result, tuple) else o.value
-    if o.f in {"txn", "transaction"} and isinstance(steps, tuple) and all(map(_is_step, steps)):
+    if o.f in {"txn", "transaction"} and isinstance(steps, tuple) and all(map(_is_micro_operation, steps)):
         return _lines([_step(step, ok) for step in steps] or ["txn"], narrow)
     first = shortened(o.f, NAME_CHARACTERS) + ("" if o.key is None else f" {_value(o.key)}")
     parts = [] if o.value is None else [_value(o.value)]
@@ -56,9 +57,9 @@ def width_of(text: str, *, bold: bool = False) -> float:
     """Estimate the width of `text` in a 12 or 13 px sans-serif font, erring on the wide side."""
     width = 0.0
     for character in text:
-        if character in _NARROW:
+        if character in _NARROW_GLYPHS:
             width += 4.4
-        elif character in _WIDE or unicodedata.east_asian_width(character) in "WF":
+        elif character in _WIDE_GLYPHS or unicodedata.east_asian_width(character) in "WF":
             width += 12.5
         else:
             width += 9.2 if character.isupper() else 7.3
@@ -70,11 +71,12 @@ def _columns_of(text: str) -> int:
     return sum(2 if unicodedata.east_asian_width(character) in "WF" else 1 for character in text)
 
 
-def _is_step(step: Any) -> bool:
+def _is_micro_operation(step: Any) -> bool:
     return isinstance(step, tuple) and len(step) == 3
 
 
 def _step(step: Any, ok: bool) -> str:
+    """Format one micro-operation; unless the transaction is `ok`, a nil value is left out."""
     f, key, value = step
     unknown = value is None and not ok
     return f"{shortened(str(f), NAME_CHARACTERS)} {_value(key)}" + ("" if unknown else f" {_value(value)}")

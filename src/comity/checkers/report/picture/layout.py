@@ -59,6 +59,7 @@ class Layout:
         self.top = header_bottom
         self.bars: dict[int, Bar] = {}
         self.lane_labels: list[tuple[str, float]] = []
+        """The (text, y) of each row's label; the text is empty after a process's first row."""
         self.fault_x: list[tuple[float, Event]] = []
         self.omission_x: list[float] = []
         """The x coordinates of the break lines that mark omitted events."""
