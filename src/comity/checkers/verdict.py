@@ -108,9 +108,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         if self.status is Status.VIOLATION:
             fields["smallest"] = self.smallest
             fields["witness_operations"] = len(self.witness)
-            fields["witness"] = _operations(self.witness)
-            fields["linearization"] = _operations(self.linearization)
-            fields["stuck"] = _operations(self.stuck)
+            fields["witness"] = _operations_to_json(self.witness)
+            fields["linearization"] = _operations_to_json(self.linearization)
+            fields["stuck"] = _operations_to_json(self.stuck)
             if self.anomaly:
                 fields["anomaly"] = self.anomaly
             if self.cycle:
@@ -177,7 +177,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         }
 
 
-def _operations(operations: Sequence[Operation]) -> list[dict[str, Any]]:
+def _operations_to_json(operations: Sequence[Operation]) -> list[dict[str, Any]]:
     return [
         {
             "index": o.index,

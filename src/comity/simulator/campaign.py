@@ -104,7 +104,9 @@ class Summary(msgspec.Struct, kw_only=True):
     unknown_keys: int = 0
     """Number of keys for which the linearizability checker hit its search limit."""
     operations: dict[str, int] = {}
+    """The number of client operations by outcome."""
     faults: dict[str, int] = {}
+    """The number of injected faults by kind."""
     covered: CoverageTotals = msgspec.field(default_factory=CoverageTotals)
     protocol: str = ""
     """The protocol under test. `confidence` compares the run with its mutants (deliberate bugs)."""
@@ -174,6 +176,7 @@ class Summary(msgspec.Struct, kw_only=True):
 
 
 def _sum(total: dict[str, int], more: dict[str, int]) -> dict[str, int]:
+    """Add two tables of counts, key by key."""
     keys = sorted({*total, *more})
     return {key: total.get(key, 0) + more.get(key, 0) for key in keys}
 

@@ -40,6 +40,7 @@ class Coverage:
         self._received_sent_pairs: set[tuple[type | None, type]] = set()
         self._role_changes: set[str] = set()
         self._roles: dict[tuple[int, int], str] = {}
+        """The last sampled role of each (node, group number)."""
         self._next_sample_ns = 0
 
     def attach(self, simulation: Simulation) -> None:
@@ -135,6 +136,7 @@ class MutantBenchmark(msgspec.Struct, frozen=True):
     caught: int
     """Number of mutants that were caught within as many seeds as this run tried."""
     median_seeds: int
+    """The median number of seeds that it took to catch a mutant."""
     most_seeds: int
     hardest: str
     """The name of the mutant that took the most seeds to catch."""
@@ -148,6 +150,7 @@ class Confidence(msgspec.Struct, frozen=True):
     states: Novelty
     behaviours: Novelty
     newest_behaviour: str
+    """The behaviour that was first reached by the highest seed."""
     yardstick: MutantBenchmark
     """The run's number of seeds, compared with the numbers that it took to catch known mutants."""
 

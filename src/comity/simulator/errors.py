@@ -54,3 +54,4 @@ class ViolationFound(Exception):
         self.detail = detail
         self.node = node
         self.guilt = guilt
+        """The offending operations, if a history checker found the violation."""

@@ -45,7 +45,7 @@ def show(
     # Print a verdict only once even if several models share it.
     different = list({verdict.explanation: verdict for verdict in reversed(analysis.verdicts)}.values())[::-1]
     for verdict in different[:SHOWN_VERDICTS]:
-        _verdict(console, verdict)
+        _print_verdict(console, verdict)
     if len(different) > SHOWN_VERDICTS:
         console.print(f"\nand {len(different) - SHOWN_VERDICTS} more: see --html FILE or --json")
     holds = ", ".join(analysis.strongest) or "none of those requested"
@@ -53,10 +53,10 @@ def show(
     if analysis.staleness is not None and analysis.staleness.at_most > 1:
         console.print(f"\nstaleness: {_describe_staleness(analysis.staleness)}")
     console.print(f"\n[{colour} bold]{analysis.status.value}[/]: strongest model satisfied: [bold]{holds}[/]")
-    console.print(_next_step(analysis, page), style="dim")
+    console.print(_next_step_hint(analysis, page), style="dim")
 
 
-def _verdict(console: Console, verdict: Verdict) -> None:
+def _print_verdict(console: Console, verdict: Verdict) -> None:
     key = "" if verdict.key is None else f" (key {verdict.key!r})"
     name = f"{verdict.anomaly}, not {verdict.model}" if verdict.anomaly else f"not {verdict.model}"
     if verdict.status is Status.UNKNOWN:
@@ -68,10 +68,10 @@ def _verdict(console: Console, verdict: Verdict) -> None:
         if len(shown) < len(verdict.witness):
             console.print(f"  the last {len(shown)} of {len(verdict.witness)} operations of the witness:")
         for operation in shown:
-            console.print("  " + escape(_line(operation)), style="dim")
+            console.print("  " + escape(_describe_operation(operation)), style="dim")
 
 
-def _line(o: Operation) -> str:
+def _describe_operation(o: Operation) -> str:
     where = "" if o.key is None else f" {o.key}"
     result = f" -> {o.result!r}" if o.outcome is Outcome.OK and o.result != o.value else ""
     value = "" if o.value is None else f" {o.value!r}"
@@ -89,7 +89,7 @@ def _describe_staleness(staleness: Staleness) -> str:
     )
 
 
-def _next_step(analysis: Analysis, page: Path | None) -> str:
+def _next_step_hint(analysis: Analysis, page: Path | None) -> str:
     if page is not None:
         return f"HTML report: {page}"
     if analysis.status is Status.UNKNOWN:

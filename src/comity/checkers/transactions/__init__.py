@@ -118,6 +118,7 @@ class _Check:
         self.anomalies: list[Verdict] = []
         self.violated_models: set[str] = set()
         self.limit_reached = ""
+        """The name of the limit that cut the check short, or ""."""
 
     def check_deadline(self) -> None:
         """Raise `_TimeUp` if the deadline has passed."""
@@ -327,6 +328,7 @@ def _edge(
     key: Hashable = None,
     chosen: bool = False,
 ) -> Edge:
+    """Build an explained report edge. `chosen` means it follows from a version order the search chose."""
     before, after = facts.all[source], facts.all[target]
     why = graph.evidence.get((source, target, kind))
     if why is not None:

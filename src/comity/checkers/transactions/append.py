@@ -28,6 +28,7 @@ class _AppendInference:
     def __init__(self, transactions: Transactions) -> None:
         self.facts = HistoryFacts(transactions)
         self.author: dict[tuple[Hashable, Any], Transaction] = {}
+        """Maps (key, value) to the transaction that appended it, whatever its outcome."""
         for transaction in (*transactions.all, *transactions.failed, *transactions.unknown):
             for f, key, value in transaction.steps:
                 if f == APPEND:
@@ -36,6 +37,7 @@ class _AppendInference:
                     self.author[key, value] = transaction
         self.longest_reads: dict[Hashable, tuple[Any, ...]] = {}
         self.longest_readers: dict[Hashable, Transaction] = {}
+        """For each key, the transaction that made its longest read."""
         happened = self._collect_longest_reads(transactions)
         transactions.add_observed(happened)
         self._infer_facts()

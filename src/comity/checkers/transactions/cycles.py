@@ -89,6 +89,7 @@ def _cycles_in_component(
 
 
 def _edges(graph: Graph, nodes: Iterable[int], kind: int) -> list[tuple[int, int]]:
+    """Return the (source, target) edges among `nodes` that have a kind in the mask `kind`."""
     inside = set(nodes)
     return [
         (node, target)
@@ -122,6 +123,7 @@ def _cycle_through_edge(graph: Graph, part: list[int], kinds: int, needed: int, 
 
 
 def _preferred_kind(kind: int, graph: Graph, source: int, target: int) -> int:
+    """Return the lowest bit of the mask `kind` that the edge has, as `Graph.kind_of` does."""
     known = graph.out_edges[source][target] & kind
     return known & -known
 
@@ -224,6 +226,7 @@ def _is_simple_cycle(cycle: Cycle) -> bool:
 
 
 def _uses_order_edge(kinds: list[int], order: int) -> bool:
+    """Return True if `order` is 0, or one of `kinds` is in that mask of process and real-time edges."""
     return not order or any(kind & order for kind in kinds)
 
 

@@ -21,21 +21,21 @@ from comity.checkers.transactions.orders import LimitReached, Step, VersionOrder
 from comity.checkers.transactions.topology import TopologicalOrder, topological_order
 from comity.checkers.transactions.visibility import VisibilitySearch
 
-_DATA_EDGES = WW | WR
+_WW_WR_EDGES = WW | WR
 _ORDER_EDGES = PROCESS | REAL_TIME
 
 SERIAL_EDGE_KINDS = {
-    "strict-serializable": _DATA_EDGES | RW | _ORDER_EDGES,
-    "strong-session-serializable": _DATA_EDGES | RW | PROCESS,
-    "serializable": _DATA_EDGES | RW,
-    "repeatable-read": _DATA_EDGES | RW,
+    "strict-serializable": _WW_WR_EDGES | RW | _ORDER_EDGES,
+    "strong-session-serializable": _WW_WR_EDGES | RW | PROCESS,
+    "serializable": _WW_WR_EDGES | RW,
+    "repeatable-read": _WW_WR_EDGES | RW,
 }
 """Maps each serializability-like model to the edge kinds that must be acyclic."""
 
 SNAPSHOT_EDGE_KINDS = {
-    "strong-snapshot-isolation": _DATA_EDGES | _ORDER_EDGES,
-    "strong-session-snapshot-isolation": _DATA_EDGES | PROCESS,
-    "snapshot-isolation": _DATA_EDGES,
+    "strong-snapshot-isolation": _WW_WR_EDGES | _ORDER_EDGES,
+    "strong-session-snapshot-isolation": _WW_WR_EDGES | PROCESS,
+    "snapshot-isolation": _WW_WR_EDGES,
 }
 """Maps each snapshot model to the edge kinds that, together with non-adjacent rw edges, must be acyclic."""
 
@@ -122,7 +122,7 @@ def _refutation(
         return VisibilitySearch(facts, graph, facts.groups(), check_deadline).refutation()
     if model == "cursor-stability":
         return VersionOrderSearch(
-            facts, graph, with_updaters_only(facts.groups()), _DATA_EDGES, check_deadline
+            facts, graph, with_updaters_only(facts.groups()), _WW_WR_EDGES, check_deadline
         ).refutation()
     if model in {"read-atomic", "monotonic-atomic-view"}:
         return _fractured_read_cycle(facts, graph, model == "monotonic-atomic-view")
@@ -133,7 +133,7 @@ def _fractured_read_cycle(facts: HistoryFacts, graph: Graph, in_order: bool) -> 
     """Return a cycle among the ww and wr edges plus the version orders needed to avoid fractured reads, if
     any.
     """
-    after = [[target for target, kind in out.items() if kind & _DATA_EDGES] for out in graph.out_edges]
+    after = [[target for target, kind in out.items() if kind & _WW_WR_EDGES] for out in graph.out_edges]
     order = topological_order(after, range(len(after)))
     assert order is not None, "G1c is found before"
     topology = TopologicalOrder(after, order)
@@ -143,7 +143,7 @@ def _fractured_read_cycle(facts: HistoryFacts, graph: Graph, in_order: bool) -> 
             nodes = [*path, path[0]]
             steps = []
             for source, target in pairwise(nodes):
-                known = graph.kind_of(source, target, _DATA_EDGES)
+                known = graph.kind_of(source, target, _WW_WR_EDGES)
                 steps.append(Step(source, target, known or WW, None if known else key, not known))
             return steps
     return None

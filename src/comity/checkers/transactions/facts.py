@@ -50,6 +50,7 @@ class VersionGroup(NamedTuple):
     key: Hashable
     writers: list[int]
     readers: dict[int, list[int]]
+    """Maps a writer's position (or `ROOT`) to the positions of the readers of its version."""
 
 
 class HistoryFacts:
@@ -63,6 +64,7 @@ class HistoryFacts:
     def __init__(self, transactions: Transactions) -> None:
         self.transactions = transactions
         self.all: Sequence[Transaction] = transactions.all
+        """The transactions known to have taken effect: ok ones, and indeterminate ones that were read."""
         self.writer: dict[tuple[Hashable, Any], int] = {}
         self.order: dict[Hashable, list[Any]] = {}
         self.unordered_versions: dict[Hashable, list[Any]] = {}
@@ -286,6 +288,7 @@ def _read_older_version(
 
 
 def _positions(facts: HistoryFacts) -> dict[tuple[Hashable, Any], int]:
+    """Map (key, value) to the version's index in its key's known order."""
     return {(key, value): place for key, order in facts.order.items() for place, value in enumerate(order)}
 
 

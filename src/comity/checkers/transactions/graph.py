@@ -12,6 +12,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 WW, WR, RW, PROCESS, REAL_TIME = 1, 2, 4, 8, 16
+"""Edge kinds, as bits: write-write, write-read, read-write (anti-dependency), program order, real time."""
 EDGE_KIND_NAMES = {WW: "ww", WR: "wr", RW: "rw", PROCESS: "process", REAL_TIME: "real-time"}
 
 
@@ -31,7 +32,9 @@ class Graph:
         self.transactions = nodes
         """Number of transaction nodes, which come first. The remaining nodes are real-time barriers."""
         self.out_edges: list[dict[int, int]] = [{} for _ in range(nodes)]
+        """For each node, maps the targets of its edges to their masks of kinds."""
         self.evidence: dict[tuple[int, int, int], Evidence] = {}
+        """Maps (source, target, kind) to the evidence for that edge."""
 
     def add_barrier(self) -> int:
         """Add a real-time barrier node and return its index."""

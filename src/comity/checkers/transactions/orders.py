@@ -52,6 +52,7 @@ class _Pair(NamedTuple):
     """
 
     group: int
+    """The index of the key's `VersionGroup`."""
     first: int
     second: int
 
@@ -90,6 +91,7 @@ class VersionOrderSearch:
         self.split = split
         self.max_backjumps = choices
         self.count = len(facts.all)
+        """The number of transactions."""
         self.ranks = [
             (
                 t.operation.invoked,
@@ -97,17 +99,23 @@ class VersionOrderSearch:
             )
             for t in facts.all
         ]
+        """Each transaction's (invocation, completion) event indices, which guide the order tried first."""
         self.decision_levels_by_edge: dict[NodePair, frozenset[int]] = {}
         self.keys: dict[NodePair, Hashable] = {}
+        """Maps each edge that the search has tried to the key whose version order implies it."""
         self.decisions: list[_Choice] = []
         self.changed_groups: list[tuple[int, int]] = []
+        """(number of edges added before it, group index) for each kept ordering, so that it can be undone."""
         self.dirty_groups: set[int] = set(range(len(groups)))
         """The indices of the version groups that must be checked again for conflicts."""
         self.deferred_pairs: list[_Pair] = []
+        """Pairs of versions that could go either way, left to `_choose`."""
         self.deferred_set: set[_Pair] = set()
         self.skipped_pairs: set[_Pair] = set()
+        """Deferred pairs that `_choose` has passed over once, because the order satisfied them."""
         self.contradictions = 0
         self.cycle: list[int] = []
+        """The nodes of the last cycle found."""
         self.groups_by_transaction: dict[int, list[int]] = {}
         for index, group in enumerate(groups):
             for place in {*group.writers, *(r for readers in group.readers.values() for r in readers)}:
@@ -168,6 +176,7 @@ class VersionOrderSearch:
         return after, self._ranks([rank for both in self.ranks for rank in both])
 
     def _ranks(self, known: list[int]) -> list[int]:
+        """Pad `known` with rank 0 for the barrier nodes."""
         return known + [0] * (len(self.graph.out_edges) * (2 if self.split else 1) - len(known))
 
     # -- conflicts with the current topological order
@@ -346,6 +355,7 @@ class VersionOrderSearch:
         return True if self.dirty_groups else None
 
     def _rank(self, place: int) -> int:
+        """Return a transaction's completion index (its invocation if it has none), or -1 for `ROOT`."""
         return self.ranks[place][1] if place != ROOT else -1
 
     def _later_completion(self, pair: _Pair) -> int:
@@ -376,6 +386,7 @@ class VersionOrderSearch:
         return False
 
     def _undo(self, count: int) -> None:
+        """Remove all added edges but the first `count`, and mark their groups dirty."""
         for edge in self.topology.added_edges[count:]:
             self.decision_levels_by_edge.pop(edge, None)
         self.topology.rollback(count)

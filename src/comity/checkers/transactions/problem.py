@@ -15,6 +15,7 @@ WRITE = "w"
 APPEND = "append"
 
 MicroOperation = tuple[str, Hashable, Any]
+"""One step of a transaction: (`READ`, `WRITE` or `APPEND`, key, value)."""
 
 
 class Transaction(msgspec.Struct, gc=False):
@@ -49,6 +50,7 @@ class Transactions:
     def __init__(self, history: History, writes: str) -> None:
         self.history = history
         self.writes = writes
+        """The name of the writing micro-operation: `WRITE` or `APPEND`."""
         self.all: list[Transaction] = []
         self.failed: list[Transaction] = []
         self.unknown: list[Transaction] = []

@@ -37,9 +37,12 @@ class RegisterFacts(HistoryFacts):
     def __init__(self, transactions: Transactions) -> None:
         super().__init__(transactions)
         self.updaters_by_version: dict[tuple[Hashable, Any], list[int]] = {}
+        """Maps (key, version) to the transactions that read that version and then wrote the key."""
         self.blind_writers: dict[Hashable, list[int]] = {}
         self.predecessor_versions: dict[tuple[int, Hashable], Any] = {}
+        """Maps (a writer's position, key) to the version that it read before writing."""
         self.versions: dict[Hashable, list[Any]] = {}
+        """The final value that each writer of a key wrote, in no meaningful order."""
 
     def add_dependency_edges(self, graph: Graph) -> None:
         for (key, version), places in self.updaters_by_version.items():
@@ -114,6 +117,7 @@ class _RegisterInference:
         self.intermediate: set[tuple[int, int]] = set()
         """(transaction, step) of each intermediate read (G1b). These reads imply no version order."""
         self.author: dict[tuple[Hashable, Any], Transaction] = {}
+        """Maps (key, value) to the transaction that wrote it, whatever its outcome."""
         for transaction in (*transactions.all, *transactions.failed, *transactions.unknown):
             for f, key, value in transaction.steps:
                 if f == WRITE:

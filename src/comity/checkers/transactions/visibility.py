@@ -51,7 +51,9 @@ class VisibilitySearch:
         self.groups = groups
         self.check_deadline = check_deadline
         self.guesses_left = guesses
+        """The number of version orders that may still be tried."""
         self.count = len(facts.all)
+        """The number of transactions."""
         after = [[t for t, kind in out.items() if kind & (WW | WR)] for out in graph.out_edges]
         ranks = [
             t.operation.invoked if t.operation.completed is None else t.operation.completed for t in facts.all

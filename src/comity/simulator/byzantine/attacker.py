@@ -63,10 +63,13 @@ class ProtocolAttacker(FaultyNode):
         super().__init__(host, stream, lies)
         self.secrets, self.signatures_from_other_keyspace = secrets, elsewhere
         self.log = log = host.byzantine_replicas[0]
+        """This node's replica of the Byzantine keyspace."""
         self.core = log.core
         self.has_gone_silent = False
         self._locks: tuple[int, dict[NodeId, bytes]] = (0, {})
+        """(height, the block that each honest peer last precommitted at that height)."""
         self._requests: deque[Request] = deque(maxlen=MAX_REMEMBERED_MESSAGES)
+        """Requests received earlier, for replay attacks."""
         self._last_signed_reply = b""
         self._original_receive, self._original_checkpoint_chunk = (
             log.core.receive,
@@ -115,6 +118,7 @@ class ProtocolAttacker(FaultyNode):
         return [encode(each) for each in said]
 
     def _proposals(self, peer: NodeId, proposal: Proposal) -> list[Any]:
+        """Return the messages to send to `peer` in place of `proposal`."""
         block, vote = messages.read_block(proposal.block), proposal.vote
         assert block is not None
         draw = SeededRng(vote.height, f"round {vote.round}")  # The same for all peers.
@@ -177,7 +181,7 @@ class ProtocolAttacker(FaultyNode):
     def mutated(self, body: bytes) -> bytes:
         """Alter one field of a message. If the result is a vote, sign it again."""
         changed = super().mutated(body)
-        vote = messages.decode_or_none(_VOTE, changed)
+        vote = messages.decode_or_none(_VOTE_DECODER, changed)
         return changed if vote is None else encode(self._signed(vote))
 
     # -- incoming messages
@@ -195,6 +199,7 @@ class ProtocolAttacker(FaultyNode):
         self._original_receive(now_ns, sender, message)
 
     def _echo_vote(self, peer: NodeId, vote: Vote) -> None:
+        """Note an honest peer's lock, and carry out the "desert" and "flatter" attacks on its vote."""
         if vote.step == PRECOMMIT and vote.block:
             locks = self._locks[1] if self._locks[0] == vote.height else {}
             self._locks = vote.height, {**locks, peer: vote.block}
@@ -218,6 +223,7 @@ class ProtocolAttacker(FaultyNode):
         return chunk and replace(chunk, data=_falsified_chunk(chunk.data))
 
     def _sign_reply(self, testimony: SignedReply) -> bytes:
+        """Return the RESP reply to a client: the signed `testimony`, or lies in the "answer" attack."""
         secret = self.core.context.secret
         before, self._last_signed_reply = self._last_signed_reply, testimony.signed(secret)
         if not self.should_misbehave("answer"):
@@ -236,4 +242,4 @@ def _falsified_chunk(chunk: bytes) -> bytes:
     )
 
 
-_VOTE = msgspec.msgpack.Decoder(Vote)
+_VOTE_DECODER = msgspec.msgpack.Decoder(Vote)

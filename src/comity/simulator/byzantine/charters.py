@@ -23,9 +23,9 @@ from comity.simulator.sim_profiles import NAME
 SMALL_LOG_OPTIONS = ByzantineOptions(keep_log_bytes=2 << 10, max_log_bytes=256 << 10, chunk_bytes=2 << 10)
 """Small log limits, so that lagging replicas often need a snapshot."""
 
-_key_of = cache(signatures.public_key_of)
+_public_key_of = cache(signatures.public_key_of)
 IDEAL_SIGNATURE_PATCHES = (
-    (signatures, "sign", lambda secret, digest: sha256(_key_of(secret) + digest).digest()),
+    (signatures, "sign", lambda secret, digest: sha256(_public_key_of(secret) + digest).digest()),
     (signatures, "is_signed", lambda key, digest, signature: signature == sha256(key + digest).digest()),
 )
 
@@ -63,15 +63,18 @@ def charter_of(case: Case) -> Charter:
     stock = not all(client.doubts for client in case.clients)
     replicas = {
         node: Replica(
-            _key_of(signing_key_of(node)), f"node{node}:1", f"node{node}:2", stock and node not in case.liars
+            _public_key_of(signing_key_of(node)),
+            f"node{node}:1",
+            f"node{node}:2",
+            stock and node not in case.liars,
         )
         for node in range(1, case.nodes + 1)
     }
     return Charter(
         name=NAME,
         identity=bytes(32),
-        operator=_key_of(signing_key_of("operator")),
+        operator=_public_key_of(signing_key_of("operator")),
         replicas=replicas,
-        clients={"client": _key_of(signing_key_of("client"))},
+        clients={"client": _public_key_of(signing_key_of("client"))},
         options=SMALL_LOG_OPTIONS,
     ).signed(signing_key_of("operator"))

@@ -16,6 +16,7 @@ from comity.simulator.workloads.connection import RespConnection
 
 RETRY_NS = 300 * MILLISECOND_NS
 UNKNOWN = b"-INDETERMINATE too few replicas agree\r\n"
+"""The reply that stands in for an outcome that the client could not establish."""
 
 
 class ReplicaConnection(RespConnection):
@@ -28,6 +29,7 @@ class ReplicaConnection(RespConnection):
         self.on_reply = on_reply
         self.last_sent = b""
         self.busy = False
+        """True while a request is unanswered."""
 
     def send(self, order: bytes) -> None:
         """Send a signed request, unless it was sent already, the previous one is unanswered, or the node is
@@ -65,6 +67,7 @@ class SimulatedBftClient(SimulatedClient):
         self.bft_client = BftClient(charter_of(cluster.case), signing_key_of("client"), b"%d" % plan.number)
         self.connections = [ReplicaConnection(cluster, node, self._on_reply) for node in cluster.processes]
         self.signed_request = b""
+        """The encoded request in flight, or empty if there is none."""
 
     def connect(self) -> None:
         """Mark the client as connected. The per-replica connections are opened on demand."""
@@ -78,6 +81,7 @@ class SimulatedBftClient(SimulatedClient):
         self._broadcast(self.signed_request, self.world.now_ns + TIMEOUT_NS)
 
     def _broadcast(self, order: bytes, until_ns: int) -> None:
+        """Send `order`, a signed request, to all replicas, and retry until it ends or `until_ns`."""
         if order is not self.signed_request:
             return
         if self.world.now_ns >= until_ns:

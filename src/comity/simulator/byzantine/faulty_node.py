@@ -54,6 +54,7 @@ class FaultyNode:
         self._replayable_messages: deque[Outgoing] = deque(maxlen=MAX_REMEMBERED_MESSAGES)
         self._delayed_messages: deque[tuple[int, Outgoing]] = deque(maxlen=MAX_REMEMBERED_MESSAGES)
         self._period = -1
+        """The number of the `FAVOUR_PERIOD_NS` interval for which `_favoured` was drawn."""
         self._favoured: dict[NodeId, bool] = {}
 
     def should_misbehave(self, lie: str, probability: float = 1.0) -> bool:
@@ -92,6 +93,7 @@ class FaultyNode:
         return [falsified(body) if lied_to else body]
 
     def _disrupt(self, said: list[Outgoing]) -> list[Outgoing]:
+        """Replay, mutate, delay or withhold messages, and return those to send now."""
         now_ns, stream = self.host.context.now_ns, self.stream
         leaving: list[Outgoing] = []
         while self._delayed_messages and self._delayed_messages[0][0] <= now_ns:

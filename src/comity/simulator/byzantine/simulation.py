@@ -143,6 +143,7 @@ class ByzantineSimulation(Simulation):
 
 
 def _is_affected(process: Process) -> bool:
+    """Return True if an attack on the metadata group has taken effect on this node."""
     host = process.host
     if process.byzantine_only or host is None:
         return process.byzantine_only
@@ -159,6 +160,7 @@ def _lock_out_users(host: Host, **fields: Any) -> None:
 
 
 def _claim_keyspace_name(host: Host, number: int) -> None:
+    """Propose a keyspace with the Byzantine one's name and group `number`; on a later call, drop it."""
     if host.metadata_group.catalogue.numbers:
         _lock_out_users(host, keyspaces={})
         return

@@ -142,6 +142,7 @@ class LabelPlacer:
     def __init__(self, left: float, right: float) -> None:
         self._left, self._right = left, right
         self._placed_labels: list[tuple[float, float, float]] = []
+        """The (centre x, y, half width) of each label."""
 
     def place(self, width: float, places: Iterable[tuple[float, float]]) -> tuple[float, float] | None:
         """Reserve and return the first free centre among `places`, clamped to the margins, or None."""

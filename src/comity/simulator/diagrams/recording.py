@@ -26,6 +26,7 @@ from comity.simulator.simulation import Result, Simulation
 from comity.simulator.workloads.clients import Request, SimulatedClient
 
 FORWARD = "forward"
+"""The kind of message that passes a client's request on to another node, or declines it."""
 
 DRAWN = (
     DiagramStyle("vote", "#c2255c", ("vote",)),
@@ -166,7 +167,9 @@ class _Recorder:
         self.statuses: list[tuple[int, int, dict[str, Any]]] = []
         self._style_kind_by_message: dict[str, str] = {}
         self._open_leader_spans: dict[tuple[int, int], LeaderSpan] = {}
+        """The unfinished span of each (node, group number)."""
         self._in_flight: dict[int, tuple[Request, RecordedOperation]] = {}
+        """The unanswered requests by `id`, each with its entry in `operations`."""
 
     def attach(self, simulation: Simulation) -> None:
         cluster = self.cluster = simulation.cluster
@@ -176,11 +179,11 @@ class _Recorder:
         network = cluster.network
         cut, reconnect, heal = network.cut, network.reconnect, network.heal
 
-        def cut_one(source: int, target: int) -> None:
+        def recording_cut(source: int, target: int) -> None:
             cut(source, target)
             self._update_isolations()
 
-        def reconnect_one(source: int, target: int) -> None:
+        def recording_reconnect(source: int, target: int) -> None:
             reconnect(source, target)
             self._update_isolations()
 
@@ -188,13 +191,14 @@ class _Recorder:
             heal()
             self._update_isolations()
 
-        network.cut = cut_one  # type: ignore[method-assign]
-        network.reconnect = reconnect_one  # type: ignore[method-assign]
+        network.cut = recording_cut  # type: ignore[method-assign]
+        network.reconnect = recording_reconnect  # type: ignore[method-assign]
         network.heal = healed  # type: ignore[method-assign]
         cluster.watchers.append(self._watch_replica)
         event = cluster.record_event
 
         def happened(node: int, what: str) -> None:
+            """Wrap `Cluster.record_event` to also record a node that is down."""
             event(node, what)
             if node in cluster.processes and cluster.processes[node].host is None:
                 self.statuses.append((cluster.world.now_ns, node, {"role": "down"}))
@@ -206,11 +210,11 @@ class _Recorder:
             self._watch_client(client)
         new_client = simulation.client
 
-        def heard_client(plan: Client) -> SimulatedClient:
+        def new_watched_client(plan: Client) -> SimulatedClient:
             self._watch_client(client := new_client(plan))
             return client
 
-        simulation.client = heard_client  # type: ignore[method-assign]
+        simulation.client = new_watched_client  # type: ignore[method-assign]
 
     def _record_frame(
         self, source: int, target: int, sent_ns: int, arrival_ns: int, envelopes: Sequence[Envelope]
@@ -263,6 +267,7 @@ class _Recorder:
         last: dict[str, Any] = {}
 
         def taken(now_ns: int) -> Any:
+            """Wrap the core's `take` to record changes of status and leadership."""
             nonlocal last
             effects = take(now_ns)
             status = {name: value for name, value in status_of(core).items() if isinstance(value, int | str)}
@@ -308,14 +313,14 @@ class _Recorder:
             self._record_outcome(request, outcome)
             end(request, outcome)
 
-        def compared_or_read(request: Request) -> None:
+        def recording_continue_cas(request: Request) -> None:
             failed = request.expected_replies == 3 and request.replies[2] is None
             self._record_outcome(request, "fail" if failed else "ok")
             compared(request)
 
         client.send = sent  # type: ignore[method-assign]
         client.finish_request = ended  # type: ignore[method-assign]
-        client.continue_cas = compared_or_read  # type: ignore[method-assign]
+        client.continue_cas = recording_continue_cas  # type: ignore[method-assign]
 
     def _record_outcome(self, request: Request, outcome: str) -> None:
         under_way = self._in_flight.pop(id(request), None)

@@ -26,10 +26,14 @@ __all__ = ["OUTCOME_LABELS", "STYLE", "Drawing", "Window", "client_name", "draw"
 MILLISECOND_NS = 1_000_000
 WIDTH = 1200
 LEFT = 92
+"""The left margin of the plot in pixels."""
 RIGHT = 28
+"""The right margin of the plot in pixels."""
 TOP = 92
+"""The y coordinate at which the schedule's lines start, below the title."""
 NODE_GAP = 108
 NODE_GAP_MANY = 84
+"""Replaces `NODE_GAP` with more than three nodes."""
 CLIENT_LANE_HEIGHT = 28
 LINE_HEIGHT = 16
 MAX_FRAMES = 700
@@ -113,8 +117,10 @@ class Drawing:
             ]
         self.operations = asked[:MAX_OPERATIONS]
         self.schedule_lines = describe_case(case)
+        """The text lines that describe the case, shown below the title."""
         self.top = TOP + (len(self.schedule_lines) + 1) // 2 * LINE_HEIGHT
         self.client_lanes = sorted({each.client for each in self.operations})
+        """The clients that get a lane, from top to bottom."""
         self.lanes_y = self.y(self.nodes) + 54
         self.axis_y = self.lanes_y + len(self.client_lanes) * CLIENT_LANE_HEIGHT
         self.close_up = wide or (window is None and len(asked) <= MAX_LABELLED_OPERATIONS)
@@ -132,6 +138,7 @@ class Drawing:
     # -- selection
 
     def _key_times(self) -> list[int]:
+        """Return the sorted times of invocations, new leaders, ends of isolations and other events."""
         recording = self.recording
         times = [each.start_ns for each in self.operations] + [
             each.start_ns for each in recording.leader_spans
@@ -206,6 +213,7 @@ class Drawing:
         return start_ns <= self.end_ns and end_ns >= self.start_ns
 
     def _arrival(self, frame: Frame) -> int:
+        """Return the frame's arrival time, or an estimate if it was lost."""
         if frame.arrival_ns >= 0:
             return frame.arrival_ns
         settings = self.recording.case.settings
@@ -320,6 +328,7 @@ class Drawing:
         return reversed(layers)
 
     def _message(self, frame: Frame, part: str) -> Markup:
+        """Draw a frame's arrow. `part` is its element ID on the interactive page."""
         x1, y1 = self.axis.x(frame.sent_ns), self.y(frame.source)
         x2, y2 = self.axis.x(self._arrival(frame)), self.y(frame.target)
         if self.close_up:

@@ -73,6 +73,7 @@ def random_settings(stream: SeededRng, kinds: set[str]) -> Settings:
     """
 
     def some(name: str, value: float) -> float:
+        """Return `value` if the fault kind `name` is enabled, otherwise 0."""
         return value if name in kinds else 0.0
 
     lease = stream.chance(0.25)
@@ -161,6 +162,7 @@ class Nemesis:
         self.world = cluster.world
         self.injected_counts: dict[str, int] = {}
         self._clock_is_wrong = False
+        """True during a "wrong-clock" fault; only one may be active at a time."""
 
     def inject(self, fault: Fault) -> None:
         """Apply a fault now, and schedule its undoing if it has one. Skip it after `heal`, or if it does not
@@ -413,6 +415,7 @@ class Nemesis:
             return catalogue
 
         def holds(catalogue: Catalogue) -> bool:
+            """Return True if the catalogue reflects the change."""
             return all(group.nodes == wanted for group in catalogue.groups_of(NAME))
 
         change = leader.host.metadata_group.change
@@ -557,6 +560,7 @@ class Nemesis:
         self.world.after(900 * MILLISECOND_NS, self._administer, PromoteMember(node))
 
     def _administer(self, operation: Operation) -> None:
+        """Submit a membership or leadership operation to the `default` group's leader, if there is one."""
         leader = self.cluster.leader()
         if leader is not None and leader.host is not None:
             leader.deliver(leader.generation, leader.host.administer, "default", operation, _ignore)

@@ -19,6 +19,7 @@ and lasts long enough.
 MISSED_WRITES_MS = 700
 """How long the minority is down, missing writes, before the power failure."""
 DISK_LOST_MS = 2000
+"""How long the node runs on the empty directory."""
 
 
 def lost_disk_episode(stream: SeededRng, nodes: int, at_ms: int) -> tuple[Fault, ...]:

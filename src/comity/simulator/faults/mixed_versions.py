@@ -19,6 +19,7 @@ from comity.store.meta import decode_meta
 from comity.store.values.records import EXPIRES, STRING
 
 PREVIOUS_FORMATS = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)
+"""The cluster format versions that the simulated previous release supports."""
 UPGRADE_FAULTS = ("upgrade", "downgrade", "finalize", "configure")
 """The kinds of fault that an upgrade consists of."""
 

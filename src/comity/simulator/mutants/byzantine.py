@@ -24,6 +24,7 @@ _digest, _enter, _start, _is_valid = (
     ByzantineCore.start,
     ByzantineCore.is_valid_block,
 )
+"""The original methods, which the mutants wrap."""
 
 NO_FAULTS_PLAN = world(Settings())
 LOSSY = world(Settings(loss=0.15, reorder=0.1))
@@ -67,6 +68,7 @@ def signed_without(**left_out: int) -> Replacement:
 def mutant(
     name: str, wrong: str, rule: str, change: Replacement, lies: str, plan: Plan = NO_FAULTS_PLAN, **more: Any
 ) -> Mutant:
+    """Build a mutant with one patch. `lies` names the attacker's misbehaviors, separated by spaces."""
     return Mutant(
         name=f"byzantine-{name}",
         wrong=wrong,

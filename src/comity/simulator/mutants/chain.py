@@ -27,8 +27,9 @@ mutant = partial(
     duration_ms=4_000,
     per_second=100,
 )
+"""Builds a `Mutant` with this protocol's defaults."""
 
-_write_view = Chain.write_view
+_original_write_view = Chain.write_view
 
 
 def caught_up_to_local_commit(self: ChainCore, now_ns: int, peer: Progress) -> bool:
@@ -59,7 +60,7 @@ def commit_without_match(self: ChainCore) -> None:
 
 def write_first_view(self: Chain) -> None:
     """Persist the initial view instead of the current one."""
-    _write_view(self)
+    _original_write_view(self)
     self.disk.effects.write[-1] = view_record(View(1, (1, 2, 3)))
 
 

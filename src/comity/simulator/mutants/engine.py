@@ -15,6 +15,7 @@ from comity.simulator.runtime.external_backend import SimulatedEngine
 from comity.simulator.settings import Fault, Settings
 
 _read, _write, _failed = SimulatedEngine.read, SimulatedEngine.write, vars(EngineCore)["_on_call_failed"]
+"""The original methods, which the mutants wrap."""
 
 
 def write_unfenced(self: SimulatedEngine, space: Space, rows: Sequence[Row]) -> list[bool]:

@@ -27,8 +27,9 @@ mutant = partial(
     duration_ms=3_000,
     per_second=150,
 )
+"""Builds a `Mutant` with this protocol's defaults."""
 
-_answer = GossipCore.reply_when_durable
+_original_reply_when_durable = GossipCore.reply_when_durable
 
 
 def follows_with_gaps(self: GossipCore, batch: Batch) -> bool:
@@ -47,7 +48,7 @@ def answer_at_once(
 ) -> None:
     """Reply without waiting for fsync."""
     own = {self.metadata.origin: self.metadata.counter} if writes else {}
-    _answer(self, None, request, reply, {**seen, **own}, writes=writes)
+    _original_reply_when_durable(self, None, request, reply, {**seen, **own}, writes=writes)
 
 
 def answer_reads_at_once(
@@ -60,7 +61,7 @@ def answer_reads_at_once(
     writes: bool,
 ) -> None:
     """Reply to reads without waiting for the data to be durable."""
-    _answer(self, turn if writes else None, request, reply, seen, writes=writes)
+    _original_reply_when_durable(self, turn if writes else None, request, reply, seen, writes=writes)
 
 
 def send_at_once(self: GossipCore, peer: NodeId, message: Gossip) -> None:

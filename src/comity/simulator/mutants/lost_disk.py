@@ -8,14 +8,15 @@ from comity.simulator.faults.lost_disk import lost_disk_episode
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import FaultSeries, quick, world
 
-_begin = WriteAheadLog.begin_incarnation
+_original_begin_incarnation = WriteAheadLog.begin_incarnation
 
 lost_disks = world(quick(), FaultSeries(3200, 3600, lost_disk_episode))
+"""A scenario in which a node repeatedly restarts on an empty disk after a power failure."""
 
 
 def begin_without_directories(self: WriteAheadLog, default_format: int = 0) -> None:
     """Forget the peers' data directory IDs on restart."""
-    _begin(self, default_format)
+    _original_begin_incarnation(self, default_format)
     self.directories.clear()
 
 

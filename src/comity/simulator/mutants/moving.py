@@ -24,15 +24,16 @@ from comity.store.migration_cursor import MigrationCursor
 from comity.store.receipts import Receipt, Receipts
 from comity.store.state_machine import StateMachine
 
-_step, _seal = MigrationWorker.step, LogSource.freeze
-_find_receipt = Receipts.find
+_original_step, _original_freeze = MigrationWorker.step, LogSource.freeze
+_original_find = Receipts.find
 _apply_batch, _propose_batches = vars(StateMachine)["_apply_batch"], vars(WritePipeline)["_propose_batches"]
+"""The original methods, which the mutants wrap."""
 
 
 def step_and_delete(self: MigrationWorker) -> None:
     """Delete the source's keys as soon as they are copied, before the catalogue records the new owner."""
     done = self.stage_done
-    _step(self)
+    _original_step(self)
     if self.stage_done and not done and self.migration.stage == FROZEN and self.migration.targets:
         self._send(self.source.group.number, [[b"FLUSHALL"]])
 
@@ -48,7 +49,7 @@ def apply_by_any_map(self: StateMachine, context: CommandContext, batch: Batch, 
 def freeze_in_memory(self: LogSource, since: int, absent: Sequence[int]) -> None:
     """Freeze the migration source, and note the freeze in the current leader's memory."""
     vars(self.group)["refuses_before"] = since
-    _seal(self, since, absent)
+    _original_freeze(self, since, absent)
 
 
 def propose_marked(
@@ -62,6 +63,7 @@ def propose_marked(
 
 
 def _marked(batch: Batch) -> bytes:
+    """Encode `batch` with shard map version 0, which marks it for rejection."""
     sets = [[b"SET", key, value] for key, value in zip(batch.keys, batch.values, strict=True)]
     commands = [*sets, *batch.commands]
     return encode_batch(
@@ -95,10 +97,10 @@ def find_by_sequence(self: Receipts, sequence: int, scope: int, digest: bytes) -
     command.
     """
     inherited = (receipt for receipt in self.inherited_receipts.values() if receipt.sequence == sequence)
-    return _find_receipt(self, sequence, scope, digest) or next(inherited, None)
+    return _original_find(self, sequence, scope, digest) or next(inherited, None)
 
 
-def _interrupted(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+def _crash_during_migration(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     down_ms = at_ms + stream.between(45, 90)
     return (
         random_fault(stream, "reshape", nodes, at_ms),
@@ -106,7 +108,7 @@ def _interrupted(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
     )
 
 
-interruptions = world(Settings(fsync_us=(1_000, 8_000)), FaultSeries(1000, 1500, _interrupted))
+interruptions = world(Settings(fsync_us=(1_000, 8_000)), FaultSeries(1000, 1500, _crash_during_migration))
 """A scenario in which all nodes crash and restart in the middle of a migration."""
 
 

@@ -16,6 +16,7 @@ Replacement = tuple[type | ModuleType, str, Any]
 """A patch: (class or module, attribute name, temporary value)."""
 
 _INHERITED = object()
+"""Stands for the original value of an attribute that the patched class only inherits."""
 
 
 class Mutant(msgspec.Struct, frozen=True, kw_only=True):

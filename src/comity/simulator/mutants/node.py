@@ -28,7 +28,9 @@ _recover, _start, _admit, _stage = (
     BatchDedupTable.admit,
     StateMachine.stage_chunk,
 )
+"""The original methods, which the mutants wrap."""
 _skipped_sequences: dict[int, set[int]] = {}
+"""The batch sequence numbers that `admit_gaps` has skipped, by `id` of the origin's row."""
 
 
 def recover_torn(segments: Iterable[tuple[str, bytes]], durable: int = 0) -> WriteAheadLog:

@@ -90,6 +90,7 @@ def _merged(chains: list[list[Operation]], required: set[int]) -> tuple[Operatio
 
 
 def _end(operation: Operation, required: set[int]) -> int:
+    """Return the operation's completion index, or `NEVER` if it is indeterminate."""
     if operation.index not in required or operation.completed is None:
         return NEVER
     return operation.completed
