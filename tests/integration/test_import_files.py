@@ -7,7 +7,15 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.support.import_sources import FAR_MS, LIBRARY, contents, fill, raw_client, source_server
+from tests.support.import_sources import (
+    FAR_MS,
+    LIBRARY,
+    contents,
+    fill,
+    fill_large,
+    raw_client,
+    source_server,
+)
 from tests.support.reference_server import encoded, server_program
 from tests.support.waiting import until
 
@@ -78,21 +86,6 @@ def rdb(*records):
 
 def record(key, value):
     return b"\0" + string(key) + string(value)
-
-
-def fill_large(client, field_ttls):
-    """Write values that are too large for one RESTORE."""
-    words = [b"%0500d" % number for number in range(300)]
-    with client.pipeline(transaction=False) as pipe:
-        pipe.set("large string", b"".join(words)).rpush("large list", *words).sadd("large set", *words)
-        pipe.hset("large hash", mapping=dict.fromkeys(words, 1)).zadd("large zset", dict.fromkeys(words, 0.1))
-        for number, word in enumerate(words, 1):
-            pipe.xadd("large stream", {"word": word}, id=number)
-        pipe.xgroup_create("large stream", "g", 0).xreadgroup("g", "c", {"large stream": ">"}, count=3)
-        pipe.xdel("large stream", 2, 300).pexpireat("large stream", FAR_MS)
-        if field_ttls:
-            pipe.execute_command("HPEXPIREAT", "large hash", FAR_MS, "FIELDS", 2, *words[:2])
-        pipe.execute()
 
 
 def check_files_of_server(program, destination, form):

@@ -90,6 +90,21 @@ def fill(client, *, field_ttls=False):
     run("XGROUP", "CREATE", "no entries", "group", 0, "MKSTREAM")
 
 
+def fill_large(client, field_ttls):
+    """Write values that are too large for one RESTORE."""
+    words = [b"%0500d" % number for number in range(300)]
+    with client.pipeline(transaction=False) as pipe:
+        pipe.set("large string", b"".join(words)).rpush("large list", *words).sadd("large set", *words)
+        pipe.hset("large hash", mapping=dict.fromkeys(words, 1)).zadd("large zset", dict.fromkeys(words, 0.1))
+        for number, word in enumerate(words, 1):
+            pipe.xadd("large stream", {"word": word}, id=number)
+        pipe.xgroup_create("large stream", "g", 0).xreadgroup("g", "c", {"large stream": ">"}, count=3)
+        pipe.xdel("large stream", 2, 300).pexpireat("large stream", FAR_MS)
+        if field_ttls:
+            pipe.execute_command("HPEXPIREAT", "large hash", FAR_MS, "FIELDS", 2, *words[:2])
+        pipe.execute()
+
+
 def contents(client, *, field_ttls=False):
     """Return the type, expiry time and value of every key in the client's database."""
     run, found = client.execute_command, {}

@@ -22,6 +22,8 @@ SCAN_COMMANDS = {"hash": b"HSCAN", "set": b"SSCAN", "zset": b"ZSCAN"}
 READABLE_TYPES = ("string", "list", "stream", *SCAN_COMMANDS)
 MAX_ID_PART = (1 << 64) - 1
 TEMPORARY_GROUP = b"comity-import"
+CLOCK_TOLERANCE_MS = 1000
+"""The most by which a time that was derived from the source's replies may differ from the local clock."""
 
 Call = Callable[[Command], Any]
 """Executes a command on the source. It raises `redis.ResponseError` for an error reply."""
@@ -101,24 +103,59 @@ def _stream_commands(call: Call, key: bytes) -> Iterator[Command]:
         counters = b"ENTRIESADDED", b"%d" % added, b"MAXDELETEDID", deleted
     setting: list[Command] = [(b"XSETID", key, last_id, *counters)] if last_id != b"0-0" else []
     yield from setting  # A group's count of read entries cannot exceed that of added entries.
+    known_ms = _first_delivery_times(call, key) if any(group[b"pending"] for group in groups) else {}
     for group in groups:
-        yield from _group_commands(call, key, group)
+        yield from _group_commands(call, key, group, known_ms.get(group[b"name"], {}))
     for entry_id in placeholders:
         yield b"XDEL", key, entry_id
     yield from setting if placeholders else ()  # XDEL has changed the highest deleted ID.
 
 
-def _group_commands(call: Call, key: bytes, group: dict[bytes, Any]) -> Iterator[Command]:
+def _group_commands(
+    call: Call, key: bytes, group: dict[bytes, Any], known_ms: dict[bytes, int]
+) -> Iterator[Command]:
     name, read = group[b"name"], group.get(b"entries-read")
     counter = () if read is None else (b"ENTRIESREAD", b"%d" % read)
     yield b"XGROUP", b"CREATE", key, name, group[b"last-delivered-id"], *counter
     for consumer in call((b"XINFO", b"CONSUMERS", key, name)):
         yield b"XGROUP", b"CREATECONSUMER", key, name, as_mapping(consumer)[b"name"]
-    for entry_id, consumer, idle_ms, deliveries in _pending(call, key, name):
-        # An entry that XNACK has released has the idle time -1. Anyone may claim it at once.
-        delivered_ms = max(1, int(time.time() * 1000) - idle_ms) if idle_ms >= 0 else 1
+    for entry_id, consumer, delivered_ms, deliveries in _deliveries(call, key, name, known_ms):
         options = b"RETRYCOUNT", b"%d" % deliveries, b"FORCE", b"JUSTID", b"TIME", b"%d" % delivered_ms
         yield b"XCLAIM", key, name, consumer, b"0", entry_id, *options
+
+
+def _first_delivery_times(call: Call, key: bytes) -> dict[bytes, dict[bytes, int]]:
+    """Return the delivery time of each group's first pending entry, by group and ID."""
+    try:
+        info = as_mapping(call((b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"1")))
+    except redis.ResponseError:  # Redis 5 rejects or ignores FULL.
+        return {}
+    groups = [as_mapping(group) for group in info[b"groups"]] if isinstance(info[b"groups"], list) else []
+    return {group[b"name"]: {row[0]: row[2] for row in group[b"pending"]} for group in groups}
+
+
+def _deliveries(
+    call: Call, key: bytes, group: bytes, known_ms: dict[bytes, int]
+) -> Iterator[tuple[bytes, bytes, int, int]]:
+    """Yield the ID, consumer, delivery time and delivery count of each pending entry.
+
+    XPENDING gives only idle times. One entry with a known delivery time reveals the instant from which they
+    count, so each page starts with the last entry of the previous one. The local clock is the fallback.
+    """
+    start = b"-"
+    while page := call((b"XPENDING", key, group, start, b"+", PAGE)):
+        now_ms = int(time.time() * 1000)
+        source_ms = known_ms.get(page[0][0], 0) + page[0][2]
+        if abs(source_ms - now_ms) <= CLOCK_TOLERANCE_MS:  # The entry may have been delivered again.
+            now_ms = source_ms
+        for entry_id, consumer, idle_ms, deliveries in page:
+            # An entry that XNACK has released has the idle time -1. Anyone may claim it at once.
+            delivered_ms = max(1, now_ms - idle_ms) if idle_ms >= 0 else 1
+            if entry_id != start:
+                yield entry_id, consumer, delivered_ms, deliveries
+        if len(page) < PAGE_ELEMENTS:
+            return
+        start, known_ms = entry_id, {entry_id: delivered_ms}
 
 
 def _pending(call: Call, key: bytes, group: bytes) -> Iterator[list[Any]]:
