@@ -37,6 +37,7 @@ from benchmarks import (
     startup,
     targets,
     transactions,
+    transfers,
 )
 from benchmarks.load import KEYS, VALUE_BYTES
 from benchmarks.systems import Before
@@ -60,6 +61,7 @@ PARTS = (
     "contention",
     "seeing",
     "backup",
+    "transfers",
     "engines",
     "dashboard",
     "byzantine",
@@ -80,7 +82,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each workload per round")
     parser.add_argument("--failovers", type=int, default=20)
-    parser.add_argument("--keys", type=int, default=1_000_000, help="keys for the startup benchmark")
+    parser.add_argument("--keys", type=int, default=1_000_000, help="keys for startup and transfers")
     parser.add_argument("--quick", action="store_true", help="2 rounds of 1 s, 5 failovers, 100,000 keys")
     parser.add_argument("--output", type=Path, default=Path("results"))
     chosen = parser.parse_args()
@@ -176,6 +178,9 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
     if "backup" in wanted:
         log("throughput cost of a backup")
         document["backup"] = backup.run(max(1, round(chosen.rounds * chosen.seconds)), log)
+    if "transfers" in wanted:
+        log("import and export on one node with small caches")
+        document["transfers"] = transfers.run(chosen.keys, log)
     if "seeing" in wanted:
         log("throughput cost of observability")
         document["seeing"] = observability.run(max(2, round(10 * chosen.rounds * chosen.seconds)), log)

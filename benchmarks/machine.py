@@ -36,6 +36,12 @@ def resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_BYTES
 
 
+def peak_resident_bytes(pid: int) -> int:
+    """Return the largest resident set size that a process has had, or 0 if it has exited and is a zombie."""
+    _, found, rest = Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")
+    return int(rest.split()[0]) * 1024 if found else 0
+
+
 def facts() -> dict[str, Any]:
     """Return the hardware and software details that benchmark results depend on."""
     processor = "unknown"

@@ -368,6 +368,21 @@ TARGETS = (
         lambda x: x < 3,
         " s",
     ),
+    *(
+        Target(
+            f"{transfer}, {what} with ten times the keys",
+            f"at most {most}x",
+            figure("transfers", transfer, "ratio", name),
+            partial(operator.ge, most),
+            "x",
+        )
+        for transfer in ("file import", "live import", "export")
+        for name, what, most in (
+            ("seconds", "time", 12),
+            ("tool_mib", "memory of the tool", 1.25),
+            ("node_mib", "memory of the node", 1.25),
+        )
+    ),
     Target("import comity", "under 0.1 s", figure("import", "median_s"), lambda x: x < 0.1, " s"),
 )
 

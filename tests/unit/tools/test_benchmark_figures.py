@@ -100,6 +100,10 @@ def test_every_target_reads_an_existing_measurement() -> None:
         "transactions": {"times": 1.0, "cpu": 1.0, "latency": 1.0},
         "engines": {"put": {"ratio": 1.0}, "get": {"ratio": 1.0}},
         "backup": {"set": 0.01, "age_s": 1.0},
+        "transfers": {
+            name: {"ratio": {"seconds": 10.0, "tool_mib": 1.0, "node_mib": 1.0}}
+            for name in ("file import", "live import", "export")
+        },
         "seeing": {way: dict.fromkeys(("set", "get"), 0.01) for way in observability.LOSSES},
         "contention": {
             "crowd": {"times": 1.0},
