@@ -17,6 +17,7 @@ from comity.simulator.runtime.event_loop import EventLoop
 from comity.workers import spread
 
 MS = 1_000_000
+"""Nanoseconds per millisecond."""
 CLIENTS = 16
 NODES = 3
 LOAD_FACTOR = 0.4
@@ -175,13 +176,13 @@ def compare_balancers(
     """
     runs = [(balancer, scene) for balancer in BALANCERS for scene in SCENARIOS]
     found = {}
-    for result in spread(_serve, runs, jobs=jobs, backend=backend):
+    for result in spread(_simulate_pair, runs, jobs=jobs, backend=backend):
         found[result.balancer, result.scene] = result
         on_progress()
     return [found[run] for run in runs], {balancer: remapped_share(balancer) for balancer in BALANCERS}
 
 
-def _serve(run: tuple[str, str]) -> BalancerResult:
+def _simulate_pair(run: tuple[str, str]) -> BalancerResult:
     return simulate_balancer(*run)
 
 

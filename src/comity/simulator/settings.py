@@ -102,6 +102,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A planned fault. `kind` names a `Nemesis` method, which defines the meaning of `nodes` and `amount`."""
 
     at_ms: int | float
+    """The start time, relative to the start of the workload."""
     kind: str
     nodes: tuple[int, ...] = ()
     duration_ms: int = 0

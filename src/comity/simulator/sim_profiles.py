@@ -95,21 +95,21 @@ def _strongest_level(protocol: Protocol | KeyedProtocol, options: dict[str, Any]
 
 
 _PROTOCOLS = load()
-_DECLARED = {
+_DECLARED_BY_PROTOCOL = {
     name: getattr(module, "TRIALS", (Declared(),)) for name, module in beside("sim_profiles").items()
 }
-_ALL = {
+_BUILT_IN_PROFILES = {
     trial.name: trial
     for name, protocol in _PROTOCOLS.items()
-    for trial in (with_defaults(protocol, each) for each in _DECLARED.get(name, (Declared(),)))
+    for trial in (with_defaults(protocol, each) for each in _DECLARED_BY_PROTOCOL.get(name, (Declared(),)))
 }
 TRIALS = {
     name: trial
-    for name, trial in _ALL.items()
+    for name, trial in _BUILT_IN_PROFILES.items()
     if not trial.special and _PROTOCOLS[trial.replication].promise is not None
 }
 """The main profiles of the protocols that declare guarantees, by name."""
-VARIANTS = {name: trial for name, trial in _ALL.items() if trial.special}
+VARIANTS = {name: trial for name, trial in _BUILT_IN_PROFILES.items() if trial.special}
 """Additional profiles, whose workloads each target one weak spot."""
 INCLUDED: dict[str, Trial] = {}
 """Profiles of external protocols, registered by `plugins.include`."""
@@ -120,4 +120,8 @@ def trial_of(name: str, protocols: dict[str, Protocol | KeyedProtocol] | None = 
 
     Raises `KeyError` if there is neither.
     """
-    return _ALL.get(name) or INCLUDED.get(name) or with_defaults((protocols or {})[name], Declared())
+    return (
+        _BUILT_IN_PROFILES.get(name)
+        or INCLUDED.get(name)
+        or with_defaults((protocols or {})[name], Declared())
+    )

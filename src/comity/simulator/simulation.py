@@ -46,6 +46,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     trace_hash: str
     simulated_ms: int
     events: int
+    """The number of events that the simulator's event loop ran."""
     operations: dict[str, int]
     """The number of client operations by outcome: "ok", "fail" or "info" (indeterminate)."""
     faults: dict[str, int]
@@ -150,6 +151,7 @@ class Simulation:
         self.nemesis = Nemesis(self.cluster)
         self.tracking_clients: list[TrackingClient] = []
         self.began_ns = 0
+        """Virtual time at which the workload started."""
         self.records_timing = False
         """Whether to record the run's random timing choices; see `runtime.recorded_choices`."""
         self.recovers = True
@@ -182,6 +184,7 @@ class Simulation:
         )
 
     def _start(self) -> None:
+        """Boot the cluster, and run the whole phase of workload and faults."""
         for process in self.cluster.processes.values():
             process.boot()
         for client in self.clients.values():
@@ -343,6 +346,7 @@ class Simulation:
         return next((reason for found in groups if (reason := self._group_blocker(live, found))), None)
 
     def _group_blocker(self, live: list[Process], found: GroupSpec) -> str | None:
+        """Return why the group `found` has not converged yet, or None if it has."""
         if found.view.outgoing:
             return f"the keyspace is still migrating from nodes {found.view.outgoing} to {found.view.nodes}"
         for process in live:

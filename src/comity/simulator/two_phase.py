@@ -49,6 +49,7 @@ TITLES = {
     COMITY: "comity's two-phase commit: participants finish without the coordinator",
 }
 LOCK_COLOUR = 3
+"""The index of the colour for locks, passed as the term of a `LeaderSpan`."""
 COLOURS = {"prepare": "#1c7ed6", "vote": "#2f9e44", "outcome": "#e8590c", "question": "#c2255c"}
 
 
@@ -81,6 +82,7 @@ class _Scenario:
         self.frames: list[Frame] = []
         self.events: list[tuple[int, int, str]] = [(0, node, "boot") for node in range(1, NODES + 1)]
         self.locks: list[LeaderSpan] = []
+        """The periods in which a key is locked, stored as leader spans so that diagrams draw them."""
         self.transaction = RecordedOperation(1, 1, "transfer money", BEGINS_MS * MILLISECOND_NS)
         self.other_reads = [
             RecordedOperation(node, node, f"read key {node}", READS_AT_MS * MILLISECOND_NS)

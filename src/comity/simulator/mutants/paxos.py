@@ -30,6 +30,7 @@ mutant = partial(
     duration_ms=3_000,
     per_second=100,
 )
+"""Builds a `Mutant` with this protocol's defaults."""
 
 
 def base_of_first(self: ProposerTable, proposer: Proposer) -> bytes | None:

@@ -31,8 +31,10 @@ mutant = partial(
     duration_ms=4_000,
     per_second=100,
 )
+"""Builds a `Mutant` with this protocol's defaults."""
 
 _admits, _write = PrimaryBackupCore.admits_message, ViewState.write_hard_state
+"""The original methods, which the mutants wrap."""
 
 
 def acknowledge_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, message: Any) -> bool:

@@ -17,21 +17,22 @@ from comity.simulator.mutants.plans import MS, FaultSeries, World, often, quick,
 from comity.simulator.settings import Fault, Settings
 
 mutant = partial(Mutant, unaudited=RaftCore, nodes=3, duration_ms=8_000, per_second=12, trial="raft-quiet")
+"""Builds a `Mutant` with this module's defaults."""
 
-_end, _serves_at_once = Quiescence.end, RaftCore.can_read_under_lease
+_original_end, _original_can_read = Quiescence.end, RaftCore.can_read_under_lease
 
 
 def wake_only_leader(self: Quiescence, now_ns: int, leader_alive: bool = True) -> None:
     """End quiescence on the leader only, never on a follower."""
     if self.elections.role is LEADER:
-        _end(self, now_ns, leader_alive)
+        _original_end(self, now_ns, leader_alive)
 
 
 def forget_leader_contact(self: Quiescence, now_ns: int, leader_alive: bool = True) -> None:
     """Make a follower forget its last leader contact when the leader's node becomes unreachable."""
     if self.quiesced and not leader_alive:
         self.elections.leader_contact_ns = LONG_AGO_NS
-    _end(self, now_ns, leader_alive)
+    _original_end(self, now_ns, leader_alive)
 
 
 def permanent_failure(stream: SeededRng, nodes: int, duration_ms: int) -> World:
@@ -80,7 +81,7 @@ MUTANTS: tuple[Mutant, ...] = (
             (
                 RaftCore,
                 "can_read_under_lease",
-                lambda core, now_ns: core.quiescence.quiesced or _serves_at_once(core, now_ns),
+                lambda core, now_ns: core.quiescence.quiesced or _original_can_read(core, now_ns),
             ),
         ),
         plan=paused_and_isolated,

@@ -28,9 +28,11 @@ mutant = partial(
     duration_ms=3_000,
     per_second=100,
 )
+"""Builds a `Mutant` with this protocol's defaults."""
 
 _required_reads, _required_acks = QuorumCore.required_reads, QuorumCore.required_acks
 _preference_lists, _send_copy = QuorumCore.preference_lists, Handoff.send_copy
+"""The original methods, which the mutants wrap."""
 
 
 def all_agree(self: QuorumCore, pending: PendingOperation, phase: Phase, copy: Copy) -> bool:
@@ -80,6 +82,7 @@ long_partitions = world(
 
 
 def _write_alone(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+    """Isolate a node and slow its disk, then crash it."""
     node = 1 + stream.below(nodes)
     return (
         Fault(at_ms=at_ms, kind="slow-disk", nodes=(node,), duration_ms=200, amount=200),

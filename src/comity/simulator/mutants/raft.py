@@ -29,6 +29,7 @@ class TruncatingLog(DurableLog):
 
 
 _write_hard_state, _start = Elections.write_hard_state, RaftCore.start
+"""The original methods, which the mutants wrap."""
 
 
 def write_no_vote(self: Elections) -> None:

@@ -13,15 +13,21 @@ from comity.simulator.settings import Settings
 from comity.store import state_machine
 from comity.store.txn_table import PreparedTxn, TxnTable
 
-_end, _keep, _blocks, _encode = TxnTable.record_outcome, TxnTable.prepare, TxnTable.blocks, TxnTable.encode
+_record_outcome, _prepare, _blocks, _encode = (
+    TxnTable.record_outcome,
+    TxnTable.prepare,
+    TxnTable.blocks,
+    TxnTable.encode,
+)
 _decide = vars(CommitProtocol)["_decide"]
+"""The original methods, which the mutants wrap."""
 
 
 def end_again(
     self: TxnTable, name: Name, committed: bool, participants: Sequence[int], now_ms: int
 ) -> PreparedTxn | None:
     """Apply a transaction again each time its outcome is repeated."""
-    vote = _end(self, name, committed, participants, now_ms)
+    vote = _record_outcome(self, name, committed, participants, now_ms)
     done: dict[Name, PreparedTxn] = vars(vars(TxnTable)["_readers"].__get__(self)).setdefault("done", {})
     if vote is not None:
         done[name] = vote
@@ -32,7 +38,7 @@ def end_and_forget(
     self: TxnTable, name: Name, committed: bool, participants: Sequence[int], now_ms: int
 ) -> PreparedTxn | None:
     """Forget a transaction's outcome as soon as it is applied."""
-    vote = _end(self, name, committed, participants, now_ms)
+    vote = _record_outcome(self, name, committed, participants, now_ms)
     self.outcomes.pop(name, None)
     return vote
 
@@ -40,7 +46,7 @@ def end_and_forget(
 def prepare_without_read_locks(self: TxnTable, name: Name, vote: PreparedTxn) -> None:
     """Lock only the written keys."""
     vote.reads = []
-    _keep(self, name, vote)
+    _prepare(self, name, vote)
 
 
 def blocks_writes(self: TxnTable, keys: Collection[bytes] | None, writes: bool) -> bool:

@@ -19,28 +19,30 @@ from comity.store.values.node import Node
 from comity.store.values.rows import Rows
 from comity.store.values.tree import Path, Tree
 
-_start, _begin_value, _forget = Host.__init__, Rows.allocate_value_id, Rows.delete_value
-_begin_rows = Rows.__init__
-_changed, _tried = vars(TrackingTable)["_on_change"], vars(BlockedClients)["_on_reply"]
+_host_init, _allocate_value_id, _delete_value = Host.__init__, Rows.allocate_value_id, Rows.delete_value
+_rows_init = Rows.__init__
+_tracking_on_change, _blocked_on_reply = vars(TrackingTable)["_on_change"], vars(BlockedClients)["_on_reply"]
+"""The original methods, which the mutants wrap."""
 _free_value_ids: dict[int, list[int]] = {}
+"""The IDs of deleted values that `reuse_value_id` hands out again, by `id` of their `Rows`."""
 
 
 def init_without_free_ids(self: Rows, *arguments: Any) -> None:
     """Clear the free IDs left by an earlier object at the same address, possibly from another simulation."""
     _free_value_ids.pop(id(self), None)
-    _begin_rows(self, *arguments)
+    _rows_init(self, *arguments)
 
 
 def forget_and_free_id(self: Rows, value: int) -> None:
     """Make the ID of a deleted value available for reuse."""
-    _forget(self, value)
+    _delete_value(self, value)
     _free_value_ids.setdefault(id(self), []).append(value)
 
 
 def reuse_value_id(self: Rows) -> int:
     """Give a new value the ID of a deleted one, if there is any."""
     free = _free_value_ids.get(id(self))
-    return free.pop() if free else _begin_value(self)
+    return free.pop() if free else _allocate_value_id(self)
 
 
 def inserted_uncounted(self: Tree, path: Path, leaf: Node, at: int, size: int, value: Any) -> None:
@@ -63,7 +65,7 @@ def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) ->
         finally:
             context.now_ms = stamped
 
-    _start(self, *arguments, **options)
+    _host_init(self, *arguments, **options)
     for group in self.router.log_replicas():
         machine = group.machine
         machine.read = partial(read, machine.read, vars(machine)["_context"])  # type: ignore[method-assign]
@@ -76,14 +78,14 @@ def ignore_disconnect(self: BlockedClients, connection: Any) -> None:
 def retry_indeterminate_pop(self: BlockedClients, waiter: Any, replies: list[bytes]) -> list[bytes] | None:
     """Treat a pop with an unknown outcome as a definite failure, so that it is retried."""
     unknown = replies[0].startswith(b"-INDETERMINATE")
-    answer: list[bytes] | None = _tried(self, waiter, [NO_QUORUM] if unknown else replies)
+    answer: list[bytes] | None = _blocked_on_reply(self, waiter, [NO_QUORUM] if unknown else replies)
     return answer
 
 
 def invalidate_first_only(self: TrackingTable) -> None:
     """Invalidate only the first of the keys that a log entry changed."""
     self.context.changes.changes_by_command = self.context.changes.changes_by_command[:1]
-    _changed(self)
+    _tracking_on_change(self)
 
 
 def empty_read_set(self: ScriptExecutor, trial: Any, group: Any) -> list[Any]:

@@ -14,7 +14,7 @@ from comity.simulator.mutants.mutation import Mutant
 from comity.simulator.mutants.plans import World
 from comity.simulator.settings import Settings
 
-_start = Host.__init__
+_original_init = Host.__init__
 
 
 def rolling(stream: SeededRng, nodes: int, duration_ms: int) -> World:
@@ -24,7 +24,7 @@ def rolling(stream: SeededRng, nodes: int, duration_ms: int) -> World:
 
 def start_with_newest(self: Host, *arguments: Any, **options: Any) -> None:
     """Create a node that writes the newest format it supports, regardless of its peers."""
-    _start(self, *arguments, **options)
+    _original_init(self, *arguments, **options)
     self.context.format = self.config.formats.newest
 
 

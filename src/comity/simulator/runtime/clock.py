@@ -21,9 +21,12 @@ class NodeClock:
 
     def __init__(self, now_ns: int, monotonic_ns: int, wall_ms: int, drift_ppm: int = 0) -> None:
         self._anchor_ns = now_ns
+        """The virtual time at which the monotonic clock read `_monotonic_ns`."""
         self._monotonic_ns = monotonic_ns
         self._rate = PPM_SCALE + drift_ppm
+        """The monotonic clock's speed; `PPM_SCALE` means no drift."""
         self._wall_anchor_ns = now_ns
+        """The virtual time at which the wall clock read `_wall_ms`."""
         self._wall_ms = wall_ms
         self._wall_rate = PPM_SCALE + drift_ppm
 

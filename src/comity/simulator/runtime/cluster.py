@@ -37,6 +37,7 @@ class Cluster(Environment):
         """Counter key -> [acknowledged INCRs, INCRs with an unknown outcome]."""
         self.collection_checker = CollectionChecker()
         self._next_process = 0
+        """The last history process ID allocated; unrelated to `processes`."""
 
     def leader(self) -> Process | None:
         """Return the unpaused leader of the keyspace under test, or else of the metadata group, or None.
@@ -83,6 +84,7 @@ class Cluster(Environment):
         return all(self._survives_in(newest, group, number, lost) for group in groups)
 
     def _survives_in(self, newest: Host, found: GroupSpec, number: int, lost: set[int]) -> bool:
+        """Return True if group `found` survives losing node `number`. `newest` has the latest catalogue."""
         hosts = [process.host for process in self.processes.values() if process.host is not None]
         if number not in found.view.nodes:
             return True
@@ -110,6 +112,7 @@ class Cluster(Environment):
         return process.host is not None and not process.paused and 2 * len(joined) >= len(self.processes) - 1
 
     def _removes_members(self) -> bool:
+        """Return True if the case has a fault that removes members."""
         return any(fault.kind in ("remove", "replace") for fault in self.case.faults)
 
     # -- clients

@@ -168,6 +168,7 @@ def _notify_disconnected(client: ClientEndpoint, connection: int) -> None:
 
 
 def _check_round_trip(envelopes: list[Envelope]) -> None:
+    """Raise `ViolationFound` unless a frame survives encoding and decoding unchanged."""
     frames = FrameParser().feed(encode_frame(envelopes))
     if [tuple(message) for message in frames[0]] != [tuple(envelope) for envelope in envelopes]:
         raise ViolationFound("format", "a frame changed when it was encoded and decoded")

@@ -11,6 +11,7 @@ from typing import Any
 TRACE_BUFFER_BYTES = 16 << 10
 """Trace data is hashed in chunks of about this size."""
 _EVENT = struct.Struct("<QQ")
+"""The encoding of an event's (time, sequence number) in the trace."""
 
 
 class EventLoop:

@@ -43,6 +43,7 @@ class SimulatedEngine:
         """Storage namespace -> its fencing epoch."""
         self.rows: dict[str, dict[bytes, Row]] = {}
         self.version = 0
+        """The number of write calls so far, which is the version given to the rows of the latest."""
 
     def inspect(self) -> Findings:
         """Report an empty configuration."""
@@ -53,6 +54,7 @@ class SimulatedEngine:
         self.fences[space.name] = max(space.epoch, self.fences.get(space.name, 0))
 
     def _rows(self, space: Space) -> dict[bytes, Row]:
+        """Check the fencing epoch of `space`, and return its rows."""
         space.check(self.fences.get(space.name))
         return self.rows.setdefault(space.name, {})
 

@@ -125,6 +125,7 @@ class Network:
         self.check_sampled_frame: Callable[[list[Envelope]], None] | None = None
         """If set, called with about one frame in 64."""
         self.timing: Timing | None = None
+        """Records or replays timing choices; None if the run does neither."""
         self._seed = seed
         self._jitter_ns = settings.jitter_us * MICROSECOND_NS
 
@@ -154,6 +155,7 @@ class Network:
         return link.latency_ns if self.settings.latencies_us else self.settings.latency_us * MICROSECOND_NS
 
     def _duration_ns(self, kind: DelayKind, link: Link, least_ns: int, more_ns: int) -> int:
+        """Return `least_ns + more_ns`, unless `timing` dictates another duration."""
         if self.timing is None:
             return least_ns + more_ns
         return self.timing.duration_ns(kind, link.source, link.target, least_ns, least_ns + more_ns)
@@ -187,6 +189,7 @@ class Network:
     def _deliver(
         self, link: Link, envelopes: list[Envelope], scripted: Delay | None, kind: DelayKind
     ) -> None:
+        """Schedule a frame's arrival. `scripted` is the case's `Delay` for it, if any."""
         world, stream, timing = self.world, link.stream, self.timing
         if timing and timing.steady:
             delay = self._min_latency_ns(link)

@@ -83,6 +83,7 @@ class Process:
         self.number = number
         seed = self.case.seed
         self.stream = SeededRng(seed, f"process {number}")
+        """This machine's random number generator."""
         settings = self.case.settings
         most = settings.drift_ppm
         drift = (
@@ -121,6 +122,7 @@ class Process:
         """(term, vote, is leader) in the `default` group when the crash triggers were last checked."""
         self.processor = Processor(settings.speeds[number - 1]) if settings.speeds else None
         self._machine = Machine({"zone": settings.zones[number - 1]}) if settings.zones else UNLABELLED
+        """The node's placement labels, such as its zone."""
 
     @property
     def directory(self) -> str:
@@ -467,6 +469,7 @@ class Process:
     # -- time
 
     def _duration_ns(self, kind: DelayKind, between_us: tuple[int, int], slow: int) -> int:
+        """Draw a duration from the range `between_us`, times `slow`, unless the case's timing fixes it."""
         low, high = between_us
         drawn_ns = self.stream.between(low, high) * MICROSECOND_NS * slow
         timing = self.environment.network.timing
@@ -553,6 +556,7 @@ class Process:
         self.world.after(delay, self._job_done, self.generation, job, late)
 
     def _job_done(self, generation: int, job: Job, run: bool) -> None:
+        """Report a storage job as done. With `run`, it has not been executed yet, so execute it first."""
         if generation != self.generation or self.host is None:
             return
         if run:

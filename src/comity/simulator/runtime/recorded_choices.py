@@ -40,6 +40,7 @@ class Timing:
     def __init__(self, world: EventLoop, case: Case, codecs: Mapping[int, Codec], recording: bool) -> None:
         self.world, self.codecs, self.recording = world, codecs, recording
         self.steady = case.settings.steady
+        """Whether random timing is off; see `Settings.steady`."""
         self.began_ns = world.now_ns
         self.recorded_delays: list[Delay] = []
         """The delays that reproduce this run's timing in a case with `Settings.steady`."""
@@ -53,7 +54,9 @@ class Timing:
         self._upcoming_delays: dict[Channel, list[Delay]] = {}
         self._active_delays: dict[Channel, list[Delay]] = {}
         self._last_lookup: dict[Channel, tuple[float, int]] = {}
+        """The time in ms of each channel's last match in `find_delay`, and its number of repeats then."""
         self._last_recorded_span: dict[Channel, tuple[int, int]] = {}
+        """The (from, to) virtual times of the start window last recorded on each channel."""
         for delay in sorted(case.delays, key=lambda delay: delay.from_ms)[::-1]:
             for peer in delay.peers or (0,):
                 self._upcoming_delays.setdefault(_channel(delay.kind, delay.node, peer), []).append(delay)
@@ -135,4 +138,5 @@ class Timing:
         )
 
     def _ms(self, time_ns: int) -> float:
+        """Convert virtual time to milliseconds since the workload started."""
         return (time_ns - self.began_ns) / MILLISECOND_NS

@@ -25,6 +25,7 @@ SOURCE = (
     "IBM Cloud VPC documentation, network latency, averages of 10 January to 8 February 2026 "
     "(published 8 February 2026), half of each round trip"
 )
+"""The provenance of the built-in latency figures."""
 
 REGIONS = ("dallas", "washington", "frankfurt", "london", "sydney", "tokyo", "sao-paulo")
 

@@ -116,6 +116,7 @@ def fails_before_recovery(case: Case, result: Result) -> bool:
 
 
 def _with_item_changed(case: Case, name: str, position: int, **changes: Any) -> Case:
+    """Return `case` with `changes` made to item `position` of its field `name`."""
     items = list(getattr(case, name))
     items[position] = replace(items[position], **changes)
     return replace(case, **{name: tuple(items)})

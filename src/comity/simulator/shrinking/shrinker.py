@@ -102,6 +102,7 @@ class _Shrinker:
         self.runs = 1
         self._max_runs = limit
         self._expired = expired
+        """Returns True once the time budget is used up."""
         self._progress = progress
         self._run = run
         self._tried_digests: set[bytes] = {_digest(case)}
@@ -170,6 +171,8 @@ class _Shrinker:
                     place += 1
 
     def _minimise_list(self, name: str) -> None:
+        """Delta-debug the case's field `name`: "faults", "operations" or "delays"."""
+
         def fails(items: Sequence[Any]) -> bool:
             return self._attempt(msgspec.structs.replace(self.case, **{name: tuple(items)}))
 
@@ -226,6 +229,7 @@ def _skip_recovery(simulation: Simulation) -> None:
 
 
 def _size(case: Case) -> tuple[int, int, int]:
+    """Return the numbers of (faults and delays, operations, nodes)."""
     return len(case.faults) + len(case.delays), len(case.operations), case.nodes
 
 

@@ -77,12 +77,14 @@ class SimulatedClient(RespConnection):
         self.world = cluster.world
         self.recorder: Recorder = cluster.recorder
         self.plan = plan
+        """The client's configuration in the case."""
         self.stream = SeededRng(cluster.case.seed, f"client {plan.number}")
         self.queued_operations: deque[Operation] = deque()
         self.in_flight: deque[Request] = deque()
         self.retries: dict[int, Request] = {}
         """Requests to be resent, by the `id` of their queued operation."""
         self.connect_attempts = 0
+        """Grows with each disconnect and reconnect attempt, so that older reconnect timers are ignored."""
         self.once_numbering = OnceNumbering(cluster, plan.number)
         self.session_counter_values: dict[str, int] = {}
         """The last value seen of each counter in the current session."""
@@ -199,6 +201,7 @@ class SimulatedClient(RespConnection):
                 self._start(operation)
 
     def _start(self, operation: Operation) -> None:
+        """Send an operation's commands, and record its invocation if a history covers it."""
         kind, key, value = operation.kind, operation.key, operation.value
         recorder = self.recorder
         process = self.cluster.new_history_process()
@@ -245,7 +248,11 @@ class SimulatedClient(RespConnection):
             # These kinds are not recorded in a history. Kinds that need linearizability become a GET on a
             # weaker connection.
             self.send(
-                Request(operation, process, [encode_command(*UNRECORDED_COMMANDS.get(kind, _get)(operation))])
+                Request(
+                    operation,
+                    process,
+                    [encode_command(*UNRECORDED_COMMANDS.get(kind, _get_command)(operation))],
+                )
             )
 
     def _weak_request(self, operation: Operation, process: int) -> Request:
@@ -269,6 +276,7 @@ class SimulatedClient(RespConnection):
         return request
 
     def _record_weak_outcome(self, request: Request, outcome: str) -> None:
+        """Record the outcome in the history of this client's level, which is below linearizable."""
         recorder = self.cluster.recorder_for(self.plan.level, request.operation.key)
         now = self.world.now_ns
         if outcome == "ok":
@@ -513,11 +521,11 @@ RECORDED_KINDS = frozenset({*PLAIN_COMMANDS, "once", "cas", "behind"})
 """The operation kinds that are recorded in the linearizability history."""
 
 
-def _get(operation: Operation) -> tuple[str | int, ...]:
+def _get_command(operation: Operation) -> tuple[str | int, ...]:
     return "GET", operation.key
 
 
-def _incr(operation: Operation) -> tuple[str | int, ...]:
+def _incr_command(operation: Operation) -> tuple[str | int, ...]:
     return "INCR", operation.key
 
 
@@ -525,9 +533,9 @@ UNRECORDED_COMMANDS: dict[str, Callable[[Operation], tuple[str | int, ...]]] = {
     "pair": lambda of: ("MSET", f"{of.key}.a", of.value, f"{of.key}.b", of.value),
     "both": lambda of: ("MGET", f"{of.key}.a", f"{of.key}.b"),
     "ttl": lambda of: ("SET", of.key, of.value, "PX", of.amount),
-    "count": _incr,
-    "bump": _incr,
-    "tally": _incr,
+    "count": _incr_command,
+    "bump": _incr_command,
+    "tally": _incr_command,
     "drop": lambda of: ("DEL", of.key),
 }
 """Operation kind -> its command, for operations outside any history. Other kinds send a GET."""

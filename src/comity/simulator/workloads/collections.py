@@ -17,6 +17,7 @@ from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Operation
 
 Words = tuple[str | int, ...]
+"""A command as its name and arguments."""
 
 COMMANDS = {
     "hash": (

@@ -160,6 +160,7 @@ def _choose_register_kind_and_key(stream: SeededRng, client: Client, trial: Tria
 
 
 def _weighted(stream: SeededRng, kinds: tuple[tuple[str, int], ...]) -> str:
+    """Pick one of the (kind, weight) pairs at random by weight, and return its kind."""
     draw = stream.below(sum(weight for _, weight in kinds))
     for kind, weight in kinds:
         if draw < weight:

@@ -22,6 +22,7 @@ class OnceNumbering:
         self._cluster = cluster
         self._name = f"c{client}"
         self._last_sequence: Counter[str | None] = Counter()
+        """The last sequence number used per keyspace, or under None for the single sequence."""
         self._run_creates_keyspace = not cluster.trial.prefix and any(
             each.kind == "found" for each in cluster.case.faults
         )
@@ -43,5 +44,6 @@ class OnceNumbering:
         return self._name, self._last_sequence[None], key
 
     def _upgraded(self) -> bool:
+        """Return True if every running node writes at least the format `WITH_ENTRY_FORMATS`."""
         hosts = [process.host for process in self._cluster.processes.values()]
         return all(host is None or host.context.format >= WITH_ENTRY_FORMATS for host in hosts)

@@ -87,6 +87,7 @@ class TrackingClient(RespConnection):
         self.cluster.world.after(TICK_NS // 2, self._disconnect_visitor, process, self.generation, visitor)
 
     def _disconnect_visitor(self, process: Process, generation: int, visitor: int) -> None:
+        """Close `visitor`, the extra connection that `_abandon_blocking_pop` opened."""
         self.cluster.forget_connection(visitor)
         if process.host is not None:
             process.deliver(generation, process.host.client_input.on_disconnect, visitor)

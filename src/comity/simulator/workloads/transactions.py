@@ -28,6 +28,7 @@ return redis.call('INCRBY', KEYS[2], ARGV[1])
 """
 
 Words = tuple[str | int, ...]
+"""A command as its name and arguments."""
 
 
 def random_transaction(stream: SeededRng, kind: str, number: int) -> str:
