@@ -40,6 +40,7 @@ class Node(Server):
     ) -> None:
         super().__init__(endpoint, command, log)
         self.data = data
+        """The node's data directory."""
         self.login = login
 
     def admin_get(self, path: str, timeout_s: float = 1.0) -> tuple[int, bytes] | None:
@@ -155,7 +156,7 @@ class Cluster(Servers):
         self.options = list(options)
         if self.network.can_cut_links and not secure:
             self.options.append("--insecure")  # The nodes listen on non-loopback addresses.
-        self.nodes: list[Node] = [self._node(endpoint, engine, keyspaces) for endpoint in self.endpoints]
+        self.nodes: list[Node] = [self._make_node(endpoint, engine, keyspaces) for endpoint in self.endpoints]
 
     def _create_secrets(self) -> Login:
         secrets = self.directory / "secrets"
@@ -163,7 +164,7 @@ class Cluster(Servers):
         _, password = pki_dir.create_pki_directory(secrets, "comity", hosts)
         return Login(True, pki_dir.ADMIN, password, str(secrets / tls.CA_CERTIFICATE_FILE))
 
-    def _node(self, endpoint: Endpoint, engine: str, keyspaces: Sequence[str]) -> Node:
+    def _make_node(self, endpoint: Endpoint, engine: str, keyspaces: Sequence[str]) -> Node:
         data = self.directory / f"node-{endpoint.node}"
         log = self.directory / f"node-{endpoint.node}.log"
         command = serve_command(endpoint, self._advertised_endpoints, data, engine, keyspaces) + self.options

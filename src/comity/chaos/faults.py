@@ -105,12 +105,14 @@ def _pause_majority(cluster: Servers, rng: random.Random) -> str:
 
 
 def _restart_one(cluster: Servers, rng: random.Random) -> str:
+    """Stop a random node gracefully. `Servers.restore` starts it again."""
     node = rng.choice(cluster.nodes)
     node.stop()
     return node.name
 
 
 def _restart_leader(cluster: Servers, rng: random.Random) -> str:
+    """Stop the leader gracefully. `Servers.restore` starts it again."""
     node = _leader_or_any(cluster, rng)
     node.stop()
     return node.name
@@ -257,6 +259,7 @@ class Nemesis(threading.Thread):
         self.join()
 
     def _one_round(self) -> None:
+        """Inject one or two faults, hold and heal them, and usually wait for recovery."""
         self._record_crashes()
         fault = draw_fault(self._families, self._rng, self._faults_by_family)
         events = [self._inject(fault)]

@@ -55,6 +55,7 @@ class Worker(threading.Thread):
         self.error: Exception | None = None
         self.rng = random.Random(f"{name} {seed}")
         self.sessions = 0
+        """The number of sessions (connections) begun so far."""
         self._addresses = list(addresses)
         self._timeout_s = timeout_s
         self._level = level
@@ -130,6 +131,7 @@ class _CounterClient(Worker):
         self.key = f"{keyspace}:counter{number}"
         self.acknowledged = 0
         self.unknown = 0
+        """The number of INCRs with an unknown outcome."""
 
     def run_operation(self, client: redis.Redis) -> bool:
         try:
@@ -212,6 +214,7 @@ class KeyspaceWorkload(RecordedWorkload):
     def __init__(self, addresses: Addresses, seed: int) -> None:
         super().__init__(list(TRIALS))
         self.address = addresses[0]
+        """The node through which keyspaces are created and inspected."""
         session = addresses, seed, KEYSPACE_TIMEOUT_S
         lossy = [name for name, trial in TRIALS.items() if trial.loses]
         self.counters = [

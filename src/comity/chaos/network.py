@@ -206,6 +206,7 @@ def remove_abandoned() -> None:
 
 
 def _remove_namespaces(label: str) -> None:
+    """Remove the veth pairs, namespaces and bridge of the process whose ID in hex is `label`."""
     for name in re.findall(
         rf"^\d+: ({NAME_PREFIX}{label}v\d+)[@:]", _output_of("ip", "-o", "link"), re.MULTILINE
     ):

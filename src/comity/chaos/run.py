@@ -85,46 +85,48 @@ class Run(abc.ABC):
         """Print the human-readable report."""
         console = self.console
 
-        def say(what: str, found: str) -> None:
+        def print_row(what: str, found: str) -> None:
             console.print(f"{what:24}{found}", markup=False)
 
         account, report = judgement.account, judgement.report
         ok, fail, info = (self.counts[outcome] for outcome in (Outcome.OK, Outcome.FAIL, Outcome.INFO))
-        say("operations", f"{ok:,} acknowledged, {fail:,} failed, {info:,} with unknown outcome")
+        print_row("operations", f"{ok:,} acknowledged, {fail:,} failed, {info:,} with unknown outcome")
         kinds = Counter(event.kind for event in self.events)
-        say("faults", ", ".join(f"{kind} {count}" for kind, count in sorted(kinds.items())) or "none")
-        say("longest write outage", f"{judgement.outage_ns / 1e9:.2f} s, including periods without a quorum")
-        say(
+        print_row("faults", ", ".join(f"{kind} {count}" for kind, count in sorted(kinds.items())) or "none")
+        print_row(
+            "longest write outage", f"{judgement.outage_ns / 1e9:.2f} s, including periods without a quorum"
+        )
+        print_row(
             "slowest recovery",
             f"{judgement.recovery_ns / 1e9:.2f} s from the end of a fault to the next write",
         )
         lost = f"{len(account.problems)} not accounted for" if account.problems else "all accounted for"
-        say("acknowledged writes", f"{account.acknowledged:,}, {lost}")
-        say(
+        print_row("acknowledged writes", f"{account.acknowledged:,}, {lost}")
+        print_row(
             "linearizable",
             f"{report.status.value}: {report.operations:,} operations on {report.keys:,} keys, "
             f"checked in {report.seconds:.1f} s",
         )
         for level, analysis in judgement.levels.items():
             results = ", ".join(f"{model} {status.value}" for model, status in analysis.models.items())
-            say(f"level {level}", f"{analysis.operations:,} operations: {results}")
+            print_row(f"level {level}", f"{analysis.operations:,} operations: {results}")
         for name, analysis in judgement.keyspaces.items():
             results = ", ".join(f"{model} {status.value}" for model, status in analysis.models.items())
-            say(name, f"{analysis.operations:,} operations: {results}")
+            print_row(name, f"{analysis.operations:,} operations: {results}")
         for name, loss in judgement.losses.items():
-            say(name, loss)
-        say("replicas", _digest_line(judgement))
-        say("history", str(self.history_file))
+            print_row(name, loss)
+        print_row("replicas", _digest_line(judgement))
+        print_row("history", str(self.history_file))
         if self.cluster.keep:
-            say("data and logs kept", str(self.cluster.directory))
+            print_row("data and logs kept", str(self.cluster.directory))
         for problem in judgement.problems[:MAX_SHOWN_PROBLEMS]:
-            console.print(f"\n[red]✗[/red] {_escaped(problem)}")
+            console.print(f"\n[red]✗[/red] {_escape_markup(problem)}")
         if len(judgement.problems) > MAX_SHOWN_PROBLEMS:
             console.print(
                 f"\n... and {len(judgement.problems) - MAX_SHOWN_PROBLEMS:,} more; --json shows them all"
             )
         if judgement.status is Status.UNKNOWN:
-            console.print(f"\nunknown: {_escaped(report.explanation)}")
+            console.print(f"\nunknown: {_escape_markup(report.explanation)}")
         words = {
             exit_codes.HELD: f"[green]valid[/green]: {self.valid_suffix}",
             exit_codes.BROKEN: f"[red]violation[/red]{self.violation_suffix} "
@@ -145,5 +147,5 @@ def _digest_line(judgement: RunVerdict) -> str:
     return f"DIFFERENT at index {index:,}"
 
 
-def _escaped(text: str) -> str:
+def _escape_markup(text: str) -> str:
     return text.replace("[", "\\[")

@@ -31,6 +31,7 @@ from comity.checkers.recorder import Recorder
 
 READ_BATCH_SIZE = 500
 READ_TIMEOUT_S = 60.0
+"""How long the final reads keep being retried."""
 TIMEOUTS_S = (2.0, 7.0)
 """Client timeouts: one shorter and one longer than the node's own request deadline."""
 

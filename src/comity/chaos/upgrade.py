@@ -86,6 +86,7 @@ class UpgradeNemesis(Nemesis):
         self._earlier_package = cluster.nodes[0].package
         self._initial_format_version = max(self._reported_format_versions())
         self._passes = 0
+        """The number of sweeps begun. Odd ones upgrade the nodes, and even ones roll them back."""
         self._remaining_nodes: list[Node] = []
         """The nodes that the current upgrade or rollback has not yet restarted on the other release."""
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 READ, WRITE = "read", "write"
 INVOKED, ANSWERED, REFUSED, UNKNOWN = "asked", "answered", "refused", "unknown"
+"""The values of `Call.stage`."""
 
 
 class Violation(Exception):
@@ -92,6 +93,7 @@ class SafetyMonitor(NamedTuple):
         return self._on_invoke(fact.operation) if fact.stage == INVOKED else self._on_complete(fact)
 
     def _on_invoke(self, operation: Operation) -> SafetyMonitor:
+        """Add a pending operation, and every state reachable by linearizing pending operations."""
         pending, ways = self.pending | {operation}, set(self.register_states)
         for _ in pending:
             for value, done in list(ways):
@@ -101,6 +103,7 @@ class SafetyMonitor(NamedTuple):
         return self._replace(pending=pending, register_states=frozenset(ways))
 
     def _on_complete(self, call: Call) -> SafetyMonitor:
+        """Keep only the register states that agree with the completion. Raises `Violation` if none does."""
         operation = call.operation
         if call.stage == ANSWERED:
             effect = (operation, operation.number if operation.kind == WRITE else call.value)

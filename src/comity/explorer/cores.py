@@ -92,6 +92,7 @@ class MemoryCells:
     """An in-memory implementation of `Cells`, the key-value storage of a leaderless protocol's core."""
 
     full = False
+    """Whether the storage is out of space, which it never is here."""
 
     def __init__(self, cells: dict[bytes, bytes]) -> None:
         self.cells, self.changed = cells, False

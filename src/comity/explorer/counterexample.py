@@ -30,6 +30,7 @@ STYLE_BY_EVENT = {
     SYNC: ("syncs its write to disk", GREY),
     CRASH: ("crashes and restarts", RED),
 }
+"""The (description template, colour) of each kind of event."""
 LANE, ROW, TOP, COLUMNS, LETTER = 90, 16, 80, 100, 7
 """Layout: the distance between nodes, the line height and the top margin in pixels, the characters per line,
 and a character's width in pixels.
@@ -48,6 +49,7 @@ class Line:
     facts: list[str]
     """The client responses and decisions that the step produces."""
     sender: int = 0
+    """The node that sent the received message, or 0 if the step receives none."""
     sent_in: int = 0
     """The 1-based step that sent the received message, or 0 if it was sent at startup."""
 

@@ -17,6 +17,7 @@ from comity.explorer.checker import INVOKED, UNKNOWN, Call, Operation, Violation
 from comity.explorer.model import Model, Node, Turn, Unexplorable
 
 RECEIVE, REQUEST, TIMEOUT, SYNC, CRASH = "receive", "request", "timeout", "sync", "crash"
+"""The kinds of input event, each the name of the `Model` method that handles it."""
 MAX_SYMMETRIC_NODES = 5
 """Symmetry reduction permutes at most this many nodes (the last ones), since it tries every permutation."""
 DETERMINISM_CHECKS = 50
@@ -39,6 +40,7 @@ class InputEvent:
     """An input event for one node. Instances are interned."""
 
     number: int
+    """A serial number, assigned on interning."""
     node: Node
     method: str
     """The name of the `Model` method that handles the event."""
@@ -65,6 +67,7 @@ class LocalState:
     """An interned `NodeState`, with its cached transitions and its image under each node permutation."""
 
     number: int
+    """A serial number, assigned on interning."""
     node_state: NodeState
     images: tuple[LocalState, ...] = ()
     reactions: dict[InputEvent, Reaction | None] = field(default_factory=dict)
@@ -230,6 +233,7 @@ class Reactions:
         return own
 
     def _permuted_reaction(self, reaction: Reaction | None, place: int) -> object:
+        """Return a comparable form of `reaction` under the node permutation `renamings[place]`."""
         return reaction and (
             self.local_images(reaction.after)[place],
             Counter(self.event_images(each)[place] for each in reaction.sent),
@@ -257,6 +261,7 @@ class Reactions:
         return self._reaction(turn, NodeState(node, state, waiting, latest))
 
     def _reaction(self, turn: Turn, node_state: NodeState) -> Reaction:
+        """Build the `Reaction` from a turn's output, updating the node's pending operations."""
         facts, waiting = [], node_state.waiting
         for fact in turn.facts:
             if isinstance(fact, Call):

@@ -17,6 +17,7 @@ from comity.explorer.reactions import Asymmetric, NotIgnorable, Reactions
 from comity.explorer.space import Component, SharedState, StateSpace, Step
 
 HELD, BROKEN, UNDECIDED, NOTHING_TESTED = "held", "broken", "undecided", "nothing tested"
+"""The values of `Result.verdict`."""
 MAX_SUBSUMPTION_CHECKS = 256
 """Maximum number of visited states against which a new state is tested for subsumption. Only states that
 differ from it in in-flight messages alone are candidates.
@@ -135,6 +136,7 @@ def _search(
     reduction: bool,
     watch: Callable[[Result], str],
 ) -> None:
+    """Run one search, filling in `result`. `reduction` enables sleep sets and subsumption."""
     components, shared = space.initial_state()
     if violation := shared.violation or space.check_invariant(components):
         _record_violation(result, violation, None)

@@ -80,6 +80,7 @@ class SharedState:
     """
 
     observed: Any
+    """The safety monitor's state; see `Model.observe`."""
     remaining_bounds: Bounds
     keys: tuple[int, ...]
     """For each node permutation, the ID of this state under that permutation."""
@@ -180,6 +181,7 @@ class StateSpace:
         return ""
 
     def _enabled_steps(self, component: Component, cost: str, number: int) -> list[Step]:
+        """Return the node's steps that consume the bound `cost`. `number` is that of the next operation."""
         local, node, make = component.local, component.local.node_state.node, self.reactions.event
         if cost == OPERATIONS:
             events = [make(node, REQUEST, Operation(kind, number)) for kind in self.model.requests]
@@ -202,6 +204,7 @@ class StateSpace:
         return self.ids_by_value.setdefault(typed_key(value), len(self.ids_by_value))
 
     def _component(self, local: LocalState, messages: Iterable[InputEvent]) -> Component:
+        """Return the interned component for a local state and its messages, dropping ignorable ones."""
         reactions, kept = self.reactions, []
         for message in messages:
             if self.is_droppable(self.model.kind(message.arguments[1])) and not reactions.reaction_to(
@@ -223,6 +226,7 @@ class StateSpace:
         return self.components[local, inbox]
 
     def _observe(self, observed: Any, facts: Iterable[Hashable]) -> tuple[Any, str]:
+        """Feed `facts` to the safety monitor, and return its new state and the violation, or ""."""
         try:
             for fact in facts:
                 observed = self.model.observe(observed, fact)
@@ -233,6 +237,7 @@ class StateSpace:
         return observed, ""
 
     def _shared_state(self, before: Any, facts: tuple[Hashable, ...], left: Bounds) -> SharedState:
+        """Return the interned shared state after the monitor, in state `before`, has seen `facts`."""
         observed, violation = self._observe(before, facts)
         if violation:
             return SharedState(None, left, (), [], violation)

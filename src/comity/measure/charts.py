@@ -53,9 +53,9 @@ def pacelc(measured: Sequence[Measurement], promises: Mapping[str, Guarantees], 
     and read staleness during a partition.
     """
     bottom = TOP + ROW * len(measured)
-    latency = _logarithmic(LEFT, 300, 0.1, 3_000, "median latency per region (ms, log scale)")
+    latency = _logarithmic_axis(LEFT, 300, 0.1, 3_000, "median latency per region (ms, log scale)")
     availability = Axis(x=590, width=190, low=0, high=100, ticks=(0, 50, 100), unit="% of requests")
-    stale = _logarithmic(842, 220, 10, 100_000, "age of the stalest read (ms, log scale)")
+    stale = _logarithmic_axis(842, 220, 10, 100_000, "age of the stalest read (ms, log scale)")
     parts = [*latency.draw(TOP, bottom), *availability.draw(TOP, bottom), *stale.draw(TOP, bottom)]
     first = measured[0]
     title = f"PACELC, measured: {first.replicas} replicas, topology {first.topology}"
@@ -126,6 +126,7 @@ def _row(
 
 
 def _staleness(y: float, colour: str, side: Side, stale: Axis) -> Iterable[Markup]:
+    """Draw the age of a side's stalest read, or a mark if no read was stale or none succeeded."""
     reads = side.whole.reads
     if not reads.available:
         yield text(stale.x, y + 4, "–", "small", "middle")
@@ -142,7 +143,7 @@ def failover(gaps: Sequence[FailoverSummary], *, deadline_ms: int, topology: str
     kinds = list(dict.fromkeys(gap.kind for gap in gaps))
     top, row, left = 120, 52, 204
     bottom = top + row * len(kinds)
-    axis = _logarithmic(left, 560, 1, 10_000, "time without an acknowledged write (ms, log scale)")
+    axis = _logarithmic_axis(left, 560, 1, 10_000, "time without an acknowledged write (ms, log scale)")
     hits = max(gap.hits for gap in gaps)
     title = "Failover time for writes when one node is killed"
     parts = [
@@ -183,7 +184,7 @@ def failover(gaps: Sequence[FailoverSummary], *, deadline_ms: int, topology: str
     return document(left + 664, bottom + 56, title, parts)
 
 
-def _logarithmic(x: float, width: float, low: float, high: float, unit: str) -> Axis:
+def _logarithmic_axis(x: float, width: float, low: float, high: float, unit: str) -> Axis:
     ticks = []
     tick = low
     while tick <= high * 1.001:
@@ -196,7 +197,7 @@ def balancing(found: Sequence[BalancerResult], moved: Mapping[str, float]) -> st
     """Draw each balancer's p99 latency per scenario, and its share of keys remapped when a node joins."""
     balancers = list(moved)
     bottom = TOP + ROW * len(balancers)
-    axis = _logarithmic(LEFT, 560, 1, 10_000, "p99 latency (ms, log scale)")
+    axis = _logarithmic_axis(LEFT, 560, 1, 10_000, "p99 latency (ms, log scale)")
     scenes = dict(zip(dict.fromkeys(each.scene for each in found), SCENARIO_COLOURS, strict=False))
     title = "Client-side load balancers: three nodes, sixteen independent clients"
     parts = [

@@ -57,7 +57,9 @@ class ProbeConnection(RespConnection):
     def __init__(self, cluster: Cluster, node: int, level: str) -> None:
         super().__init__(cluster, node)
         self.level = level
+        """The consistency level to set on connecting; empty for the keyspace's default."""
         self.sample: Sample | None = None
+        """The request in flight, if any."""
         self._replies_to_skip = 0
         self._on_done: Callable[[Sample], None] = _ignore
 
@@ -128,6 +130,7 @@ class Key:
     def __init__(self, name: str) -> None:
         self.name = name
         self.version = 0
+        """The last version sent, whether or not it was acknowledged."""
         self.write_in_flight = False
         self.acknowledged: list[tuple[int, int]] = []
         """(acknowledgement time, version) pairs, increasing in both."""
@@ -150,6 +153,7 @@ class Probes:
         detect losses.
         """
         self.keys: dict[int, list[Key]] = {}
+        """The keys that each node's writer currently uses."""
         self.keys_by_name: dict[str, Key] = {}
         self._connections: dict[int, list[ProbeConnection]] = {node: [] for node in cluster.processes}
         self._round_robin_counts: dict[tuple[str, int], int] = {}

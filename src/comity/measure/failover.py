@@ -76,6 +76,7 @@ class _Writer:
         self.node = node
         self.connection = ProbeConnection(cluster, node, "")
         self.count = 0
+        """The number of writes sent."""
         self.errors = 0
         self.acknowledged_ns: list[int] = []
 

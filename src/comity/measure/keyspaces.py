@@ -35,9 +35,11 @@ CALIBRATION_ROUNDS = 3
 STEP_NS = 50 * MILLISECOND_NS
 
 STEADY = "steady"
+"""The phase of a run before the network partition."""
 PARTITION = "partition"
+"""The phase of a run during the network partition."""
 AFTER = "after"
-"""The phases of a run: before, during and after the network partition."""
+"""The phase of a run after the network partition has healed."""
 
 
 class KeyspaceMode(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,6 +116,7 @@ class Observation(msgspec.Struct, frozen=True, array_like=True):
     minority: bool
     """Whether the request's node is on the minority side of the partition."""
     kind: str
+    """`READ` or `WRITE`."""
     outcome: str
     since_us: int
     """The send time, relative to the start of the phase."""
@@ -399,6 +402,7 @@ def count_round_trips(kind: KeyspaceMode, replicas: int) -> RoundTripCounts:
 
 
 def _round_trips(times_ns: Sequence[int]) -> float:
+    """Return the median latency in round trips of the calibration links, or -1 if there is none."""
     if not times_ns:
         return -1.0
     middle = sorted(times_ns)[len(times_ns) // 2]

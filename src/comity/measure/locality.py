@@ -36,7 +36,7 @@ def measure_locality(kind: KeyspaceMode, topology: Topology, seeds: Sequence[int
     took: dict[tuple[int, str], list[int]] = {}
     replicas: set[int] = set()
     for seed in seeds:
-        cluster = _cluster(kind, topology, seed)
+        cluster = _booted_cluster(kind, topology, seed)
         groups = cluster.catalogue().groups_of(NAME)
         replicas.update(node for group in groups for node in group.view.nodes)
         for level, probes in _run_probes(cluster, kind, len(topology.regions)).items():
@@ -57,7 +57,7 @@ def measure_locality(kind: KeyspaceMode, topology: Topology, seeds: Sequence[int
     ]
 
 
-def _cluster(kind: KeyspaceMode, topology: Topology, seed: int) -> MeasuredCluster:
+def _booted_cluster(kind: KeyspaceMode, topology: Topology, seed: int) -> MeasuredCluster:
     settings = settings_for(topology, 2_500, zones=topology.nodes, replicas=len(topology.regions))
     cluster = MeasuredCluster(kind, topology, seed, settings)
     cluster.boot_and_discover_zones()

@@ -196,6 +196,7 @@ def _outcome_share(observations: Sequence[Observation], *outcomes: str) -> float
 
 
 def _request_stats(observations: Sequence[Observation], unit_us: dict[int, int]) -> RequestStats:
+    """Aggregate observations. `unit_us` is each node's round-trip time to its nearest majority."""
     good = sorted((each for each in observations if each.outcome == OK), key=lambda each: each.took_us)
     silent = _outcome_share(observations, SILENT)
     available = _outcome_share(observations, OK)
@@ -221,6 +222,7 @@ def _percentile_ms(ordered: Sequence[Observation], percent: int) -> float:
 
 
 def _first_success_ms(runs: Iterable[Run], cut: Callable[[Observation], bool]) -> float:
+    """Compute `Side.first_answer_ms` from the observations that `cut` selects."""
     worst = 0
     for run in runs:
         first: dict[tuple[int, str], int] = {}

@@ -48,6 +48,7 @@ DURATION_WINDOW = 100
 
 Task = TypeVar("Task")
 Found = TypeVar("Found")
+"""The result type of a task."""
 
 
 def spread(

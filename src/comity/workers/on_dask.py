@@ -56,6 +56,7 @@ def _version_guard(wanted: str) -> Callable[[bytes], tuple[str, str, Any]]:
     """
 
     def comity(call: bytes) -> tuple[str, str, Any]:
+        """Run the pickled `call` on a worker, unless that worker's code version differs."""
         import cloudpickle
         from dask.distributed import get_worker
 
@@ -94,6 +95,7 @@ class Dask:
         self.has_succeeded = False
         """Whether some worker has completed a call with the right code version."""
         self.cluster: Any = None
+        """The local cluster that this object started; None with an external scheduler."""
         with ExitStack() as stack:
             # History parts are embedded in their calls, so that they survive a worker's death.
             stack.enter_context(dask.config.set({"distributed.admin.large-graph-warning-threshold": "1TB"}))
@@ -121,6 +123,7 @@ class Dask:
             notify("only one thread per worker is used: start workers with --nworkers CORES --nthreads 1")
 
     def _threads(self) -> dict[str, int]:
+        """Return the thread count of each connected worker; empty if the scheduler is unreachable."""
         try:
             return dict(self.client.nthreads()) if self.client.status == "running" else {}
         except OSError:

@@ -24,6 +24,7 @@ class LocalWorkers:
     def __init__(self, jobs: int) -> None:
         self.pools = [ProcessPoolExecutor(max_workers=1) for _ in range(jobs)]
         self.calls: list[Future[Any] | None] = [None] * jobs
+        """The latest call submitted to each pool."""
 
     def capacity(self) -> int:
         return len(self.pools)

@@ -77,6 +77,7 @@ class Postmaster(Member):
     """
 
     def _signal(self, number: signal.Signals) -> bool:
+        """Send a signal to the server and its children. SIGTERM becomes a SIGQUIT to the server alone."""
         if number is signal.SIGTERM:  # SIGTERM would wait for clients to disconnect.
             return super()._signal(signal.SIGQUIT)
         pid = self.pid
@@ -383,8 +384,10 @@ class Client:
         except psycopg.OperationalError as error:
             raise ConnectionError(str(error)) from None
         self._socket = socket.socket(fileno=os.dup(self._connection.fileno()))
+        """A duplicate of the connection's socket, which the timeout thread shuts down."""
         self._cancels = cancels
         self._error = psycopg.OperationalError
+        """The exception class that psycopg raises for connection failures."""
 
     def get(self, key: str) -> str | None:
         return self._execute("SELECT value FROM chaos.items WHERE key = %s", key)

@@ -41,6 +41,7 @@ class Clients:
         self._recorder = recorder
         self._rngs = [random.Random(f"client {number} {seed}") for number in range(count)]
         self._rate = rate / count
+        """The operations per second of each client."""
         self._keys = Keys()
         self._values = itertools.count(1)
         self._recent_ledger_keys: deque[str] = deque(maxlen=count)
@@ -96,6 +97,7 @@ class Clients:
         return found
 
     def _record(self, f: str, key: str, value: object, send: Callable[[], object]) -> Any:
+        """Run `send` and record it as operation `f`. A result of False is a failed compare-and-set."""
         recorder = self._recorder
         process = recorder.process_of(threading.current_thread())
         recorder.invoke(process, f, key, value, time_ns=time.monotonic_ns())

@@ -49,6 +49,7 @@ class Member(Server):
     def __init__(self, endpoint: Endpoint, directory: Path) -> None:
         self.host, self.port = endpoint.host, endpoint.redis_port
         self.data = directory / f"node-{endpoint.node}"
+        """The server's data directory."""
         super().__init__(endpoint, (), self.data.with_suffix(".log"), directory)
         self._start_lock = threading.Lock()
         self._retired = False

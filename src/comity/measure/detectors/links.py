@@ -88,6 +88,7 @@ class Links:
     def _arrivals(
         self, observer: NodeId, subjects: Sequence[NodeId], end_ns: int
     ) -> list[tuple[int, int, NodeId, Any]]:
+        """Return the heartbeats that `observer` gets, as sorted (time handled, arrival, sender, message)."""
         arrivals = []
         for subject in subjects:
             for leaves_ns, message in self.heartbeats_of(subject):

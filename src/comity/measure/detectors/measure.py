@@ -119,10 +119,10 @@ def measure(
     """Measure each detector at each size, deterministically. All detectors get the same crashes and
     pauses.
     """
-    return [_row(contender, nodes, seed) for nodes in sizes for contender in contenders]
+    return [_measure_one(contender, nodes, seed) for nodes in sizes for contender in contenders]
 
 
-def _row(contender: Contender, nodes: int, seed: int) -> Row:
+def _measure_one(contender: Contender, nodes: int, seed: int) -> Row:
     amount = effort(contender, nodes)
     first: list[int] = []
     everyone: list[int] = []

@@ -52,6 +52,7 @@ COLOURS = ("#868e96", "#f08c00", "#1c7ed6", "#2f9e44")
 WIDTH, PANEL_WIDTH, PANEL_HEIGHT, LEFT, TOP, GAP_X, GAP_Y = 1000, 400, 190, 70, 112, 80, 72
 
 Value = Callable[[Row], float]
+"""Extracts the metric that one panel plots."""
 PANELS: tuple[tuple[str, Value], ...] = (
     ("seconds until all nodes detect a crash, median", lambda row: row.everyone.median_ms / 1000),
     ("messages sent per node per second", lambda row: row.messages),
@@ -77,13 +78,13 @@ def plot(rows: Sequence[Row]) -> str:
     return document(WIDTH, height, "Failure detectors from 3 to 1,000 nodes", parts)
 
 
-def _names(rows: Sequence[Row]) -> list[str]:
+def _detector_names(rows: Sequence[Row]) -> list[str]:
     return list(dict.fromkeys(row.detector for row in rows))
 
 
 def _legend(rows: Sequence[Row]) -> Iterable[Markup]:
     x = 24.0
-    for name, colour in zip(_names(rows), COLOURS, strict=False):
+    for name, colour in zip(_detector_names(rows), COLOURS, strict=False):
         yield path(f"M{x:.0f} 56h22", stroke=colour, stroke_width=2.5)
         yield circle(x + 11, 56, 3.5, fill=colour)
         yield text(x + 29, 60, name)
@@ -115,7 +116,7 @@ def _panel(rows: Sequence[Row], title: str, value: Value, x: int, y: int) -> Ite
     yield path(f"M{x} {floor_y}h{PANEL_WIDTH}", stroke="#ced4da")
     for nodes in sizes:
         yield text(at_x(nodes), floor_y + 17, f"{nodes:,}", "small", "middle")
-    for place, (name, colour) in enumerate(zip(_names(rows), COLOURS, strict=False)):
+    for place, (name, colour) in enumerate(zip(_detector_names(rows), COLOURS, strict=False)):
         points = [(row.nodes, value(row)) for row in rows if row.detector == name]
         # Lines on top of each other stay visible when each is a little thinner than the one below.
         line = "L".join(f"{at_x(nodes):.1f} {at_y(amount):.1f}" for nodes, amount in points)

@@ -93,9 +93,11 @@ class NodeFaults:
 
     def __init__(self, scenario: Scenario, nodes: int, duration_ns: int, seed: int) -> None:
         self.crashes: dict[int, int] = {}
+        """The crash time of each node that crashes."""
         self._no_windows: Windows = ([], [])
         self._pauses: dict[int, Windows] = {}
         self._blocks: dict[int, Windows] = {}
+        """The intervals in which each node's messages are held back."""
         stream = SeededRng(seed, f"{scenario.name} fates {nodes}")
         if scenario.crash_share:
             count = max(1, min(nodes - 2, int(nodes * scenario.crash_share)))

@@ -63,6 +63,7 @@ class DetectorCluster:
             node: contender.build(node, everyone, SeededRng(seed, f"node {node}")) for node in everyone
         }
         self.run = Run([])
+        """The results so far."""
         self._crash_times_ns = {node: self.faults.crashes.get(node, NEVER) for node in everyone}
         self._timer_due_ns = dict.fromkeys(everyone, NEVER)
         self._events: list[_Event] = []
@@ -96,6 +97,7 @@ class DetectorCluster:
         return self.run
 
     def _after_turn(self, now_ns: int, node: NodeId, detector: Detector) -> None:
+        """Set the detector's timer, record its status changes and send its messages."""
         self._set_alarm(node, detector)
         if not detector.has_output:
             return
@@ -115,6 +117,7 @@ class DetectorCluster:
             self._deliver(leaves_ns, node, send.peer, send.message)
 
     def _deliver(self, leaves_ns: int, source: NodeId, target: NodeId, message: object) -> None:
+        """Schedule a message's arrival, unless the network loses it."""
         delay_ns = self.network.delay(source, target)
         if delay_ns is not None:
             arrives_ns = leaves_ns + delay_ns
@@ -131,6 +134,7 @@ class DetectorCluster:
     def _push(
         self, time_ns: int, kind: int, place: int, node: NodeId, source: NodeId, message: object
     ) -> None:
+        """Queue an event. `place` is the time that breaks ties among events of one time and kind."""
         self._event_sequence += 1
         heapq.heappush(self._events, (time_ns, kind, place, self._event_sequence, node, source, message))
 
