@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import socket
 
 import pytest
@@ -21,13 +22,15 @@ def test_export_save_and_sync_each_produce_a_complete_file(tmp_path, capsys):
         with socket.create_connection(("127.0.0.1", node.port), 60) as link, link.makefile("rb") as replies:
             link.sendall(b"SAVE\r\nSYNC\r\n")
             code, out, _ = run_cli(capsys, "export", str(exports / "cli.rdb"), f"--url=127.0.0.1:{node.port}")
+            run_cli(capsys, "export", str(tmp_path / "cli.rdb.gz"), f"--url=127.0.0.1:{node.port}")
             assert replies.readline() == b"+OK\r\n"
             header, _, sent = replies.read().lstrip(b"\n").partition(b"\r\n")
     assert not code
     assert out.startswith("exported 1 key as of")
     assert header == b"$%d" % len(sent)
     assert sorted(each.name for each in exports.iterdir()) == ["cli.rdb", "dump.rdb"]
-    for data in (sent, *(each.read_bytes() for each in exports.iterdir())):
+    unpacked = gzip.decompress((tmp_path / "cli.rdb.gz").read_bytes())
+    for data in (sent, unpacked, *(each.read_bytes() for each in exports.iterdir())):
         assert data[:-8].endswith(b"\xfe\0\0\x08greeting\x05hello\xff")
         assert int.from_bytes(data[-8:], "little") == crc64(data[:-8])
 

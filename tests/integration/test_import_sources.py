@@ -241,3 +241,19 @@ def test_command_selects_databases_and_lists_rejections_as_json(capsys):
         assert not code
         assert "other databases (0, 2)" in err
         assert raw_client(port=new, db=3).keys() == [b"key7"]
+
+
+@needs_redis
+def test_number_in_the_destination_url_never_skips_a_database_with_exit_code_0(capsys):
+    with source_server(REDIS) as old, source_server(REDIS) as new:
+        for number in (0, 2):
+            raw_client(port=old, db=number).set(f"key{number}", number)
+        source, url = f"redis://127.0.0.1:{old}", f"redis://127.0.0.1:{new}"
+
+        code, _, err = run_cli(capsys, "import", source, "--url", f"{url}/3")
+        assert (code, raw_client(port=new, db=3).keys()) == (1, [b"key0"])
+        assert "other databases (2)" in err
+        assert not run_cli(capsys, "import", source, "--url", f"{url}/3", "--database", "0")[0]
+
+        assert not run_cli(capsys, "import", source, "--url", f"{url}/0")[0]
+        assert [raw_client(port=new, db=number).keys() for number in (0, 2)] == [[b"key0"], [b"key2"]]

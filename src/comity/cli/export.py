@@ -45,7 +45,8 @@ def export(
 ) -> None:
     """Export a snapshot of all databases, keyspaces and functions as an RDB file for Redis or Valkey.
 
-    The cluster keeps serving. FILE is replaced atomically, and is not encrypted.
+    The cluster keeps serving. FILE is replaced atomically, and is not encrypted. It is gzipped if its name
+    ends in .gz.
 
     \b
     Example:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sqlite3
 import sys
 import time
@@ -61,8 +62,8 @@ def import_(
     the writers to let the import finish. To detect changes, the import temporarily sets
     notify-keyspace-events on the source, if permitted. Finally it reads back a sample of up to 1,000 keys.
 
-    Exit code 0: everything arrived. 1: keys were rejected, differ, or were still changing. 2: a server is
-    unreachable, or the file cannot be read.
+    Exit code 0: everything arrived. 1: keys were rejected, differ, or were still changing, or a database
+    was left out although you selected none. 2: a server is unreachable, or the file cannot be read.
 
     \b
     Example:
@@ -81,6 +82,8 @@ def import_(
             database = options.get("db", database)
             servers = SourceServers(options, master)
             servers.discover()
+        else:
+            _require_file(source)
         databases = _selected_databases(database, database_in(url), all_databases)
         with closing(_connect(url, match, databases, dry_run)) as target:
             if servers is None:
@@ -89,7 +92,9 @@ def import_(
                 _copy_live(servers, target, passes, quiet=as_json or dry_run)
             target.verify()
             _print_report(target.report, time.monotonic() - began, as_json, dry_run)
-            is_complete = target.report.is_complete
+            # A number in --url alone selects no source database, so a skipped one is missing data.
+            has_left_out = database is None and bool(target.report.skipped_databases)
+            is_complete = target.report.is_complete and not has_left_out
     except (redis.RedisError, ValueError, OSError, FormatError, sqlite3.Error) as error:
         fail("import", f"{redact_url(source)}: {error}" if isinstance(error, FormatError) else str(error), 2)
     finally:
@@ -97,6 +102,18 @@ def import_(
             servers.close()
     if not is_complete:
         raise typer.Exit(1)
+
+
+def _require_file(source: str) -> None:
+    """Raise `ValueError` if the source does not exist. Suggest a URL if it looks like an address."""
+    if Path(source).exists():
+        return
+    message = f"there is no file {redact_url(source)!r}"
+    if re.fullmatch("[0-9]{1,5}", source):
+        message += f"; for a running server, use redis://127.0.0.1:{source}"
+    elif re.fullmatch(r"(.*@)?(localhost|[0-9.]{7,15}|[^/]+:[0-9]+)(/[0-9]*)?(\?.*)?", source):
+        message += f"; for a running server, use {redact_url(f'redis://{source}')}"
+    raise ValueError(message)
 
 
 def _selected_databases(source: int | None, target: int, all_databases: bool) -> dict[int, int] | None:
@@ -183,7 +200,9 @@ def _print_report(report: ImportReport, seconds: float, as_json: bool, dry_run: 
     if report.skipped_databases:
         numbers = ", ".join(map(str, sorted(report.skipped_databases)))
         typer.echo(
-            f"skipped the keys in other databases ({numbers}); name no database to import all", err=True
+            f"skipped the keys in other databases ({numbers}); name no database to import all, "
+            "or select one with --database",
+            err=True,
         )
     if report.changing:
         typer.echo(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 import sys
 import traceback
 from collections.abc import Collection, Sequence
@@ -217,6 +218,8 @@ def _print_usage_error(name: str, error: Any) -> None:
     """Print a usage error on one line, with a pointer to the command's help."""
     command = error.ctx.command_path if error.ctx else f"comity {name}"
     text = " ".join(error.format_message().split())
+    if name in ("serve", "up") and (file := re.search(r"extra argument.* \((\S+\.(?:conf|toml))\b", text)):
+        text += f"; pass a configuration file as --config {file[1]}"
     stop = "" if text.endswith((".", "?")) else "."
     typer.echo(f"{command}: {text}{stop} See '{command} --help'.", err=True)
 

@@ -14,6 +14,7 @@ from redis.utils import str_if_bytes
 
 from comity.placement import WHOLE, Shards
 from comity.placement.balancers import BALANCERS
+from comity.values.urls import reject_bare_number
 
 DEFAULT_PORT = 6379
 LATENCY_EWMA_WEIGHT = 0.1
@@ -241,6 +242,7 @@ def _layout(keyspaces: Mapping[bytes, Keyspace]) -> dict[bytes, object]:
 
 def parse_address(node: str) -> tuple[str, int]:
     """Split `host:port`, using the default Redis port if there is none. Raises `ValueError`."""
+    reject_bare_number(node)
     host, colon, port = node.rpartition(":")
     if not colon or "]" in port:
         host, port = node, str(DEFAULT_PORT)

@@ -16,6 +16,7 @@ from comity.values.urls import (
     UrlError,
     parse_database,
     parse_query,
+    reject_bare_number,
     require_supported,
     require_tls_for,
 )
@@ -56,6 +57,8 @@ def keywords_from_url(
         where, _, path = location.partition("/")
         login, at, hosts = where.rpartition("@")
         nodes = hosts.split(",")
+        for node in nodes:
+            reject_bare_number(node)
         if path.strip("/"):
             with _warn_instead():
                 options = {"db": parse_database(path)} | options

@@ -311,7 +311,7 @@ class Components:
         self.client_commands = ClientCommands(*common, self.blocked_clients, peers)
         users = UserCommands(*common, updates, self.authenticator)
         statistics = Statistics(*common, self.traffic)
-        memory = MemoryCommands(*common, self.scripts, self.traffic, process)
+        memory = MemoryCommands(*common, self.scripts, self.traffic, process, self.metadata_group)
         saves = SaveCommands(*common, self.exports)
         handlers: dict[str, Handler] = {}
         for commands in (

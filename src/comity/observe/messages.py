@@ -51,6 +51,7 @@ MESSAGES = {
     "gossip.clock": "Rejected a gossip write with a timestamp in the future",
     "gossip.start_over": "Gossip replica is restarting synchronization",
     "gossip.transfer": "Started a full resync of a gossip replica",
+    "export cancelled": "Cancelled the export of an RDB file",
     "export failed": "Could not export an RDB file",
     "export finished": "Exported an RDB file",
     "export is incomplete": "The exported RDB file may lack data",

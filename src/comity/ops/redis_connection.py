@@ -11,6 +11,7 @@ from comity.ops.admin_http import ADMIN_SCHEME
 from comity.ops.errors import CommandError
 from comity.ops.login import current, login_in, parse_url_option, use
 from comity.security.redaction import redact_url
+from comity.values.urls import reject_bare_number
 
 DEFAULT_NODES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
 """The default Redis addresses of `comity up`."""
@@ -91,6 +92,8 @@ def _local_url() -> str:
 def _resolve_admin_addresses(admins: str) -> list[str]:
     """Query each of the comma-separated admin addresses, and return those nodes' Redis addresses."""
     wanted = [part.strip() for part in admins.split(",") if part.strip()]
+    for address in wanted:
+        reject_bare_number(address)
     answers = [admin_http.ask(address, "/status") for address in wanted]
     found = [answer["addresses"][str(answer["node"])]["redis"] for answer in answers if answer]
     if not found:

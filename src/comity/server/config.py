@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from comity.node import ConfigError, HostConfig, KeyspaceConfig, NodeLimits
+from comity.node.runtime.dynamic_config import SETTINGS
 from comity.placement import Machine
 from comity.protocols.raft import RaftOptions
 from comity.replica import Member
@@ -345,6 +346,8 @@ def _resolve_aliases(found: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _spelling_hint(name: str) -> str:
+    if (runtime_name := name.lower().replace("_", "-")) in SETTINGS:
+        return f"; it is a runtime setting, so run CONFIG SET {runtime_name} VALUE on the cluster"
     close = difflib.get_close_matches(name, [*ServerConfig.__struct_fields__, *ALIASES], 1)
     return f"; did you mean {close[0]!r}?" if close else ""
 

@@ -24,7 +24,8 @@ _EQUIVALENTS = {
     "cluster-enabled": "the setting cluster_port",
     "sentinel": "the setting sentinel_port",
     "protected-mode": "the setting insecure",
-    **dict.fromkeys(("appendonly", "appendfsync", "appendfilename", "save", "dbfilename"), _DURABLE),
+    **dict.fromkeys(("appendonly", "appendfsync", "appendfilename"), _DURABLE),
+    **dict.fromkeys(("save", "dbfilename"), f"{_DURABLE} (for an RDB file, set export_dir and run BGSAVE)"),
     **dict.fromkeys(("replicaof", "slaveof"), _MEMBERS),
     **dict.fromkeys(("tls-port", "tls-cert-file", "tls-key-file", "tls-ca-cert-file", "masterauth"), _TLS),
     **dict.fromkeys(("requirepass", "user", "aclfile"), _USERS),
@@ -47,6 +48,7 @@ _EQUIVALENTS = {
 """A directive of redis.conf -> what replaces it. `{}` stands for its value, which no secret's entry shows."""
 _OTHER_DIRECTIVES = frozenset({"bind", "port", "include", "loadmodule", "unixsocket", "tcp-keepalive"})
 _DIRECTIVE = r"(?m)^[ \t]*([A-Za-z][\w-]*)[ \t]+([^=\s].*)"
+_UNQUOTED_UNIT = r"=[ \t]*((?:[0-9][0-9.]{0,19} ?[A-Za-z]{1,12}){1,4})[ \t\r]*(?:$|[#,}])"
 MAX_LISTED_DIRECTIVES = 5
 
 
@@ -64,10 +66,21 @@ def read_config_file(path: str) -> dict[str, Any]:
                 f"the file {path} is a Redis configuration, but comity reads TOML",
                 f"the equivalents are: {'; '.join(equivalents)}",
             ) from None
-        raise SettingsError(f"the file {path} is not valid TOML: {error}") from error
+        raise SettingsError(
+            f"the file {path} is not valid TOML: {error}{_quoting_hint(text, error)}"
+        ) from error
     if is_value_too_deep(values):
         raise SettingsError(f"the file {path} cannot be read: {TOO_DEEP}")
     return values
+
+
+def _quoting_hint(text: str, error: ValueError) -> str:
+    """Return advice if the line of a TOML error has an unquoted size or duration, or else ""."""
+    position = re.search(r"at line (\d+)", str(error))
+    line = text.split("\n")[int(position[1]) - 1] if position else ""
+    if found := re.search(_UNQUOTED_UNIT, line):
+        return f'; a value with a unit needs quotes: "{found[1]}"'
+    return ""
 
 
 def _redis_equivalents(text: str) -> list[str]:

@@ -15,6 +15,7 @@ import msgspec
 from comity.node.runtime.export_messages import (
     FILE_NAME,
     LENGTH_BYTES,
+    NODE_STOPPING,
     FromProcess,
     Outcome,
     ToProcess,
@@ -35,6 +36,7 @@ class ChildProcess:
         self._unsent: list[bytes] = []
         self._input: asyncio.StreamWriter | None = None
         self._is_stopped = False
+        self._is_cancelled = False
 
     def send(self, message: ToProcess) -> None:
         """Queue a message for the process."""
@@ -48,6 +50,11 @@ class ChildProcess:
         self._is_stopped = True
         if self._input is not None:
             self._input.close()
+
+    def cancel(self) -> None:
+        """Stop the process because the node is stopping, so that its exit is not reported as a failure."""
+        self._is_cancelled = True
+        self.stop()
 
     async def run(self) -> None:
         """Start the process, and pass on its messages until it exits."""
@@ -76,8 +83,9 @@ class ChildProcess:
                     msgspec.msgpack.decode(await process.stdout.readexactly(size), type=FromProcess)
                 )
         self.stop()
+        failure = f"the export process exited with status {await process.wait()}"
         # The node ignores this if the process has reported its own outcome.
-        self._receive(Outcome(f"the export process exited with status {await process.wait()}"))
+        self._receive(Outcome(NODE_STOPPING if self._is_cancelled else failure))
 
 
 class ExportProcesses:
@@ -109,6 +117,6 @@ class ExportProcesses:
     async def close(self) -> None:
         """Stop all processes, and wait briefly for them to exit."""
         for child in self._children.values():
-            child.stop()
+            child.cancel()
         if self._children:
             await asyncio.wait(list(self._children), timeout=EXIT_TIMEOUT_S)

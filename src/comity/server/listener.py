@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from comity.server.errors import AddressError, StartError
+from comity.values.urls import reject_bare_number
 
 BACKLOG = 1024
 ACCEPT_BATCH = 64
@@ -40,6 +41,7 @@ MIN_CLIENTS = 16
 
 def split_address(address: str) -> tuple[str, int]:
     """Split host:port, where an IPv6 host is in brackets. Raises `ValueError`."""
+    reject_bare_number(address)
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdigit() or not 0 < int(port) < 65536:
         raise ValueError(f"{address!r} is not host:port")

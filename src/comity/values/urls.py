@@ -160,7 +160,15 @@ def _split(rest: str) -> tuple[str, str, str]:
     return userinfo, location, query
 
 
+def reject_bare_number(address: str) -> None:
+    """Raise `UrlError` if an address is only a number, which the resolver would read as an IPv4 address."""
+    if re.fullmatch("[0-9]+", number := address.strip()):
+        example = f"127.0.0.1:{number}" if len(number) <= 5 and 0 < int(number) < 65536 else "127.0.0.1:7001"
+        raise UrlError(f"{number[:100]!r} is not host:port; add a host, such as {example}")
+
+
 def _address(part: str) -> str:
+    reject_bare_number(part)
     host, colon, port = part.rpartition(":")
     if not colon or part.endswith("]"):
         host, port = part, str(REDIS_PORT)

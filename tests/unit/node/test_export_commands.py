@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 import pytest
@@ -10,6 +11,8 @@ from tests.support import memory_cluster
 from comity.node import DriverHooks, Host
 from comity.node.runtime.backup_messages import EXPORT_RUN, GetCatalogue, Progress, encode
 from comity.node.runtime.export_messages import Captured, Continue, Outcome, Output, Request, Size
+from comity.observe.log import level_of
+from comity.server.export_processes import ExportProcesses
 
 
 class Launcher:
@@ -81,6 +84,20 @@ def test_lastsave_advances_only_when_a_save_succeeds(node):
     node.report(Outcome())
     assert node.ask("LASTSAVE") > before
     assert b"rdb_last_bgsave_status:ok" in node.ask("INFO persistence")
+
+
+def test_save_that_a_shutdown_stops_is_logged_as_cancelled_and_not_as_an_error(node):
+    async def launch_and_close():
+        messages, processes = [], ExportProcesses("", lambda event: event())
+        processes.launch(messages.append)
+        await processes.close()
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+        return messages
+
+    node.ask("BGSAVE")
+    node.report(*asyncio.run(launch_and_close()))
+    events = [event for _, event, _ in node.cluster.notes if event.startswith("export")]
+    assert [(event, level_of(event)) for event in events] == [("export cancelled", "info")]
 
 
 def test_clients_can_read_but_not_set_the_directory(node):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -204,7 +205,8 @@ class ConfigCommands(Commands):
             stored_in = databases.keyspace_of(catalogue, last)
             raise SettingError(f"database {last} exists; first run KEYSPACE DROP {stored_in} DELETE")
         if colon and not known and name not in catalogue.settings:
-            raise SettingError(f"there is no keyspace {keyspace[:64]!r}")
+            hint = f"; did you mean ':{name}'?" if re.fullmatch("db[1-9][0-9]{0,2}", keyspace) else ""
+            raise SettingError(f"there is no keyspace {keyspace[:64]!r}{hint}")
         if node == ALL_NODES:
             return
         if not setting_of(name).per_node:

@@ -17,6 +17,7 @@ from comity.node.runtime import backup_messages, messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.node.runtime.export_messages import (
+    NODE_STOPPING,
     Captured,
     Continue,
     ExportLauncher,
@@ -106,6 +107,9 @@ class Exports:
             export.listener(message)
 
     def _log(self, command: str, outcome: Outcome) -> None:
+        if outcome.error == NODE_STOPPING:
+            self.context.log_event("export cancelled", command=command, reason=outcome.error)
+            return
         if outcome.error:
             self.context.log_event("export failed", command=command, reason=outcome.error)
             return

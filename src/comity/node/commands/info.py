@@ -81,6 +81,7 @@ class InfoCommand(Commands):
         elif "default" in requested:
             wanted |= self.sections.keys() - NON_DEFAULT_SECTIONS
         different = CLUSTER_PORT_FIELDS if connection.on_cluster_port else self.roles.info_fields(connection)
+        different = {**different, "memory": self.memory.limit_fields(connection.database)}
         parts = [
             format_section(section, {**fields(), **different.get(section, {})})
             for section, fields in self.sections.items()

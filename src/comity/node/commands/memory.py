@@ -5,8 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.formats import resp
+from comity.keyspaces import databases
+from comity.keyspaces.catalogue import DEFAULT
 from comity.node.clients.connection import Connection
 from comity.node.clients.traffic import TrafficMeter
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.node.runtime.process_info import ProcessInfo
@@ -69,6 +72,7 @@ class MemoryCommands(Commands):
     scripts: ScriptExecutor
     traffic: TrafficMeter
     process: ProcessInfo | None
+    metadata: MetadataGroup
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"memory": self._memory}
@@ -121,6 +125,18 @@ class MemoryCommands(Commands):
             if name in HUMAN_FIELDS:
                 fields[f"{name}_human"] = human_size(value)
         return fields | {"maxmemory_policy": self.context.settings.text("maxmemory-policy")}
+
+    def limit_fields(self, database: int) -> dict[str, object]:
+        """Return the fields of INFO's memory section that depend on the selected database."""
+        settings, keyspace = self.context.settings, databases.keyspace_of(self.metadata.catalogue, database)
+        if keyspace == DEFAULT and not settings.number("maxmemory", keyspace):
+            keyspace = ""  # The settings without a prefix limit `default`.
+        limit = settings.number("maxmemory", keyspace)
+        return {
+            "maxmemory": limit,
+            "maxmemory_human": human_size(limit),
+            "maxmemory_policy": settings.text("maxmemory-policy", keyspace),
+        }
 
     def _memory(self, connection: Connection, args: list[bytes]) -> bytes:
         name, protocol = args[1].lower(), connection.protocol

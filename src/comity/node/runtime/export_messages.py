@@ -12,6 +12,8 @@ from typing import Protocol
 import msgspec
 
 FILE_NAME = "dump.rdb"
+NODE_STOPPING = "the node is stopping"
+"""The error in the `Outcome` of an export that was cancelled by a shutdown."""
 LENGTH_BYTES = 8
 
 

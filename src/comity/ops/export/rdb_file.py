@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 import tempfile
 from collections import Counter
@@ -22,6 +23,8 @@ from comity.store.values.field_ttl import last_expiry_ms
 from comity.store.values.value import HASH, STREAM
 from comity.version import __version__
 
+GZIP_LEVEL = 6
+"""The default of the gzip program. Python's default, 9, is much slower and saves little."""
 COMMON_HEADER = b"REDIS0011"
 """The newest RDB version that both Redis and Valkey load. It cannot express hash field TTLs."""
 FIELD_TTL_HEADERS = {Flavor.REDIS: b"REDIS0012", Flavor.VALKEY: b"VALKEY080"}
@@ -58,12 +61,16 @@ class RdbFile:
         part = bytes(pending)
         yield part + crc64(part, checksum).to_bytes(8, "little")
 
-    def save(self, path: Path) -> None:
+    def save(self, path: Path, *, gzipped: bool = False) -> None:
         """Replace a file atomically and durably. Only its owner can read the new one. Raises `OSError`."""
         descriptor, draft = tempfile.mkstemp(prefix=".comity-export-", dir=path.parent)
         try:
             with open(descriptor, "wb") as file:
-                file.writelines(self.parts())
+                if gzipped:
+                    with gzip.GzipFile("", "wb", GZIP_LEVEL, file) as compressed:
+                        compressed.writelines(self.parts())
+                else:
+                    file.writelines(self.parts())
                 file.flush()
                 os.fsync(descriptor)
             os.replace(draft, path)

@@ -32,8 +32,10 @@ def export_to_file(
 ) -> ExportResult:
     """Export the cluster at `url` to a file, or to standard output if `path` is None.
 
-    Temporary files go to `scratch`, or else beside the file. Raises `CommandError`.
+    A file whose name ends in .gz is gzipped. Temporary files go to `scratch`, or else beside the file.
+    Raises `CommandError`.
     """
+    gzipped = path is not None and path.suffix.lower() == ".gz"
     if path is not None:
         if path.exists() and not path.is_file():
             raise CommandError(f"{path} is not a regular file; name a file, or - for standard output", 2)
@@ -58,7 +60,7 @@ def export_to_file(
                 sys.stdout.buffer.writelines(file.parts())
                 sys.stdout.buffer.flush()
             else:
-                file.save(path)
+                file.save(path, gzipped=gzipped)
             return ExportResult(
                 snapshot.at_ms,
                 dict(file.keys_by_database),

@@ -7,14 +7,14 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 import redis
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
 from comity.client.errors import reply_code
 from comity.ops.importer.connection import BulkConnection, Command, as_mapping, is_error
-from comity.values.urls import parse_database
+from comity.values.urls import OPTION_PARSERS, parse_database, parse_query, reject_bare_number
 
 Address = tuple[str, int]
 MAX_REDIRECTS = 16
@@ -27,9 +27,15 @@ def source_options(url: str) -> dict[str, Any]:
     """Return redis-py's connection options for a source's URL. Raise `ValueError` if it is invalid."""
     scheme, _, rest = url.strip().partition("://")
     scheme = scheme.lower().replace("valkey", "redis")
-    options = dict(redis.connection.parse_url(f"{scheme}://{rest}"))  # type: ignore[no-untyped-call]
+    location, _, query = rest.partition("#")[0].partition("?")
+    given = parse_query(query)
+    typed = {name: given.pop(name) for name in given.keys() & OPTION_PARSERS.keys()}
+    plain_url = f"{scheme}://{location}?{urlencode(given)}"
+    options = dict(redis.connection.parse_url(plain_url)) | typed  # type: ignore[no-untyped-call]
     if scheme != "unix":
-        parse_database(urlsplit(url).path)  # redis-py ignores a path that is not a number.
+        parts = urlsplit(plain_url)
+        reject_bare_number(parts.netloc.rpartition("@")[2])
+        parse_database(parts.path)  # redis-py ignores a path that is not a number.
     try:
         BulkConnection(options)
     except TypeError as error:

@@ -131,3 +131,16 @@ def test_rejected_libraries_use_no_memory_and_the_library_count_is_limited(clust
     many = {str(number): b"#!lua name=many" for number in range(101)}
     rejected = cluster.call(1, ("FUNCTION", "RESTORE", encode_dump(many)))
     assert rejected == b"-ERR the limit is 100 libraries and 1,048,576 bytes of code in total\r\n"
+
+
+def test_info_shows_the_memory_limit_and_policy_of_the_selected_database(cluster: Cluster) -> None:
+    own = (":db1:maxmemory", "100kb", ":db1:maxmemory-policy", "allkeys-lru")
+    assert cluster.call(1, ("CONFIG", "SET", "maxmemory", "1mb", *own)) == OK
+    cluster.run(200)
+    inherited = (1 << 20, "noeviction")
+    for database, (limit, policy) in enumerate([inherited, (100 << 10, "allkeys-lru"), inherited]):
+        connection = cluster.connect(2)
+        cluster.send(2, connection, ("SELECT", database), ("INFO", "memory"))
+        cluster.run(100)
+        lines = cluster.received(2, connection).decode().splitlines()
+        assert {f"maxmemory:{limit}", f"maxmemory_policy:{policy}"} <= set(lines)
