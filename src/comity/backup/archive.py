@@ -31,6 +31,7 @@ else:
     from backports import zstd
 
 LABEL_OBJECT_NAME = "label"
+"""The name of the object that holds the ID of the backed-up cluster."""
 PLAIN, ENCRYPTED = b"comity back-up 1 plain", b"comity back-up 1 sealed"
 """The header lines of an unencrypted and of an encrypted object."""
 CHECKSUM_BYTES = 16

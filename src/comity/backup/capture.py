@@ -63,19 +63,23 @@ class BackupCapture:
         self.warning = ""
         """Why the last recovery point may miss acknowledged writes of a leaderless keyspace."""
         self._last_complete_s = nodes.now_s()
+        """The monotonic time of the last complete recovery point, or of the start if there is none."""
         self._next_catalogue_version = 0
         """A node includes its list of replication groups in a reply only if its catalogue has at least this
         version.
         """
         self._addresses: dict[int, str] = {}
+        """The Redis address of each node, by node ID."""
         self._node_by_address: dict[str, int] = {}
         self._groups: dict[int, Group] = {}
         self._log_copies: dict[int, LogCopy] = {}
         self._leaderless_copies: dict[int, RegisterCopy] = {}
         self._snapshotting_copy: LogCopy | RegisterCopy | None = None
+        """The copy whose snapshot is continued until it is no longer pending."""
 
     @property
     def _copies(self) -> dict[int, LogCopy | RegisterCopy]:
+        """The copies of all replication groups, by group ID."""
         return {**self._log_copies, **self._leaderless_copies}
 
     def poll_nodes(self) -> dict[str, Greeting]:

@@ -18,9 +18,10 @@ from comity.replica import Committed
 from comity.store.snapshots import SnapshotChunkData
 
 PACK_BYTES = 16 << 20
+"""The default size of a backup segment's records at which the segment is full."""
 WHOLE, PARTIAL, DATA = "whole", "partial", "data"
 """The kinds of backup segment: with a complete recovery point, with a partial one, and with none."""
-_NAME = re.compile(r"(\w{1,40})-(\d{10})-(\d{1,10})-(\d{1,14})\.(whole|partial|data)")
+_PACK_NAME = re.compile(r"(\w{1,40})-(\d{10})-(\d{1,10})-(\d{1,14})\.(whole|partial|data)")
 
 
 class PackName(NamedTuple):
@@ -45,7 +46,7 @@ class PackName(NamedTuple):
 
 def parse_pack_name(text: str) -> PackName | None:
     """Parse an object name, or return None if it is not the name of a backup segment (pack)."""
-    found = _NAME.fullmatch(text)
+    found = _PACK_NAME.fullmatch(text)
     return PackName(found[1], int(found[2]), int(found[3]), int(found[4]), found[5]) if found else None
 
 
@@ -156,6 +157,7 @@ class Packer:
         self._pack_number = 1
         self._pack_bytes = 0
         self.pieces: list[AnyPiece] = []
+        """The records of the unfinished pack."""
 
     def add(self, piece: AnyPiece, size: int) -> None:
         """Add a record of about `size` bytes, and finish the pack if it is full."""

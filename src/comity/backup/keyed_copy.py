@@ -55,15 +55,20 @@ class RegisterCopy:
         self.number, self.nodes, self.packer = number, nodes, packer
         self.base: Base | None = None
         self.snapshot: FullScan | None = None
+        """The scan of all keys that is in progress, if any."""
         self.exact = False
         self._poll_counts: Counter[str] = Counter()
+        """The sequence number of the last poll for changed keys, by replica address."""
         self._replicas: list[str] = []
+        """The addresses that answered the last poll. Empty if too few did, or after a failed request."""
         self._required_responses = 1
         """The number of replicas that must respond to include a majority of every key's replicas."""
         self._replicas_with_lost_changes: set[str] = set()
         """Replicas that have lost their list of changed keys since enough replicas last responded."""
         self._read_address = ""
+        """The address of the replica through which values are read."""
         self._pending_keys: dict[bytes, None] = {}
+        """The keys whose values must still be copied, as an ordered set."""
         self.responding_replicas: set[str] = set()
         """The replicas that responded to the last poll for changed keys."""
         self._replicas_with_full_changes: set[str] = set()

@@ -44,14 +44,18 @@ class SnapshotInProgress:
     """
 
     first_pack: int
+    """The number of the first backup segment written since the snapshot was requested."""
     min_index: int
     last_index_by_term: dict[int, int]
     source: str = ""
     cursor: bytes = b""
+    """Where in the snapshot the next chunk starts. Empty for the first chunk."""
     term: int = 0
     index: int = 0
     done: bool = False
+    """Whether the last chunk has been fetched."""
     stalled_since_s: float = 0.0
+    """The monotonic time since which requests for chunks have failed, or 0."""
 
 
 class LogCopy:
@@ -67,14 +71,18 @@ class LogCopy:
         self.snapshot: SnapshotInProgress | None = None
         self.position: Position = EMPTY_LOG_POSITION
         self.target_position: Position = EMPTY_LOG_POSITION
+        """The position up to which entries are fetched for the current recovery point."""
         self.sources: list[str] = []
         """The replicas that may have the next entries, best first."""
         self._replicas: list[str] = []
+        """The addresses of the replicas whose logs are not behind this copy, followers first."""
         self._highest_applied: Position = EMPTY_LOG_POSITION
         self._barrier_position: Position | None = None
+        """Where the log ended when the backup last paused writes, or None if that is unknown."""
         self._next_entry_compacted = False
         """Whether a replica has reported that the next entry was compacted."""
         self._snapshot_serial = 0
+        """The number of the latest attempt to fetch a snapshot, which tags its chunks."""
         self._last_digest_s = -SAMPLE_INTERVAL_S
 
     @property

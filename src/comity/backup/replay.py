@@ -37,6 +37,7 @@ class Replay:
     def __init__(self, moment: RestorePoint, engine: Engine, aside: IO[bytes]) -> None:
         self.image = Image({number: share.group for number, share in moment.groups.items()})
         self.bases = {number: share.base for number, share in moment.groups.items() if share.base}
+        """Where the restore of each restorable group starts, by group ID."""
         self._groups_awaiting_snapshot = {number for number, base in self.bases.items() if base.serial}
         self._deferred_file, self._cipher = aside, ephemeral_cipher()
         self._expected_digests: dict[tuple[int, Position], bytes] = {}

@@ -64,6 +64,7 @@ class Service:
         self._next_snapshot_s = time.monotonic() + plan.snapshot_s
         self._throttled_until_s = 0.0
         self._verified_ms = 0
+        """The Unix time of the last successful test restore, or 0."""
         self._verify_error = ""
 
     def progress(self) -> Progress:

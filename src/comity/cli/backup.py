@@ -68,6 +68,7 @@ def _log(text: str) -> None:
 
 
 def _progress(command: str, url: str) -> Progress | None:
+    """Return the status of the cluster's backup process, or None if no backup is running."""
     with exit_on_error(command):
         return backup_progress(url)
 
@@ -237,6 +238,7 @@ def status(
 
 
 def _print_target_status(place: str, key: str, as_json: bool) -> None:
+    """Print the time ranges that the backup at the URL `place` can restore, and exit."""
     with exit_on_backup_error("backup status"):
         listing = archive_at(place, key).list_packs()
     found, size = restorable_spans(listing), sum(listing.values())

@@ -201,6 +201,7 @@ def _selected_fault_types(faults: str, cut_links: bool, nodes: int, known: Fault
 
 
 def _interrupt(number: int, frame: FrameType | None) -> NoReturn:
+    """Handle SIGTERM like Ctrl-C."""
     raise KeyboardInterrupt
 
 
@@ -215,7 +216,9 @@ class _Run(Run):
 
     cluster: Cluster
     all_keyspaces: bool = False
+    """Whether to also test a keyspace of every replication mode."""
     transactions: bool = False
+    """Whether to also test transactions that span keyspaces."""
     byzantine: ByzantineRun | None = None
 
     def execute(self, seconds: float) -> RunVerdict:

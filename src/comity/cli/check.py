@@ -28,7 +28,7 @@ GZIP_RATIO = 10
 """The assumed compression ratio of a `.gz` history, for estimating its memory use."""
 
 
-def _models() -> list[str]:
+def _consistency_model_names() -> list[str]:
     from comity.checkers.analysis import KNOWN_MODELS
 
     return list(KNOWN_MODELS)
@@ -44,7 +44,9 @@ def check(
     ] = None,
     model: Annotated[
         list[str] | None,
-        typer.Option(help="Check only this consistency model. Repeatable.", autocompletion=_models),
+        typer.Option(
+            help="Check only this consistency model. Repeatable.", autocompletion=_consistency_model_names
+        ),
     ] = None,
     format_name: Annotated[
         str | None, typer.Option("--format", help="Input format (default: detected from the content).")
@@ -123,15 +125,21 @@ class _CheckOptions(NamedTuple):
     models: list[str] | None
     format_name: str | None
     options: dict[str, str | None]
+    """The unparsed values of --initial, --nil-read and --failed-cas."""
     limits: Limits
     jobs: int
     backend: str
     html: Path | None
     svg: Path | None
     progress: bool
+    """Whether to show progress on standard error."""
 
 
 def _check_file(file: Path, request: _CheckOptions, by_key: bool | None, as_json: bool) -> int:
+    """Check one history, print the result and return its exit code.
+
+    `by_key` splits the history by key on disk. None does so only if it is too large for the memory limit.
+    """
     from comity.checkers import CheckerError
 
     try:
@@ -156,6 +164,7 @@ def _check_file(file: Path, request: _CheckOptions, by_key: bool | None, as_json
 
 
 def _check_whole(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis, dict[str, int] | None]:
+    """Check a history in memory. The last item, which `_check_by_key` fills, is always None."""
     from comity.checkers import analyse, open_history
 
     with _reading_progress(file, request.progress) as on_progress:

@@ -104,6 +104,9 @@ def _discover_nodes(data: Path, elsewhere: bool) -> tuple[list[LocalNode], str]:
 
 
 def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: str) -> Iterator[Finding]:
+    """Run all checks. `here` are the local nodes, and `own_url` is their cluster's, used if `url`
+    is empty.
+    """
     data = Path(settings.data)
     processes = {each.configured_id: lock_holder(str(each.directory)) for each in here}
     seen: list[NodeStatus] = []

@@ -74,7 +74,9 @@ class SearchMonitor:
         self.started_s = self.last_shown_s = time.monotonic()
         self.console = Console(stderr=True)
         self.status = self.console.status("")
+        """The spinner that shows the progress on a terminal."""
         self.result = Result()
+        """The search's result so far, which is reported if the search is interrupted."""
 
     def __call__(self, result: Result) -> str:
         """Record and display the search's progress. Return the name of the exceeded limit, or "" if there is

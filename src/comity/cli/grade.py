@@ -122,6 +122,7 @@ def _task_report(sheet: str, graded: grading.Grade, out: Path) -> dict[str, Any]
 
 
 def _print_result(result: dict[str, Any], with_steps: bool) -> None:
+    """Print a task's verdict. `with_steps` also prints the steps of its failing run."""
     if result["verdict"] == "passed":
         typer.echo("passed  {task}: {runs} runs".format_map(result))
         return

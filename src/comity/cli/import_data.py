@@ -144,7 +144,7 @@ def _connect(url: str, match: str, databases: dict[int, int] | None, dry_run: bo
     raise errors[0]
 
 
-def _progress() -> Any:
+def _progress_bar() -> Any:
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
@@ -155,7 +155,7 @@ def _progress() -> Any:
 def _copy_file(path: Path, target: Target) -> None:
     from comity.ops.importer.file_source import import_file
 
-    with _progress() as progress:
+    with _progress_bar() as progress:
         task = progress.add_task("importing", total=None if path.is_dir() else path.stat().st_size)
         import_file(path, target, partial(progress.advance, task))
 
@@ -163,7 +163,7 @@ def _copy_file(path: Path, target: Target) -> None:
 def _copy_live(servers: SourceServers, target: Target, passes: int, quiet: bool) -> None:
     from comity.ops.importer.live_source import LiveImport
 
-    with _progress() as progress:
+    with _progress_bar() as progress:
         task, keys_read = progress.add_task("importing", total=None), 0
 
         def advance(count: int) -> None:
@@ -181,7 +181,7 @@ def _print_report(report: ImportReport, seconds: float, as_json: bool, dry_run: 
     if as_json:
         counts = {"refused": report.rejected_count, "different": len(report.different)}
         listed = [
-            {"database": None if number == NO_DATABASE else number, "key": _text(key), "reason": reason}
+            {"database": None if number == NO_DATABASE else number, "key": _decode_key(key), "reason": reason}
             for number, key, reason in islice(report.rejections(), MAX_JSON_REJECTIONS)
         ]
         result = {"keys": report.keys, "seconds": round(seconds, 1), **counts, "changing": report.changing}
@@ -211,11 +211,11 @@ def _print_report(report: ImportReport, seconds: float, as_json: bool, dry_run: 
         )
 
 
-def _text(key: bytes) -> str:
+def _decode_key(key: bytes) -> str:
     return key.decode("utf-8", "backslashreplace")
 
 
 def _key_label(database: int, key: bytes) -> str:
     """Return a key for one line of output, with control characters escaped."""
-    text = "".join(char if char.isprintable() else repr(char)[1:-1] for char in _text(key))
+    text = "".join(char if char.isprintable() else repr(char)[1:-1] for char in _decode_key(key))
     return f"{text} (database {database})" if database > 0 else text

@@ -211,7 +211,7 @@ def _prompt_delete_keys(name: str, url: str) -> bool:
 
 def _finish_change(name: str, url: str, wanted: bool | None, *, gone: bool = False) -> bool:
     """Return whether a keyspace change has completed. Wait for it if `wanted` is true, or if `wanted` is None
-    and standard error is a terminal.
+    and standard error is a terminal. `gone` means that the change drops the keyspace.
 
     If it is still running, print how to follow its progress.
     """
@@ -254,7 +254,7 @@ def _keyspace_args(
 
 
 def _wait_for(url: str, name: str, *, gone: bool = False) -> None:
-    """Show the progress of a keyspace change until it completes."""
+    """Show the progress of a keyspace change until it completes. `gone` means that it drops the keyspace."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 

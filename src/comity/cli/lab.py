@@ -310,6 +310,7 @@ def _load_adversary(file: Path) -> flp.Adversary:
 
 @contextmanager
 def _experiment_progress(as_json: bool) -> Iterator[Progress]:
+    """Yield a progress display, and exit with an error if the block raises `Refuted`."""
     console = Console(stderr=True)
     try:
         with Progress(console=console, transient=True, disable=as_json or not console.is_terminal) as bar:

@@ -295,6 +295,7 @@ class _Command:
     def failover_times(
         self, kinds: Sequence[KeyspaceMode], topology: Topology, seeds: Sequence[int]
     ) -> NoReturn:
+        """Measure how long writes stall after a node is killed, print the results, and exit."""
         from comity.measure.campaign import count_failover_trials, measure_failovers
         from comity.measure.charts import failover
         from comity.workers import Unfinished

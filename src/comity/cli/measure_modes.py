@@ -113,6 +113,7 @@ def _round_trips(each: Measurement, service: Any) -> str:
 
 
 def _format_declared_availability(each: Measurement, promise: Guarantees | None, *, majority: bool) -> str:
+    """Format the declared availability on the majority side of a partition, or else on the minority side."""
     if promise is None:
         return ""
     claim = promise.on_majority if majority else promise.on_minority

@@ -29,6 +29,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     expires_ms: int
     """The expiry time, in Unix milliseconds."""
     issued_ms: int = 0
+    """The issue time in Unix milliseconds, raised to at least `user_deleted_at_ms`."""
 
 
 def deleted_user_key(user: bytes) -> str:

@@ -27,7 +27,7 @@ MAX_RULES = 1000
 _MAX_ARGON2_COSTS = (256 << 10, 16, 16)
 """The limits on an Argon2 hash's memory in KiB, passes and lanes."""
 
-_HASH = re.compile(rb"[0-9a-f]{64}")
+_SHA256_HEX = re.compile(rb"[0-9a-f]{64}")
 _ARGON2 = re.compile(
     rb"\$argon2id\$v=19\$m=(\d{1,9}),t=(\d{1,9}),p=(\d{1,9})\$[A-Za-z0-9+/]{8,150}\$[A-Za-z0-9+/]{8,150}"
 )
@@ -90,7 +90,9 @@ class User(msgspec.Struct, frozen=True, kw_only=True):
     """Redis's `skip-sanitize-payload` flag. It has no effect, since RESTORE payloads are always validated."""
     passwords: tuple[str, ...] = ()
     root: Selector = Selector()
+    """The selector that rules outside parentheses modify."""
     selectors: tuple[Selector, ...] = ()
+    """The additional selectors, each written in parentheses."""
 
 
 DEFAULT_USER = User(
@@ -185,7 +187,7 @@ def _password(rule: bytes) -> str:
                 "The Argon2 cost is too high; the maximum is m={},t={},p={}".format(*_MAX_ARGON2_COSTS)
             )
         return rule.decode()
-    if not _HASH.fullmatch(rule[1:]):
+    if not _SHA256_HEX.fullmatch(rule[1:]):
         raise RuleError(INVALID_HASH_ERROR)
     return rule[1:].decode()
 
@@ -206,7 +208,7 @@ def _apply_selector_rule(selector: Selector, rule: bytes) -> Selector:
                 "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not "
                 "have any effect. Try 'resetchannels' to start with an empty list of channels"
             )
-        _check_spaces(rule)
+        _reject_whitespace_and_nul(rule)
         return replace(selector, channels=tuple(dict.fromkeys((*selector.channels, rule[1:]))))
     if rule[:1] in b"+-" and len(rule) > 1:
         name = word[1:].decode("latin-1")
@@ -256,14 +258,14 @@ def _with_key_rule(selector: Selector, rule: bytes) -> Selector:
     letters = what[1:].upper()
     if not tilde or (what and (letters not in (b"R", b"W", b"RW", b"WR"))):
         raise RuleError(SYNTAX_ERROR)
-    _check_spaces(pattern)
+    _reject_whitespace_and_nul(pattern)
     may = READS * (b"R" in letters) | WRITES * (b"W" in letters) if what else READ_WRITE
     keys = {known: held for held, known in selector.keys}
     keys[pattern] = keys.get(pattern, 0) | may
     return msgspec.structs.replace(selector, keys=tuple([(held, known) for known, held in keys.items()]))
 
 
-def _check_spaces(pattern: bytes) -> None:
+def _reject_whitespace_and_nul(pattern: bytes) -> None:
     if any(byte in b" \t\n\v\f\r\0" for byte in pattern):
         raise RuleError(SYNTAX_ERROR)
 
