@@ -18,6 +18,7 @@ from comity.protocols.byzantine.options import ByzantineOptions
 from comity.replica import NodeId
 
 Key = Annotated[bytes, msgspec.Meta(min_length=signatures.KEY_BYTES, max_length=signatures.KEY_BYTES)]
+"""An Ed25519 public key, or a keyspace ID of the same length."""
 MAX_REPLICAS = 64
 MAX_CHARTER_BYTES = 16_000
 """The maximum encoded size of a charter, which must fit in a request from an unauthenticated client."""

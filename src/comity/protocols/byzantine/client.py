@@ -64,8 +64,11 @@ class SignedReply(Message, frozen=True):
 
 
 REQUEST = msgspec.msgpack.Decoder(Request)
+"""The decoder of the signed envelope whose payload is a `SignedRequest`."""
 SIGNED_REQUEST = msgspec.msgpack.Decoder(SignedRequest)
+"""The decoder of a `SignedRequest`."""
 SIGNED_REPLY = msgspec.msgpack.Decoder(SignedReply)
+"""The decoder of a `SignedReply`."""
 
 
 class BftClient:
@@ -74,10 +77,13 @@ class BftClient:
     def __init__(self, charter: Charter, secret: bytes, session: bytes) -> None:
         self.charter, self.secret, self.session = charter, secret, session
         self.key = signatures.public_key_of(secret)
+        """This client's public key."""
         self.sequence = self.seen = 0
+        """The sequence number of the last request, and the highest block height in an accepted reply."""
         self.reply_digests: dict[NodeId, bytes] = {}
         """The digest of each replica's reply to the current request."""
         self._request = b""
+        """The digest of the request in flight, or b"" if there is none."""
         self.greeting = self._signed(SignedRequest(0, 0, 2, []))[1]
         """The handshake command that replaces a login on a new connection."""
 

@@ -76,6 +76,7 @@ class ByzantineCore(Core):
         self.rng = context.stream("byzantine")
         self.block_store = BlockStore(self.charter_versions[0])
         self.height = self.block_store.recover(recovered.records)
+        """The consensus state of the height being decided."""
         self.delivered_height = recovered.applied
         """The highest block height passed to the state machine. After a restart it may be ahead of the block
         store, whose missing heights are then decided again but not reapplied.
@@ -102,6 +103,9 @@ class ByzantineCore(Core):
         """Whether an input since the end of the last turn may have enabled a consensus rule."""
         self._last_retry_ns = self._retries_since_vote = self._retries_at_height = 0
         self._own_requests_at_last_retry: set[bytes] = set()
+        """The digests of our own undecided requests at the last retry. Only these are old enough to
+        resend.
+        """
         self._adopt_charter()
         self.handlers: dict[type, Callable[[int, NodeId, Any], None]] = {
             Request: self.on_request,
@@ -515,6 +519,7 @@ class ByzantineCore(Core):
         self._next_height()
 
     def _next_height(self) -> None:
+        """Start consensus on the height after the last decided block, adopting any new charter."""
         if self.block_store.charter.version != self.charter.version:
             self._adopt_charter()
             self.context.note("charter in force", version=self.charter.version)

@@ -12,6 +12,7 @@ from comity.replica import Codec
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=1 << 48)]
 Short = Annotated[bytes, msgspec.Meta(max_length=64)]
+"""A short byte string: a digest, key, nonce or signature."""
 
 PROPOSE: Final = 0
 PREVOTE: Final = 1
@@ -186,6 +187,7 @@ def has_valid_signature(charter: Charter, message: Vote | SnapshotOffer) -> bool
 
 encode = msgspec.msgpack.Encoder().encode
 _block = msgspec.msgpack.Decoder(Block)
+"""The decoder of a block."""
 _message = msgspec.msgpack.Decoder(
     Request
     | Vote
@@ -198,6 +200,7 @@ _message = msgspec.msgpack.Decoder(
     | SnapshotFetch
     | SnapshotPiece
 )
+"""The decoder of any message between replicas."""
 
 
 def decode_or_none(decoder: msgspec.msgpack.Decoder[Any], data: bytes | memoryview) -> Any:

@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 KEY_BYTES = 32
 
 _encode = msgspec.msgpack.encode
-_private = lru_cache(64)(Ed25519PrivateKey.from_private_bytes)
-_public = lru_cache(1024)(Ed25519PublicKey.from_public_bytes)
+_load_private_key = lru_cache(64)(Ed25519PrivateKey.from_private_bytes)
+_load_public_key = lru_cache(1024)(Ed25519PublicKey.from_public_bytes)
 
 
 def digest_of(*parts: object) -> bytes:
@@ -23,18 +23,18 @@ def digest_of(*parts: object) -> bytes:
 
 def public_key_of(secret: bytes) -> bytes:
     """Return the public key for the private key `secret`."""
-    return _private(secret).public_key().public_bytes_raw()
+    return _load_private_key(secret).public_key().public_bytes_raw()
 
 
 def sign(secret: bytes, digest: bytes) -> bytes:
     """Sign `digest` with the private key `secret`."""
-    return _private(secret).sign(digest)
+    return _load_private_key(secret).sign(digest)
 
 
 def is_signed(key: bytes, digest: bytes, signature: bytes) -> bool:
     """Return True if `signature` is valid for `digest` under the public key `key`."""
     try:
-        _public(key).verify(signature, digest)
+        _load_public_key(key).verify(signature, digest)
     except (InvalidSignature, ValueError):
         return False
     return True

@@ -55,6 +55,7 @@ class PeerTransfer(msgspec.Struct, eq=False):
     """The server's state of one peer's state transfer."""
 
     wanted: SnapshotWanted
+    """The peer's request that started this transfer."""
     began_ns: int
     last_contact_ns: int
     checkpoint: Checkpoint | None = None
@@ -71,6 +72,7 @@ class StateTransferServer:
         self.node, self.secret, self.options, self.effects = node, secret, options, effects
         self.transfers: dict[NodeId, PeerTransfer] = {}
         self.checkpoints: dict[int, Checkpoint] = {}
+        """The checkpoints, by height."""
         self.opening_height = 0
         """The height of a checkpoint whose storage snapshot is not open yet, or 0. No blocks are applied
         until it is.

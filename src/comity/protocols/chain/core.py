@@ -71,10 +71,13 @@ class ChainCore(LoggedCore):
         self.log.matched = self.recovered_match()
         self.leases = Leases(context, options, self.chain, self.log, self.fresh)
         self.queries = VersionQueries(self.chain, options, context.stream("chain.reads").word() >> 3)
+        """The reads that are waiting for other replicas to confirm a read index."""
         self.followers = Replicator(
             context.node, self.log, options, Append, InstallSnapshot, options.silent_ns
         )
+        """The replication of the log to this replica's successors."""
         self.incoming = IncomingSnapshot(self.disk, SnapshotReply)
+        """The snapshot being received from the predecessor, if any."""
         self.reported_commit = 0
         """The highest commit index that peers have reported. Its entries may not be matched or
         durable here.

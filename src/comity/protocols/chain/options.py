@@ -7,7 +7,9 @@ from comity.replica.logged import MILLISECOND_NS, LogOptions
 MILLION = 1_000_000
 
 LEASE = "lease"
+"""The value of the `reads` option that validates the view with leases."""
 CONFIRM = "confirm"
+"""The value of the `reads` option that validates the view by querying the peers."""
 
 
 class ChainOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):

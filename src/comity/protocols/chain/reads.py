@@ -30,6 +30,7 @@ class VersionQueries:
     def __init__(self, chain: Chain, options: ChainOptions, number: int) -> None:
         self.chain, self.disk, self.options = chain, chain.disk, options
         self.waiting: list[PendingRead] = []
+        """The reads that no query covers yet."""
         self.inflight: list[PendingRead] = []
         """The reads covered by the query in flight."""
         self.query_id = number
@@ -52,7 +53,10 @@ class VersionQueries:
         """
 
     def enqueue_read(self, now_ns: int, request: RequestId, clean: bool) -> None:
-        """Queue a read for the next query."""
+        """Queue a read for the next query.
+
+        `clean` means that this replica already knows the commit index.
+        """
         self.waiting.append(PendingRead(request, clean, now_ns + self.options.read_timeout_ns))
         self.set_deadline(now_ns)
 

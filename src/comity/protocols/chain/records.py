@@ -45,6 +45,7 @@ class DurableState(msgspec.Struct):
     counted: tuple[NodeId, ...]
     """The joining nodes that commits must wait for."""
     replay: LogRecovery
+    """The log as rebuilt from the WAL records."""
 
 
 def recover(recovered: Recovered) -> DurableState:

@@ -9,3 +9,4 @@ TRIALS = (
     SimProfile().but("registers", registers=(("set", 45), ("get", 55)), counters=False, keys=2),
     SimProfile().but("many-keys", registers=(("set", 45), ("get", 55)), counters=False, keys=16),
 )
+"""The configurations in which the simulator tests this protocol."""

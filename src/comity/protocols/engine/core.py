@@ -72,7 +72,9 @@ class EngineCore(KeyedCore):
     """One node's executor for a group in an external backend. It has no durable state and no peers."""
 
     ask: Ask
+    """Runs a blocking backend call asynchronously. Set by `attach`."""
     space = Space("", 0)
+    """This group's namespace in the backend, with the fencing epoch that its calls carry."""
     marks_changed_keys = False
     """Whether the keyspace is being migrated, so that each write must also store a marker row that flags its
     key as changed. The node sets this attribute.
@@ -84,6 +86,7 @@ class EngineCore(KeyedCore):
         super().__init__()
         self.context, self.options, self.semantics = context, options, semantics
         self.abilities: Abilities | None = None
+        """The backend's features and limits, or None until a call has fetched them."""
         self.last_error = ""
         """The error of the last failed backend call, or "" once a call has succeeded. `Fenced` does not count
         as a failure.

@@ -8,7 +8,9 @@ from urllib.parse import unquote
 import msgspec
 
 URL = re.compile(r"[a-z][a-z0-9]*://[!-~]{1,1000}")
+"""The pattern of a well-formed backend URL."""
 PASSWORD = re.compile(r"://[^/:]*:.*@|(password|secret)\s*=", re.IGNORECASE)
+"""The pattern of a password or secret embedded in a URL."""
 EXAMPLES = "etcd://host:2379 or postgresql://user@host/database"
 
 

@@ -12,3 +12,4 @@ TRIALS = (
         kin=("engine", "raft", "engine", "paxos"),
     ),
 )
+"""The configurations in which the simulator tests this protocol."""

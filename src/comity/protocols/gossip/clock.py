@@ -22,6 +22,7 @@ class Clock:
         self.time = HybridTime.unpack(stamp)
         self.max_drift_ns = max_drift_ns
         self.report = report
+        """The replica's event counters."""
 
     def wall_ns(self) -> int:
         """Return the current turn's wall-clock time."""

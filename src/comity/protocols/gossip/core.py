@@ -45,6 +45,7 @@ from comity.replica import (
 from comity.replica.registers import RegisterCore
 
 LEVELS = (CAUSAL, SESSION, EVENTUAL)
+"""The supported consistency levels."""
 LEVEL_TOO_STRONG_MESSAGE = (
     "gossip cannot be {level}: each replica serves requests on its own, even during a partition (CAP "
     "theorem). Supported levels: causal, session, eventual. For {level}, use raft, paxos, chain or "
@@ -79,12 +80,15 @@ class GossipCore(RegisterCore):
         self.clock = Clock(context, metadata.stamp, options.max_drift_ns, self.report)
         self.pending_acks = PendingAcks(self.disk, metadata.vector)
         self.states = States(self.disk, self.pending_acks, semantics)
+        """The CRDT state of each key."""
         self.logs = DeltaLogs(metadata, self.disk, self.states)
         self.buffer = CausalBuffer(options.max_buffer_bytes)
         self.membership = Membership(self.node, metadata)
         self.stability = Stability(metadata, self.membership, self.logs)
         self.incoming = IncomingState(metadata, self.states, self.clock, 2 * options.round_ns)
+        """The receiving side of a full state transfer."""
         self.exchange = Exchange(options, self.random, self.membership, self.logs, self.buffer, self.incoming)
+        """The scheduler of anti-entropy rounds, which also builds the outgoing messages."""
 
         self.deltas: dict[bytes, bytes] = {}
         """The current turn's local writes, joined into one delta per key."""

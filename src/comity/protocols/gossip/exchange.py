@@ -40,6 +40,7 @@ class Exchange:
         self.states = logs.states
         self.buffer = buffer
         self.incoming = incoming
+        """The receiving side of a full state transfer."""
         self.round_deadline_ns = NEVER
         self.sending_state_until_ns = 0
         """Until this time a peer may be receiving our full state, so the delta logs may grow larger."""

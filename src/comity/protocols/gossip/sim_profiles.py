@@ -5,6 +5,7 @@ from __future__ import annotations
 from comity.replica.sim_profiles import DiagramStyle, SimProfile
 
 ONE_LEVEL = SimProfile(levels=("causal",))
+"""The base of the profiles whose clients all use the causal level."""
 
 TRIALS = (
     SimProfile(levels=("causal", "causal", "session", "eventual"), kin=("gossip", "raft")),
@@ -14,5 +15,7 @@ TRIALS = (
     ONE_LEVEL.but("departures", removals=True, keys=150),
     ONE_LEVEL.but("removals", removals=True, keys=30),
 )
+"""The configurations in which the simulator tests this protocol."""
 
 DRAWN = (DiagramStyle("gossip", "#d6336c", ("Gossip",)),)
+"""The label and colour of each kind of message in the simulator's diagrams."""

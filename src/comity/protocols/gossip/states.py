@@ -23,6 +23,7 @@ class States:
     def __init__(self, disk: DurabilityTracker, turns: PendingAcks, semantics: LatticeSemantics) -> None:
         self.disk = disk
         self.cells = disk.cells
+        """The replica's local key-value storage."""
         self.pending_acks = turns
         self.semantics = semantics
         self.log_refs: dict[bytes, int] = {}

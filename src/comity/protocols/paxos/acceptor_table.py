@@ -42,9 +42,11 @@ class AcceptorTable:
     """A replica's acceptors, one per key."""
 
     rules: ClassVar[Acceptor] = Acceptor()
+    """The stateless rules that decide whether to promise or accept a ballot."""
 
     def __init__(self, common: SharedState) -> None:
         self.common = common
+        """The state shared by all components of this replica."""
         self.disk = common.disk
         self.erased_ballot_floor = common.load_int(BALLOT_FLOOR_KEY)
         """The floor: the highest ballot counter of any tombstone erased here, or the highest floor that a

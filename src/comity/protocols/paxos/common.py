@@ -31,7 +31,9 @@ It holds 0 once they are gone.
 
 encode = msgspec.msgpack.Encoder().encode
 _number = msgspec.msgpack.Decoder(int).decode
+"""The decoder of a stored integer."""
 _view = msgspec.msgpack.Decoder(View).decode
+"""The decoder of the stored view."""
 
 
 class SharedState:
@@ -49,9 +51,11 @@ class SharedState:
         self.options = options
         self.disk = disk
         self.report = report
+        """The replica's event counters, dropped-message counters and recent events."""
         self.counter = Counter(
             self.first_counter(self.load_int(RESERVED_BALLOTS_KEY)), options.reserve_ballots
         )
+        """The source of this replica's ballot numbers."""
         self.quorums = QuorumConfig(context.node, disk.recovered(VIEW_KEY, _view, View(0, ())))
         self.quorums.wiping_epoch = self.load_int(WIPING_EPOCH_KEY)
         self.timers = Timers()

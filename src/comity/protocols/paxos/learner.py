@@ -21,7 +21,9 @@ class Learner:
 
     def __init__(self, quorum: Quorum) -> None:
         self.quorum = quorum
+        """The predicate for whether a set of nodes is a quorum."""
         self.accepted: dict[NodeId, Ballot] = {}
+        """The highest ballot that each acceptor has reported as accepted."""
         self.chosen: Ballot | None = None
         """The first ballot found to be chosen, or None."""
 

@@ -143,7 +143,9 @@ class Surveyed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
 
 
 Ask = Prepare | Accept | Peek | Learn | Release | Erase | Survey
+"""Any request in an `Asks` batch."""
 Answer = Promised | Accepted | Conflict | Peeked | Released | Erased | Surveyed
+"""Any response in an `Answers` batch."""
 
 
 class Asks(msgspec.Struct, frozen=True, array_like=True, tag=1):

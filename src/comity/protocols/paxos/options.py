@@ -81,6 +81,7 @@ class PaxosOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 def _at_least(options: PaxosOptions, larger: str, smaller: str) -> None:
+    """Raise `ValueError` if the option named `larger` is below the option named `smaller`."""
     large, small = getattr(options, larger), getattr(options, smaller)
     if large < small:
         raise ValueError(f"paxos option {larger} ({large}) must be at least {smaller} ({small})")
