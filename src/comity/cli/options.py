@@ -128,5 +128,6 @@ Address = Annotated[
         help="Scheduler address for --backend dask. Without it, workers start locally.",
     ),
 ]
+"""The `--address` option: the address of the Dask scheduler."""
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
 Output = Annotated[Path | None, typer.Option(help="Also write the results to this file as JSON.")]

@@ -204,6 +204,7 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gat
     log.bind(node=settings.node)
 
     def note(event: str, **fields: Any) -> None:
+        """Write an event to the node's log."""
         log.emit(level_of(event, fields), event, time.monotonic_ns(), **fields)
 
     def ready(node: Node) -> None:

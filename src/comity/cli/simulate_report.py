@@ -69,6 +69,7 @@ class Simulations:
         from comity.simulator import campaign
 
         self.protocol = protocol
+        """The name of the replication mode or variant to simulate."""
         self.source = ""
         """The file, directory or entry point of a custom protocol, from --protocol. Empty for a built-in
         protocol.
@@ -76,7 +77,9 @@ class Simulations:
         self.start_seed = start_seed
         self.jobs = jobs or campaign.cores()
         self.backend = backend
+        """Where the workers run: loky, dask or ray, with any scheduler address after `@`."""
         self.out = out
+        """The directory for failing cases."""
         self.shrinking_enabled = shrinks
         self.as_json = as_json
         self.mixed = False
@@ -84,6 +87,7 @@ class Simulations:
         self.scenario = ScenarioOptions()
         self.interrupted = False
         self.schedule_unmatched = False
+        """Whether a message delay or loss in the --schedule file matched no message."""
         self.shrunk_violations: dict[int, Violation] = {}
         """For each seed whose failing case was shrunk, the violation that the shrunk case produces."""
         self.console = Console(highlight=False, markup=False, soft_wrap=True)

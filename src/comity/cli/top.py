@@ -21,6 +21,7 @@ Row = dict[str, Any]
 
 LOAD_COLUMNS = ("commands/s", "p50", "p99", "log_write_p99", "busy")
 BROKEN = "BROKEN"
+"""The prefix of a violated probe verdict in a row. The table shows it as VIOLATED."""
 HEADINGS = {
     "name": "keyspace",
     "level": "guarantee",
@@ -29,6 +30,7 @@ HEADINGS = {
     "busy": "CPU",
     "held": "verified for",
 }
+"""The table heading of each row key that is not its own heading."""
 DISPLAY_VALUES = {"serves": "healthy", "no answer": "unreachable", "not watched": "not probed"}
 """The table's text for certain values. The `--json` output keeps the original values, because it is a public
 interface.

@@ -117,6 +117,7 @@ class TourSession:
         the script.
         """
         self.failed = False
+        """Whether a reply was unexpected although the user had typed no command."""
         self.remaining_lessons: list[str] = []
         """The names of the lessons that are not finished."""
         self.at_terminal = attended and console.is_terminal and sys.stdin.isatty()
@@ -202,19 +203,19 @@ class TourSession:
                     self.user_intervened = True
                     # Ctrl-C interrupts `comity top` or BLPOP, not the tour.
                     with suppress(KeyboardInterrupt):
-                        self._show(self.playground.run(line, captured=False))
+                        self._print_reply(self.playground.run(line, captured=False))
         return True
 
     def _run_step(self, name: str, step: Step) -> None:
         self.console.print(f"\n> {step.line}", style="bold", soft_wrap=True)
         began_s, answer = time.monotonic(), self.playground.run(step.line)
-        self._show(answer)
+        self._print_reply(answer)
         if step.eventually and not step.matches(answer):
             self.console.print("Not converged yet. Retrying ...", style="dim")
             while not step.matches(answer) and time.monotonic() < began_s + CONVERGE_TIMEOUT_S:
                 time.sleep(0.2)
                 answer = self.playground.run(step.line)
-            self._show(answer)
+            self._print_reply(answer)
         self.steps.append(
             {"stop": name, "line": step.line, "answer": answer, "as_told": step.matches(answer)}
         )
@@ -231,7 +232,7 @@ class TourSession:
     def _print(self, text: str, style: str = "") -> None:
         self.console.print(f"\n{text}", style=style, width=WIDTH)
 
-    def _show(self, answer: str) -> None:
+    def _print_reply(self, answer: str) -> None:
         if answer:
             self.console.print(
                 answer, style="yellow" if answer.startswith("(error)") else "green", soft_wrap=True

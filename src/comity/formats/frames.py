@@ -55,6 +55,7 @@ Message = tuple[int, int, bytes | memoryview]
 _Decode = Callable[[bytes | memoryview], list[Message]]
 _decode = cast("_Decode", msgspec.msgpack.Decoder(list[tuple[int, int, bytes]]).decode)
 _decode_long = cast("_Decode", msgspec.msgpack.Decoder(list[tuple[int, int, memoryview]]).decode)
+"""Like `_decode`, but it returns views of the frame instead of copies."""
 
 
 def encode_frame(messages: Sequence[Message]) -> bytes:

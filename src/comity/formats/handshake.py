@@ -48,7 +48,9 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     node: int
     incarnation: int
     peer: str = ""
+    """The sender's peer address."""
     redis: str = ""
+    """The sender's Redis address, if known."""
     directory: str = ""
     """The identifier of the sender's data directory, if it has one."""
     nonce: bytes = b""
@@ -89,6 +91,7 @@ _hello = msgspec.msgpack.Decoder(Hello)
 _hello_prefix_decoder = msgspec.msgpack.Decoder(_HelloPrefix)
 _challenge = msgspec.msgpack.Decoder(Challenge)
 _proof = msgspec.msgpack.Decoder(bytes)
+"""The decoder of a proof message."""
 _rejection_decoder = msgspec.msgpack.Decoder(str)
 
 

@@ -28,7 +28,9 @@ MAX_LINE_BYTES = 64 << 10
 
 _ARRAY, _NEWLINE = b"*\n"
 _COUNT = re.compile(rb"\*(0|-?[1-9][0-9]{0,18})\r.", re.DOTALL).match
+"""Matches an array header, and captures its argument count."""
 _LENGTH = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r.", re.DOTALL).match
+"""Matches a bulk string header, and captures its length."""
 _MIN_COUNT = -(2**63)
 _MIN_ARGUMENT_BYTES = len(b"$0\r\n\r\n")
 # Type markers that hiredis reads as strings or arrays at a line start, but that are invalid in a request.
@@ -105,6 +107,7 @@ class RequestParser:
         self.unauthenticated = False
         """Whether the reduced limits for unauthenticated clients apply, which changes the error texts."""
         self._short_bytes = min(_SHORT_BYTES, max_request_bytes + 1) if max_arguments > 2 else 0
+        """A chunk shorter than this is first tried as one request. 0 disables that path."""
         self._reader = hiredis.Reader()
         # Every count over the limit has as many digits as the limit, or more.
         digits = min(_COUNT_DIGITS, len(str(max_arguments)))

@@ -11,6 +11,7 @@ import re
 from comity.formats.errors import ProtocolError
 
 _LENGTH = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r.", re.DOTALL).match
+"""Matches a bulk string header, and captures its length."""
 _MAX_HEADER_BYTES = len(b"$\r\n") + 19
 
 

@@ -22,7 +22,9 @@ from crc32c import crc32c
 from comity.formats.errors import CorruptSnapshot
 
 WHOLE = 1
+"""The version byte of a chunk of complete key-value pairs."""
 PART = 2
+"""The version byte of a chunk with one part of a large value."""
 _HEADER = struct.Struct(">BI")
 _encode = msgspec.msgpack.Encoder().encode
 

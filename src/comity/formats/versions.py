@@ -36,6 +36,7 @@ This distinguishes such a cluster from a new one. Both are at format 1, but only
 without `comity upgrade finalize`.
 """
 FIRST = 1
+"""The initial format. Each `WITH_` constant is the first format that has its feature."""
 WITH_COLLECTIONS = 3
 WITH_SHARDS = 4
 WITH_TRANSACTIONS = 5

@@ -49,7 +49,9 @@ _HEADER = struct.Struct(">4sIQI")
 _CRC = struct.Struct(">I")
 _TRAILER_BASE = 0xF0
 _MASKS = [bytes(byte ^ mask * 0x11 for byte in range(256)) for mask in range(16)]
+"""For each mask m, the translation table that XORs a byte with m * 0x11."""
 _BLOCKS_MASKED_TO_ZERO = [bytes([mask * 0x11]) * BLOCK_BYTES for mask in range(16)]
+"""For each mask, the block that it would turn into zeros."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[int, int, bytes]]).decode
 

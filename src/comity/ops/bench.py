@@ -54,21 +54,21 @@ class LoadGenerator:
     def __init__(self, host: str, port: int, clients: int, pipeline: int, size: int, keys: int) -> None:
         self._host = host
         self._port = port
-        self._clients = clients
-        self._pipeline = pipeline
+        self._client_count = clients
+        self._pipeline_depth = pipeline
         self._value = "x" * size
-        self._keys = keys
+        self._key_count = keys
 
     def _command(self, test: str, rng: random.Random) -> tuple[str, ...]:
         def key() -> str:
-            return f"bench:{rng.randrange(self._keys):08d}"
+            return f"bench:{rng.randrange(self._key_count):08d}"
 
         if test == "set":
             return ("SET", key(), self._value)
         if test == "get":
             return ("GET", key())
         if test == "incr":
-            return ("INCR", f"bench:counter:{rng.randrange(self._keys):08d}")
+            return ("INCR", f"bench:counter:{rng.randrange(self._key_count):08d}")
         if test == "mset":
             return ("MSET", *(part for _ in range(10) for part in (key(), self._value)))
         return ("PING",)
@@ -76,21 +76,23 @@ class LoadGenerator:
     def _encode_pipelines(self, test: str) -> list[bytes]:
         """Return encoded pipelines of random commands for a test."""
         rng = random.Random(test)
-        count = min(PREPARED_REQUESTS, max(1, PREPARED_REQUESTS * 10 // self._pipeline))
+        count = min(PREPARED_REQUESTS, max(1, PREPARED_REQUESTS * 10 // self._pipeline_depth))
         return [
-            b"".join(hiredis.pack_command(self._command(test, rng)) for _ in range(self._pipeline))  # type: ignore[arg-type]
+            b"".join(hiredis.pack_command(self._command(test, rng)) for _ in range(self._pipeline_depth))  # type: ignore[arg-type]
             for _ in range(count)
         ]
 
     async def run(self, test: str, requests: int) -> BenchResult:
         """Run one test. Raise `OSError` if the server is unreachable or disconnects."""
         loop, login = asyncio.get_running_loop(), current()
-        rounds = max(1, requests // (self._clients * self._pipeline))
+        rounds = max(1, requests // (self._client_count * self._pipeline_depth))
         prepared = self._encode_pipelines(test)
         connections = []
         try:
-            for number in range(self._clients):
-                connection = _Connection(prepared, number * 37, rounds, self._pipeline, loop.create_future())
+            for number in range(self._client_count):
+                connection = _Connection(
+                    prepared, number * 37, rounds, self._pipeline_depth, loop.create_future()
+                )
                 connecting = loop.create_connection(
                     lambda connection=connection: connection,
                     self._host,
@@ -124,7 +126,7 @@ class LoadGenerator:
 
         return BenchResult(
             test,
-            len(latencies) * self._pipeline,
+            len(latencies) * self._pipeline_depth,
             sum(connection.errors for connection in connections),
             seconds,
             percentile(0.5),
@@ -146,7 +148,7 @@ class _Connection(asyncio.Protocol):
         self._encoded_pipelines = prepared
         self._next_pipeline = start
         self._pipelines_left = rounds
-        self._pipeline = pipeline
+        self._pipeline_depth = pipeline
         self._pending_replies = 0
         self._sent_at = 0.0
         self._reader = hiredis.Reader()
@@ -175,7 +177,7 @@ class _Connection(asyncio.Protocol):
     def send(self) -> None:
         """Send the next pipeline."""
         assert self._transport is not None
-        self._pending_replies = self._pipeline
+        self._pending_replies = self._pipeline_depth
         self._sent_at = time.perf_counter()
         self._transport.write(self._encoded_pipelines[self._next_pipeline % len(self._encoded_pipelines)])
         self._next_pipeline += 1

@@ -50,8 +50,8 @@ def create_charter(
     open_: bool = False,
     options: ByzantineOptions | None = None,
 ) -> Path:
-    """Write the first signed version of a charter, generate any missing keys, and return the charter's
-    path.
+    """Write the first signed version of a charter, generate any missing keys, and return the charter's path.
+    With `open_`, the replicas accept unsigned writes.
     """
     check_name(name)
     path = directory / f"{_safe_file_name(name)}.charter"

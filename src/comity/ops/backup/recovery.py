@@ -62,17 +62,19 @@ class Recovery:
     ) -> None:
         self._stack = stack
         self._paths = _survivor_directories(data)
-        self._key = disk_key(self._paths[0].parent, settings.encryption_key)
+        self._key_source = disk_key(self._paths[0].parent, settings.encryption_key)
+        """The source of the key for encryption at rest, or "" for none."""
         hosts = _open_survivors(
-            self._paths, msgspec.structs.replace(settings, encryption_key=self._key), stack, warn
+            self._paths, msgspec.structs.replace(settings, encryption_key=self._key_source), stack, warn
         )
         self.lost_nodes = _lost_nodes(hosts)
         self.lost_label = f"nodes {', '.join(map(str, self.lost_nodes))}"
+        """The lost nodes as text for messages, such as "nodes 2, 3"."""
         self.directory = next(iter(hosts))
         """The first readable survivor's directory, which becomes that of the new cluster."""
         self._config = hosts[self.directory].config
         self._scratch, engine = stack.enter_context(
-            scratch_storage(self.directory, encrypted=bool(self._key))
+            scratch_storage(self.directory, encrypted=bool(self._key_source))
         )
         self._image, self.groups = salvage(list(hosts.values()), engine)
         self.table = _loss_table(self.groups, self._image)
@@ -97,7 +99,7 @@ class Recovery:
         node = rebuilt.place if rebuilt else self._config.node
         staged = self._scratch / "node"
         settings = ServerConfig(
-            data=str(staged), cluster=self._config.cluster, node=node, encryption_key=self._key
+            data=str(staged), cluster=self._config.cluster, node=node, encryption_key=self._key_source
         )
         with bar("recovering") as advance:
             record = audit_records([f"recovered without {self.lost_label}", *self.table, *self.notes])

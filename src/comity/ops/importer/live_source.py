@@ -37,6 +37,7 @@ class LiveImport:
         self._ledger = CopyLedger()
         self._trackers: list[ChangeTracker] = []
         self._libraries: set[bytes] = set()
+        """The source code of the function libraries that the last scan found."""
         self._scan = 0
         """The number of the latest scan of all keys."""
         self._needs_scan = True

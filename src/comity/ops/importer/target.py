@@ -55,9 +55,12 @@ class Target:
         self._writer = PipelinedWriter(options)
         self.limits = TargetLimits(self._writer.connection(0))
         self._evicted_before = self.limits.evicted_keys()
+        """The destination's count of evicted keys before the import."""
         self._sample: WrittenSample | None = WrittenSample()
+        """The values to read back. None after `execute`, whose commands may have changed them."""
         self._database_errors: dict[int, str] = {}
         self._bytes_by_keyspace: Counter[bytes] = Counter()
+        """The bytes that a dry run would have written, by keyspace."""
         self._clients: dict[int, Any] = {}
 
     # -- selection
@@ -318,6 +321,7 @@ def _value_commands(
     elements: Iterable[bytes],
     field_expiry: Mapping[bytes, int] | None = None,
 ) -> Iterator[Command]:
+    """Return the commands that replace a key with a value of type `kind`."""
     if kind == "string":
         expiry = (b"PXAT", b"%d" % expires_ms) if expires_ms else ()
         return iter([(b"SET", key, b"".join(elements), *expiry)])
@@ -325,6 +329,7 @@ def _value_commands(
 
 
 def _rebuilding_commands(key: bytes, expires_ms: int, commands: Iterable[Command]) -> Iterator[Command]:
+    """Yield `commands` between a DEL of the key and the setting of its expiry time, if it has one."""
     yield b"DEL", key
     yield from commands
     if expires_ms:

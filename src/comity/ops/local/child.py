@@ -60,6 +60,7 @@ class Parent:
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self._terminal = select.poll()
+        """Reports a hang-up of the standard streams that are terminals."""
         for stream in (0, 1, 2):
             if pid and os.isatty(stream):
                 self._terminal.register(stream, 0)

@@ -73,6 +73,7 @@ class LocalCluster:
         self.data = data
         self.serve_options = shared
         self.restart = restart
+        """Whether to restart nodes that exit."""
         self.parent = Parent(parent)
         self.children: dict[int, Child] = {}
         """The node processes, by configured ID."""
@@ -83,6 +84,7 @@ class LocalCluster:
         self.reported_exits: dict[int, str] = {}
         """The last exit message printed for each node that is down, to suppress duplicates."""
         self.signalled = False
+        """Whether SIGINT, SIGTERM or SIGHUP has arrived."""
         self.probe_enabled = watch
         """Whether to run `comity probe` against the cluster."""
         self.probe: ServerProcess | None = None
