@@ -62,6 +62,7 @@ class Inbound(asyncio.Protocol):
 
     def __init__(self, port: PeerPort) -> None:
         self.port = port
+        """The `PeerPort` that accepted this connection."""
         self.parser = FrameParser(MAX_HANDSHAKE_BYTES)
         self.assembler = MessageAssembler(MAX_STORED_BYTES + port.auth.frame_bytes)
         self.peer = 0
@@ -69,7 +70,9 @@ class Inbound(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self._hello: Hello | None = None
         self._challenge: Challenge | None = None
+        """The challenge that was sent, until the peer's proof arrives."""
         self._verifying: asyncio.Task[None] | None = None
+        """The task that verifies the peer by calling back its listed address."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)

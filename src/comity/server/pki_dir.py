@@ -29,6 +29,7 @@ from comity.text_input import MAX_LIST_BYTES, read_json, read_pem
 CA_KEY_FILE = "ca.key"
 ISSUED_FILE = "issued.json"
 ADMIN = "admin"
+"""The name of the admin user that a new PKI directory defines."""
 ADMIN_PASSWORD_FILE = "admin.password"  # noqa: S105
 """The file with the admin user's password. Only `comity up --secure` uses it."""
 RENEW_DAYS = 30
@@ -71,6 +72,7 @@ class PkiDirectory:
             ) from error
 
     def _sign(self, identity: Identity, days: int, hosts: Sequence[str]) -> CertificatePair:
+        """Issue a certificate and key, and record the certificate in issued.json."""
         now = datetime.fromtimestamp(time.time(), UTC)
         signed = certificates.issue(self.authority, identity, now, days, hosts)
         found = certificates.describe(signed.certificate)

@@ -9,6 +9,7 @@ from queue import SimpleQueue
 
 Work = Callable[[], object]
 Done = Callable[[BaseException | None], None]
+"""The callback after a task. It receives the task's exception, or None."""
 
 
 class Worker:

@@ -47,6 +47,7 @@ class Tls:
         self.optional = optional
         self.log_event = log_event
         self.identity: Identity
+        """The cluster and node that this node's certificate names."""
         self.expires_s = 0.0
         """The expiry time of this node's certificate, in Unix seconds."""
         self.revoked_serials: frozenset[str] = frozenset()
@@ -64,6 +65,7 @@ class Tls:
         """The context for outgoing peer connections."""
         self._timer: asyncio.TimerHandle | None = None
         self._warned_s = 0.0
+        """The Unix time of the last expiry warning."""
         self._load_certificates()
 
     def path(self, name: str) -> str:
@@ -82,8 +84,11 @@ class Tls:
                 revoked = certificates.revoked_serials_in(
                     read_pem(self.path(REVOCATION_LIST_FILE)), authority
                 )
-            made = [self._context(verify) for verify in (ssl.CERT_OPTIONAL, ssl.CERT_REQUIRED, ssl.CERT_NONE)]
-            dials = self._context(ssl.CERT_REQUIRED, ssl.PROTOCOL_TLS_CLIENT)
+            made = [
+                self._build_context(verify)
+                for verify in (ssl.CERT_OPTIONAL, ssl.CERT_REQUIRED, ssl.CERT_NONE)
+            ]
+            dials = self._build_context(ssl.CERT_REQUIRED, ssl.PROTOCOL_TLS_CLIENT)
         except (OSError, ssl.SSLError, ValueError) as error:
             reason = getattr(error, "strerror", None) or error
             if isinstance(error, FileNotFoundError):
@@ -110,7 +115,9 @@ class Tls:
                 stamps.append((0, 0, 0))
         return stamps
 
-    def _context(self, verify: ssl.VerifyMode, protocol: int = ssl.PROTOCOL_TLS_SERVER) -> ssl.SSLContext:
+    def _build_context(
+        self, verify: ssl.VerifyMode, protocol: int = ssl.PROTOCOL_TLS_SERVER
+    ) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         # The identity is checked by the certificate's URI instead; see `Identity`.

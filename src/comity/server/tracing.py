@@ -39,7 +39,7 @@ class Exporter:
     def __init__(self, cluster: str, driver: HostLoop) -> None:
         self.cluster = cluster
         self.driver = driver
-        self._address = ""
+        self._collector_url = ""
         self._worker: Worker | None = None
         self._failing = False
         """Whether the last export failed. Only the first of consecutive failures is logged."""
@@ -50,8 +50,8 @@ class Exporter:
         self.driver.loop.call_later(EXPORT_INTERVAL_S, self._export_spans)
 
     def _configure(self) -> None:
-        self._address = self.driver.host.context.settings.text("comity-traces-to").rstrip("/")
-        self.driver.host.context.tracer.set_export(wanted=bool(self._address))
+        self._collector_url = self.driver.host.context.settings.text("comity-traces-to").rstrip("/")
+        self.driver.host.context.tracer.set_export(wanted=bool(self._collector_url))
 
     def _export_spans(self) -> None:
         if self.driver.ended.is_set():
@@ -65,7 +65,7 @@ class Exporter:
         if self._worker.pending_tasks:
             self.driver.host.context.tracer.dropped += len(spans)  # The collector cannot keep up.
             return
-        address, node = self._address, str(self.driver.host.context.node)
+        address, node = self._collector_url, str(self.driver.host.context.node)
 
         def sent(error: BaseException | None) -> None:
             if error is not None:

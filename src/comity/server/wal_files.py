@@ -66,13 +66,16 @@ class WalFiles:
         """
         self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         self._segment = ""
+        """The file name of the open segment, or "" if none is open."""
         self._fd = -1
         self._data_bytes = 0
         """The length of the open segment's records, and so the offset of the next append."""
         self._file_bytes = 0
         """The size of the open segment's file, including preallocated space."""
         self._frames = 0
+        """The number of frames appended since the last preallocation."""
         self._frame_bytes = 0
+        """The total size of those frames."""
         self._resize_lock = threading.Lock()
         """Held while changing the file's size or switching segments."""
         self.sync_ns = 0
@@ -208,6 +211,7 @@ class WalFiles:
                 os.close(fd)
 
     def _allocate(self, fd: int) -> None:
+        """Reserve `PREALLOCATE_BYTES` with fallocate, without writing zeros."""
         try:
             os.posix_fallocate(fd, self._file_bytes, PREALLOCATE_BYTES)
         finally:

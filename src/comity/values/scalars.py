@@ -52,6 +52,7 @@ class InvalidValueError(ValueError):
     def __init__(self, text: str, expected: str) -> None:
         super().__init__(text, expected)
         self.shown = repr(text if len(text) <= MAX_VALUE_CHARS else text[:MAX_VALUE_CHARS] + "...")
+        """The rejected text, quoted and shortened for messages."""
         self.expected = expected
 
     def __str__(self) -> str:
@@ -63,6 +64,7 @@ class InvalidValueError(ValueError):
 
 
 def _normalized(text: str) -> str:
+    """Return the text stripped and in lower case, or "" if it exceeds `MAX_VALUE_CHARS`."""
     return text.strip().lower() if len(text) <= MAX_VALUE_CHARS else ""
 
 

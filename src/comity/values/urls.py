@@ -19,6 +19,7 @@ TLS_BY_SCHEME = {"redis": False, "valkey": False, "rediss": True, "valkeys": Tru
 """Whether each URL scheme selects TLS."""
 _QUERY_START = re.compile(r"\?(?=\w+=)")
 _LOCATION = re.compile(r"(?:[\w.-]+|\[[^\]]+\])(?::\d+)?(?:,[^/]*)?(?:/\d*)?")
+"""Matches the part of a URL between the credentials and the query: the hosts and the database."""
 
 
 class UrlError(ValueError):
