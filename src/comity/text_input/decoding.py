@@ -64,6 +64,7 @@ class _Transcoder(io.RawIOBase):
         self._head, self._stream, self._encoding = head, stream, encoding_of(head)
         self._decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self._encoding)(), True)
         self._converted = b""
+        """The converted bytes that have not been read yet."""
 
     def readable(self) -> bool:
         return True

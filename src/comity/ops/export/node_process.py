@@ -136,6 +136,7 @@ def _read_messages(inbox: SimpleQueue[ToProcess]) -> None:
 
 
 def _exit_once(*_: object) -> None:
+    """Handle SIGTERM by exiting, and ignore any further SIGTERM."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # A second signal must not interrupt the clean-up.
     sys.exit(1)
 

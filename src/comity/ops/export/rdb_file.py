@@ -28,6 +28,7 @@ GZIP_LEVEL = 6
 COMMON_HEADER = b"REDIS0011"
 """The newest RDB version that both Redis and Valkey load. It cannot express hash field TTLs."""
 FIELD_TTL_HEADERS = {Flavor.REDIS: b"REDIS0012", Flavor.VALKEY: b"VALKEY080"}
+"""The header of a file with hash field TTLs, by flavor."""
 AUX, EXPIRY_MS, SELECT_DATABASE, END = b"\xfa", b"\xfc", b"\xfe", b"\xff"
 PART_BYTES = 1 << 20
 
@@ -79,6 +80,7 @@ class RdbFile:
         sync_directory(path.parent)
 
     def _pieces(self) -> Iterator[bytes]:
+        """Yield the file without its checksum, in pieces of any size, and count its keys."""
         image, counts = self._image, self.keys_by_database
         counts.clear()
         yield FIELD_TTL_HEADERS[self._flavor] if self.has_field_ttls else COMMON_HEADER

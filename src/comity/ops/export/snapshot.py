@@ -48,7 +48,9 @@ class _ScratchArchive(Archive):
     def __init__(self, path: Path) -> None:
         super().__init__(Folder(path), secrets.token_bytes(KEY_BYTES))
         self.listing: dict[PackName, int] = {}
+        """The size in bytes of each stored segment."""
         self.complete: PackName | None = None
+        """The latest segment that ends with a complete recovery point, if any."""
 
     def add(self, name: PackName, pack: Pack) -> None:
         if any(isinstance(piece, Chunk) and piece.serial > MAX_SNAPSHOT_ATTEMPTS for piece in pack.pieces):

@@ -23,6 +23,7 @@ class ExportResult(NamedTuple):
     at_ms: int
     keys_by_database: dict[int, int]
     libraries: int
+    """The number of function libraries."""
     has_field_ttls: bool
     warnings: list[str]
 

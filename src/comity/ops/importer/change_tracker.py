@@ -13,6 +13,7 @@ import redis
 from comity.ops.importer.connection import BulkConnection, connection_pool, is_error
 
 SETTING = b"notify-keyspace-events"
+"""The server setting that enables keyspace notifications."""
 LISTEN_S = 0.1
 MAX_TRACKED_KEYS = 100_000
 """After more changes than this, the next pass reads all keys."""
@@ -24,7 +25,7 @@ class ChangeTracker:
     def __init__(self, options: Mapping[str, Any]) -> None:
         self._connection = BulkConnection(options)
         self._subscription = redis.Redis(connection_pool=connection_pool(options)).pubsub()
-        self._keys: set[tuple[int, bytes]] = set()
+        self._changed_keys: set[tuple[int, bytes]] = set()
         self._lock = threading.Lock()
         self._original_setting: bytes | None = None
         self._stop = threading.Event()
@@ -47,7 +48,7 @@ class ChangeTracker:
             return None
         time.sleep(LISTEN_S)  # Wait for the notifications of writes that preceded this call.
         with self._lock:
-            keys, self._keys = self._keys, set()
+            keys, self._changed_keys = self._changed_keys, set()
         return keys if len(keys) < MAX_TRACKED_KEYS else None
 
     def close(self) -> None:
@@ -70,5 +71,5 @@ class ChangeTracker:
                     continue
                 database = message["channel"].partition(b"@")[2].partition(b"__")[0]
                 with self._lock:
-                    if database.isdigit() and len(self._keys) < MAX_TRACKED_KEYS:
-                        self._keys.add((int(database), message["data"]))
+                    if database.isdigit() and len(self._changed_keys) < MAX_TRACKED_KEYS:
+                        self._changed_keys.add((int(database), message["data"]))

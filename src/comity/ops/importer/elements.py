@@ -30,6 +30,7 @@ def element_commands(
 
 
 def _chunks(elements: Iterable[bytes], step: int) -> Iterator[list[bytes]]:
+    """Yield chunks of bounded size, each with a multiple of `step` elements so that pairs stay together."""
     chunk: list[bytes] = []
     size = 0
     for element in elements:

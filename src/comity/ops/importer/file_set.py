@@ -95,6 +95,7 @@ def _unescaped(quoted: bytes) -> bytes:
 
 
 def _stored_file(path: Path) -> Path:
+    """Return the file at `path`, or else its gzipped form. Raise `FormatError` if neither exists."""
     for candidate in (path, path.with_name(path.name + ".gz")):
         if candidate.is_file():
             return candidate

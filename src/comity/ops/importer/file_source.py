@@ -71,7 +71,10 @@ def _report_loss(target: Target, database: int | None, name: bytes, reason: str)
 def _reading(
     file: Path, source: Path, advance: Callable[[int], None] = lambda _: None, *, sums: bool = False
 ) -> Iterator[FileReader]:
-    """Open a file. Its errors name it, unless it is the `source` that the user has named."""
+    """Open a file. Its errors name it, unless it is the `source` that the user has named.
+
+    With `sums`, the reader computes the checksum of what it reads.
+    """
     try:
         with closing(read_chunks(file, advance)) as chunks:
             yield FileReader(chunks, sums=sums)

@@ -30,7 +30,9 @@ class SourceFeatures:
     """The commands that the source has not yet been found to lack."""
 
     dump: bool = True
+    """Whether to try DUMP."""
     expire_time: bool = True
+    """Whether to try PEXPIRETIME. Otherwise, expiry times are computed from PTTL."""
 
 
 @dataclass
@@ -44,13 +46,20 @@ class KeyCopier:
     address: Address
     database: int
     scan: int
+    """The number of the latest scan of all keys."""
     changes: int = 0
+    """The number of keys copied, rejected or deleted so far."""
     _before: dict[bytes, Copied] = field(default_factory=dict)
+    """The ledger's entries for the batch's keys, from before this copy."""
     _expiry: dict[bytes, int] = field(default_factory=dict)
+    """Each existing key's expiry time in Unix milliseconds, or 0 for none."""
     _prefetched: dict[Command, Any] = field(default_factory=dict)
 
     def copy(self, keys: list[bytes], *, once_per_scan: bool) -> int:
-        """Copy or delete the keys that have changed, and return their number."""
+        """Copy or delete the keys that have changed, and return their number.
+
+        `once_per_scan` skips the keys that the current scan has already read.
+        """
         self._before = self.ledger.look_up(self.database, keys)
         if once_per_scan:  # SCAN may return a key several times.
             keys = [key for key in keys if key not in self._before or self._before[key].scan < self.scan]
@@ -94,6 +103,7 @@ class KeyCopier:
         return left
 
     def _is_usable(self, dump: bytes) -> bool:
+        """Return whether a DUMP payload is complete, portable and small enough for RESTORE."""
         if self.servers.is_comity and dump[0] == HASH_RDB_TYPE:
             return False  # The DUMP of a released comity omits field TTLs.
         return dump[0] in PORTABLE_RDB_TYPES and len(dump) <= MAX_RESTORE_BYTES

@@ -27,6 +27,7 @@ class ImportReport:
         self.changing = 0
         """The number of changes that the last pass over a running source found."""
         self.different: list[tuple[int, bytes]] = []
+        """The (database, key) pairs that were read back with another value than was written."""
         self.skipped_databases: set[int] = set()
         """The databases that have keys but were not selected."""
         self._has_rejections = False

@@ -14,8 +14,11 @@ class WrittenSample:
 
     def __init__(self) -> None:
         self._values: dict[tuple[int, bytes], tuple[int, bytes]] = {}
+        """The expiry time and payload of each sampled (database, key)."""
         self._slots: list[tuple[int, bytes]] = []
+        """The reservoir. It keeps the names of discarded keys."""
         self._candidates = 0
+        """The number of values offered so far that were small enough."""
 
     def offer(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
         """Consider a key that has just been written."""

@@ -21,6 +21,7 @@ MAX_REDIRECTS = 16
 MAX_DATABASES = 1000
 """The number of databases that are tried if the source does not list them."""
 NO_PASSWORD_SIGNS = ("no password is set", "without any password configured")
+"""Parts of the errors with which a server that has no password rejects a login."""
 
 
 def source_options(url: str) -> dict[str, Any]:
@@ -55,9 +56,11 @@ class SourceServers:
     def __init__(self, options: dict[str, Any], master_name: str = "") -> None:
         self._options, self._master_name = options, master_name
         self.seed: Address = options.get("host", "localhost"), options.get("port", 6379)
+        """The address that the user gave."""
         self._connections: dict[tuple[Address, int, bool], BulkConnection] = {}
         self._without_password: set[Address] = set()
         self._owners: list[Address | None] = []
+        """The master of each hash slot. Empty unless the source is a Redis Cluster."""
         self.masters: list[Address] = []
         self.layout: object = None
         """A value that changes when a master is replaced or a slot moves."""
@@ -119,12 +122,12 @@ class SourceServers:
         connection = self.connection(address, database)
         connection.send(commands)
         for command, reply in zip(commands, connection.receive(len(commands)), strict=True):
-            yield self._follow(address, database, command, reply) if is_error(reply) else reply
+            yield self._follow_redirects(address, database, command, reply) if is_error(reply) else reply
 
     def call(self, address: Address, database: int, command: Command) -> Any:
         """Send one command and return its reply, following the redirections of a cluster."""
         reply = self.connection(address, database, spare=True).call(*command)
-        return self._follow(address, database, command, reply)
+        return self._follow_redirects(address, database, command, reply)
 
     def close(self) -> None:
         """Close all connections. Later calls open new ones."""
@@ -139,7 +142,7 @@ class SourceServers:
                 return address
         return self.seed
 
-    def _follow(self, address: Address, database: int, command: Command, reply: Any) -> Any:
+    def _follow_redirects(self, address: Address, database: int, command: Command, reply: Any) -> Any:
         for _ in range(MAX_REDIRECTS):
             code = reply_code(reply) if is_error(reply) else None
             if code in ("CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN", "BUSY"):

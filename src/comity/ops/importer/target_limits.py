@@ -6,6 +6,7 @@ from comity.ops.importer.connection import BulkConnection, Command, is_error
 from comity.store.limits import MAX_STRING_BYTES
 
 VALUE_BYTES_BY_MODE = {"paxos": 16 << 20, "quorum": 16 << 20, "gossip": 4 << 20}
+"""The size limit of a value, for the replication modes that have their own."""
 WRITES_BY_MODE = {
     "quorum": {b"SET", b"DEL"},
     "gossip": {b"SET", b"DEL", b"HSET", b"SADD", b"ZADD", b"PEXPIREAT"},
@@ -27,8 +28,10 @@ class TargetLimits:
         self._connection = connection
         self.is_comity = "comity_version" in connection.info(b"server")
         self.argument_bytes = int(connection.setting(b"proto-max-bulk-len") or 0) or MAX_STRING_BYTES
+        """The size limit of one argument (`proto-max-bulk-len`)."""
         self._modes: dict[bytes, str] = {}
         self._closed: dict[bytes, str] = {}
+        """The keyspaces whose keys are all rejected, each with the reason."""
         rows = connection.call(b"KEYSPACE", b"LIST") if self.is_comity else []
         for name, mode, _, state in [] if is_error(rows) else rows:
             self.add_keyspace(name, mode.decode())

@@ -18,10 +18,12 @@ from comity.ops.importer.elements import element_commands
 
 PAGE_ELEMENTS = 500
 PAGE = b"%d" % PAGE_ELEMENTS
+"""`PAGE_ELEMENTS` as a command argument."""
 SCAN_COMMANDS = {"hash": b"HSCAN", "set": b"SSCAN", "zset": b"ZSCAN"}
 READABLE_TYPES = ("string", "list", "stream", *SCAN_COMMANDS)
 MAX_ID_PART = (1 << 64) - 1
 TEMPORARY_GROUP = b"comity-import"
+"""A consumer group that is created and destroyed only to create an empty stream."""
 CLOCK_TOLERANCE_MS = 1000
 """The most by which a time that was derived from the source's replies may differ from the local clock."""
 

@@ -15,6 +15,7 @@ from comity.ops.importer.connection import BulkConnection, Command, is_error
 BATCH_COMMANDS = 1000
 BATCH_BYTES = 1 << 20
 RETRY_S = 30.0
+"""How long a write is retried before the destination counts as unreachable."""
 RETRY_PAUSE_S = 0.1
 NO_EFFECT_CODES = ("TRYAGAIN", "CLUSTERDOWN", "MASTERDOWN", "BUSY")
 """The codes of passing errors that mean that the command was not executed."""
@@ -44,8 +45,11 @@ class PipelinedWriter:
         self._database = 0
         self._batch: list[Write] = []
         self._keys: set[bytes | None] = set()
+        """The keys that the writes in `_batch` replace."""
         self._commands = self._bytes = 0
+        """The size of `_batch`."""
         self._in_flight: tuple[int, list[Write]] = 0, []
+        """The database and writes of the batch whose replies have not been read."""
 
     def connection(self, database: int) -> BulkConnection:
         """Return the connection to a database. Use it only while no batch is in flight."""

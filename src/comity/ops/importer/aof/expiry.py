@@ -12,7 +12,9 @@ _EXPIRING_COMMANDS = {
     b"HEXPIRE": (b"HPEXPIREAT", 1000),
     b"HPEXPIRE": (b"HPEXPIREAT", 1),
 }
+"""The absolute counterpart of each command that sets a TTL, and the milliseconds in the TTL's unit."""
 _FIRST_OPTION = {b"SET": 3, b"GETEX": 2, b"HSETEX": 2, b"HGETEX": 2}
+"""The index of the argument at which each command's options start."""
 _OPTIONS_WITH_VALUE = (b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE")
 
 
@@ -40,6 +42,7 @@ def with_absolute_expiry(args: list[bytes], now_ms: int) -> list[bytes]:
 
 
 def _with_absolute_option(args: list[bytes], at: int, now_ms: int) -> list[bytes]:
+    """Replace the EX or PX option with PXAT. The options start at index `at`."""
     while at + 1 < len(args) and (option := args[at].upper()) != b"FIELDS":
         if option in _UNIT_MS:
             return [*args[:at], b"PXAT", _deadline(args[at + 1], _UNIT_MS[option], now_ms), *args[at + 2 :]]

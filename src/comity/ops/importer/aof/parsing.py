@@ -10,6 +10,7 @@ from comity.store.rdb.file_reader import FileReader, TruncatedError
 COMMAND_STARTS = (b"*", b"#")
 """The first bytes of a command and of an annotation."""
 TIMESTAMP = b"#TS:"
+"""The prefix of an annotation with the time, in Unix seconds."""
 MAX_LINE_BYTES = 1024
 MAX_DIGITS = 18
 

@@ -19,6 +19,7 @@ SCRIPT_TIMEOUT_MS = 300_000
 WITHOUT_EFFECT = frozenset({b"PING", b"PUBLISH", b"SPUBLISH", b"REPLCONF", b"XCFGSET"})
 """Commands that change nothing that comity stores."""
 STORE_IN_LAST_KEY = frozenset({b"SORT", b"GEORADIUS", b"GEORADIUSBYMEMBER", b"COPY"})
+"""Commands that only read their first key, and write any later one."""
 UNSUPPORTED = b"-ERR the command is not supported\r\n"
 
 
@@ -29,7 +30,7 @@ class Replay:
         self.store = store
         self._start_ms = self._now_ms = start_ms
         self._report_loss = report_loss
-        self._selected = 0
+        self._selected_database = 0
         self._scripts = store.new_database()
         """The source of each script by its SHA-1. Redis before 5.0 logged scripts, not their effects."""
         self._lua = Lua(lambda _level, _text: None, limits=LONG_SCRIPT_LIMITS)
@@ -49,14 +50,16 @@ class Replay:
             b"PTTL": self._time_to_live,
             b"XADD": self._add_entry,
             b"XIDMPRECORD": self._record_producer,
-            b"XNACK": lambda args: release_entries(self.store.database(self._selected), args, start_ms),
+            b"XNACK": lambda args: release_entries(
+                self.store.database(self._selected_database), args, start_ms
+            ),
             b"RESTORE-ASKING": lambda args: self._run([b"RESTORE", *args[1:]]),
             **dict.fromkeys(WITHOUT_EFFECT, lambda _: OK),
         }
 
     def start_file(self) -> None:
         """Select database 0, in which each file starts."""
-        self._selected = 0
+        self._selected_database = 0
 
     def execute(self, args: list[bytes], written_ms: int) -> None:
         """Execute a command that was logged at `written_ms`, or at an unknown time if that is 0."""
@@ -69,7 +72,7 @@ class Replay:
             raise FormatError(reason)
         keys = self._written_keys(args)
         for key in keys:
-            self.store.reject(self._selected, key, reason)
+            self.store.reject(self._selected_database, key, reason)
         if not keys:
             self._report_loss(None, args[0][:50], reason)
 
@@ -77,7 +80,7 @@ class Replay:
         entry = find(args[0])
         if entry is None:
             # The first argument of a module's command is its key, unless that holds an ordinary value.
-            cell = self.store.database(self._selected).cell(args[1]) if len(args) > 1 else None
+            cell = self.store.database(self._selected_database).cell(args[1]) if len(args) > 1 else None
             return args[1:2] if cell is None or self.store.rejection(cell) else []
         if "write" not in entry.flags or not arity_fits(entry, len(args)):
             return []
@@ -101,7 +104,7 @@ class Replay:
         entry = find(args[0])
         if entry is None or entry.flags.isdisjoint(("write", "readonly")) or "internal" in entry.flags:
             return UNSUPPORTED
-        database = self.store.database(self._selected)
+        database = self.store.database(self._selected_database)
         if entry.group == "stream" and arity_fits(entry, len(args)) and (keys := keys_of(entry, args)):
             return execute_at(database, args, keys[0], self._start_ms)
         return database.execute(with_absolute_expiry(args, self._now_ms))
@@ -109,7 +112,7 @@ class Replay:
     # -- databases
 
     def _select(self, args: list[bytes]) -> bytes:
-        self._selected = _database_number(args[1])
+        self._selected_database = _database_number(args[1])
         return OK
 
     def _swap_databases(self, args: list[bytes]) -> bytes:
@@ -119,7 +122,7 @@ class Replay:
         return OK
 
     def _flush(self, args: list[bytes]) -> bytes:
-        for number in list(self.store.databases) if args[0] == b"FLUSHALL" else [self._selected]:
+        for number in list(self.store.databases) if args[0] == b"FLUSHALL" else [self._selected_database]:
             self.store.flush_database(number)
         return OK
 
@@ -129,18 +132,22 @@ class Replay:
 
     def _copy(self, args: list[bytes]) -> bytes:
         options = [word.upper() for word in args[3:]]
-        number = _database_number(options[options.index(b"DB") + 1]) if b"DB" in options else self._selected
-        if number == self._selected:
+        number = (
+            _database_number(options[options.index(b"DB") + 1])
+            if b"DB" in options
+            else self._selected_database
+        )
+        if number == self._selected_database:
             return self._run_in_database([*args[:3], *([b"REPLACE"] if b"REPLACE" in options else [])])
         return integer(int(self._copy_key(args[1], number, args[2], replaces=b"REPLACE" in options)))
 
     def _copy_key(self, key: bytes, number: int, new_key: bytes, *, replaces: bool) -> bool:
         store = self.store
-        if not store.database(self._selected).cell(key):
+        if not store.database(self._selected_database).cell(key):
             return False
         if not replaces and store.database(number).cell(new_key):
             return False
-        store.copy_key(self._selected, key, number, new_key)
+        store.copy_key(self._selected_database, key, number, new_key)
         return True
 
     # -- functions and scripts
@@ -174,19 +181,25 @@ class Replay:
             self._scripts.execute([b"SETNX", sha, args[1]])
         if (cell := self._scripts.cell(sha)) is None:
             return b"-NOSCRIPT the AOF does not contain the script\r\n"
-        end, selected = 3 + int(args[2]), self._selected
+        end, selected = 3 + int(args[2]), self._selected_database
         reply = self._lua.run(
-            Program(sha, cell[0]), args[3:end], args[end:], self._call, lambda _: None, 2, lambda: b""
+            Program(sha, cell[0]),
+            args[3:end],
+            args[end:],
+            self._call_from_script,
+            lambda _: None,
+            2,
+            lambda: b"",
         )
-        self._selected = selected
+        self._selected_database = selected
         return reply
 
-    def _call(self, args: list[bytes]) -> bytes:
+    def _call_from_script(self, args: list[bytes]) -> bytes:
         name = args[0].upper()
         return UNSUPPORTED if name in (b"EVAL", b"EVALSHA") else self._run([name, *args[1:]])
 
     def _time_to_live(self, args: list[bytes]) -> bytes:
-        cell = self.store.database(self._selected).cell(args[1])
+        cell = self.store.database(self._selected_database).cell(args[1])
         if cell is None or not cell[2]:
             return integer(-2 if cell is None else -1)
         left_ms = max(cell[2] - self._now_ms, 0)
@@ -201,7 +214,8 @@ class Replay:
         return self._run_in_database(plain)
 
     def _record_producer(self, args: list[bytes]) -> bytes:
-        self._report_loss(self._selected, args[1], LOST_PRODUCERS)
+        """Report that a stream's idempotent producers are lost, because comity does not store them."""
+        self._report_loss(self._selected_database, args[1], LOST_PRODUCERS)
         return OK
 
 

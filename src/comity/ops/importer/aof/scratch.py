@@ -56,6 +56,9 @@ class ScratchDatabase:
         return reply
 
     def _start_entry(self) -> None:
+        """Flush if enough data is dirty, then apply an empty log entry to begin the next batch of
+        commands.
+        """
         machine = self.machine
         if machine.dirty_bytes() > CACHE_BYTES and (job := machine.begin_flush()):
             job.run()
@@ -98,15 +101,16 @@ class ScratchStore:
 
     def __init__(self, directory: str) -> None:
         self._engine = RocksEngine(directory, ENGINE_MEMORY_BYTES, ENGINE_MEMORY_BYTES)
-        self._groups = count(1)
+        self._group_ids = count(1)
         self._marker = os.urandom(16)
+        """The random prefix of a string that stands for a rejected key."""
         self.databases: dict[int, ScratchDatabase] = {}
         self.libraries: dict[bytes, bytes] = {}
         """The source code of each library, by name."""
 
     def new_database(self) -> ScratchDatabase:
         """Return an empty database that has no number."""
-        return ScratchDatabase(next(self._groups), self._engine)
+        return ScratchDatabase(next(self._group_ids), self._engine)
 
     def database(self, number: int) -> ScratchDatabase:
         """Return a database, creating it if needed."""

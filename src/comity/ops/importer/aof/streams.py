@@ -19,6 +19,7 @@ _OTHER_OPTIONS = {
     b"MINID": 2,
     b"LIMIT": 2,
 }
+"""The other options of XADD, with the number of their words, not counting `=` or `~`."""
 
 
 def execute_at(database: ScratchDatabase, args: list[bytes], key: bytes, now_ms: int) -> bytes:
