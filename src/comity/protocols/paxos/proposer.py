@@ -40,6 +40,7 @@ class Proposer:
         self.promises: dict[NodeId, tuple[Ballot, bytes | None]] = {}
         self.value: bytes | None = None
         self.proposed = False
+        """Whether phase 2 has begun. `value` may be None even then."""
         self.learner = Learner(quorum)
         self.promised_next: dict[NodeId, bool] = {}
         """For each acceptor that accepted the value, whether it also promised the `following` ballot."""

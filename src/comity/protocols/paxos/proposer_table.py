@@ -62,9 +62,11 @@ class ProposerTable:
         self.options = common.options
         self.quorums = common.quorums
         self.counter = common.counter
+        """The allocator of this node's ballot counters."""
         self.timers = common.timers
         self.rtt = common.rtt
         self.report = common.report
+        """The recorder of this replica's event counts and dropped messages."""
         self.acceptors = acceptors
         self.outbox = outbox
         self.collector = collector

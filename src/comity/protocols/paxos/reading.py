@@ -70,6 +70,7 @@ class Reads:
         self.outbox = proposers.outbox
         self.semantics = proposers.semantics
         self.report = proposers.report
+        """The recorder of this replica's event counts and dropped messages."""
         self.new_reads: dict[bytes, list[PendingOperation]] = {}
         """The reads that arrived in this turn, by key."""
         self.inflight: dict[int, QuorumRead] = {}

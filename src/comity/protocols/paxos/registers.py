@@ -29,6 +29,7 @@ EMPTY = Register()
 
 encode_register = msgspec.msgpack.Encoder().encode
 encode_acceptance = msgspec.msgpack.Encoder().encode
+"""The encoder of an acceptor's stored state for one key."""
 _decode_register = msgspec.msgpack.Decoder(Register).decode
 decode_acceptance = msgspec.msgpack.Decoder(Acceptance).decode
 """The decoder of a stored acceptor state. It raises `msgspec.DecodeError` on invalid input."""

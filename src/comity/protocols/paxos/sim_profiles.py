@@ -5,6 +5,7 @@ from __future__ import annotations
 from comity.replica.sim_profiles import DiagramStyle, SimProfile
 
 USUAL = SimProfile(converges=False, kin=("paxos", "raft", "chain", "primary-backup"))
+"""The default profile, of which the others are variations."""
 
 TRIALS = (
     USUAL,
@@ -19,8 +20,10 @@ TRIALS = (
     ),
     USUAL.but("sessions", levels=("session",)),
 )
+"""The simulation profiles of this protocol."""
 
 DRAWN = (
     DiagramStyle("ask", "#d6336c", ("Asks",)),
     DiagramStyle("answer", "#4263eb", ("Answers",)),
 )
+"""How diagrams draw each kind of message."""

@@ -81,7 +81,9 @@ class Slot(Timed):
         super().__init__()
         self.key = key
         self.waiting: deque[PendingOperation] = deque()
+        """The operations that wait for the next round."""
         self.running: list[tuple[PendingOperation, bytes]] = []
+        """The operations in the current round, each with the reply that is due if its value is chosen."""
         self.undecided_attempts: dict[int, Attempt] = {}
         self.phase = Phase.IDLE
         self.proposer: Proposer | None = None
@@ -91,7 +93,9 @@ class Slot(Timed):
         self.skipped_prepare = False
         """Whether the current round started in phase 2, with a cached promise."""
         self.tombstone_round_wanted = False
+        """Whether a round that replicates the key's tombstone is scheduled or running."""
         self.in_tombstone_round = False
+        """Whether the current round replicates a tombstone to all acceptors, before its collection."""
         self.consecutive_conflicts = 0
         self.retry_interval_ns = 0
         self.resends = 0

@@ -70,6 +70,7 @@ class TombstoneCollector:
         self.tombstones: dict[bytes, int] = {}
         """The queued keys and their earliest collection times, roughly in time order."""
         self.collections: dict[bytes, Collection] = {}
+        """The garbage collections in progress, by key."""
         self.collect_timer = CollectTimer()
         self.sweep_timer = SweepTimer()
         self.sweep_position: tuple[int, bytes] = (0, b"")

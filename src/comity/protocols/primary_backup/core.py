@@ -64,6 +64,7 @@ from comity.replica.logged import (
 )
 
 SUPERSEDED = "this replica has not received the latest membership yet"
+"""The reason given to clients while a member reports a newer epoch."""
 
 
 class PrimaryBackupCore(LoggedCore):
@@ -83,13 +84,18 @@ class PrimaryBackupCore(LoggedCore):
         self.role = OUTSIDE
         self.view_state = ViewState(context.node, context.members.known, durable, disk)
         self.incoming: IncomingHistory = IncomingHistory(log, self.view_state, options, context.note)
+        """The receiver of the primary's entries and snapshots."""
         self.followers = Replicator(context.node, log, options, Append, InstallSnapshot, options.silent_ns)
+        """Primary only: replicates the log to the backups and joining nodes."""
         self.rounds = HeartbeatRounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)
+        """Primary only: the heartbeat rounds, and the reads that wait for one."""
         number = context.stream("primary_backup.reads").word() >> 3
         self.read_index = ReadIndexClient(disk, ReadIndex, number, options.retry_ns, options.read_expiry_ns)
+        """Requests read indexes from the primary, and holds the reads that wait for one."""
         self.leases = Leases(options)
         self.loss_tracker = LossTracker(options, log)
         self.joining = Joining(options, self.view_state, self.followers, self.loss_tracker)
+        """Primary only: tracks the backups that commits wait for, and promotes joining nodes."""
         self.reported_commit = 0
         """Backup only: the highest commit index that the primary has reported in this term."""
         self.acknowledgement_due = False

@@ -31,6 +31,7 @@ class IncomingHistory(IncomingSnapshot):
         super().__init__(log.disk, SnapshotReply)
         self.log, self.view_state, self.log_event = log, adopted, log_event
         self.sync = options.sync
+        """Whether the group replicates synchronously."""
         self.diverged = False
         """Whether an applied entry is missing from the primary's log. Only a snapshot can repair that."""
         self.replaces_history = False

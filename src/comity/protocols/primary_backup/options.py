@@ -7,8 +7,11 @@ from comity.replica.logged import MILLISECOND_NS, LogOptions
 SYNC = "sync"
 ASYNC = "async"
 BEST = "best"
+"""The `loss_counts` value that applies the loss limits to the most up-to-date backup."""
 EVERY = "every"
+"""The `loss_counts` value that applies the loss limits to all backups."""
 CONFIRM = "confirm"
+"""The `reads` value that validates reads with a heartbeat round."""
 LEASE = "lease"
 
 

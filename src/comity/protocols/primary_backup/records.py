@@ -17,6 +17,7 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """
 
     reign: Natural
+    """The latest term: the view's epoch and the primary's start count."""
     nodes: Nodes
     joining: Nodes
     outgoing: Nodes
@@ -71,6 +72,7 @@ class DurableState(msgspec.Struct):
     counted: tuple[int, ...]
     """The joining nodes that are required for commits."""
     replay: LogRecovery
+    """The result of replaying the WAL, with the recovered log."""
 
 
 def recover(recovered: Recovered) -> DurableState:
@@ -101,6 +103,7 @@ class _Replay(LogRecovery):
     """The (index, term) of an announced replacement. A later entry record shows that it did not happen."""
 
     def entry(self, index: int, entry: Entry) -> None:
+        """Replay an entry record, which shows that an announced replacement did not happen."""
         self.replacing = None
         super().entry(index, entry)
 

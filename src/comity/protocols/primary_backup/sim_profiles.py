@@ -18,3 +18,4 @@ TRIALS = (
     ASYNC.but("loss", bounds={"loss_entries": 2}, totals=True),
     SimProfile().but("registers", registers=(("set", 45), ("get", 55)), counters=False, keys=2),
 )
+"""The simulation profiles of this protocol."""

@@ -69,6 +69,7 @@ class AntiEntropy:
     ) -> None:
         self.random = random
         self.copies = copies
+        """This replica's store of versioned values."""
         self.handoff = handoff
         self.outbox = outbox
         self.options = copies.options
@@ -77,6 +78,7 @@ class AntiEntropy:
         self.current_round: Round | None = None
         self.next_round_ns = NEVER
         self.retry_ns = NEVER
+        """When to retransmit the request in flight, or `NEVER`."""
         self.next_peer_index = 0
         self.synced_ns: dict[NodeId, int] = {}
         """Start time of the last completed round with each peer, since this process started and in

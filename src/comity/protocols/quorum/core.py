@@ -108,6 +108,7 @@ class QuorumCore(RegisterCore):
         self.placement = Placement(self.recovered_view(), options.n, options.r, options.w)
         self.timestamps = TimestampAllocator(context.wall_ms, self.disk)
         self.copies = LocalStore(self.node, options, self.disk, self.placement, self.timestamps, self.report)
+        """This replica's store of versioned values."""
         self.outbox = MessageOutbox(self.effects, self.placement, self.timestamps, options.sync_bytes)
         self.hints = Hints(self.copies)
         self.handoff = Handoff(self.copies, self.hints, self.outbox)
@@ -115,6 +116,7 @@ class QuorumCore(RegisterCore):
             context.stream("quorum rounds"), self.copies, self.handoff, self.outbox
         )
         self.phases = Phases(options, self.report)
+        """The client operations that this node is coordinating, with their current phases."""
         self.repairs = Repairs(self.copies)
         self.local_replies: deque[tuple[int, int, bytes | None, bool]] = deque()
         """This node's responses to its own queries and stores, as (turn number, phase number, encoded copy,
@@ -482,7 +484,9 @@ class QuorumCore(RegisterCore):
         return self.options.conflicts == SIBLINGS and self.node not in self.placement.replicas(operation.key)
 
     def begin_query(self, now_ns: int, pending: PendingOperation, values: bool) -> None:
-        """Start a query phase: send to all replicas of the key and wait for a read quorum."""
+        """Start a query phase: send to all replicas of the key and wait for a read quorum. Unless `values` is
+        set, the responses need only the version tags.
+        """
         operation = pending.operation
         parts = [
             RequiredQuorum(nodes, self.required_reads(q, operation))

@@ -36,6 +36,7 @@ class Handoff:
 
     def __init__(self, copies: LocalStore, hints: Hints, outbox: MessageOutbox) -> None:
         self.copies = copies
+        """This replica's store of versioned values."""
         self.hints = hints
         self.outbox = outbox
         self.options = copies.options

@@ -38,6 +38,7 @@ class Hints:
 
     def __init__(self, copies: LocalStore) -> None:
         self.copies = copies
+        """This replica's store of versioned values."""
         self.options = copies.options
         self.disk = copies.disk
         self.report = copies.report

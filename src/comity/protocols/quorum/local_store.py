@@ -37,9 +37,11 @@ class LocalStore:
         self.options = options
         self.disk = disk
         self.cells = disk.cells
+        """The raw key-value storage, which also holds hints and metadata."""
         self.placement = placement
         self.stamps = stamps
         self.report = report
+        """The recorder of this replica's event counts and dropped messages."""
         self.resolver = resolver_of(options.conflicts, options.max_siblings)
         self.forest = Forest(options.merkle_depth)
         self.build_cursor = 0
@@ -56,6 +58,7 @@ class LocalStore:
         scan.
         """
         self.collect_deadline_ns = NEVER
+        """The time of the next tombstone collection pass, or `NEVER`."""
 
     # -- single keys
 

@@ -29,6 +29,7 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, gc=False):
     number: Natural
     key: bytes
     values: bool
+    """Whether the response must include the values, and not only their version tags."""
 
 
 class Store(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -42,6 +43,7 @@ class Store(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: bytes
     cell: bytes
     hint: Natural = 0
+    """The replica for which the receiver keeps the copy as a hint, or 0."""
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):

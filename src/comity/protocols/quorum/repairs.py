@@ -36,8 +36,10 @@ class Repairs:
 
     def __init__(self, copies: LocalStore) -> None:
         self.copies = copies
+        """This replica's store of versioned values."""
         self.options = copies.options
         self.finished_reads: OrderedDict[int, FinishedRead] = OrderedDict()
+        """The reads that still await late responses, by phase number, oldest first."""
 
     def on_read(self, key: bytes, phase: Phase, copy: Copy) -> Iterator[Repair]:
         """Yield repairs for the replicas that returned a stale copy, and remember the read for late

@@ -5,6 +5,7 @@ from __future__ import annotations
 from comity.replica.sim_profiles import DiagramStyle, SimProfile
 
 REMOVALS = (("set", 30), ("get", 35), ("delete", 35))
+"""A mix of operations with many deletes, as (operation, weight) pairs."""
 
 ONCE = SimProfile(level="eventual", levels=("linearizable",), registers=(("set", 100),), keys=1_000_000_000)
 """A profile that writes each key once and reads it at the end. No write is overwritten, so even an eventually
@@ -24,9 +25,11 @@ TRIALS = (
     ONCE.but("kept"),
     ONCE.but("handed", converges=False),
 )
+"""The simulation profiles of this protocol."""
 
 DRAWN = (
     DiagramStyle("request", "#d6336c", ("Turn",)),
     DiagramStyle("repair", "#0c8599", ("Compare", "Differ", "Listing", "Missing", "Push", "Agreed")),
     DiagramStyle("ping", "#adb5bd", ("Ping", "Pong")),
 )
+"""How diagrams draw each kind of message."""

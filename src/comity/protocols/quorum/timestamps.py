@@ -29,9 +29,11 @@ class TimestampAllocator:
         self.wall_ms = wall_ms
         self.disk = disk
         self.ceiling = self.recover_ceiling()
+        """The upper bound on allocated timestamps, which is written to disk whenever it rises."""
         self.ceiling_turn = 0
         """The number of the turn that wrote the current upper bound on timestamps to disk."""
         self.last = self.ceiling
+        """The latest allocated timestamp, or the recovered upper bound before the first."""
         self.max_wall_ns = self.ceiling
         """The highest local wall-clock reading, or the upper bound on timestamps recovered at startup. Peers'
         timestamps do not raise it.

@@ -35,6 +35,7 @@ MAX_SIBLING_BYTES = 32 << 20
 """Limit on a key's total sibling size, because a copy is sent whole. The newest sibling is always kept."""
 
 _DIGEST = struct.Struct(">QQB")
+"""The layout in which an entry is hashed: node, timestamp and number of values."""
 
 
 class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -169,6 +170,7 @@ class Siblings(Resolver):
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
+        """The maximum number of siblings per key."""
         self.dropped_sibling_count = 0
 
     def merge(self, ours: Copy, theirs: Copy) -> Copy:
