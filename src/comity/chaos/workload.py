@@ -216,9 +216,11 @@ class Client(threading.Thread):
         return True, answer
 
     def _invoke(self, process: int, step: Step) -> None:
+        """Record the invocation of an operation in the history, without sending it."""
         self._recorder.invoke(process, step.f, step.key, step.value, time_ns=time.monotonic_ns())
 
     def _complete(self, process: int, answer: Any) -> None:
+        """Record an operation's outcome from its reply or exception, and disconnect if that is necessary."""
         now_ns = time.monotonic_ns()
         if not isinstance(answer, Exception):
             self._recorder.ok(process, to_history_value(answer), time_ns=now_ns)

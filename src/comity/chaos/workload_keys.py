@@ -21,6 +21,7 @@ class Kind(enum.StrEnum):
     REGISTER = "register"
     COUNTER = "counter"
     LOG = "log"
+    """A string to which unique elements are appended."""
     LEDGER = "ledger"
     """A key that is written only once, so that a lost write is visible in the final read."""
 

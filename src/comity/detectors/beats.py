@@ -56,6 +56,7 @@ class BeatDetector(Detector):
         self.interval_ns = interval_ns
         self.max_members = max_members
         self.stream = stream
+        """The random generator for the jitter of the first heartbeat."""
         self._initial_members = sorted({*members} - {node})
         self._peers: dict[NodeId, Peer] = {}
         self._members: tuple[NodeId, ...] = ()

@@ -58,6 +58,7 @@ class Detector(abc.ABC):
         self.node = node
         self.log_event = note
         self.dropped = 0
+        """The number of messages that were ignored as invalid."""
         self._outgoing: list[Send] = []
         self._transitions: list[Transition] = []
 

@@ -98,6 +98,7 @@ class UpdateBuffer:
         return tuple(chosen)
 
     def _count_send(self, key: _Key, times: int) -> None:
+        """Count one more send of a buffered update, and drop it once it has been sent `times` times."""
         item = self._items_by_member[key[0]][key[1]]
         del self._items_by_send_count[item.sent][key]
         item.sent += 1

@@ -100,6 +100,7 @@ class GrayFailures:
         self.dropped = 0
         """The number of reports that were invalid or exceeded `max_members`."""
         self._reports: dict[NodeId, tuple[int, Report]] = {}
+        """Each node's latest report, with its arrival time."""
         self._symptoms: dict[_Key, _Symptom] = {}
 
     def report(self, now_ns: int, report: Report) -> None:

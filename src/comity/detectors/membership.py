@@ -36,6 +36,7 @@ class MemberTable:
 
     def __init__(self, stream: SeededRng) -> None:
         self.stream = stream
+        """The random generator for the probe order and the choice of members."""
         self.rows: dict[NodeId, MemberState] = {}
         """The state of each member."""
         self.dead_count = 0

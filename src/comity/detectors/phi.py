@@ -38,12 +38,12 @@ _ASYMPTOTIC_FROM = 25.0
 class Window:
     """A sliding window of one member's heartbeat inter-arrival times, in nanoseconds."""
 
-    __slots__ = ("_samples", "_squares", "_sum")
+    __slots__ = ("_samples", "_sum", "_sum_of_squares")
 
     def __init__(self, size: int, guess_ns: int) -> None:
         self._samples: deque[int] = deque(maxlen=size)
         self._sum = 0
-        self._squares = 0
+        self._sum_of_squares = 0
         self.add(guess_ns - guess_ns // 4)
         self.add(guess_ns + guess_ns // 4)
 
@@ -55,10 +55,10 @@ class Window:
         if len(self._samples) == self._samples.maxlen:
             oldest = self._samples[0]
             self._sum -= oldest
-            self._squares -= oldest * oldest
+            self._sum_of_squares -= oldest * oldest
         self._samples.append(interval_ns)
         self._sum += interval_ns
-        self._squares += interval_ns * interval_ns
+        self._sum_of_squares += interval_ns * interval_ns
 
     @property
     def mean_ns(self) -> int:
@@ -69,7 +69,7 @@ class Window:
     def std_ns(self) -> int:
         """The population standard deviation of the samples, rounded down."""
         count = len(self._samples)
-        return math.isqrt((count * self._squares - self._sum * self._sum) // (count * count))
+        return math.isqrt((count * self._sum_of_squares - self._sum * self._sum) // (count * count))
 
 
 def phi_of(deviations: float) -> float:

@@ -18,6 +18,7 @@ class Probe:
         self.number = number
         self.target = target
         self.indirect_at_ns = indirect_at_ns
+        """When to start probing indirectly; NEVER once that has begun or the probe is acknowledged."""
         self.helpers: list[NodeId] = []
         self.silent_helpers: list[NodeId] = []
         self.acknowledged = False

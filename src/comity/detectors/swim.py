@@ -42,6 +42,7 @@ class Swim(Detector):
         self.options = options or SwimOptions()
         self.incarnation = incarnation
         self.stream = stream
+        """The source of this detector's random choices."""
         self.table = MemberTable(stream)
         self.updates = UpdateBuffer(self.options.max_piggyback_bytes)
         self.health = LocalHealth(self.options.health_max if self.options.local_health else 0)
@@ -54,6 +55,7 @@ class Swim(Detector):
         """The pings sent on behalf of other nodes, by this node's probe number."""
         self._last_probe_number = 0
         self._period = 0
+        """The number of protocol periods begun."""
         self._period_ends_ns = NEVER
 
     # -- lifecycle
@@ -88,6 +90,7 @@ class Swim(Detector):
         self.updates.add(Update(self.node, Status.DEAD, self.incarnation, self.node))
 
     def _schedule(self) -> None:
+        """Set `deadline_ns` to the earliest timer of the period, the probe, a suspicion or a relay."""
         deadline_ns = self._period_ends_ns
         if self.probe is not None:
             deadline_ns = min(deadline_ns, self.probe.indirect_at_ns)
@@ -210,6 +213,7 @@ class Swim(Detector):
         self._send_with_updates(message.target, Ping(self._last_probe_number))
 
     def _expire_relays(self, now_ns: int) -> None:
+        """Send the nacks that are due for pings on behalf of others, and forget the expired ones."""
         for number, relay in list(self._relays.items()):
             if now_ns >= relay.nack_ns:
                 relay.nack_ns = NEVER

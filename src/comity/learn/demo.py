@@ -23,7 +23,9 @@ CLIENTS = 8
 RATE = 500.0
 """The target number of operations per second, over all clients."""
 HEALTHY_S = 3.0
+"""The length of the fault-free load before the faults, and again after them."""
 FAULT_S = 3.0
+"""How long the leader stays killed or paused."""
 CATCH_UP_TIMEOUT_S = 60.0
 """Long enough that a slow node on a busy machine is not reported as a violation."""
 WIDTH = 100
@@ -53,6 +55,7 @@ class Demo:
     """Runs the demo on a cluster and narrates it on a console."""
 
     def __init__(self, cluster: Cluster, console: Console, history: Path | None, plant: bool) -> None:
+        """With `plant`, an acknowledged key is secretly deleted before the check, so that the check fails."""
         self.cluster = cluster
         self.console = console
         self.history_file = history
@@ -60,6 +63,7 @@ class Demo:
         self.began_ns = time.monotonic_ns()
         self.chart_marks: list[tuple[int, str]] = []
         self.timeouts: list[str] = []
+        """The messages of the waits for convergence that timed out."""
 
     def run(self) -> RunVerdict:
         """Start the cluster, inject the faults under load, and return the verdict."""

@@ -84,6 +84,7 @@ class Clients:
         """Maps each waiting client to its request and timeout deadline, earliest deadline first."""
         self._next_request_ns = NEVER
         self._stream = SeededRng(settings.seed, "pace")
+        """The random generator for request times and for the choice of the next client."""
 
     def _add(self, node: str, script: Script, final: bool) -> None:
         name = f"c{len(self.by_name) + 1}"
@@ -174,6 +175,9 @@ class Clients:
         self.idle.append(client)
 
     def _fail(self, now_ns: int, client: Client, reason: str, *, definite: bool) -> None:
+        """Record that the client's request failed: with no effect if `definite`, else with an unknown
+        outcome.
+        """
         request, _ = self.waiting.pop(client.name)
         self.errors[reason if reason in self.errors or len(self.errors) < MAX_ERROR_KINDS else "others"] += 1
         self._record(now_ns, client, EventType.FAIL if definite else EventType.INFO, request, request.value)

@@ -53,6 +53,7 @@ class Harness:
         self.paused: set[str] = set()
         self._handshakes: dict[str, Handshake] = {}
         self._schedule = self._phases()
+        """The generator that steps through the run's phases; see `_phases`."""
         self._schedule_ns = 0
         """The time at which `_phases` next needs to be resumed."""
 

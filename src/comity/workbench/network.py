@@ -63,6 +63,7 @@ class Network:
         self.recorded_messages: list[Message] = []
         """The run's first messages, up to `Bounds.journal_bytes`."""
         self.tick_replies: list[Message] = []
+        """The nodes' replies to ticks of the virtual clock, until the I/O driver consumes them."""
         self.max_lag_ns = 0
         """The longest delay between a message's scheduled and actual delivery."""
         self._recording_bytes_left = settings.bounds.journal_bytes
@@ -93,7 +94,7 @@ class Network:
                 if receiver == CLOCK and self.settings.clock == "virtual":
                     self.tick_replies.append(message)
                     continue
-                link = links[receiver] = self._link(message)
+                link = links[receiver] = self._new_link(message)
             link.sent += 1
             size = len(line) + OVERHEAD_BYTES
             if self._recording_bytes_left > 0:
@@ -142,7 +143,7 @@ class Network:
         message.dropped = reason
         self.dropped[reason] += 1
 
-    def _link(self, message: Message) -> Link:
+    def _new_link(self, message: Message) -> Link:
         if message.receiver not in self.links:
             raise self._unknown_address_error(message, "dest")
         ends = {message.sender, message.receiver}

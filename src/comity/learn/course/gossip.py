@@ -16,6 +16,7 @@ class Gossip(Run):
     """
 
     send_method, receive_method = "state", "merge"
+    """The names of the solution's methods that produce a state snapshot and that receive one."""
     move_count = 40
 
     def start(self) -> None:

@@ -50,37 +50,40 @@ class World:
 
     def __init__(self, saved: Any) -> None:
         self.saved = saved
+        """The state that the node last saved, which survives a restart."""
         self.effects: dict[str, Any] = {}
 
     def send(self, to: int, message: Any) -> None:
-        self.effects.setdefault("sent", []).append((to, _encoded(message)))
+        self.effects.setdefault("sent", []).append((to, _encode_json(message)))
 
     def output(self, value: Any) -> None:
-        self.effects.setdefault("outputs", []).append(json.loads(_encoded(value)))
+        self.effects.setdefault("outputs", []).append(json.loads(_encode_json(value)))
 
     def save(self, value: Any) -> None:
-        self.saved = json.loads(_encoded(value))
-        self.effects["saved"] = _encoded(value)
+        self.saved = json.loads(_encode_json(value))
+        self.effects["saved"] = _encode_json(value)
 
 
 class OutputCapture(io.TextIOBase):
     """Captures the beginning of what the solution prints during one call."""
 
     words = ""
+    """The text captured so far."""
 
     def write(self, words: str) -> int:
         self.words += words[: MAX_PRINTED_CHARS - len(self.words)]
         return len(words)
 
 
-_encoded = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
+_encode_json = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 
 
 def _send_reply(reply: dict[str, Any]) -> None:
-    os.write(0, _encoded(reply).encode() + b"\n")
+    os.write(0, _encode_json(reply).encode() + b"\n")
 
 
 def _import(name: str, *more: Any, **named: Any) -> ModuleType:
+    """Replace `__import__` for the solution, permitting only `ALLOWED_MODULES`."""
     if name not in ALLOWED_MODULES:
         raise ImportError(
             f"a solution cannot import {name}; allowed modules: {', '.join(ALLOWED_MODULES[1:])}"

@@ -26,8 +26,10 @@ from comity.learn.course.sandboxes import Reply
 from comity.replica import SeededRng
 
 DUPLICATES, LOSS, RESTARTS, STOPS = "duplicates", "loss", "restarts", "stops"
+"""The faults that a task can enable. `STOPS` are permanent crashes."""
 MESSAGE_BYTES, MAX_MESSAGES_PER_HOP, SHOWN_STATE_CHARS = 1000, 25, 100
 SYLLABLES = tuple(first + second for first in "bdklmrst" for second in "aeiou")
+"""The syllables from which `unique_value` builds readable values."""
 MessageId = tuple[int, int, int, int]
 """A message's ID: move number, sender, target, and position among the call's messages to that target. It
 stays the same when shrinking removes other moves.

@@ -20,6 +20,7 @@ from comity.svg import Markup, circle, document, element, path, text
 
 COLOURS = {"call": BLUE, "end": BLUE, "receive": GREY, "fault": RED}
 LANE, ROW, COLUMNS, CHARACTER_WIDTH, MAX_SHOWN_STEPS = 66, 17, 115, 6.8, 90
+"""Lane width and row height in pixels, characters per row, pixels per character, and the step limit."""
 
 
 def _shown_steps(grade: Grade) -> list[tuple[int, Step]]:

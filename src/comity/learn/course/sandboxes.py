@@ -48,9 +48,11 @@ class Sandboxes:
 
     def __init__(self, source: bytes, seconds: float) -> None:
         self.calls = 0
+        """The number of calls made to the solution so far."""
         self._source = source
         self._deadline = time.monotonic() + seconds
         self._guests: dict[int, tuple[subprocess.Popen[bytes], socket.socket]] = {}
+        """Each node's sandbox process, and the socket to it."""
 
     def call(self, node: int, method: str, arguments: object) -> Reply:
         """Call a method of a node."""
@@ -100,6 +102,7 @@ class Sandboxes:
         self._exchange(node, self._source.hex())
 
     def _exchange(self, node: int, request: object = None) -> Reply:
+        """Send `request` to a node's sandbox unless it is None, and return the sandbox's next reply."""
         link, line = self._guests[node][1], b""
         try:
             while b"\n" not in line:

@@ -221,6 +221,7 @@ class Raft(RaftCore):
     """
 
     stream_type = SeededRng
+    """The class of the random generator that draws the election timeouts."""
     OPTIONS = RaftOptions(pre_vote=False, quiet_ns=0, campaign_ns=RaftOptions().election_ns)
 
     def __init__(self, node: int, value: int, seed: int) -> None:
@@ -257,6 +258,8 @@ class Raft(RaftCore):
 
 
 class _MinimumRng(SeededRng):
+    """A random generator that always draws the lower bound of a range."""
+
     def between(self, low: int, high: int) -> int:
         return low
 

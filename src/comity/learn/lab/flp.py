@@ -143,6 +143,7 @@ class Run:
         return self
 
     def _choose(self) -> Event:
+        """Return the adversary's next event, or another one if fairness or bounded delays require that."""
         if not self.pending_events:
             raise Refuted("no events are pending, but some nodes have not decided")
         step, oldest = len(self.schedule), min(self.system.pending)

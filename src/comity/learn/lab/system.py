@@ -59,6 +59,7 @@ class System:
         """The minimum delay of each link, by (sender, target)."""
         self.pending: list[Event] = []
         self.decisions: dict[int, int] = {}
+        """The value that each node has decided, for the nodes that have."""
         self.clocks_ns = dict.fromkeys(NODES, 0)
         self.made = dict.fromkeys(NODES, 0)
         """The number of events that each node has created, which gives the next one's sequence number."""
@@ -98,11 +99,13 @@ class System:
         core, now_ns, before = self.cores[node], self.clocks_ns[node], len(self.pending)
         effects = core.take(now_ns)
         for send in effects.send:
-            self._add(now_ns + self.links_ms[node, send.peer] * MILLISECOND_NS, node, send.peer, send.message)
+            self._add_event(
+                now_ns + self.links_ms[node, send.peer] * MILLISECOND_NS, node, send.peer, send.message
+            )
         if self.timeouts and (due_ns := core.deadline_ns) != NEVER:
             timers = (each for each in self.pending if each.message is None and each.target == node)
             if all(each.due_ns > due_ns for each in timers):
-                self._add(due_ns, node, node, None)
+                self._add_event(due_ns, node, node, None)
         for entry in effects.apply:
             if entry.kind == EntryKind.COMMAND:
                 value = self.decisions.setdefault(node, entry.payload[0])
@@ -110,7 +113,7 @@ class System:
                     raise Refuted(f"the inputs are {self.inputs}, and the nodes decide {self.decisions}")
         return self.pending[before:]
 
-    def _add(self, due_ns: int, sender: int, target: int, message: object) -> None:
+    def _add_event(self, due_ns: int, sender: int, target: int, message: object) -> None:
         self.pending.append(Event(due_ns, sender, self.made[sender], target, message))
         self.made[sender] += 1
 

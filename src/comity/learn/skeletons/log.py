@@ -29,6 +29,8 @@ class Entry(msgspec.Struct, frozen=True, tag=True):
 
 
 class Stored(msgspec.Struct, frozen=True, tag=True):
+    """A follower's acknowledgement that its log is durable up to `index`."""
+
     index: int
 
 
@@ -46,6 +48,7 @@ class Replica(replica.Core):
         self.log = {record.index: record.data for record in recovered.records if record.index > self.commit}
         self.last = self.last_at_start = max(self.log, default=self.commit)
         self.stored = {**dict.fromkeys(self.peers, self.commit), self.node: self.last}
+        """For each replica, the highest index that it is known to have on disk."""
 
     @property
     def leader(self) -> int:
@@ -100,6 +103,7 @@ class Replica(replica.Core):
         self.count(self.node, self.last_at_start + records)
 
     def count(self, node: int, index: int) -> None:
+        """Record that `node` has stored the log up to `index`. The leader commits what all have stored."""
         self.stored[node] = max(self.stored[node], index)
         if self.node == self.leader and (everywhere := min(self.stored.values())) > self.commit:
             self.apply(everywhere)

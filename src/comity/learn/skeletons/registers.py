@@ -24,12 +24,16 @@ class Options(msgspec.Struct, frozen=True):
 
 
 class Copy(msgspec.Struct, frozen=True):
+    """A register's value, with the tag that orders it among the writes."""
+
     tag: tuple[int, int, int] = (0, 0, 0)
     """(counter, life, request): unique for each write."""
     value: bytes | None = None
 
 
 class Ask(msgspec.Struct, frozen=True, tag=True):
+    """A request to the home node: fetch `key`, or write `store` to it if that is set."""
+
     life: int
     request: int
     key: bytes
@@ -44,6 +48,8 @@ class Answer(msgspec.Struct, frozen=True, tag=True):
 
 
 class Pending(msgspec.Struct):
+    """A client operation in progress, with its current request and the time to resend it."""
+
     operation: KeyOperation
     ask: Ask
     due_ns: int = 0
@@ -74,6 +80,7 @@ class Replica(RegisterCore):
         self.ask(now_ns, self.pending[request])
 
     def ask(self, now_ns: int, pending: Pending) -> None:
+        """Send an operation's current request to the home node, which may be this one."""
         if self.node == self.home:
             pending.due_ns, answer = replica.NEVER, self.answer(pending.ask)
             self.own_answers[answer.request] = (self.disk.turn, answer)
@@ -91,6 +98,7 @@ class Replica(RegisterCore):
                 self.hear(now_ns, message)
 
     def answer(self, ask: Ask) -> Answer:
+        """Execute a fetch or store on the home node."""
         cell = self.disk.cells.get(CLIENT + ask.key)
         kept = Copy() if cell is None else msgspec.msgpack.decode(cell, type=Copy)
         if ask.store and self.replaces(ask.store, kept):
@@ -101,6 +109,7 @@ class Replica(RegisterCore):
         return copy.tag > kept.tag
 
     def hear(self, now_ns: int, answer: Answer) -> None:
+        """Handle the home node's reply: follow a fetch with a store if the value changes, or else finish."""
         pending, found = self.pending[answer.request], answer.found
         if found:
             if pending.ask.store:
@@ -116,6 +125,7 @@ class Replica(RegisterCore):
         self.reply(answer.request, Answered(pending.reply))
 
     def hear_own(self, now_ns: int, request: int) -> None:
+        """Handle this node's reply to itself, if the writes behind it are durable."""
         if self.own_answers[request][0] <= self.disk.synced:
             self.hear(now_ns, self.own_answers.pop(request)[1])
 

@@ -125,6 +125,7 @@ class Playground:
         return f"node {node} was killed with SIGKILL"
 
     def _start(self) -> str:
+        """Start the nodes that are down and, unless there is a partition, wait until all are ready."""
         dead = [node for node in NODES if node not in self.running]
         for node in dead:
             self._disconnect(node)

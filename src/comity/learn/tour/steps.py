@@ -33,10 +33,13 @@ class Lesson:
 
 
 CUT = Step("cut 3", "node 3 is partitioned.*")
+"""The step that partitions node 3 from the others."""
 HEAL = Step("heal", "the network is healed")
 KILL = Step("kill leader", "node . was killed.*")
 PAY = "CLIENT ONCE till 1 INCRBY paid 30"
+"""An increment with a request ID, which takes effect once however often it is sent."""
 CREATE, CREATED = "comity keyspace create --wait", ".*created.*"
+"""The command that creates a keyspace, and the pattern of its output."""
 CREATE_WEAK_QUORUM = f"{CREATE} tea --replication quorum --option r=1 --option w=2 --consistency"
 
 LESSONS = {

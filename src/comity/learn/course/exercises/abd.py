@@ -76,6 +76,7 @@ class Register(Network):
         self.events.append(Event(node, EventType.OK, "read", None, value))
 
     def _may_read(self, node: int, value: str | None) -> bool:
+        """Return True if the history stays linearizable when the node's pending read returns `value`."""
         history = History.of([*self.events, Event(node, EventType.OK, "read", None, value)])
         return check_history(history, "register", Limits(time_ns=None)).status is Status.VALID
 

@@ -62,6 +62,7 @@ class Broadcast(Network):
                 self.tick_all()
 
     def _undelivered_values(self) -> list[tuple[int, str, int]]:
+        """Return (a, value, b) for each value that the live node a has output and the live node b has not."""
         return [
             (a, value, b) for a in self.alive for b in self.alive for value in self.seen[a] - self.seen[b]
         ]

@@ -65,6 +65,7 @@ class Generals(Run):
         }
 
     def _round(self, round_: int) -> None:
+        """Run one round: collect the correct nodes' bits, then deliver them with the scripted lies."""
         heading = Step(None, f"round {round_}")
         self.steps.append(heading)
         said = {

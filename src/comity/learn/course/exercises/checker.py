@@ -12,9 +12,13 @@ from comity.learn.course.run import RuleViolation, Run, Step, Task, show
 from comity.replica import SeededRng
 
 CAS, UNKNOWN, LONG = "cas", "unknown", "long"
+"""The task options: compare-and-set operations, operations that never return, and long histories."""
 STALE, EARLY, FORGETS, ROLLS_BACK = "reads old values", "answers too early", "drops writes", "rolls back"
+"""The bugs that can be planted in the register that generates a history."""
 SWAPS_BLINDLY, REFUSES_SWAPS = "swaps without comparing", "refuses swaps for no reason"
+"""The bugs that can be planted in its compare-and-set."""
 REGISTER = CasRegister(initial=0, failed_cas="compare-failed")
+"""The sequential specification against which histories are checked."""
 
 
 def _apply(operation: dict[str, Any], values: list[int], bug: str) -> None:
