@@ -17,6 +17,7 @@ from comity.workbench.settings import FAULTS
 from comity.workbench.workloads.base import node_of
 
 WIDTH, LEFT, TOP, HEIGHT, ROW = 1100, 84, 60, 180, 19
+"""In pixels: the image's width, the plot's left and top margins and height, and a message row's height."""
 MAX_POINTS = 1500
 """Maximum number of points plotted per outcome."""
 MAX_MESSAGES = 20

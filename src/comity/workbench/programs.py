@@ -46,6 +46,7 @@ def command_of(program: Program, built: Path) -> list[str]:
 
 
 def _installed(tool: str, name: str) -> str:
+    """Return the absolute path of `tool`, or raise `Unusable` saying that the program `name` needs it."""
     if found := shutil.which(tool):
         return os.path.abspath(found)
     raise Unusable(f"{name} needs {tool}, which is not on the PATH: install it")

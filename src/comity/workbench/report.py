@@ -20,6 +20,7 @@ from comity.workbench import pictures
 from comity.workbench.result import Result
 
 PAGE = "report.html"
+"""The file name of the HTML report."""
 TITLE_CHARACTERS = 120
 HEADLINES = {
     "valid": ("The guarantee was satisfied", "valid"),

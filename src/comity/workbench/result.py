@@ -16,6 +16,7 @@ from comity.workbench.workloads.base import Judgement
 
 EXIT_STATUS = {"valid": 0, "violation": 1, "misbehaved": 1, "unknown": 3, "untested": 4}
 LAST_LINES, EXPLANATION_BYTES = 12, 1 << 16
+"""The limits on the lines of standard error that an explanation quotes, and on its total size."""
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,6 +7,9 @@ from math import isqrt
 
 
 def _grid(low: int, high: int, count: int) -> bool:
+    """Return True if the nodes with indexes `low` and `high` are adjacent in a square grid of
+    `count` nodes.
+    """
     width = isqrt(count - 1) + 1
     return high - low == width or (high - low == 1 and high % width > 0)
 

@@ -50,6 +50,7 @@ def field(name: str, shape: Any = Any) -> Callable[[Body], Any]:
     """
 
     def taken(body: Body) -> Any:
+        """Extract and validate the field from a reply body. Raises `ValueError`."""
         if name not in body:
             raise ValueError(f"the field {name} is missing")
         try:

@@ -58,6 +58,9 @@ class Kafka(Workload):
                     yield Request({"type": "commit_offsets", "offsets": reached}, value=reached)
 
     def _send(self, key: str) -> Request:
+        """Return a request that sends a new message to `key`. Every `SENDS_PER_KEY`th call also
+        adds a key.
+        """
         number = next(self.numbers)
         if number % SENDS_PER_KEY == 0:
             self.keys.append(str(len(self.keys)))
@@ -73,6 +76,7 @@ class Kafka(Workload):
 
 
 def _poll(offsets: dict[str, int]) -> Request:
+    """Return a request that polls each key from its offset."""
     shape = dict[str, list[tuple[Offset, int]] | None]
     return Request({"type": "poll", "offsets": dict(offsets)}, None, dict(offsets), field("msgs", shape))
 

@@ -31,6 +31,7 @@ class ListAppend(Workload):
     promise = "Transactions on lists are strictly serializable."
     models = TRANSACTIONAL
     data_type, write = "list-append", "append"
+    """The checker's name for the data type, and the function name of a writing step."""
     read_shape: Any = list[int] | None
     """The type that the result of a read must have."""
 
