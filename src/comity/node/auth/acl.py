@@ -27,6 +27,7 @@ from comity.store.command_table import TABLE
 
 DEFAULT_USER_NAME = b"default"
 MONITOR = TABLE[b"MONITOR"]
+"""The MONITOR command's entry in the command table."""
 NO_PERMISSIONS = Permissions(b"(unknown)", User())
 """The permissions of an unknown user, who may run nothing."""
 NOT_LOGGED_IN = Denial(AUTH, b"", "NOAUTH Authentication required.")

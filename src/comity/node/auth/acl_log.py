@@ -17,6 +17,7 @@ MERGE_SEARCH_DEPTH = 10
 """The number of recent entries that are searched for an identical denial."""
 MAX_NAME_BYTES = 256
 AUTH = "auth"
+"""The denial reason for failed or missing authentication."""
 DENIAL_REASONS = (AUTH, "command", "key", "channel", "database")
 SLOT, READY_REPLY = "slot", "told"
 """Values of `Denial.missing` that occur only on the Redis Cluster port. They are not permission failures and

@@ -26,6 +26,7 @@ from comity.store.command_table import find_subcommand, keys_of
 from comity.store.glob import matcher
 
 START, LOGIN, DENIED, ADMINISTRATION = "start", "login", "denied", "administration"
+"""Kinds of line: a node's start, a login attempt, a denied request and an administrative command."""
 COMMAND, HEAD, LOST = "command", "head", "lost"
 """Like the four above, kinds of line: a selected command, a peer's chain head, and a count of lost lines."""
 MAX_PENDING_LINES = 20_000
@@ -99,7 +100,10 @@ class AuditTrail:
         self.record(START, b"", "", f"node {self.context.node}")
 
     def record(self, kind: str, user: bytes, address: str, what: str, *, allowed: bool = True) -> None:
-        """Add a line to the audit log. Denials are rate-limited for each client host."""
+        """Add a line to the audit log. Denials are rate-limited for each client host.
+
+        `allowed` is False for an action that was denied.
+        """
         if self.enabled and (allowed or not address or self._count_denial(address)):
             self._add_line(kind, user, address, what, allowed)
 

@@ -16,7 +16,7 @@ from comity.node.runtime.metrics import Metrics
 from comity.store.command_table import keys_of
 
 NULL_REPLIES = (b"$-1\r\n", b"_\r\n")
-_ERROR_MARK = ord("-")
+_ERROR_FIRST_BYTE = ord("-")
 _GET_SPELLINGS = frozenset({b"GET", b"get"})
 _MISSING_KEY_REPLIES: tuple[object, ...] = (None, b"", b"none", 0, -1, -2, [], {}, [b"0", []])
 """The decoded replies with which reads may answer if their key does not exist."""
@@ -29,7 +29,7 @@ _first = itemgetter(0)
 
 def has_error(replies: Sequence[bytes]) -> bool:
     """Return whether any of the replies is an error."""
-    return _ERROR_MARK in map(_first, replies)
+    return _ERROR_FIRST_BYTE in map(_first, replies)
 
 
 class CommandStats:
@@ -137,6 +137,7 @@ class CommandStats:
 
 
 def _may_be_missing(result: object) -> bool:
+    """Return True if a decoded reply could be that of a read whose key does not exist."""
     return result in _MISSING_KEY_REPLIES or (isinstance(result, list) and not any(result))
 
 

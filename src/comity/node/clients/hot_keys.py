@@ -40,7 +40,9 @@ class HotKeys:
         self.large_keys: dict[bytes, tuple[int, int]] = {}
         """The (size, time of the sample) of the largest keys."""
         self._counts: dict[bytes, int] = {}
+        """The estimated number of sampled accesses to each key in the current window."""
         self._samples = 0
+        """The number of commands sampled in the current window."""
         self._window_start_ns = 0
         self._previous_window: tuple[dict[bytes, int], int] = ({}, 0)
         """The counts by key and the total number of samples in the previous window."""

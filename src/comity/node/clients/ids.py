@@ -16,13 +16,13 @@ IDS_PER_START = 1 << 27
 def client_id(node: int, incarnation: int, number: int) -> int:
     """Return the client ID of a node's connection `number`. The first start of node 1 counts from 1."""
     counter = ((incarnation - 1) * IDS_PER_START + number - 1) % ((1 << COUNTER_BITS) - 1) + 1
-    return _prefix(node) << COUNTER_BITS | counter
+    return _node_prefix(node) << COUNTER_BITS | counter
 
 
 def is_issued_by(node: int, identifier: int) -> bool:
     """Return whether a client ID is in the range of a node."""
-    return identifier >> COUNTER_BITS == _prefix(node)
+    return identifier >> COUNTER_BITS == _node_prefix(node)
 
 
-def _prefix(node: int) -> int:
+def _node_prefix(node: int) -> int:
     return (node - 1) % (1 << NODE_BITS)

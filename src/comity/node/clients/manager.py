@@ -62,10 +62,13 @@ class ClientManager:
         self.context = context
         self.audit = audit
         self.bounds = context.bounds
+        """The node's configured resource limits."""
         self.stats = CommandStats(context.metrics, command_index, has_key)
         self._get = command_index.by_name[b"GET"]
+        """The metadata of GET, whose hits and misses are counted on a fast path."""
         self.monitor = Monitor(context, self.push)
         self.pause = Pause(context, self._mark_resumable)
+        """The state of CLIENT PAUSE."""
         self.rate_limiter = RateLimiter(context, self._end_rate_limit)
         self.connections: dict[int, Connection] = {}
         self.idle_reaper = IdleReaper(context, self.connections, self.close, self._busy)
@@ -81,6 +84,7 @@ class ClientManager:
         """The connections that exceeded `UNCOUNTED_INPUT_BYTES` at the last check."""
         self._connections_to_flush: list[Connection] = []
         self.parked = ParkedClients(context, self._mark_resumable, self.answer)
+        """The clients whose next command waits for migrating or locked keys."""
         self.sampler = TraceSampler(context, self.parked.parked_since_ns, key_size)
         self._read_budget_exhausted = False
         """Whether the previous turn deferred a connection, usually because it reached

@@ -50,7 +50,9 @@ class Monitor:
     def __init__(self, context: NodeContext, push: Callable[[Connection, bytes], None]) -> None:
         self.context = context
         self.push = push
+        """Sends an out-of-band message to a connection."""
         self.monitors: dict[int, Connection] = {}
+        """The connections that have run MONITOR, by connection number."""
         self.slow_log: deque[SlowLogEntry] = deque()
         """The slow log, newest first."""
         self.threshold_ns = NEVER_NS

@@ -15,6 +15,7 @@ PROBE_NAME = b"comity-probe"
 
 _KEYLESS_COMMANDS = frozenset({b"COMITY.SESSION", b"COMITY.STATUS", b"COMITY.VERDICT", b"INFO", b"SELECT"})
 _VERDICT = TABLE[b"COMITY.VERDICT"]
+"""The command table's entry for COMITY.VERDICT, with which the probe reports its results."""
 
 
 def is_probe_greeting(args: list[bytes]) -> bool:

@@ -99,6 +99,7 @@ values from the original, in order. `%k` copies a replication group's name, shor
 
 _PLACEHOLDER = re.compile(rb"%[bdk]")
 _ABORTED = b"-EXECABORT Transaction discarded because of: "
+"""The prefix of an EXEC error that quotes another error."""
 _NOT_RANGE_PARTITIONED = b"-" + ranges.NOT_RANGE_PARTITIONED_ERROR.partition(b"%b")[0]
 _LENGTH_PREFIXED_TYPES = b"$=!"
 """The RESP types whose header gives the length of a payload."""

@@ -79,6 +79,7 @@ class Authenticator:
     admission: Admission
     access: AccessControl
     control: MetadataGroup
+    """The metadata group, whose catalogue has the token signing key and the revocations."""
     _failures: dict[tuple[str, bytes], LoginFailures] = field(default_factory=dict)
     """The failed logins by (client host, user name), least recently failed first."""
     _pending_verifications: dict[tuple[bytes, tuple[str, ...], bytes], list[Callable[[bool], None]]] = field(
@@ -95,6 +96,7 @@ class Authenticator:
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.LOGINS, self.on_timer)
         self._secret = self.context.random_bytes(32)
+        """The random key with which `_digest` hashes cached passwords."""
 
     # -- checking credentials
 

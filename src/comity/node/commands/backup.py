@@ -45,6 +45,7 @@ class BackupCommands(Commands):
     """
 
     control: MetadataGroup
+    """The metadata group, which stores the catalogue."""
     jobs: StorageJobs
     peers: Peers
 
@@ -54,6 +55,7 @@ class BackupCommands(Commands):
         self.timer = self.context.timers.register(TimerId.BACKUP, self.on_timer)
         self._backup_run_id = ""
         self._backup_reader: Hashable = None
+        """The reader that owns the running backup's session, or None."""
         self._backup_session: BackupSession | None = None
         self._export_sessions: dict[Hashable, BackupSession] = {}
         self._progress, self._progress_ns = Progress(), 0
@@ -89,6 +91,7 @@ class BackupCommands(Commands):
                     group.machine.keys_since_backup = None
 
     def _share_changes(self, group: int, keys: list[bytes] | None) -> None:
+        """Pass a group's changed keys to every open session."""
         for session in self._sessions():
             session.add_changes(group, keys)
 
@@ -111,6 +114,9 @@ class BackupCommands(Commands):
         return msgspec.structs.replace(self._progress, age_ms=age_ms, trouble=trouble)
 
     def _backup(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        """Handle COMITY.BACKUP: answer an encoded request, or return the backup's progress if there
+        is none.
+        """
         if len(args) == 1:
             return resp.bulk(msgspec.json.encode(self.progress()))
         connection.close_callbacks.add(self._on_disconnect)
@@ -179,6 +185,7 @@ class BackupCommands(Commands):
         return self._backup_session
 
     def _get_catalogue(self, reader: Hashable, request: backup_messages.GetCatalogue) -> Greeting:
+        """Handle `GetCatalogue`: open or continue the reader's session, and describe the cluster to it."""
         context, version = self.context, self.control.version
         if (session := self._attach(reader, request)) is not None:
             session.last_request_ns = context.now_ns

@@ -14,6 +14,7 @@ from comity.store.errors import CommandError
 
 MAX_PREFIXES = 1000
 MODES = {b"BCAST", b"OPTIN", b"OPTOUT", b"NOLOOP"}
+"""The options of CLIENT TRACKING that take no value."""
 NOT_TRACKING = (
     b"ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode "
     b"enabled"

@@ -28,6 +28,7 @@ class CatalogueUpdates:
     router: KeyRouter
     admission: Admission
     control: MetadataGroup
+    """The metadata group, which stores the catalogue."""
 
     def change(
         self,

@@ -143,6 +143,7 @@ def _condition(name: bytes, value: bytes) -> Condition:
 
 
 def _number(name: bytes, value: bytes, minimum: int) -> int:
+    """Parse the value of the filter `name` as an integer of at least `minimum`. Raises `CommandError`."""
     try:
         number = integer(value)
     except CommandError:

@@ -29,6 +29,7 @@ class ClientCommands(Commands):
 
     def __post_init__(self) -> None:
         self.queries = ClientQueries(self.context, self.clients, self._execute_for_peer)
+        """The exchange that runs CLIENT LIST, KILL and UNBLOCK on the other nodes."""
         self.handlers: dict[str, Handler] = {
             "client|list": self._list,
             "client|info": self._info,
@@ -139,6 +140,7 @@ class ClientCommands(Commands):
     # -- selecting clients
 
     def _checked_filter(self, args: list[bytes]) -> ClientFilter:
+        """Parse a command's filter. Raises `CommandError` if it is invalid or names an unknown user."""
         chosen = _parse(args)
         for user in chosen.users:
             if user not in self.admission.access.users:

@@ -116,6 +116,9 @@ class ClusterCommands(Commands):
         return resp.array(shards)
 
     def _describe_node(self, node: int, owns: bool, protocol: int) -> bytes:
+        """Describe a node for CLUSTER SHARDS: as the master if it `owns` the shard's slots, else as a
+        replica.
+        """
         host, port = self.slots.addresses[node]
         fields = {
             b"id": resp.bulk(self.slots.redis_node_id(node)),
@@ -220,4 +223,5 @@ def _set_replica_reads(enabled: bool, connection: Connection, args: list[bytes])
 
 
 def _asking(connection: Connection, args: list[bytes]) -> bytes:
+    """Accept ASKING for compatibility; it has no effect."""
     return resp.OK

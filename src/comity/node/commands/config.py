@@ -135,6 +135,7 @@ class ConfigCommands(Commands):
         return self._change_settings(connection, ALL_NODES, zip(args[2::2], args[3::2], strict=True))
 
     def _set_on(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        """Handle CONFIG SETON node name value...: override settings on one node."""
         if not len(args) % 2:
             return resp.error("ERR wrong number of arguments for 'config|seton' command")
         return self._change_settings(connection, integer(args[2]), zip(args[3::2], args[4::2], strict=True))

@@ -45,6 +45,7 @@ class KeyspaceInfo:
     context: NodeContext
     router: KeyRouter
     control: MetadataGroup
+    """The metadata group, which stores the catalogue."""
     reconciler: CatalogueReconciler
     protocols: Mapping[str, AnyProtocol]
     static_keyspaces: Sequence[KeyspaceConfig]

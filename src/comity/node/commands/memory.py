@@ -175,6 +175,7 @@ class MemoryCommands(Commands):
         return lines or ["The allocator reports no statistics."]
 
     def _problems(self) -> list[str]:
+        """Return the lines of the reply to MEMORY DOCTOR."""
         figures, found = self._figures(), []
         used, limit = figures["used_memory"], figures["maxmemory"]
         if limit and used > NEARLY_FULL * limit:

@@ -60,7 +60,9 @@ class PubSub(Commands):
     def __post_init__(self) -> None:
         self._by_kind = {CHANNEL: self.channels, PATTERN: self.patterns, SHARD_CHANNEL: self.shard_channels}
         self.feed = SubscriptionFeed(self.context, self.clients, self.peers, self._by_kind)
+        """Sends this node's subscriber counts to its peers."""
         self.remote = RemoteSubscribers(self.context, self.peers)
+        """This node's copy of its peers' subscriber counts."""
         self.handlers: dict[str, Handler] = {
             "publish": self._publish,
             "spublish": self._publish,
@@ -223,6 +225,9 @@ class PubSub(Commands):
     def _push(
         self, connections: Collection[Connection], parts: list[bytes], publisher: Connection | None
     ) -> int:
+        """Push a message to `connections` and return their number. The `publisher` gets it after
+        its reply.
+        """
         encoded = {2: resp.array(parts), 3: resp.push(parts)}
         for connection in connections:
             if connection is publisher:

@@ -70,7 +70,10 @@ class RemoteSubscribers:
         self._timer = self.context.timers.register(TimerId.REMOTE_SUBSCRIBERS, self._expire)
 
     def receivers(self, channel: bytes, sharded: bool) -> int:
-        """Return how often the other nodes deliver a message that is published on a channel."""
+        """Return how often the other nodes deliver a message that is published on a channel.
+
+        With `sharded`, it is a shard channel, which patterns do not match.
+        """
         total = 0
         for counts in self._reachable():
             total += counts.by_kind[SHARD_CHANNEL if sharded else CHANNEL].get(channel, 0)

@@ -116,6 +116,7 @@ class SentinelCommands(Commands):
     # -- queries
 
     def _address(self, connection: Connection, args: list[bytes]) -> bytes:
+        """Handle SENTINEL GET-MASTER-ADDR-BY-NAME."""
         name = args[2].decode("utf-8", "replace")
         if not self._is_master_name(name):
             return resp.null_array(connection.protocol)
@@ -125,6 +126,7 @@ class SentinelCommands(Commands):
         return resp.array([self._master(name, connection) for name in self.master_names()])
 
     def _master(self, name: str, connection: Connection) -> bytes:
+        """Describe the master `name`, for SENTINEL MASTER and MASTERS."""
         more: dict[str, object] = {
             "config-epoch": self.context.catalogue_version,
             "num-slaves": len(self._replica_addresses(name, connection)),
