@@ -32,6 +32,7 @@ class _Waiter:
 
 class _TcpConnection(FailoverMixin, adapter.AsyncConnection):
     secure = False
+    """Whether the connection uses TLS."""
 
     def is_open(self) -> bool:
         return self.writer is not None

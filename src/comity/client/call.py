@@ -66,6 +66,7 @@ class Call:
         self.outcome_unknown = False
         """Whether an earlier attempt may have been executed."""
         self._args: list[CommandArgs] = []
+        """The commands with their request IDs, kept so that a retry sends the same ones."""
 
     def _can_use_request_ids(self) -> bool:
         if self.transaction:

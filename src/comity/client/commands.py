@@ -95,7 +95,10 @@ class CommandRouter:
         self.table_loaded = True
 
     def request(self, args: CommandArgs, raw: bool = False) -> Request:
-        """Return a command as a `Request`, with its keys and the replication group that stores them."""
+        """Return a command as a `Request`, with its keys and the replication group that stores them.
+
+        With `raw`, its reply is not decoded.
+        """
         facts = self._info_by_name.get(args[0])
         if facts is None:
             title = str_if_bytes(args[0])

@@ -35,6 +35,7 @@ class _Waiter:
 
 class _TcpConnection(FailoverMixin, adapter.Connection):
     secure = False
+    """Whether the connection uses TLS."""
 
     def is_open(self) -> bool:
         return self.current_socket is not None

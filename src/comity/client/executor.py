@@ -37,7 +37,9 @@ POOLED_SELECT = (
     "SELECT would change only one connection of the pool, so it was not sent; "
     "create a client with db=, or with single_connection_client=True"
 )
+"""The error message for SELECT on a pooled connection."""
 QUEUED_SELECT = "SELECT was not sent; use pipeline() for a transaction over several databases"
+"""The error message for SELECT inside MULTI on a dedicated connection."""
 NO_REPLY_ERRORS = (redis.ConnectionError, redis.TimeoutError)
 
 Parse = Callable[[Any], Awaitable[Any]]
@@ -58,16 +60,20 @@ class CommandExecutor:
         self.options, self.session = options, session
         self._database = given.get("db") or 0
         self.members = members = ClusterTopology(seeds, options.balancer, options.zone)
+        """The client's routing table of nodes, keyspaces and leaders."""
         self.commands = CommandRouter(members, options.level, encoder.encode)
+        """The router that finds a command's keys and its node."""
         loads = options.balancer == "resource-based"
         self.refresher = TopologyRefresher(members, self.commands, given, secure=kind.secure, loads=loads)
         self.near = near = NearCache(options, members, session, encoder) if options.near_cache else None
+        """The near cache (the client-side cache of replies), or None if it is disabled."""
 
         def make(**more: Any) -> Any:
             return kind(members=members, level=options.level, **{**given, **more})
 
         self.pool = Pool(members, like.max_connections, make, waiter_class)
         self._near_pool = Pool(members, 1, partial(make, near=near, protocol=3), waiter_class)
+        """The pool of the near cache's single connection."""
         self._waiter_class = waiter_class
         self._retry_budget = RetryBudget()
 

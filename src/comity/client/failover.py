@@ -47,6 +47,7 @@ class FailoverMixin:
         self.near = near
         """The near cache (the client-side cache of replies) that reads through this connection, if any."""
         self.member = members.seeds[0]
+        """The node that this connection is connected to, or will connect to next."""
         self.client_database = self.db
         """The database of the client, in which every idle connection of its pool is."""
         self.left_database = False
@@ -87,7 +88,10 @@ class FailoverMixin:
 
     @abstractmethod
     async def read(self, raw: bool, within_s: float) -> Any:
-        """Read one reply. After a `redis.TimeoutError`, the next call resumes the same reply."""
+        """Read one reply. After a `redis.TimeoutError`, the next call resumes the same reply.
+
+        With `raw`, the reply is not decoded.
+        """
 
     @abstractmethod
     def drop(self) -> None:

@@ -99,8 +99,10 @@ class Lease:
         """The fencing token: higher than every earlier holder's. 0 before `acquire` and after `release`."""
         self._token_counter_key = f"{tagged}.number"
         self._permit_keys = [f"{tagged}.{place}" for place in range(count)]
+        """One key for each possible holder."""
         self._label = holder.replace(" ", "_")
         self._owner = ""
+        """The ID that marks this acquisition in a holder's key, or "" if the lease is not acquired."""
         self._valid_until_s = 0.0
         self._released = threading.Event()
 

@@ -59,6 +59,7 @@ class NearCache:
         """For each replication group, the `Session.version` that the node is known to have caught up with."""
         self._layout_version = members.layout_version
         self._last_reply_s = self._fresh_until_s = 0.0
+        """The time of the node's last reply, and the time until which hits need no poll of the socket."""
         self._arriving_key: bytes | None = None
         """The key of the reply that was just read; None if it has been invalidated since."""
 

@@ -54,7 +54,9 @@ class Quorum:
         self._queued_commands: deque[QueuedCommand] = deque()
         self._submitted = asyncio.Event()
         self._request = b""
+        """The encoded signed request in flight, or b"" if there is none."""
         self._send_due_by_node = {node: asyncio.Event() for node in charter.replicas}
+        """For each replica, an event that is set when the current request should be sent to it."""
         self._verified_reply: asyncio.Future[SignedReply] | None = None
         self._log_position_expires_s = 0.0
 
@@ -118,7 +120,7 @@ class Quorum:
         self._log_position_expires_s = 0.0
         if time.monotonic() >= until_s:
             return None
-        self._request = _packed(self.bft_client.order(commands, protocol))
+        self._request = _encode_command(self.bft_client.order(commands, protocol))
         self._verified_reply = asyncio.get_running_loop().create_future()
         for due in self._send_due_by_node.values():
             due.set()
@@ -168,7 +170,7 @@ class Quorum:
             return b""
 
         try:
-            await call(_packed(self.bft_client.greeting))
+            await call(_encode_command(self.bft_client.greeting))
             self.last_errors.pop(node, None)
             while await self._send_due_by_node[node].wait():
                 self._send_due_by_node[node].clear()
@@ -182,5 +184,5 @@ class Quorum:
             writer.transport.abort()
 
 
-def _packed(args: list[bytes]) -> bytes:
+def _encode_command(args: list[bytes]) -> bytes:
     return resp.array([resp.bulk(word) for word in args])

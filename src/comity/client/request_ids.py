@@ -23,8 +23,11 @@ class _ClientId:
 
     def __init__(self) -> None:
         self.text = secrets.token_hex(8)
+        """The client ID itself."""
         self.last = 0
+        """The last sequence number used with it."""
         self.used_s = 0.0
+        """The monotonic time of its last use."""
 
 
 class RequestIds:

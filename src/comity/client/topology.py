@@ -54,6 +54,7 @@ class Member:
     )
     """Limits the number of concurrent connection attempts to the node."""
     _last_report: tuple[int, int] = (0, 0)
+    """The cumulative request count and time in microseconds that the node last reported."""
 
     @property
     def name(self) -> str:
@@ -111,6 +112,7 @@ class ClusterTopology:
         self.member_by_address = {member.name: member for member in self.seeds}
         self.keyspaces: dict[bytes, Keyspace] = {}
         self.default = UNKNOWN_KEYSPACE
+        """The keyspace of the keys that have no keyspace prefix."""
         self.levels: set[str] = set()
         """The default consistency levels of all keyspaces."""
         self.all_log_replicated = True
@@ -237,6 +239,7 @@ class ClusterTopology:
 
 
 def _layout(keyspaces: Mapping[bytes, Keyspace]) -> dict[bytes, object]:
+    """Return the level and shards of each keyspace, whose changes increment `layout_version`."""
     return {name: (each.level, each.shards.starts, each.shards.groups) for name, each in keyspaces.items()}
 
 

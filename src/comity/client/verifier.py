@@ -47,6 +47,7 @@ class ProxyConnection:
         self._reset()
 
     def _reset(self) -> None:
+        """Leave MULTI and unwatch all keys."""
         self.watches: dict[bytes, tuple[int, int]] = {}
         """The version of each watched key, which EXEC sends along for the replicas to compare."""
         self.queued: list[list[bytes]] | None = None
@@ -98,6 +99,7 @@ class ProxyConnection:
         return resp.simple("QUEUED")
 
     def _reject(self, error: bytes) -> bytes:
+        """Return `error`, and make the open transaction, if any, fail at EXEC."""
         self.aborted = self.queued is not None
         return error
 

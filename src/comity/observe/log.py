@@ -60,7 +60,8 @@ class EventRateLimiter:
     """Limits each kind of event to 20 per 10 seconds, so that a misbehaving peer cannot flood the log."""
 
     def __init__(self) -> None:
-        self._counts: dict[str, tuple[int, int]] = {}
+        self._window_by_event: dict[str, tuple[int, int]] = {}
+        """For each event, the start time of its current window and its count in that window."""
 
     def admit(self, event: str, now_ns: int) -> tuple[bool, int]:
         """Count an event at the monotonic time `now_ns`, and return (whether to log it, number suppressed).
@@ -68,12 +69,12 @@ class EventRateLimiter:
         The number counts the events of this kind that were suppressed in the previous 10-second window. It is
         nonzero only for the first event of a new window.
         """
-        began_ns, count = self._counts.get(event, (now_ns, 0))
+        began_ns, count = self._window_by_event.get(event, (now_ns, 0))
         missed = 0
         if now_ns - began_ns > _WINDOW_NS:
             missed = max(0, count - _MAX_EVENTS_PER_WINDOW)
             began_ns, count = now_ns, 0
-        self._counts[event] = (began_ns, count + 1)
+        self._window_by_event[event] = (began_ns, count + 1)
         return count < _MAX_EVENTS_PER_WINDOW, missed
 
 

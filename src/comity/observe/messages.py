@@ -136,6 +136,7 @@ PLANNED_EVENT_MESSAGES = {
 """Messages for events that have the field `planned`: they belong to a normal operation, not to a failure."""
 
 _SHARD = re.compile(r"(:?[^\s:]+):(\d+)")
+"""The pattern of a shard's group name, such as `orders:2`."""
 
 
 def message_of(event: str, fields: Mapping[str, Any]) -> str:

@@ -67,6 +67,7 @@ class _CompiledSelector:
         self.channels = selector.channels
         self._channel_matchers = [matcher(channel) for channel in selector.channels]
         self.keys = selector.keys
+        """The key patterns, each as (granted access bits, pattern)."""
         self._key_matchers: list[tuple[int, Callable[[bytes], object | None]]] = [
             (may, matcher(pattern)) for may, pattern in selector.keys
         ]
@@ -259,6 +260,7 @@ def key_accesses_of(command: Command, args: list[bytes]) -> KeyAccesses:
 
 
 def _access_mask(access: str) -> int:
+    """Convert a key specification's access flags to `READS` and `WRITES` bits."""
     flags = access.split()
     return READS * ("access" in flags) | WRITES * (not {"insert", "update", "delete"}.isdisjoint(flags))
 

@@ -87,6 +87,7 @@ class WriteBackCache:
         self.changes = UNWATCHED
         """The feed to which writes are reported while it has listeners."""
         self.rows = Rows(engine, prefix, cache_bytes)
+        """The cache of the B-tree nodes of large collections."""
         self.hot: dict[bytes, Cell] = {}
         self.hot_bytes = 0
         self.cold: dict[bytes, Cell] = {}
@@ -116,6 +117,7 @@ class WriteBackCache:
         return cell
 
     def _read_through(self, key: bytes) -> Cell:
+        """Return a key's record from the cold cache or else the engine, without caching it."""
         cell = self.cold.get(key)
         if cell is None:
             self.misses += 1

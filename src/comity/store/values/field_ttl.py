@@ -15,6 +15,7 @@ from comity.store.values.value import Value
 TIME_BYTES = 8
 """The length of the big-endian expiry time that begins each key of the tree ordered by expiry."""
 NONE: frozenset[bytes] = frozenset()
+"""An empty set of fields."""
 
 
 def _sortable_time(at_ms: int) -> bytes:
@@ -96,6 +97,7 @@ class UnexpiredFields:
     def __init__(self, tree: Tree, hidden: list[bytes]) -> None:
         self.tree = tree
         self.hidden = frozenset(hidden)
+        """The tree keys of the expired fields."""
         self._keys: list[bytes] | None = None
 
     def __len__(self) -> int:

@@ -23,6 +23,7 @@ class Action(IntEnum):
     INSERT = 2
     REPLACE = 3
     CUT = 4
+    """The removal of a run of consecutive list elements."""
 
 
 class Edit(NamedTuple):
@@ -73,6 +74,7 @@ class Journal:
         self.changed_keys, self.edits = {}, []
 
     def _count_edits(self, count: int) -> bool:
+        """Add `count` to the number of edits, and return False if the journal has overflowed."""
         self.edit_count += count
         if self.overflowed:
             self.invalidate()

@@ -23,7 +23,9 @@ EXPIRES = 128
 """The flag added to the type number of a key with a TTL."""
 
 _short = Struct(">BQ")
+"""The record header of a key without a TTL: type and version."""
 _long = Struct(">BQQ")
+"""The record header with an expiry time: type, version and `expires_ms`."""
 _pack_short, _unpack_short, _SHORT_BYTES = _short.pack, _short.unpack_from, _short.size
 _pack_long, _unpack_long, _LONG_BYTES = _long.pack, _long.unpack_from, _long.size
 

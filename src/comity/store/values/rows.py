@@ -23,6 +23,7 @@ collection ID.
 """
 
 LAST_ROW = (1 << ROW_BITS) - 1
+"""The highest row number within a collection, and so the mask of the low `ROW_BITS` bits."""
 
 SHARED_EPOCH = -1
 """The flush epoch of nodes and values read from the engine. It is never the current epoch, so they must be

@@ -33,6 +33,7 @@ class Tree:
 
     def __init__(self, nodes: ValueRows, root: Node, valued: bool = True, number: int = 0) -> None:
         self.nodes = nodes
+        """The collection's allocator of rows, in which the nodes below the root are stored."""
         self.root = root
         self.has_values = valued
         self.number = number

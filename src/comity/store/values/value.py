@@ -47,6 +47,7 @@ class _Record(msgspec.Struct, array_like=True):
     last: int
     """The last B-tree node (row) number allocated."""
     roots: list[Packed]
+    """The stored root node of each tree."""
     facts: Any
     """The type-specific metadata."""
     held: int = -1

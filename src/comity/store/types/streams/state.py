@@ -21,6 +21,7 @@ from comity.store.values.value import STREAM, Value
 
 ZERO_ID = bytes(16)
 LAST_ID = b"\xff" * 16
+"""The highest possible stream ID."""
 MAX_ID_PART = (1 << 64) - 1
 INVALID_ID_ERROR = b"ERR Invalid stream ID specified as stream command argument"
 UNKNOWN_READ_COUNT = -1
@@ -75,11 +76,11 @@ def metadata_of(value: Value) -> StreamMetadata:
         return StreamMetadata()
     last, deleted, added, groups, numbers = held
     return StreamMetadata(
-        last, deleted, added, {name: _group(group) for name, group in groups.items()}, numbers
+        last, deleted, added, {name: _decode_group(group) for name, group in groups.items()}, numbers
     )
 
 
-def _group(held: list[Any]) -> Group:
+def _decode_group(held: list[Any]) -> Group:
     number, last, read, consumers = held
     return Group(number, last, read, {name: Consumer(*consumer) for name, consumer in consumers.items()})
 
@@ -155,7 +156,9 @@ Entry = tuple[bytes, bytes]
 """(id, packed fields and values)."""
 
 pack = msgspec.msgpack.Encoder().encode
+"""Encodes an entry's fields and values for storage."""
 unpack = msgspec.msgpack.Decoder(list[bytes]).decode
+"""Decodes an entry's stored fields and values."""
 
 
 def entries_between(tree: Tree, first: bytes, last: bytes, count: int, reverse: bool = False) -> list[Entry]:
