@@ -31,6 +31,7 @@ class WriteBarrier:
     context: NodeContext
     router: KeyRouter
     _next_allowed_ns: int = 0
+    """The earliest time at which another barrier may begin."""
     _owner: object = None
     """Identifies the caller that began the last barrier, until that caller releases it."""
     _state_at_start: dict[int, tuple[Position | None, bool]] = field(default_factory=dict)

@@ -81,6 +81,7 @@ class ProxyRequestIds:
     def __init__(self, context: NodeContext) -> None:
         self.context = context
         self._secret = context.random_bytes(8).hex().encode()
+        """The random part of the client IDs, which keeps them apart from those of other pools."""
         self._free_ids: list[tuple[int, int]] = []
         """The unused client IDs, each with its last sequence number."""
         self._ids_created = 0
@@ -110,6 +111,7 @@ class ProxyRequestIds:
         return inflight
 
     def _wrap(self, inflight: InflightRequest, args: list[bytes]) -> list[bytes]:
+        """Wrap a command in CLIENT ONCE with an ID from the pool, and record that ID in `inflight`."""
         if not self._free_ids:
             self._ids_created += 1
             self._free_ids.append((self._ids_created, 0))

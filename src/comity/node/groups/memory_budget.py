@@ -50,6 +50,7 @@ class MemoryBudget:
         return self.excess_bytes(shard) > 0
 
     def _total(self) -> int:
+        """Return the bytes that the local shards use together."""
         return sum([shard.weight for shard in self.local_shards])
 
 

@@ -55,6 +55,7 @@ class ExternalGroup(KeyedReplica):
         core.attach(self.call_backend, Space(space, 0))
         self.large_reply_threshold = LARGE_VALUE_BYTES // 4
         self.listings: dict[ExternalScan, None] = {}
+        """The KEYS, SCAN, DBSIZE and RANDOMKEY commands in progress, as an ordered set."""
         self.sweeper = ExpirySweeper(self, self.core)
         self.watcher = ExternalWatch(self, self.core)
 
@@ -70,6 +71,8 @@ class ExternalGroup(KeyedReplica):
         )
 
     def _with_turn_scheduled(self, callback: Callable[[Result], None]) -> Callable[[Result], None]:
+        """Wrap a callback so that it also marks this group as having work for the event loop."""
+
         def on_result(result: Result) -> None:
             callback(result)
             self.context.dirty_groups[self.key] = None

@@ -46,6 +46,7 @@ class LeaderlessEviction:
         records.
         """
         self._deleting = False
+        """Whether a batch of DELs is in flight."""
         self._position: int | None = None
         """The key hash at which the current scan continues; None between scans."""
         self._counted_bytes = 0
@@ -53,6 +54,7 @@ class LeaderlessEviction:
         self._bytes_to_evict = 0
         """The bytes that the current scan still has to evict."""
         self._began_ns = 0
+        """The time at which the latest scan began."""
         self._resume_ns = 0
         """The earliest time for the next scan, unless this replica has bytes to evict."""
         self._measured_at_record = -1

@@ -39,6 +39,7 @@ class KeyWalk:
         self.last_progress_ns = request.arrived_ns
         """The time at which the command arrived or last completed a page."""
         self.deadline_ns = request.arrived_ns
+        """The time at which the listing next needs attention: to request a page, retry or time out."""
         self.catch_up_request_id = 0
         """In a gossip keyspace, the ID of the read that waits for this replica to catch up with the client's
         session, or 0.

@@ -122,6 +122,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.large_reply_threshold = self.max_batch_output_bytes
         """The size above which a reply counts towards the limit on buffered replies."""
         self.small_batch_bytes = self.bounds.register_bytes // SMALL_BATCH_DIVISOR
+        """Batches up to this size may start even when the node's output budget is used up."""
         self.pending_requests: dict[int, KeyedRequest] = {}
         """The unanswered requests, oldest first."""
         self.internal_operations = 0
@@ -455,6 +456,7 @@ class KeyedReplica(KeyedReplicaBase):
             self._finish_operation(part, INDETERMINATE)
 
     def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
+        """Return the error for a refused operation. `late` means that its request has timed out."""
         return NO_QUORUM if late else rejection_reply(outcome)
 
     def _finish_operation(self, part: KeyedSubRequest, answer: bytes) -> None:

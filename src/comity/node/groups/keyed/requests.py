@@ -16,6 +16,7 @@ class KeyedRequest(msgspec.Struct, eq=False):
     """An unanswered batch of commands from one connection."""
 
     number: int
+    """The request ID, which is its key in the replica's `pending_requests`."""
     client_request: ClientRequest
     quorums: tuple[int, int]
     """The connection's read and write quorum sizes, or 0 for the keyspace's default."""
@@ -71,7 +72,9 @@ class ReplyMerger(msgspec.Struct, eq=False):
 
 
 def error_of(answers: list[bytes], writes: bool) -> bytes | None:
-    """Return the error reply for a command if any of its parts failed, else None."""
+    """Return the error reply for a command if any of its parts failed, else None. If the command `writes` and
+    some parts succeeded, the error is `PARTLY_EXECUTED`.
+    """
     errors = [answer for answer in answers if answer[:1] == b"-"]
     if not errors:
         return None
