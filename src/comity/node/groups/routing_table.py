@@ -31,6 +31,7 @@ class RoutingTable:
     ) -> None:
         self.unknown_placeholder, self.multi_group_placeholder, self.migrating_placeholder = placeholders
         self._flushed_groups = flushed_groups
+        """Returns the groups that a command on all databases (FLUSHALL) goes to."""
         self.exists = exists
         """Whether this node's catalogue has the database. If not, its keys wait like migrating ones."""
         self.owners: dict[bytes, GroupHandle] = {}

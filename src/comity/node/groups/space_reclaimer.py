@@ -74,6 +74,7 @@ class SpaceReclaimer:
     max_copied_log_bytes: int = 0
     """Replicated logs up to this size are copied into the next WAL segment."""
     _wal_passes_left: int = 0
+    """The number of further timer ticks at which `_shorten_wal` runs."""
     _last_wal_bytes_written: int = 0
     """The WAL's `bytes_written` when the timer last fired."""
     _usage: dict[int, _GroupUsage] = field(default_factory=dict)
@@ -154,6 +155,7 @@ class SpaceReclaimer:
     # -- the WAL
 
     def _shorten_wal(self, full: bool) -> None:
+        """Truncate the groups' logs, and rotate the WAL if that pays off. `full` means disk trouble."""
         jobs, journal = self.jobs, self.jobs.wal
         max_bytes = 0 if full else MAX_COPIED_LOG_BYTES
         for group in jobs.replicas.values():
@@ -199,6 +201,7 @@ class SpaceReclaimer:
         self._ranges_to_compact[end] = start
 
     def _find_garbage(self, tables: Tables, full: bool) -> None:
+        """Queue compactions for dropped and shrunken groups, and for everything if the disk is `full`."""
         if full and not self._full_compaction_queued:
             self._queue_full_compaction()
         forgotten = self.jobs.wal.forgotten_groups

@@ -21,6 +21,7 @@ DISK_FREE_DIVISOR = 10
 CERTIFICATE_WARNING_S = 14 * 86_400
 MAX_CLOCK_SKEW_MS = 2_000
 QUEUE_FULL_SHARE = 0.8
+"""A group's queue counts as full above this fraction of `commands_waiting`."""
 BUSY = 0.8
 """A node is CPU-saturated if it runs or waits for a CPU for more than this share of the time."""
 HOT_SHARD_SHARE = 0.5

@@ -142,7 +142,9 @@ class DirtyKeysResponse(msgspec.Struct, frozen=True, array_like=True):
     """The next keys that a migration has to copy from a leaderless replica."""
 
     move: int
+    """The ID of the migration."""
     number: int
+    """The sequence number of the request that this answers."""
     keys: list[bytes]
     # Whether more keys are available now.
     more: bool

@@ -65,8 +65,10 @@ class ActiveSpan(msgspec.Struct, eq=False, gc=False):
     fields: dict[str, str | int]
     ended_ns: int = 0
     ended_ms: int = 0
+    """The end in Unix milliseconds, whereas `ended_ns` is monotonic time."""
     links: Sequence[SpanContext] = ()
     failed: str = ""
+    """The error text, or "" on success."""
     ends_at_answered_commands: int = 0
     """For the span of a client request, the connection's count of answered commands at which it ends."""
 
@@ -94,6 +96,7 @@ class Tracer:
         self.open_spans: dict[str, ActiveSpan] = {}
         """The open spans by ID, oldest first. While it is empty, callers can skip all tracing."""
         self._ended: list[ActiveSpan] = []
+        """The spans that have ended but are not yet converted and moved to `_finished`."""
         self._finished: deque[Span] = deque(maxlen=MAX_FINISHED_SPANS)
         self._unsent: deque[Span] | None = None
         self.dropped = 0

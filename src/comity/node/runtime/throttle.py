@@ -19,6 +19,7 @@ class CatchUpThrottle:
         self.until_ns = 0
         """The end of the current pause."""
         self._acquired_ns = 0
+        """The time of the turn in which a replica last worked, or 0 once its pause is computed."""
 
     def try_acquire(self, now_ns: int) -> bool:
         """Return whether the calling replica may do background work in this turn. If so, no other replica

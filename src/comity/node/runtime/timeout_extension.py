@@ -42,6 +42,7 @@ class TimeoutExtension:
         """The current extension; 0 while no large request is in progress."""
         self._until_ns = 0
         self._check_ns = NEVER
+        """The time at which `_check` is due. Its lateness measures how long the node stalled."""
         self._now_ns = now_ns
         self._announce = announce
         """Sends an extension to all peers."""

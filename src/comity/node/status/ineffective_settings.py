@@ -60,6 +60,7 @@ def _nodes_without_replica(
 def _ineffective_without_log(
     settings: DynamicConfig, name: str, protocol: AnyProtocol, *, hashed: bool
 ) -> Iterator[str]:
+    """Yield the warnings for a keyspace that has no log. `hashed` means that it is hash-partitioned."""
     policy, mode = settings.text("maxmemory-policy", name), protocol.name
     if settings.number("maxmemory", name) and not is_enforced(protocol, policy):
         if is_external(protocol):

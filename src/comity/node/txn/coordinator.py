@@ -93,6 +93,7 @@ class TxnCoordinator(Commands):
     _pending_bytes: int = 0
     """The total size of the commands of all unanswered transactions, for backpressure."""
     _send_outcomes_ns: int = NEVER
+    """The time by which `_unsent_outcomes` are sent, even with no other request to accompany them."""
     _timeout_check_ns: int = NEVER
 
     def __post_init__(self) -> None:

@@ -74,6 +74,7 @@ class CrossShardRequest(msgspec.Struct, eq=False):
     execute: Callable[[DatabaseOverlay], bytes]
     """Executes the request on an overlay, which buffers its writes, and returns the reply."""
     requeue: Callable[[], None]
+    """Puts the command back in the client's queue, if a key is migrating."""
     watches: tuple[tuple[int, Read], ...] = ()
     """The watched keys, each with its database."""
     fetched: FetchedDatabases | None = None
@@ -315,6 +316,7 @@ class CrossShardExecutor(Commands):
         self._release(state)
 
     def _release(self, state: CrossShardRequest) -> None:
+        """Drop a request's fetched keys, and release the keys that it has reserved."""
         self._fetched_bytes -= state.fetched_bytes
         state.fetched, state.fetched_bytes = None, 0
         reserved_keys, state.reserved_keys = state.reserved_keys, ()

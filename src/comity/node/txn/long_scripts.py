@@ -56,6 +56,7 @@ class LongScript:
     command: Sequence[bytes] = ()
     """The client's command, for FUNCTION STATS."""
     interruption: bytes = b""
+    """The error reply with which the script is to be aborted, or empty to let it continue."""
     lua: Lua | None = None
     """The script's interpreter, or None before the first slice."""
 

@@ -443,6 +443,7 @@ class MultiExec(Commands):
         group.submit(request)
 
     def _rejection(self, group: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
+        """Return the error if the group cannot take a transaction. With `removes`, it only removes data."""
         rejection = self.admission.rejection(group, write, removes)
         return (
             rejection

@@ -31,6 +31,7 @@ TAKES_EFFECT_TOO_LATE = (
     b"send it before MULTI\r\n"
 )
 NEEDS_OWN_REPLY_STREAM = b"-ERR %b isn't allowed for a DENY BLOCKING client\r\n"
+"""The error for a command that streams its replies, and so cannot run in a transaction."""
 REPLIES_TOO_LARGE = (
     b"-ERR the command was not executed, because the transaction's replies exceed %d bytes\r\n"
 )
