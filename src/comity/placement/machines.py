@@ -40,6 +40,7 @@ class Layout:
         self._group_counts: Counter[int] = Counter()
         self._leader_counts: Counter[int] = Counter()
         self._shared_group_counts: Counter[tuple[int, int]] = Counter()
+        """For each ordered pair of nodes, the number of groups that have a replica on both."""
         for nodes in groups:
             self.add(nodes)
 

@@ -17,6 +17,7 @@ ONE_KEY = (1, 1, 1)
 """Key positions as (first, last, step), like the three constants below."""
 TWO_KEYS = (1, 2, 1)
 ALL_KEYS = (1, -1, 1)
+"""Every argument is a key."""
 KEY_VALUE_PAIRS = (1, -1, 2)
 
 READ_ACCESS = ("RO access",)
@@ -95,6 +96,7 @@ class Command:
     """With `first_key` and `last_key`, the key positions as in Redis: 0 for none, negative from the end."""
     apply: Apply
     group: str
+    """The documentation group, such as "string" or "hash". It is not a replication group."""
     since: str
     """The Redis version that COMMAND DOCS reports as having introduced the command."""
     summary: str

@@ -57,6 +57,7 @@ _decode = msgspec.msgpack.Decoder(Part).decode
 _decode_clients = msgspec.msgpack.Decoder(list[tuple[bytes, ClientRecord]]).decode
 _decode_commands = msgspec.msgpack.Decoder(list[list[bytes]]).decode
 _decode_traces = msgspec.msgpack.Decoder(list[bytes]).decode
+"""Decodes the tombstones of evicted client sessions."""
 
 
 def copy_commands(key: bytes, cell: Cell | None) -> list[list[bytes]]:

@@ -86,6 +86,7 @@ class PatchSender:
         """Whether every element is already at the receiver or in a patch returned by `commands`."""
         self._is_first_patch = not copied
         self._remote_length = len(value.trees[0]) if copied else 0
+        """The length of the remote copy's first tree, once it has applied all patches built so far."""
         self._next_tree_index, self._next_key = 0, b""
         self._journals = value.rows.rows.journals
         self._journal = self._journals[self.collection_id] = Journal(value.element_count, self._remote_length)

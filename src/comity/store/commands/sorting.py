@@ -24,7 +24,9 @@ class _Options:
     """The parsed options of SORT."""
 
     def __init__(self, args: list[bytes], stores: bool) -> None:
+        """Parse the options. `stores` says whether STORE is allowed, which it is not in SORT_RO."""
         self.by_pattern = b"#"
+        """The BY pattern. "#" stands for the element itself."""
         self.get_patterns: list[bytes] = []
         self.start, self.count = 0, -1
         self.reverse = self.alphabetic = False
