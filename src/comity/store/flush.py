@@ -81,6 +81,7 @@ class FlushJob:
         self.added_expiries = added
         self.removed_expiries = removed
         self.clients = clients
+        """The changed client sessions, as (client ID, record) pairs. None deletes a record."""
         self.origins = origins
         """The changed batch deduplication records, by proposing node. None deletes a record."""
         self.session_tombstone_keys = traces
@@ -88,6 +89,7 @@ class FlushJob:
         self.meta = meta
         self.ranges_to_clear = clears
         self.sender = sender
+        """The group's snapshot sender, whose idle views the flush closes as of `stamp_ms`."""
         self.stamp_ms = stamp_ms
         self.written = False
         """Whether `run` has completed."""

@@ -53,6 +53,7 @@ class KeyedStore:
         data = engine.get(layout.meta_key(group))
         applied = keys = 0
         self._version = FIRST
+        """The newest format version that the stored state uses."""
         if data is not None:
             meta = decode_meta(data, group)
             applied, keys, self._version = meta.applied, meta.keys, meta.version

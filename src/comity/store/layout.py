@@ -32,10 +32,15 @@ FAMILY_CELLS = 1
 FAMILY_EXPIRY = 2
 FAMILY_CLIENTS = 3
 FAMILY_ORIGINS = 4
+"""The batch deduplication records, one for each proposing node."""
 FAMILY_FORGOTTEN = 5
+"""The tombstones of evicted client sessions."""
 FAMILY_ROWS = 6
+"""The B-tree nodes of collections."""
 FAMILY_FIELDS = 7
+"""The index of hashes by their earliest field expiry."""
 FAMILY_ORDER = 8
+"""The root of the index of keys in byte order."""
 
 GENERATION_META = 0
 GENERATION_FIRST = 1

@@ -123,6 +123,7 @@ class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 @lru_cache(maxsize=8)
 def _lifted(limits: ReplicatedLimits) -> ReplicatedLimits:
+    """Return the loose limits of format 1, but with `refuses_forgotten` unchanged."""
     return msgspec.structs.replace(limits.of_format_1(), refuses_forgotten=limits.refuses_forgotten)
 
 

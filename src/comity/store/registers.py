@@ -34,6 +34,7 @@ from comity.store.values.value import HASH, KINDS, Value, decode_collection
 from comity.store.write_back_cache import CreatedKeys
 
 _HEADER = Struct(">BQQ")
+"""A register's type number, the time of its last change, and its expiry time."""
 _BLIND_SET_COMMANDS = frozenset({b"SETEX", b"PSETEX"})
 """The commands besides SET that overwrite a key without depending on its old value."""
 _HASH = bytes((HASH.number,))

@@ -12,7 +12,9 @@ from comity.store.commands.migration import IMPORT_PART, delete_migrated, import
 from comity.store.context import CommandContext
 
 DEPART = b"COMITY.DEPART"
+"""The command that deletes a key that moves to another database."""
 ARRIVE = b"COMITY.ARRIVE"
+"""The command that stores a value from another database."""
 MOVE_FROM = b"move_from"
 """The keyspace notification for the key that MOVE removes."""
 _STRING, _PART = b"string", b"part"

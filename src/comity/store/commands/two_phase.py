@@ -29,6 +29,7 @@ ONCE = b"COMITY.ONCE"
 retried transaction is deduplicated. From cluster format 8 on, a `OncePart` follows the ID.
 """
 KEEP = b"COMITY.KEEP"
+"""The command that stores the replies of a committed exactly-once transaction."""
 MALFORMED = b"ERR malformed transaction"
 
 CHANGED = b"-CHANGED\r\n"
@@ -96,7 +97,9 @@ def encode_decide(name: TxnId, participants: Sequence[int], committed: bool, flo
 
 
 def encode_forget(name: TxnId, *, exactly: bool) -> list[bytes]:
-    """Return the COMITY.FORGET command, which garbage-collects outcomes."""
+    """Return the COMITY.FORGET command, which garbage-collects the outcome of `name`, or, without `exactly`,
+    those of a range of its coordinator's transactions.
+    """
     return [b"COMITY.FORGET", _encode((name, [])), b"%d" % exactly]
 
 

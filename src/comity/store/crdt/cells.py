@@ -43,6 +43,7 @@ instead.
 _MAP_HEADERS = {0xDE: 3, 0xDF: 5}
 """The header length of each msgpack map marker whose header is longer than one byte."""
 _ENCODED_KEY = _encode(OWN_CELL_NAME)
+"""The encoded name of the key's own cell, as opposed to those of its elements."""
 
 _NO_ROWS = Rows(MemoryEngine(), b"", 0)
 """A stand-in for B-tree node storage, for temporary collections that are never split into nodes."""

@@ -143,6 +143,7 @@ class RocksEngine:
         self.path = path
         self._block_cache_bytes = block_cache_bytes
         self._open_tables = open_tables
+        """The limit on the number of open SST files."""
         self._flush_bytes = flush_bytes
         self._written_bytes = 0
         """The bytes written since the last memtable flush."""
@@ -340,6 +341,7 @@ class RocksEngine:
 
     @property
     def _opening_bytes(self) -> int:
+        """The disk space to allow for reopening the database, apart from the replayed writes."""
         return min(MAX_OPENING_BYTES, 2 * self._table_bytes)
 
     def _background_errors(self) -> int:

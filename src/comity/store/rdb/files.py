@@ -125,6 +125,7 @@ class RdbFile:
         return VERSION if rdb_type <= LAST_SHARED_TYPE else self.version.to_bytes(2, "little")
 
     def _small_payload(self, rdb_type: int, small_bytes: float) -> bytes:
+        """Read a value as a DUMP payload. If it exceeds `small_bytes`, rewind and return b""."""
         self.reader.mark(small_bytes)
         try:
             skip_value(self.reader, rdb_type, self.flavor)

@@ -142,6 +142,7 @@ class FetchedDatabases(dict[int, FetchedKeys]):
         self.now_ms = now_ms
         self.format = cluster_format
         self._draw = draw
+        """The seed for the random choices of commands, see `FetchedKeys.index`."""
 
     def __missing__(self, database: int) -> FetchedKeys:
         fetched = self[database] = FetchedKeys(self.now_ms, self._draw, self.format)
@@ -158,6 +159,7 @@ class OutcomeRecorder:
     def __init__(self, fetched: FetchedKeys) -> None:
         self.overlay = Overlay(fetched)
         self._transfers: dict[bytes, tuple[bytes, Cell | None]] = {}
+        """For each key that MOVE or COPY wrote, its notification event and the record written."""
         self._senders = {
             key: PatchSender(self.overlay.copy_on_write(cell[0]), copied=True)
             for key in fetched.excerpts
