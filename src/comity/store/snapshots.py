@@ -138,6 +138,7 @@ class SnapshotSender:
         return SnapshotChunkData(meta.applied, meta.term, meta.members, next_cursor, data)
 
     def _begin_transfer(self, snapshot: int) -> _OpenView | None:
+        """Open or share a view of the state at log index `snapshot` or later. Return None if none exists."""
         view = self._engine.view()
         data = view.get(layout.meta_key(self._group))
         meta = None if data is None else decode_meta(data, self._group)

@@ -154,7 +154,9 @@ class Lua:
     ) -> None:
         self._limits = limits
         self._end_slice: Callable[[], bytes] = _continue_script
+        """Called after each slice of a script. It returns an error reply to abort it, or b""."""
         self._interruption = b""
+        """The error reply with which `_end_slice` aborted the current script, or empty."""
         self.program: Program | None = None
         """The script that is running, or that ran last."""
         self.work = 0
@@ -185,6 +187,7 @@ class Lua:
         self._compile: Any = None
         self._run: Any = None
         self._library: Any = None
+        """The Lua function that loads a function library."""
 
     def _restart(self) -> None:
         """Start a fresh runtime, discarding all compiled scripts and loaded libraries."""

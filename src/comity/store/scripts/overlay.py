@@ -104,6 +104,7 @@ class Overlay(CommandContext):
         self.format = below.format
         self.has_fixed_format = below.has_fixed_format
         self.keys = below.keys
+        """The number of keys."""
         self.execute = execute_nested
         self.flush_all = self._flush_all
         self.all_keys_deleted = False

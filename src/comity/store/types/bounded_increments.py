@@ -62,7 +62,9 @@ class _IntegerIncrement:
             raise CommandError(_CROSSED_BOUNDS)
 
     def apply(self, ctx: CommandContext, data: bytes, saturates: bool) -> tuple[bytes | None, bytes]:
-        """Return the new string, or None if it would be out of bounds, and the reply."""
+        """Return the new string, or None if it would be out of bounds, and the reply. With `saturates`, the
+        result is clamped to the bounds instead.
+        """
         old = integer(data)
         total = min(max(old + self.amount, self.low), self.high)
         if total != old + self.amount and not saturates:
@@ -107,7 +109,9 @@ class _FloatIncrement:
             raise CommandError(_CROSSED_BOUNDS)
 
     def apply(self, ctx: CommandContext, data: bytes, saturates: bool) -> tuple[bytes | None, bytes]:
-        """Return the new string, or None if it would be out of bounds, and the reply."""
+        """Return the new string, or None if it would be out of bounds, and the reply. With `saturates`, the
+        result is clamped to the bounds instead.
+        """
         old = _parse_float(data, NOT_A_FLOAT, b"ERR value cannot be Infinity")
         try:
             total, overflows = long_double.add(old, self.amount), False

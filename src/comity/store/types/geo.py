@@ -27,6 +27,7 @@ from comity.store.values.tree import Tree
 
 BITS_PER_COORDINATE = 26
 LONGITUDE = (-180.0, 180.0)
+"""The range of valid longitudes, in degrees."""
 LATITUDE = (-85.05112878, 85.05112878)
 """The latitude range of the Web Mercator projection."""
 EARTH_RADIUS_M = 6372797.560856
@@ -276,9 +277,11 @@ class _Options:
         self.center: tuple[float, float] | None = None
         self.radius = self.width = self.height = -1.0
         self.unit = 1.0
+        """The metres in the request's unit of distance."""
         self.count, self.any, self.sort = 0, False, 0
         self.reply_options: dict[bytes, bool] = dict.fromkeys((b"WITHDIST", b"WITHHASH", b"WITHCOORD"), False)
         self.target = b""
+        """The key at which STORE or STOREDIST saves the result, or empty."""
         self.stores_distance = False
 
     def center_on(self, name: bytes) -> None:
@@ -370,6 +373,7 @@ _NEGATIVE_SIZE_ERROR = b"ERR height or width cannot be negative"
 
 
 def _length(text: bytes, wrong: bytes, negative: bytes) -> float:
+    """Parse a distance. `wrong` is the error for a non-number, and `negative` that for one below 0."""
     length = parse_double(text, wrong)
     if length < 0:
         raise CommandError(negative)
@@ -402,6 +406,7 @@ def _store_results(ctx: CommandContext, options: _Options, target: bytes) -> byt
 
 
 def _search_options(ctx: CommandContext, args: list[bytes], key: int) -> _Options:
+    """Parse GEOSEARCH or GEOSEARCHSTORE. `key` is the position of the source key in `args`."""
     trees = sorted_set(ctx, args[key])
     members, order = trees or (None, None)
     options = _Options(order, members, ctx.format)

@@ -172,6 +172,7 @@ _RANK_RANGE_OPTIONS = frozenset({b"WITHSCORES"})
 _SCORE_RANGE_OPTIONS = frozenset({b"WITHSCORES", b"LIMIT"})
 _LEX_RANGE_OPTIONS = frozenset({b"LIMIT"})
 _REVERSED = frozenset({b"REVERSED"})
+"""A pseudo-option for commands that always run backwards, such as ZREVRANGE."""
 _ZRANGESTORE_OPTIONS = frozenset({b"BYSCORE", b"BYLEX", b"REV", b"LIMIT"})
 
 

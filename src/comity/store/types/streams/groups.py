@@ -270,7 +270,9 @@ def _fields_to_deliver(
 def _deliver_new(
     ctx: CommandContext, value: Value, name: bytes, consumer_name: bytes, count: int, no_ack: bool
 ) -> list[Entry]:
-    """Deliver entries that are new to the group, and return them."""
+    """Deliver entries that are new to the group, and return them. With `no_ack`, they do not become
+    pending.
+    """
     tree, metadata = value.trees[0], metadata_of(value)
     group = metadata.groups[name]
     news = entries_between(tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
