@@ -46,6 +46,7 @@ class ServerProcess:
         self.package: Path | None = None
         """The PYTHONPATH of later starts, for running another release of comity."""
         self.starts = 0
+        """The number of times that the process was started."""
         self.paused = False
         self.ready = False
         """Whether `becomes_ready` has seen the `ready` line of the current run."""

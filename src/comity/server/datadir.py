@@ -32,6 +32,7 @@ from comity.server.replacement import read_replacement, sync_directory
 from comity.store.errors import REBUILD_ADVICE
 
 FORMAT = 1
+"""The version of the data directory's layout, which its identity file records."""
 _IDENTITY = "identity.json"
 _LOCK = "lock"
 _SEGMENT_SUFFIX = ".wal"
@@ -135,6 +136,7 @@ class DataDirectory:
         self.state_path = os.path.join(self.path, "state")
         self.ballast_path = os.path.join(self.path, "reserve")
         self.durable_sequence_path = os.path.join(self.path, "written")
+        """The file with the sequence number of a WAL frame that is known to be durable."""
         self._lock_fd = -1
         self.created = False
         """Whether this is the first time the directory is used."""

@@ -24,6 +24,7 @@ from comity.text_input import MAX_KEY_BYTES, read_text
 
 KEYS_FILE = "keys.json"
 NAMES_KEY_BYTES = 64
+"""The length of the secret that encrypts the names of client keys."""
 COMMAND_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 1.0
 NAMES_KEY_ENTRY = "names"
@@ -69,9 +70,11 @@ class DataKeys:
     """The data keys of one data directory."""
 
     def __init__(self, directory: str, source: str, *, created: bool) -> None:
+        """Load or generate the keys. They are generated only if the directory was just `created`."""
         self.path = os.path.join(directory, KEYS_FILE)
         self._source = source
         self._ciphers: list[Cipher] = []
+        """The ciphers handed out so far, which receive the new keys after a rotation."""
         if not os.path.exists(self.path):
             if not created:
                 raise DataDirectoryError(

@@ -113,7 +113,9 @@ class PeerAuthenticator:
         self.driver.deliver(self.driver.host.peers.link_up, peer, formats)
 
     def on_link_down(self, peer: int, refused: bool) -> None:
-        """Tell the host that the connection to a peer broke or could not be opened."""
+        """Tell the host that the connection to a peer broke or could not be opened. `refused` means that the
+        peer's port is closed.
+        """
         self.driver.deliver(self.driver.host.peers.link_down, peer, refused)
 
     def on_rejected(self, peer: int, reason: str) -> None:

@@ -21,6 +21,7 @@ from comity.server.replacement import read_replacement
 from comity.text_input import read_password
 
 LOCK, URL, LOG = "up.lock", "up.url", "up.log"
+"""The names of the lock file, the file with the cluster's URL, and the log file."""
 DISK_KEY = "secrets/disk.key"
 """The key for encryption at rest of a cluster that was created with --secure."""
 PORTS = (("Redis", 0), ("peer", 100), ("admin", 200))

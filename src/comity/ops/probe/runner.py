@@ -49,6 +49,7 @@ class ProbeRunner:
         self.history_directory = keep
         self.on_violation = on_violation
         self.nodes = _sessions(query_members(url, connect_as_probe), [])
+        """A session with each member, in database 0."""
         self.violations = 0
         self.probes: dict[str, KeyspaceProbe] = {}
         self._database_by_keyspace: dict[str, int] = {}
@@ -58,6 +59,7 @@ class ProbeRunner:
         self._refreshed_s = float("-inf")
         self._reported_s: dict[str, float] = {}
         self._remaining_probes: list[KeyspaceProbe] = []
+        """The probes that have not had their turn in the current round."""
 
     def close(self) -> None:
         """Close all connections."""

@@ -40,7 +40,8 @@ Report = Callable[[str], None]
 def rebuild_node(node: int, data: Path, url: str, *, force: bool, timeout_s: int, report: Report) -> None:
     """Replace a node with a new member at the same addresses, and wait until the new member has caught up.
 
-    `report` receives progress messages. Raise `CommandError` if the rebuild is unsafe, fails or times out.
+    `report` receives progress messages. `force` allows rebuilding a healthy node, or one whose cluster has
+    changed all its addresses. Raise `CommandError` if the rebuild is unsafe, fails or times out.
     """
     local = bool(node_directories(data))
     directory = data / f"node-{node}" if local else data

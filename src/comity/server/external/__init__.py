@@ -13,6 +13,7 @@ from importlib.metadata import EntryPoint, entry_points
 from comity.protocols.engine.contract import Engine, Rejected
 
 GROUP = "comity.engines"
+"""The entry point group in which other packages register backend drivers."""
 ALIASES = {"postgres": "postgresql", "etcds": "etcd"}
 
 

@@ -134,6 +134,7 @@ class Etcd:
         self.prefix = (prefix or "comity").rstrip("/")
         self.members = [Member(address, bool(secure)) for address in addresses.split(",")]
         self._member = self.members[0]
+        """The member that receives requests. A failure can move on to the next one."""
         self._token = ""
         self._batch_sizes: dict[str, int] = {}
         self._watches: dict[str, Watch] = {}
