@@ -240,6 +240,7 @@ class UserCommands(Commands):
             return with_users(self._with_user_tokens_revoked(catalogue, deleted), found)
 
         def holds(catalogue: Catalogue) -> bool:
+            """Return whether the change of users has taken effect in this catalogue."""
             stored = catalogue.users
             applied = all(stored.get(name) == rules for name, rules in present.items()) and not any(
                 name in stored for name in deleted
@@ -313,6 +314,7 @@ class UserCommands(Commands):
             return with_join_tokens(catalogue, {**catalogue.join_tokens, node: kept})
 
         def holds(catalogue: Catalogue) -> bool:
+            """Return whether this catalogue has the join token."""
             return catalogue.join_tokens.get(node) == kept
 
         answer = resp.bulk(join_token.encode())
@@ -326,6 +328,7 @@ class UserCommands(Commands):
         """
 
         def holds(catalogue: Catalogue) -> bool:
+            """Return whether the change of tokens has taken effect in this catalogue."""
             return applied(catalogue) and not catalogue.users_changed
 
         return self.updates.change(connection, edit, "the token", holds, answer, since=WITH_COLLECTIONS)

@@ -92,6 +92,7 @@ class ClusterClock:
         """
         self._started = False
         self._clock_step_count = 0
+        """The number of times that this node's system clock has jumped."""
         self._samples: dict[int, ClockSample] = {}
         self._sample_requested_ns: dict[int, int] = {}
 

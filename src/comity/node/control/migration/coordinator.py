@@ -44,6 +44,7 @@ class MigrationState:
         """The catalogue version at which the current stage began."""
         self.stage_started_ns = now_ns
         self.freeze_backoff_ns = BACKOFF_NS
+        """The wait before the next freeze after one has timed out. It doubles each time."""
         self.freeze_timeout_ns = FREEZE_TIMEOUT_NS
         self.next_freeze_ns = 0
         """The source is not frozen again before this time."""

@@ -124,6 +124,7 @@ class ExternalSource(MigrationSource):
         self._markers_to_delete = []
 
     def _on_page(self, area: bytes, rows: list[Row]) -> None:
+        """Handle a scanned page. `area` is `VALUES` for the keys, or `MARKS` for their dirty markers."""
         if not rows:
             del self._scan_positions[area]
             self.frozen = area == MARKS and self._marker_scan_epoch == self._freeze_version

@@ -225,7 +225,9 @@ class KeyedSource(MigrationSource):
     # -- listing keys
 
     def _request_pages(self, *, from_all: bool = False) -> None:
-        """Request the next page from replicas that have more keys, and retransmit unanswered requests."""
+        """Request the next page from replicas that have more keys, or with `from_all` from every replica, and
+        retransmit unanswered requests.
+        """
         now_ns, nodes = self.context.now_ns, self.group.core.current.nodes
         for node in nodes:
             replica = self.replicas.setdefault(node, SourceReplica())
