@@ -143,10 +143,12 @@ class _Analysis:
         self.limits = limits
         self.jobs = jobs
         self.backend = backend
+        """The joblib backend that runs the workers of a parallel check."""
         self.began_ns = limits.clock_ns()
         self.deadline_ns = None if limits.time_ns is None else self.began_ns + limits.time_ns
         self.statistics: dict[str, int | str] = {}
         self.models_requested = False
+        """Whether the caller named the models to check, rather than taking all that apply."""
         self.staleness: Staleness | None = None
 
     def run(self, models: Sequence[str] | None) -> Analysis:
@@ -269,7 +271,9 @@ class _Analysis:
 def analysis_of(
     name: str, models: dict[str, Status], verdicts: Sequence[Verdict], *, tested: bool, **figures: Any
 ) -> Analysis:
-    """Combine the verdicts for the data type `name` into an `Analysis`; `figures` holds its other fields."""
+    """Combine the verdicts for the data type `name` into an `Analysis`; `figures` holds its other fields.
+    `tested` is False if no operation was informative.
+    """
     ordered = sorted(
         verdicts, key=lambda verdict: (verdict.status is Status.UNKNOWN, len(verdict.witness) > 50)
     )

@@ -21,6 +21,7 @@ KNOWN = "known"
 """Available as for `QUORUM`, and also on a lone replica whose local state suffices for the request."""
 
 PLACES = (ANYWHERE, MAJORITY, QUORUM, STAND_INS, PRIMARY, KNOWN)
+"""The possible answers to where an operation is available during a partition."""
 
 YES = "yes"
 NO = "no"

@@ -34,6 +34,7 @@ class Bucket:
         self.offsets = array("q")
         self.lengths = array("q")
         self.operations = 0
+        """The number of operations in the bucket."""
         self.memory_bytes = 0
         """Estimated memory needed to check the bucket."""
 

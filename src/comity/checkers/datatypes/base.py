@@ -74,6 +74,7 @@ class Use(NamedTuple):
     needs: Any
     """The only state in which the operation is legal, or `ANYTHING` if there may be several."""
     kind: Literal["value", "ending", "test", "nothing"]
+    """How to interpret `makes`."""
     makes: Any = None
     """The states the operation can produce if it changes the state. Depending on `kind`, this is the exact
     state ("value"), a suffix of the string ("ending"), a predicate on states ("test"), or unused ("nothing").

@@ -81,6 +81,7 @@ class Participant:
         self.can_commit = able
         self.others: tuple[int, ...] = ()
         self.voted: bool | None = None
+        """The vote: True for yes, False for no, and None before voting."""
         self.committed: bool | None = None
 
     @property

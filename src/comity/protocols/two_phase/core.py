@@ -81,6 +81,7 @@ class CommitProtocol:
         to date.
         """
         self._floor_deadline_ns = NEVER
+        """The time at which participants are next told up to which number all transactions have finished."""
         self._retry_deadline_ns = NEVER
         """A lower bound on the time of the next retry."""
 
