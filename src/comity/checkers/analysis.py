@@ -143,7 +143,7 @@ class _Analysis:
         self.limits = limits
         self.jobs = jobs
         self.backend = backend
-        """The joblib backend that runs the workers of a parallel check."""
+        """Where a parallel check runs: in local processes ("loky"), on Dask or on Ray."""
         self.began_ns = limits.clock_ns()
         self.deadline_ns = None if limits.time_ns is None else self.began_ns + limits.time_ns
         self.statistics: dict[str, int | str] = {}
