@@ -244,7 +244,7 @@ def test_unreadable_config_file_is_rejected(tmp_path: Path) -> None:
     [
         ('enginee = "memory"', ("settings.toml", "'enginee'", "did you mean 'engine'")),
         ("[bounds]\nrequest_deadline = 1", ("bounds.request_deadline", "'request_deadline_ns'")),
-        ('[bounds]\nrequest_bytes = "much"', ("bounds.request_bytes", "whole number", "64mb")),
+        ('[bounds]\nrequest_bytes = "much"', ("bounds.request_bytes", "a size", "64mb")),
         ("[bounds]\nconnections = 0", ("bounds.connections is 0", "1 or more")),
         ('log_level = "loud"', ("log_level is 'loud'", "debug, info, warning or error")),
         ('engine = "paper"', ("engine is 'paper'", "rocksdb, memory")),

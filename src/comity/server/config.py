@@ -329,7 +329,9 @@ def load(
         values[table] = _parse_option_table(table, values.get(table, {}), options, sources.get(table, ""))
     for field in msgspec.structs.fields(ServerConfig):
         if field.name in values:
-            values[field.name] = _parse_value(field.name, field.type, values[field.name])
+            values[field.name] = _parse_value(
+                field.name, field.type, values[field.name], sources.get(field.name, "")
+            )
     try:
         settings = msgspec.convert(values, ServerConfig, strict=False)
     except msgspec.ValidationError as error:
@@ -380,7 +382,7 @@ def _parse_option_table(
             close = difflib.get_close_matches(name, known, 1)
             hint = f"; did you mean {close[0]!r}?" if close else ""
             raise SettingsError(f"unknown setting {table}.{name} in {source}{hint}")
-        result[name] = _parse_value(f"{table}.{name}", known[name], value)
+        result[name] = _parse_value(f"{table}.{name}", known[name], value, source)
         if known[name] is int:
             result[name] = _whole_number(f"{table}.{name}", result[name])
     try:
@@ -391,7 +393,7 @@ def _parse_option_table(
         raise SettingsError(f"{table} from {source} is invalid: {error}") from error
 
 
-def _parse_value(name: str, kind: Any, value: object) -> Any:
+def _parse_value(name: str, kind: Any, value: object, source: str) -> Any:
     """Parse a setting that is a size, a duration, a boolean or a log level. Others are left as they are."""
     try:
         if name == "log_level":
@@ -403,7 +405,7 @@ def _parse_value(name: str, kind: Any, value: object) -> Any:
             return value.lower()
         return parse_field(name, kind, value)
     except InvalidValueError as error:
-        raise SettingsError(error.about(name)) from None
+        raise SettingsError(error.about(name) + (f" (set in {source})" if source else "")) from None
 
 
 def _whole_number(name: str, value: object) -> int:
