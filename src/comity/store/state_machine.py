@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from operator import itemgetter
 
 import msgspec
 
@@ -61,6 +62,8 @@ UNBOUNDED = 1 << 62
 
 VALUE_BITS = 20
 """A large collection's ID is the log index that created it, followed by a counter of this many bits."""
+
+_name_of = itemgetter(0)
 
 
 class StateMachine:
@@ -268,50 +271,57 @@ class StateMachine:
         row = self._origins.admit(batch, index)
         if row is None:
             return None
-        sequence = batch.sequence
-        wanted = self.answers_for is None or self.answers_for == (batch.origin, batch.incarnation)
-        if sequence <= row.last_sequence:
-            return Answer(batch.origin, batch.incarnation, sequence, None) if wanted else None
+        wanted = self.answers_for == (batch.origin, batch.incarnation) or self.answers_for is None
+        if batch.sequence <= row.last_sequence:
+            return Answer(batch.origin, batch.incarnation, batch.sequence, None) if wanted else None
         if row.last_sequence < batch.after:
             return None
         if batch.version < context.frozen_version:
-            self._origins.record_applied(row, batch, index)
-            return Answer(batch.origin, batch.incarnation, sequence, FROZEN) if wanted else None
-        behind = batch.refusals < row.rejected_batches
-        if behind or (context.txns and touches_locked(context.txns, batch)):
-            row.rejected_batches += not behind
-            self._origins.record_applied(row, batch, index)
-            return Answer(batch.origin, batch.incarnation, sequence, LOCKED) if wanted else None
-        commands = batch.commands
-        count = len(batch.keys) + len(commands)
-        self.last_entry_command_count += count
-        if self.changes.enabled:
-            self.changes.entry_command_count += count
-        many = self._last_batch_cache_misses > PREFETCH_THRESHOLD
-        # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
-        self._last_batch_cache_misses = -context.misses
-        if many:
-            context.prefetch(batch.keys or [args[1] for args in commands if len(args) > 1])
-        if batch.keys:
-            context.put_all(batch.keys, batch.values)
-        answers = [OK] * len(batch.keys)
-        if commands:
-            context.set_protocol(batch.protocol)
-            context.reply_budget = self._answer_bytes if wanted else 0
-            votes = [args for args in commands if args and args[0] == PREPARE]
-            if not votes:
-                execute_batch(context, commands, answers, self._on_command_failure)
-            else:  # Prepare last: the other commands were checked before these locks existed.
-                others = [args for args in commands if not args or args[0] != PREPARE]
-                execute_batch(context, others, answers, self._on_command_failure)
-                voted: list[bytes] = []
-                execute_batch(context, votes, voted, self._on_command_failure)
-                for at, args in enumerate(commands):
-                    if args and args[0] == PREPARE:
-                        answers.insert(at, voted.pop(0))
-        self._last_batch_cache_misses += context.misses
+            replies = FROZEN
+        elif batch.refusals < row.rejected_batches:
+            replies = LOCKED
+        elif context.txns.votes and touches_locked(context.txns, batch):
+            row.rejected_batches += 1
+            replies = LOCKED
+        else:
+            commands, keys, misses = batch.commands, batch.keys, context.misses
+            count = len(commands) + len(keys)
+            self.last_entry_command_count += count
+            if self.changes.enabled:
+                self.changes.entry_command_count += count
+            if self._last_batch_cache_misses > PREFETCH_THRESHOLD:
+                context.prefetch(keys or [args[1] for args in commands if len(args) > 1])
+            replies = []
+            if keys:
+                context.put_all(keys, batch.values)
+                replies = [OK] * len(keys)
+            if commands:
+                if batch.protocol != context.protocol:
+                    context.set_protocol(batch.protocol)
+                context.reply_budget = self._answer_bytes if wanted else 0
+                if PREPARE in map(_name_of, filter(None, commands)):
+                    self._execute_with_prepares(context, commands, replies)
+                else:
+                    execute_batch(context, commands, replies, self._on_command_failure)
+            # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
+            self._last_batch_cache_misses = context.misses - misses
         self._origins.record_applied(row, batch, index)
-        return Answer(batch.origin, batch.incarnation, sequence, answers) if wanted else None
+        return Answer(batch.origin, batch.incarnation, batch.sequence, replies) if wanted else None
+
+    def _execute_with_prepares(
+        self, context: CommandContext, commands: list[list[bytes]], replies: list[bytes]
+    ) -> None:
+        """Execute a batch's prepares last, because its other commands were checked before these locks
+        existed. The replies keep the order of the commands.
+        """
+        votes = [args for args in commands if args and args[0] == PREPARE]
+        others = [args for args in commands if not args or args[0] != PREPARE]
+        execute_batch(context, others, replies, self._on_command_failure)
+        voted: list[bytes] = []
+        execute_batch(context, votes, voted, self._on_command_failure)
+        for at, args in enumerate(commands):
+            if args and args[0] == PREPARE:
+                replies.insert(at, voted.pop(0))
 
     def _on_command_failure(self, args: list[bytes], error: Exception) -> bytes:
         """Count an unexpected exception in a command and return its reply. Re-raise memory, disk and store
@@ -450,9 +460,13 @@ class StateMachine:
     def next_expiry_ms(self) -> int | None:
         """Return the earliest expiry time of any unreclaimed key or hash field, or None."""
         context = self._context
+        if not (context.expiry.count or context.field_expiry.count):
+            return None
         first = context.expiry.first() if context.expiry.count else None
         field = context.field_expiry.first() if context.field_expiry.count else None
-        return min((entry[0] for entry in (first, field) if entry is not None), default=None)
+        if first is None:
+            return None if field is None else field[0]
+        return first[0] if field is None else min(first[0], field[0])
 
     # -- flushing
 

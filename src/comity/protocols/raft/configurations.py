@@ -6,7 +6,8 @@ voters and of the new ones. Learners are added and removed in one step, because 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import msgspec
 
@@ -84,16 +85,19 @@ class Configurations:
         """
         return any(members.votes(node) for _, members in self.entries)
 
-    def quorum_value(self, values: Mapping[NodeId, int]) -> int:
+    def quorum_value(self, records: Mapping[NodeId, Any], value_of: Callable[[Any], int] = int) -> int:
         """Return the largest value that a majority of each voter set has reached, or 0 without voters.
 
-        Given match indexes, this is the candidate commit index (paper 5.3, 5.4). Given heartbeat rounds, it
-        is the latest round that confirms leadership.
+        `value_of` reads a node's value from its record. Given match indexes, the result is the candidate
+        commit index (paper 5.3, 5.4). Given heartbeat rounds, it is the latest round that confirms
+        leadership.
         """
         members = self.members
-        value = _majority_floor([values[voter] for voter in members.voters])
+        values = sorted(map(value_of, map(records.__getitem__, members.voters)), reverse=True)
+        value = values[len(values) // 2] if values else 0
         if members.outgoing:
-            return min(value, _majority_floor([values[voter] for voter in members.outgoing]))
+            values = sorted(map(value_of, map(records.__getitem__, members.outgoing)), reverse=True)
+            return min(value, values[len(values) // 2])
         return value
 
     def find_violation(self, commit: int, first_index: int) -> str:
@@ -117,12 +121,6 @@ class Configurations:
         if first_index and sum(index > first_index for index, _ in self.entries[1:]) > 1:
             return "two membership changes overlap"
         return ""
-
-
-def _majority_floor(values: list[int]) -> int:
-    """Return the largest value that a majority of `values` has reached, or 0 if empty. Sorts in place."""
-    values.sort()
-    return values[(len(values) - 1) // 2] if values else 0
 
 
 def apply_change(members: Members, change: Change) -> Members:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from operator import attrgetter
 from typing import Any
 
 from comity.protocols.raft.conf_change import ConfChanges
@@ -44,7 +45,9 @@ from comity.replica import (
     Record,
     Recovered,
     Refused,
+    Reply,
     RequestId,
+    Send,
     TransferLeadership,
     Unknown,
     encode_members,
@@ -66,6 +69,8 @@ from comity.replica.logged import (
     flaw_of_snapshot,
     next_aligned_ns,
 )
+
+_kind_of, _match_of, _round_of = attrgetter("kind"), attrgetter("match"), attrgetter("round")
 
 
 class RaftCore(LoggedCore):
@@ -168,8 +173,8 @@ class RaftCore(LoggedCore):
                 self.end_leader_turn(now_ns)
         elif self.acknowledgement_due or self.read_index.waiting_reads:
             self.end_follower_turn(now_ns)
-        taken, self.effects = self.effects, Effects()
-        self.disk.effects = self.effects
+        taken = self.effects
+        self.effects = self.disk.effects = Effects()
         return taken
 
     @property
@@ -220,11 +225,12 @@ class RaftCore(LoggedCore):
     def persisted(self, now_ns: int, records: int) -> None:
         """Advance the durable index, which may commit entries or let a candidate count its own vote."""
         self.log.persisted(records)
-        if self.elections.role is LEADER:
+        elections = self.elections
+        if elections.role is LEADER:
             self.advance_commit(now_ns)
-        elif self.elections.role is CANDIDATE:
-            self.elections.count_own_vote(now_ns)
-        if self.elections.changed:
+        elif elections.role is CANDIDATE:
+            elections.count_own_vote(now_ns)
+        if elections.changed:
             self.sync_role(now_ns)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
@@ -319,10 +325,10 @@ class RaftCore(LoggedCore):
             self.reply(request, Refused(REASON_NOT_LEADER, "not the leader", self.elections.leader))
         elif successor:
             self.reply(request, Refused(REASON_BUSY, "a leadership transfer is in progress", successor))
-        elif detail := self.overload_reason(payload):
+        elif self.log.uncommitted_bytes and (detail := self.overload_reason(payload)):
             self.reply(request, Refused(REASON_OVERLOADED, detail, self.node))
         else:
-            self.reply(request, Accepted(self.append(COMMAND, payload)))
+            self.effects.reply.append(Reply(request, Accepted(self.append(COMMAND, payload))))
 
     def append(self, kind: int, payload: bytes) -> int:
         """Append an entry of the current term and return its index.
@@ -337,12 +343,17 @@ class RaftCore(LoggedCore):
         """Start a heartbeat round for waiting reads if they need one, and send new entries and the commit
         index.
         """
-        self.quiescence.end(now_ns)
+        if self.quiescence.proposal_round or self.quiescence.quiesced:
+            self.quiescence.end(now_ns)
         if self.transfer.target:
             self.transfer.advance()
         followers, rounds = self.followers, self.rounds
         followers.has_pending_sends = False
-        if rounds.needs_read_round and self.may_serve_reads():
+        if (
+            (rounds.waiting_reads or rounds.waiting_peer_reads)
+            and not rounds.read_round
+            and self.may_serve_reads()
+        ):
             rounds.begin_reads()
             self.start_round(now_ns)
         followers.replicate(now_ns, self.log.last)
@@ -352,13 +363,15 @@ class RaftCore(LoggedCore):
         """Update a follower's progress and the commit index, or retry at an earlier index after a
         rejection.
         """
-        peer = self.responder_progress(now_ns, sender, message, max(message.match, message.rejected))
+        match, rejected = message.match, message.rejected
+        peer = self.responder_progress(now_ns, sender, message, max(match, rejected) if rejected else match)
         if peer is None:
             return
-        if message.rejected:
-            self.followers.on_append_rejected(peer, message.rejected, message.hint_index, message.hint_term)
-        elif self.followers.on_ack(now_ns, peer, message.match):
-            self.advance_commit(now_ns)
+        if rejected:
+            self.followers.on_append_rejected(peer, rejected, message.hint_index, message.hint_term)
+        elif self.followers.on_ack(now_ns, peer, match):
+            if match > self.log.commit:
+                self.advance_commit(now_ns)
             if self.transfer.target:
                 # The transfer target may have caught up now.
                 self.followers.has_pending_sends = True
@@ -386,8 +399,7 @@ class RaftCore(LoggedCore):
 
     def quorum_match(self) -> int:
         """Return the largest index that is durable on a quorum."""
-        progress = self.followers.progress.items()
-        return self.configurations.quorum_value({node: peer.match for node, peer in progress})
+        return self.configurations.quorum_value(self.followers.progress, _match_of)
 
     def may_commit(self, index: int) -> bool:
         """Return True if the entry at `index` is of the current term.
@@ -426,6 +438,16 @@ class RaftCore(LoggedCore):
             self.drop(sender, message, reason)
         elif not self.accepts_leader(now_ns, sender, message):
             return
+        elif previous == log.last and message.previous_term == log.last_term:
+            # The usual case: the entries extend the log, so nothing is skipped or overwritten.
+            if entries := message.entries:
+                log.write(entries)
+                if MEMBERS in map(_kind_of, entries):
+                    self.configurations.reload_from(log, previous + 1)
+            log.matched = log.last
+            self.acknowledgement_due = True
+            if message.commit > log.commit:
+                self.follow_commit(message.commit)
         elif not log.holds(previous, message.previous_term):
             # The consistency check failed. The hint lets the leader skip a whole term per probe.
             hint = log.hint(previous, message.previous_term)
@@ -458,7 +480,7 @@ class RaftCore(LoggedCore):
 
     def acknowledge(self, leader: NodeId, reply: AppendReply) -> None:
         """Send `reply` once the entries that it acknowledges are durable."""
-        self.disk.send_durable(leader, reply)
+        self.effects.send_durable.append(Send(leader, reply))
 
     # -- heartbeats
 
@@ -480,14 +502,14 @@ class RaftCore(LoggedCore):
         """Start a heartbeat round and count the leader's own acknowledgement."""
         self.rounds.start(now_ns, quiet)
         self.followers.progress[self.node].round = self.rounds.round
-        self.confirm_quorum_round()
+        if len(self.configurations.members.voters) == 1:  # Any other quorum needs a follower's reply.
+            self.confirm_quorum_round()
         if quiet:
             self.quiescence.on_agreement(self.node, self.rounds.round)
 
     def confirm_quorum_round(self) -> None:
         """Confirm the latest heartbeat round that a quorum has acknowledged."""
-        progress = self.followers.progress.items()
-        self.rounds.confirm(self.configurations.quorum_value({node: peer.round for node, peer in progress}))
+        self.rounds.confirm(self.configurations.quorum_value(self.followers.progress, _round_of))
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
         """Reset the election timer, adopt the commit index, and acknowledge the heartbeat round."""

@@ -53,18 +53,17 @@ class DurableLog(Log):
 
     def write(self, entries: list[Entry]) -> None:
         """Append entries to the log and queue their WAL records."""
-        held, records = self.entries, self.disk.effects.write
-        index, size_bytes = self.last, 0
+        disk, index, size_bytes = self.disk, self.last, 0
         for entry in entries:
             index += 1
-            held.append(entry)
-            records.append(entry_record(index, entry))
+            disk.effects.write.append(entry_record(index, entry))
             size_bytes += len(entry.payload) + ENTRY_OVERHEAD_BYTES
-        self.last, self.last_term = index, entries[-1].term
+        self.entries += entries
+        self.last, self.last_term = index, entry.term
         self.size_bytes += size_bytes
         self.uncommitted_bytes += size_bytes
-        self.disk.written += len(entries)
-        self.unsynced.append((self.disk.written, index))
+        disk.written = written = disk.written + len(entries)
+        self.unsynced.append((written, index))
 
     def holds(self, index: int, term: int) -> bool:
         """Return True if the entry at `index` has `term`. Compacted entries are committed, so they match."""
@@ -207,9 +206,8 @@ class DurableLog(Log):
         unsynced = self.unsynced
         while unsynced and unsynced[0][0] <= records:
             self.durable = max(self.durable, unsynced.popleft()[1])
-        bases = self.unsynced_bases
-        while bases and bases[0][0] <= records:
-            self.compacted = max(self.compacted, bases.popleft()[1])
+        while self.unsynced_bases and self.unsynced_bases[0][0] <= records:
+            self.compacted = max(self.compacted, self.unsynced_bases.popleft()[1])
 
     def flaw(self) -> str:
         """Describe a violated invariant that needs no scan of the entries, or return ""."""

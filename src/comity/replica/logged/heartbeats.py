@@ -109,12 +109,10 @@ class HeartbeatRounds:
 
     def sent_ns(self, number: int) -> int:
         """Return the send time of round `number`, or `LONG_AGO_NS` if it is no longer recorded."""
-        position = number - self.round + len(self.round_sent_times_ns) - 1
-        return (
-            self.round_sent_times_ns[position]
-            if 0 <= position < len(self.round_sent_times_ns)
-            else LONG_AGO_NS
-        )
+        try:
+            return self.round_sent_times_ns[number - self.round - 1] if number <= self.round else LONG_AGO_NS
+        except IndexError:
+            return LONG_AGO_NS
 
     def confirm(self, number: int) -> None:
         """Record that a quorum has acknowledged round `number`, and complete the reads that it covers."""
@@ -153,17 +151,17 @@ class HeartbeatRounds:
         Unless `eager` is set, followers without waiting clients are notified after up to
         `commit_notice_delay_ns`.
         """
-        commit, peers = self.log.commit, self.followers.peers
-        behind = [peer for peer in peers if peer.commit_sent < commit and peer.state is REPLICATE]
-        notified = behind
-        if not eager and now_ns < self.commit_deadline_ns:
-            notified = [peer for peer in behind if peer.eager_commit_until_ns > now_ns]
+        commit, deadline_ns = self.log.commit, NEVER
+        notified: list[Progress] = []
+        for peer in self.followers.peers:
+            if peer.commit_sent < commit and peer.state is REPLICATE:
+                if eager or peer.eager_commit_until_ns > now_ns or now_ns >= self.commit_deadline_ns:
+                    notified.append(peer)
+                else:
+                    deadline_ns = min(self.commit_deadline_ns, now_ns + self.commit_notice_delay_ns)
+        self.commit_deadline_ns = deadline_ns
         if notified:
             self.send_commit(notified)
-        if len(notified) < len(behind):
-            self.commit_deadline_ns = min(self.commit_deadline_ns, now_ns + self.commit_notice_delay_ns)
-        else:
-            self.commit_deadline_ns = NEVER
 
     # -- reads
 
@@ -202,10 +200,13 @@ class HeartbeatRounds:
         outcome = ReadAt(self.read_index)
         for request in self.reads:
             self.disk.effects.reply.append(Reply(request, outcome))
-        for node, number in self.peer_reads.items():
-            self.disk.send(node, self.reply(self.followers.term, number, self.read_index))
-        self.reads, self.peer_reads, self.read_round = [], {}, 0
-        self.followers.has_pending_sends = True
+        if self.peer_reads:
+            for node, number in self.peer_reads.items():
+                self.disk.send(node, self.reply(self.followers.term, number, self.read_index))
+            self.peer_reads = {}
+        self.reads, self.read_round = [], 0
+        if self.waiting_reads or self.waiting_peer_reads:
+            self.followers.has_pending_sends = True
 
     def find_violation(self) -> str:
         """Describe a violated invariant of the round numbers, or return ""."""

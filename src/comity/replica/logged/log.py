@@ -75,6 +75,9 @@ class Log:
         """
         entries = self.entries
         base = self.base
+        if first == last:
+            entry = entries[first - base - 1]
+            return [entry], len(entry.payload) + ENTRY_OVERHEAD_BYTES
         start = end = first - base - 1
         stop = last - base
         total = 0

@@ -71,22 +71,27 @@ class Replicator:
 
         Followers at the same index share one message object, which is encoded only once.
         """
-        options = self.options
         built: dict[int, BuiltAppend] = {}
         for peer in self.peers:
             if peer.state is PROBE:
                 if not peer.paused and peer.next <= last + 1:
                     self.send_append(now_ns, peer, last, built)
             else:
-                # A follower that lacks committed entries is catching up, and gets one Append at a time.
-                while (
-                    peer.next <= last
-                    and peer.state is REPLICATE
-                    and len(peer.inflight) < options.max_inflight_messages
-                    and peer.inflight_bytes < options.max_inflight_bytes
-                    and not (peer.inflight and peer.next <= self.log.commit)
-                ):
+                while peer.next <= last and peer.state is REPLICATE:
+                    if peer.inflight and not self.may_pipeline(peer):
+                        break
                     self.send_append(now_ns, peer, last, built)
+
+    def may_pipeline(self, peer: Progress) -> bool:
+        """Return True if flow control allows another Append to a follower that has some in flight.
+
+        A follower that lacks committed entries is catching up, and gets one Append at a time.
+        """
+        return (
+            peer.next > self.log.commit
+            and len(peer.inflight) < self.options.max_inflight_messages
+            and peer.inflight_bytes < self.options.max_inflight_bytes
+        )
 
     def send_append(self, now_ns: int, peer: Progress, last: int, built: dict[int, BuiltAppend]) -> None:
         """Send one Append, or start a snapshot if the next entry has been compacted."""

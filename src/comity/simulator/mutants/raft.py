@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
 
 from comity.protocols.raft import RaftCore
 from comity.protocols.raft.conf_change import ConfChanges
@@ -73,9 +74,11 @@ def any_quorum(self: Members, nodes: Collection[NodeId]) -> bool:
     return 2 * len(nodes) > len(self.voters)
 
 
-def quorum_value_with_non_voters(self: Configurations, values: Mapping[NodeId, int]) -> int:
+def quorum_value_with_non_voters(
+    self: Configurations, records: Mapping[NodeId, Any], value_of: Callable[[Any], int]
+) -> int:
     """Compute the quorum index over all nodes, including non-voters."""
-    return sorted(values.values(), reverse=True)[len(self.members.voters) // 2]
+    return sorted(map(value_of, records.values()), reverse=True)[len(self.members.voters) // 2]
 
 
 split_leaders = world(Settings(), LEADERS_CUT_OFF)

@@ -52,11 +52,6 @@ class ReadPipeline:
         self.next_round_ns = 0
         """The earliest time for the next ReadIndex round, after the core has rejected one."""
 
-    @property
-    def has_pending_reads(self) -> bool:
-        """Whether any read is unanswered."""
-        return bool(self.awaiting_round or self.round or self.awaiting_apply)
-
     def submit(self, request: ClientRequest) -> None:
         """Execute one connection's reads now, or queue them until the state is recent enough."""
         connection, log = request.connection, self.replica
@@ -252,12 +247,12 @@ class ReadPipeline:
 
     def oldest_ns(self) -> int:
         """Return the arrival time of the oldest unanswered read, or `NEVER` if there is none."""
-        oldest = [runs[0].arrived_ns for _, _, runs in self.awaiting_apply]
-        if self.round is not None:
-            oldest.append(self.round.reads[0].arrived_ns)
+        oldest = NEVER if self.round is None else self.round.reads[0].arrived_ns
         if self.awaiting_round:
-            oldest.append(self.awaiting_round[0].arrived_ns)
-        return min(oldest, default=NEVER)
+            oldest = min(oldest, self.awaiting_round[0].arrived_ns)
+        for _, _, runs in self.awaiting_apply:
+            oldest = min(oldest, runs[0].arrived_ns)
+        return oldest
 
     def retry_round(self, now_ns: int) -> None:
         """Abandon a ReadIndex round that has been unanswered for too long, and queue its reads for

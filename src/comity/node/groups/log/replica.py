@@ -32,7 +32,6 @@ from comity.replica import (
     NEVER,
     Committed,
     Core,
-    EntryKind,
     Operation,
     Outcome,
     Protocol,
@@ -42,6 +41,7 @@ from comity.replica import (
     TransferLeadership,
     View,
 )
+from comity.replica.logged import COMMAND, MEMBERS
 from comity.store.change_feed import UNWATCHED
 from comity.store.lock_checks import is_blocked
 from comity.store.scan import MAX_EXACT_COUNT
@@ -188,7 +188,9 @@ class LogReplica(LogReplicaBase):
         if self.eviction.budget is not None and leader == self.context.node:
             self.eviction.tick()
         self.writes.send_batches(now_ns, leader)
-        self.reads.start_round(now_ns)
+        reads = self.reads
+        if reads.awaiting_round or reads.linger.until_ns != NEVER:
+            reads.start_round(now_ns)
 
     def _leader_changed(self, leader: int) -> None:
         if leader:
@@ -206,7 +208,7 @@ class LogReplica(LogReplicaBase):
     # -- apply
 
     def commit(self, entries: Sequence[Committed]) -> None:
-        self.committed_entries.extend(entries)
+        self.committed_entries += entries
         for entry in entries:
             self.committed_bytes += len(entry.payload)
         if self.traced_entries:
@@ -230,41 +232,38 @@ class LogReplica(LogReplicaBase):
         applies in the background, at a throttled rate.
         """
         self._throttled = False
-        if self.installing_snapshot or not (self.committed_entries or self.reads.awaiting_apply):
+        entries = self.committed_entries
+        if not (entries or self.reads.awaiting_apply) or self.installing_snapshot:
             return False
-        unneeded = self.is_standby and self.oldest_ns() == NEVER
-        self._throttled = unneeded and not self.context.catch_up_throttle.try_acquire(now_ns)
-        if self._throttled:
-            return False
-        machine = self.machine
-        jobs = self.jobs
-        self._deferred_turns = 0
-        changes, backup_buffers = machine.changes, self.context.backup_buffers.readers
-        size = 0
-        while self.committed_entries and size < limit and not jobs.at_unflushed_limit:
-            entry = self.committed_entries.popleft()
-            size += len(entry.payload)
-            self.committed_bytes -= len(entry.payload)
-            for buffer in backup_buffers:
+        if self.is_standby and self.oldest_ns() == NEVER:
+            self._throttled = not self.context.catch_up_throttle.try_acquire(now_ns)
+            if self._throttled:
+                return False
+        machine, jobs = self.machine, self.jobs
+        self._deferred_turns = size = 0
+        applied = machine.applied
+        while entries and not jobs.at_unflushed_limit:
+            entry = entries.popleft()
+            length = len(entry.payload)
+            self.committed_bytes -= length
+            for buffer in self.context.backup_buffers.readers:
                 buffer.append(self.number, machine.applied_term, entry)
-            if entry.kind == EntryKind.COMMAND:
+            if entry.kind == COMMAND:
+                changes = machine.changes
                 self.apply_entry(entry)
                 if changes.enabled:
                     changes.publish(self.number)
-                size += (
-                    machine.generated_bytes
-                    + machine.visited_bytes
-                    + COMMAND_COST_BYTES * machine.last_entry_command_count
-                )
-                jobs.on_applied(len(entry.payload) + machine.generated_bytes)
-            elif entry.kind == EntryKind.MEMBERS:
-                machine.advance(entry.index, entry.term, entry.payload)
-                jobs.on_applied(0)
-                self.peers.members_changed()
+                length += machine.generated_bytes
+                jobs.on_applied(length)
+                if not entries:
+                    break
+                size += machine.visited_bytes + COMMAND_COST_BYTES * machine.last_entry_command_count
             else:
-                machine.advance(entry.index, entry.term)
-                jobs.on_applied(0)
-        if size and self.writes.large_entry_pending:
+                self._apply_control_entry(entry)
+            size += length
+            if size >= limit:
+                break
+        if self.writes.large_entry_pending and machine.applied > applied:
             self.writes.on_entries_applied()
         if self.traced_entries:
             self.entry_tracer.on_applied(machine.applied)
@@ -279,7 +278,15 @@ class LogReplica(LogReplicaBase):
             self.context.locks_released = True
             self.context.timers.invalidate(TimerId.TRANSACTIONS)
             self.clients.parked.retry_all()
-        return bool(self.committed_entries) and not jobs.at_unflushed_limit
+        return not jobs.at_unflushed_limit if entries else False
+
+    def _apply_control_entry(self, entry: Committed) -> None:
+        """Apply a membership change or a no-op."""
+        is_membership = entry.kind == MEMBERS
+        self.machine.advance(entry.index, entry.term, entry.payload if is_membership else None)
+        self.jobs.on_applied(0)
+        if is_membership:
+            self.peers.members_changed()
 
     def apply_entry(self, entry: Committed) -> None:
         """Apply an entry that contains batches, and answer this node's commands in it."""
@@ -321,9 +328,12 @@ class LogReplica(LogReplicaBase):
         deadline = min(self.core.deadline_ns, writes.linger.until_ns, reads.linger.until_ns)
         if self._throttled:
             deadline = min(deadline, self.context.catch_up_throttle.until_ns)
-        if writes.inflight_batches or writes.waiting_commands or reads.has_pending_reads:
-            oldest_ns = self.oldest_ns() + self.bounds.request_deadline_ns + self.context.timeout_extension.ns
-            deadline = min(deadline, oldest_ns, reads.deadline_ns(), writes.deadline_ns())
+        if writes.inflight_batches or writes.waiting_commands:
+            timeout_ns = self.bounds.request_deadline_ns + self.context.timeout_extension.ns
+            deadline = min(deadline, writes.oldest_ns() + timeout_ns, writes.deadline_ns())
+        if reads.round or reads.awaiting_round or reads.awaiting_apply:
+            timeout_ns = self.bounds.request_deadline_ns + self.context.timeout_extension.ns
+            deadline = min(deadline, reads.oldest_ns() + timeout_ns, reads.deadline_ns())
         if self.leader == self.context.node:
             if self.machine.context.txns.has_pending:
                 deadline = min(deadline, self._undecided_checked_ns + UNDECIDED_CHECK_NS)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
-from typing import NamedTuple
+from operator import attrgetter
 
 import msgspec
 
@@ -33,6 +33,8 @@ counted.
 """
 SLOW_BATCH_BYTES = 2 << 20
 """A larger batch is resent late during a `TimeoutExtension`, because a duplicate costs as much to log."""
+
+_is_sent = attrgetter("sent")
 
 
 class BatchBuilder(msgspec.Struct, eq=False):
@@ -88,7 +90,7 @@ class InflightBatch(msgspec.Struct, eq=False):
     trace: ActiveSpan | None = None
 
 
-class Forwarded(NamedTuple):
+class Forwarded(msgspec.Struct, frozen=True, gc=False):
     """A batch that another node has forwarded to this leader."""
 
     peer: int
@@ -205,10 +207,8 @@ class WritePipeline:
         """Return whether this node is the leader, and a key has expired by the wall clock but not yet by the
         time recorded in the log.
         """
-        if self.replica.leader != self.context.node:
-            return False
         due = self.replica.machine.next_expiry_ms()
-        return due is not None and due <= self.context.wall_ms
+        return due is not None and due <= self.context.wall_ms and self.replica.leader == self.context.node
 
     # -- the event loop
 
@@ -216,17 +216,20 @@ class WritePipeline:
         """Close the batches that are ready. Propose them if this node leads, else forward them to
         the leader.
         """
-        self.linger.tick(now_ns, self.waiting_commands)
-        if self.inflight_batches or self.closed_batches or self.waiting_commands:
+        context = self.context
+        if self.linger.until_ns != NEVER:
+            self.linger.tick(now_ns, self.waiting_commands)
+        if self.waiting_commands or self.closed_batches:
             self._close_batches(leader)
-            if self.context.timeout_extension.ns:
-                self._renew_extension()
-        if leader == self.context.node and self.context.groups_at_barrier is not None:
-            self.context.groups_at_barrier[self.replica.key] = None
-        elif leader == self.context.node:
+        if self.inflight_batches and context.timeout_extension.ns:
+            self._renew_extension()
+        if leader != context.node:
+            if self.inflight_batches and leader:
+                self._forward(leader, now_ns)
+        elif context.groups_at_barrier is not None:
+            context.groups_at_barrier[self.replica.key] = None
+        elif self.forwarded or not all(map(_is_sent, self.inflight_batches.values())) or self.expiry_due():
             self._propose(now_ns)
-        elif leader and self.inflight_batches:
-            self._forward(leader, now_ns)
 
     def _renew_extension(self) -> None:
         """Keep the timeouts extended while a large batch is in flight, which its deadline bounds."""
@@ -266,35 +269,33 @@ class WritePipeline:
         return self.linger.is_lingering(self.waiting_commands)
 
     def _close_batches(self, leader: int) -> None:
-        limit = self.bounds.batches_in_flight
-        while len(self.inflight_batches) < limit:
-            if not self.closed_batches:
-                if self.held:
+        """Give the batches that are ready their sequence numbers, as far as the limit in flight allows."""
+        context, inflight, closed = self.context, self.inflight_batches, self.closed_batches
+        while len(inflight) < self.bounds.batches_in_flight:
+            if not closed:
+                if not self.waiting_commands or self.held:
                     return
                 for builder in self.builders.values():
-                    self.close_batch(builder)
-                if not self.closed_batches:
-                    return
-            if not leader:
+                    if builder.commands:
+                        self.close_batch(builder)
+            if not leader or not closed:
                 return
-            builder = self.closed_batches.popleft()
-            builder.catalogue_version = self.context.catalogue_version
-            self.waiting_commands -= len(builder.commands)
-            self.sequence += 1
-            after = next(reversed(self.inflight_batches)) if self.inflight_batches else self.applied_sequence
-            payload = self._encode(self.sequence, after, builder)
+            builder = closed.popleft()
+            commands = builder.commands
+            builder.catalogue_version = context.catalogue_version
+            self.waiting_commands -= len(commands)
+            self.sequence = sequence = self.sequence + 1
+            after = next(reversed(inflight)) if inflight else self.applied_sequence
+            payload = self._encode(sequence, after, builder)
             if len(payload) > COUNTED_BATCH_BYTES:
-                self.context.timeout_extension.expect_request(sum(map(len, builder.commands)), len(payload))
-            awaited = any(args[0] != DECIDE for args in builder.commands)
-            pending = InflightBatch(
-                self.sequence, builder, payload, awaited=awaited, closed_ns=self.context.now_ns
-            )
-            self.inflight_batches[self.sequence] = pending
-            if self.context.tracer.open_spans:
+                context.timeout_extension.expect_request(sum(map(len, commands)), len(payload))
+            awaited = commands[0][0] != DECIDE or any(args[0] != DECIDE for args in commands)
+            pending = InflightBatch(sequence, builder, payload, awaited=awaited, closed_ns=context.now_ns)
+            inflight[sequence] = pending
+            if context.tracer.open_spans:
                 self._trace(pending)
-            metrics = self.context.metrics
-            metrics.batches += 1
-            metrics.batched_commands += len(builder.commands)
+            context.metrics.batches += 1
+            context.metrics.batched_commands += len(commands)
 
     def _trace(self, pending: InflightBatch) -> None:
         """Start a span for a batch that contains traced commands."""
@@ -464,17 +465,21 @@ class WritePipeline:
                     self.context.send(peer, self.replica.number, messages.KIND_NOT_LEADER, decline)
             self.resend_ns = min(self.resend_ns, self.context.now_ns + 5 * MILLISECOND_NS)
             return
+        marks = []
         for pending in own:
             pending.maybe_logged = True
             if pending.refused:
                 pending.refused = False
-                self.context.dirty_groups[self.replica.key] = (
-                    None  # The batches behind it may be proposed now.
-                )
+                # The batches behind it may be proposed now.
+                self.context.dirty_groups[self.replica.key] = None
+            if pending.trace is not None:
+                marks.append(pending.trace.context)
         if isinstance(outcome, Accepted):
             self.last_proposal_index = max(self.last_proposal_index, outcome.index)
-            marks = [pending.trace.context for pending in own if pending.trace is not None]
-            marks += [found[0] for each in origins if each.trace and (found := parse_traceparent(each.trace))]
+            if origins:
+                marks += [
+                    found[0] for each in origins if each.trace and (found := parse_traceparent(each.trace))
+                ]
             if marks and outcome.index:
                 self.entry_tracer.begin(outcome.index, marks)
 
@@ -552,9 +557,10 @@ class WritePipeline:
                 if not run.done:
                     oldest = min(oldest, run.arrived_ns)
                     break
-        for builder in (*self.closed_batches, *self.builders.values()):
-            if builder.requests:
-                oldest = min(oldest, builder.requests[0].arrived_ns)
+        if self.waiting_commands:
+            for builder in (*self.closed_batches, *self.builders.values()):
+                if builder.requests:
+                    oldest = min(oldest, builder.requests[0].arrived_ns)
         return oldest
 
     def deadline_ns(self) -> int:
@@ -563,13 +569,10 @@ class WritePipeline:
             return NEVER
         if self.replica.leader != self.context.node:
             return self.resend_ns
-        if self.large_entry_pending:
-            return NEVER
         # A leader's own batches are in its log, unless the core rejected them.
-        for pending in self.inflight_batches.values():
-            if not pending.sent:
-                return max(self.resend_ns, self.context.now_ns + MILLISECOND_NS)
-        return NEVER
+        if all(map(_is_sent, self.inflight_batches.values())) or self.large_entry_pending:
+            return NEVER
+        return max(self.resend_ns, self.context.now_ns + MILLISECOND_NS)
 
     def expire(self, limit: int) -> None:
         """Time out the commands that arrived at or before `limit`.
