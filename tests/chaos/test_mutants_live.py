@@ -36,8 +36,7 @@ def write_late(self, frame):
     if 1 not in (self.auth.node, self.peer):
         write(self, frame)
     elif not os.path.exists({cut!r}):
-        parts = [bytes(part) for part in frame]
-        self.auth.driver.loop.call_later({late_s}, lambda: self.current and write(self, parts))
+        self.auth.driver.loop.call_later({late_s}, write, self, frame)
 
 
 PeerLink.write = write_late

@@ -38,7 +38,7 @@ PART_KIND = 251
 """The message type code of one part of a split message."""
 PART_BYTES = 1 << 20
 
-_LONG_ARRAY = b"\xdd"
+_LONG_ARRAY = 0xDD
 """The msgpack marker of an array with more than `MAX_MESSAGES` elements."""
 
 ZERO_COPY_BYTES = 1 << 16
@@ -47,6 +47,7 @@ messages when its body is this long. A message of this size has a 4-byte msgpack
 """
 
 _HEADER = struct.Struct(">II")
+_pack_header = _HEADER.pack
 _encode = msgspec.msgpack.Encoder().encode
 
 Message = tuple[int, int, bytes | memoryview]
@@ -61,7 +62,7 @@ _decode_long = cast("_Decode", msgspec.msgpack.Decoder(list[tuple[int, int, memo
 def encode_frame(messages: Sequence[Message]) -> bytes:
     """Encode messages as one frame."""
     body = _encode(messages)
-    return _HEADER.pack(len(body), crc32c(body)) + body
+    return _pack_header(len(body), crc32c(body)) + body
 
 
 def encode_frame_buffers(messages: Sequence[Message]) -> Sequence[bytes | memoryview]:
@@ -128,11 +129,28 @@ class FrameParser:
         self._buffered_bytes = 0
         self._needed_bytes = HEADER_BYTES
         self._failed = False
+        self._single_frame_bytes = min(max_frame_bytes, ZERO_COPY_BYTES)
+        """The size below which `single_frame` applies; 0 in the middle of a frame and after an error."""
+
+    def single_frame(self, data: bytes) -> list[Message] | None:
+        """Return the messages of `data` if it is exactly one small and valid frame, as most reads are.
+
+        Otherwise return None, and the caller must `feed` the data. The parser's state does not change.
+        """
+        if HEADER_BYTES < len(data) < self._single_frame_bytes:
+            body = data[HEADER_BYTES:]
+            if data.startswith(_pack_header(len(body), crc32c(body))) and body[0] != _LONG_ARRAY:
+                try:
+                    return _decode(body)
+                except msgspec.DecodeError:
+                    pass  # `feed` reports it.
+        return None
 
     def feed(self, data: bytes) -> list[list[Message]]:
         """Return the frames that `data` completes. After raising `FrameError` once, always raise it."""
         if self._failed:
             raise FrameError("the stream was closed after an earlier error")
+        self._single_frame_bytes = 0
         self._parts.append(data)
         self._buffered_bytes += len(data)
         if self._buffered_bytes < self._needed_bytes:
@@ -158,7 +176,7 @@ class FrameParser:
                 body = whole[offset + HEADER_BYTES : end]
                 if crc32c(body) != checksum:
                     raise FrameError("frame checksum mismatch")
-                if body[:1] == _LONG_ARRAY:
+                if body and body[0] == _LONG_ARRAY:
                     raise FrameError(f"a frame has more than {MAX_MESSAGES} messages")
                 try:
                     frames.append(decode(body))
@@ -173,6 +191,8 @@ class FrameParser:
         rest = buffer[offset:] if offset else buffer
         self._parts = [rest] if rest else []
         self._buffered_bytes = len(rest)
+        if not rest:
+            self._single_frame_bytes = min(self.max_frame_bytes, ZERO_COPY_BYTES)
         return frames
 
     @property

@@ -48,6 +48,8 @@ SUFFIX = ".wal"
 _HEADER = struct.Struct(">4sIQI")
 _CRC = struct.Struct(">I")
 _TRAILER_BASE = 0xF0
+_UNMASKED_TRAILER = bytes((_TRAILER_BASE,))
+_ZERO_BLOCK = bytes(BLOCK_BYTES)
 _MASKS = [bytes(byte ^ mask * 0x11 for byte in range(256)) for mask in range(16)]
 """For each mask m, the translation table that XORs a byte with m * 0x11."""
 _BLOCKS_MASKED_TO_ZERO = [bytes([mask * 0x11]) * BLOCK_BYTES for mask in range(16)]
@@ -106,11 +108,11 @@ def encode_frame(sequence: int, records: Sequence[LogRecord], encrypt: CipherFun
     body = _encode(records)
     if encrypt is not None:
         body = encrypt(body, _associated_data(sequence))
-    mask = 0
-    if _BLOCKS_MASKED_TO_ZERO[0] in body:
+    end = _UNMASKED_TRAILER
+    if _ZERO_BLOCK in body:
         mask = next((mask for mask, run in enumerate(_BLOCKS_MASKED_TO_ZERO) if run not in body), 0)
         body = body.translate(_MASKS[mask])
-    end = bytes((_TRAILER_BASE + mask,))
+        end = bytes((_TRAILER_BASE + mask,))
     size = len(body) + 1
     if size > MAX_BODY_BYTES:
         raise ValueError(

@@ -13,6 +13,7 @@ from comity.server.engine_calls import EngineCallPool
 from comity.server.headroom import Headroom
 from comity.server.host_loop import HostLoop
 from comity.server.peer_server import PeerPort
+from comity.server.sync_policy import SyncPolicy
 from comity.server.threads import Worker
 from comity.server.tls import Tls
 from comity.server.wal_files import DiskFailedError, DiskFullError, NoFiles, WalFiles
@@ -24,15 +25,8 @@ counts as a large write, so the engine never gets the last part of the ballast, 
 startup.
 """
 WORKER_STOP_S = 5.0
-INLINE_SYNC_NS = 2_000_000
-"""While the recent peak of fsync latency is below this, the WAL is synced on the event loop, which is cheaper
-than handing the write to a thread.
-"""
-LARGE_WRITE_BYTES = 64 << 10
-LARGE_INLINE_SYNC_NS = 4_000_000
-"""Large writes are synced on the event loop while the average fsync latency is below this."""
-SYNCS_TO_AVERAGE = 8
-"""Each fsync has a weight of one over this number in the moving average of fsync latency."""
+SPACE_CHECK_BYTES = 256 << 10
+"""Free and preallocated disk space are checked each time the WAL has grown by this much."""
 
 
 class AsyncioDriver(HostLoop):
@@ -67,8 +61,8 @@ class AsyncioDriver(HostLoop):
         self._audit_worker = Worker(self.loop, "comity-audit")
         self._engine_calls = EngineCallPool(self)
         self._audit = audit
-        self._peak_sync_ns = 0
-        self._average_sync_ns = 0
+        self._sync_policy = SyncPolicy()
+        self._unchecked_bytes = 0
         self._preallocating = False
         self._low_on_space = False
         """Whether disk space is low, with a timer pending to check it again."""
@@ -85,10 +79,39 @@ class AsyncioDriver(HostLoop):
         replies, and start disk writes and background work.
         """
         # Send frames first, so that the followers write to disk in parallel with this node.
-        self.peers.send(turn.frames)
-        clients = self.clients
+        if turn.frames:
+            self.peers.send(turn.frames)
         for number, data in turn.replies:
-            clients.write(number, data)
+            self.clients.write(number, data)
+        if (
+            turn.resume
+            or turn.close
+            or turn.jobs
+            or turn.tasks
+            or turn.engine_calls
+            or turn.audit
+            or turn.cluster_key
+            or turn.links is not None
+        ):
+            self._execute_occasional_work(turn)
+        host = self.host
+        if host.fatal is not None:
+            self.fail(host.fatal)
+            return
+        if host.stopped:
+            self.ended.set()
+        elif turn.wal_write is None:
+            self.set_timer(host.deadline_ns)
+        if turn.wal_write is None:
+            return
+        if turn.frames or turn.replies:
+            # Socket writes may be flushed only when this callback ends, so do not block on the disk yet.
+            self.loop.call_soon(self._append, turn.wal_write)
+        else:
+            self._append(turn.wal_write)
+
+    def _execute_occasional_work(self, turn: Turn) -> None:
+        clients = self.clients
         for number in turn.resume:
             clients.resume(number)
         for number in turn.close:
@@ -109,70 +132,66 @@ class AsyncioDriver(HostLoop):
         if turn.cluster_key and not (self.host.byzantine_replicas and self._cluster_key.text):
             # A Byzantine metadata leader could give each node a different key, and so break all connections.
             self.peers.auth.save_cluster_key(turn.cluster_key)
-        host = self.host
-        if host.fatal is not None:
-            self.fail(host.fatal)
-        elif host.stopped:
-            self.ended.set()
-        if turn.wal_write is not None and self.fatal is None:
-            if turn.frames or turn.replies:
-                # Socket writes are flushed when this callback ends, so do not block on the disk before that.
-                self.loop.call_soon(self._append, turn.wal_write)
-            else:
-                self._append(turn.wal_write)
-        if self.fatal is None and not host.stopped:
-            self.set_timer(host.deadline_ns)
 
     # -- disk
 
     def _append(self, write: WalWrite) -> None:
         """Append to the WAL: on the event loop if the disk is fast, no segment has to be created and the WAL
-        thread is idle, and otherwise on that thread.
+        thread is idle, and otherwise on that thread. Either way, set the node's timer.
         """
         if self.fatal is not None or self._closed:
             return
-        quick = self._peak_sync_ns < INLINE_SYNC_NS or (
-            len(write.data) >= LARGE_WRITE_BYTES and self._average_sync_ns < LARGE_INLINE_SYNC_NS
-        )
-        if quick and not write.creates and not self._wal_worker.pending_tasks:
-            try:
-                self.files.append(write)
-            except Exception as error:  # noqa: BLE001  # Handled like an error from the WAL thread.
-                self._on_appended(write, error)
-            else:
-                self._on_appended(write, None)
+        if write.creates or not self._sync_policy.inline or self._wal_worker.pending_tasks:
+            self._wal_worker.submit(partial(self.files.append, write), partial(self._on_thread_done, write))
+            if not self.host.stopped:
+                self.set_timer(self.host.deadline_ns)
             return
-        self._wal_worker.submit(
-            lambda: self.files.append(write), lambda error: self._on_appended(write, error)
-        )
+        try:
+            self.files.append(write)
+        except Exception as error:  # noqa: BLE001  # Handled like an error from the WAL thread.
+            self._on_append_failed(write, error)
+        else:
+            self._on_appended(write)
 
-    def _on_appended(self, write: WalWrite, error: BaseException | None) -> None:
+    def _on_thread_done(self, write: WalWrite, error: BaseException | None) -> None:
         if self.fatal is not None:
             return
         if error is None:
-            took_ns = self.files.sync_ns
-            self.host.metrics.observe_sync(took_ns)
-            if not write.creates:
-                # Rise at once and decay slowly, so that a bad disk rarely blocks the event loop.
-                self._peak_sync_ns = max(took_ns, self._peak_sync_ns - (self._peak_sync_ns - took_ns) // 64)
-                self._average_sync_ns += (took_ns - self._average_sync_ns) // SYNCS_TO_AVERAGE
-            if write.removes:
-                self._engine_worker.submit(
-                    lambda: self.files.remove(write.removes), self._on_segments_removed
-                )
-            if self.files.low_space_reason:
-                self._on_low_space(self.files.low_space_reason)
-            elif self.headroom is not None and (shortage := self.headroom.on_wal_written(len(write.data))):
-                self._on_low_space(shortage)
-            if self.files.needs_preallocation and not self._preallocating:
-                self._preallocating = True
-                self._engine_worker.submit(self.files.extend, self._on_preallocated)
-            # Run the turn immediately, because acknowledgements are waiting for this write.
-            if self.enter(self._on_wal_written, write.sequence):
-                self.flush()
-            elif self.fatal is None:
-                self.set_timer(self.host.deadline_ns)
-        elif isinstance(error, DiskFullError):
+            self._on_appended(write)
+        else:
+            self._on_append_failed(write, error)
+
+    def _on_appended(self, write: WalWrite) -> None:
+        took_ns = self.files.sync_ns
+        self.host.metrics.observe_sync(took_ns)
+        self._unchecked_bytes += len(write.data)
+        if write.creates:
+            self._manage_space(write)
+        else:
+            self._sync_policy.observe(write.sequence, took_ns)
+            if self._unchecked_bytes >= SPACE_CHECK_BYTES or self.files.low_space_reason:
+                self._manage_space(write)
+        # Run the turn immediately, because acknowledgements are waiting for this write.
+        if self.enter(self._on_wal_written, write.sequence):
+            self.flush()
+        elif self.fatal is None:
+            self.set_timer(self.host.deadline_ns)
+
+    def _manage_space(self, write: WalWrite) -> None:
+        """After a durable write, delete obsolete segments, report a nearly full disk, and preallocate."""
+        self._unchecked_bytes = 0
+        if write.removes:
+            self._engine_worker.submit(partial(self.files.remove, write.removes), self._on_segments_removed)
+        if self.files.low_space_reason:
+            self._on_low_space(self.files.low_space_reason)
+        elif self.headroom is not None and (shortage := self.headroom.low_space_reason()):
+            self._on_low_space(shortage)
+        if self.files.needs_preallocation and not self._preallocating:
+            self._preallocating = True
+            self._engine_worker.submit(self.files.extend, self._on_preallocated)
+
+    def _on_append_failed(self, write: WalWrite, error: BaseException) -> None:
+        if isinstance(error, DiskFullError):
             self.deliver(self.host.on_wal_failed, write.sequence, str(error))
             self.loop.call_later(RETRY_FULL_DISK_S, self._append, write)
         elif isinstance(error, DiskFailedError):

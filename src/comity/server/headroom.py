@@ -6,8 +6,6 @@ import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
 
-CHECK_BYTES = 256 << 10
-"""The free space is checked each time the write-ahead log has grown by this much."""
 RESUME_BYTES = 1 << 20
 """The extra free space that is required before writes resume, so that the state does not flap."""
 
@@ -19,17 +17,6 @@ class Headroom:
     path: str
     needed_bytes: Callable[[], int]
     """Returns the free bytes that flushing and compacting currently need."""
-    _unchecked_bytes: int = 0
-
-    def on_wal_written(self, size: int) -> str:
-        """Count `size` bytes written to the WAL, and check the free space after every `CHECK_BYTES`. Return
-        why writes must be rejected, or "" if there is enough space or no check was due.
-        """
-        self._unchecked_bytes += size
-        if self._unchecked_bytes < CHECK_BYTES:
-            return ""
-        self._unchecked_bytes = 0
-        return self.low_space_reason()
 
     def low_space_reason(self, resuming: bool = False) -> str:
         """Return why the node must reject writes that add data, or "" if there is enough space."""

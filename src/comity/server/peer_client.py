@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from typing import cast
 
 from comity.formats.errors import FrameError
-from comity.formats.frames import FrameParser, Message, encode_parts
+from comity.formats.frames import FrameParser, Message, encode_frame_buffers, encode_parts
 from comity.formats.handshake import (
     DIALLER,
     LISTENER,
@@ -43,8 +43,6 @@ MAX_LARGE_QUEUE_BYTES = 320 << 20
 """A large message is dropped if it would take a connection's queue of them over this."""
 LARGE_MESSAGE_BUFFER_BYTES = 1 << 20
 """The write buffer limit while sending a large message in parts, so that other frames can overtake it."""
-TLS_COALESCE_BYTES = 64 << 10
-"""With TLS, the pieces of a frame up to this size are joined and encrypted together."""
 FIRST_RETRY_S = 0.02
 MAX_RETRY_S = 1.0
 DIAL_TIMEOUT_S = 2.0
@@ -191,8 +189,6 @@ class PeerLink:
         """
         self.transport: asyncio.Transport | None = None
         """The transport while the connection is established and authenticated; otherwise None."""
-        self._uses_tls = False
-        """Whether the current connection uses TLS."""
         self._try_plaintext = False
         """Whether the next attempt uses plaintext, because TLS is optional and failed."""
         self._large_messages: asyncio.Queue[Message] = asyncio.Queue()
@@ -254,11 +250,9 @@ class PeerLink:
                 reason = await outbound.handshake
             if reason:
                 raise HandshakeRejected(reason)
-            self.transport = transport = outbound.transport
-            assert transport is not None
-            self._uses_tls = transport.get_extra_info("ssl_object") is not None
+            self.transport = outbound.transport
             self._large_messages, self._large_bytes = asyncio.Queue(), 0
-            sending = loop.create_task(self._send_large(outbound))
+            sending = loop.create_task(self._send_parts(outbound))
             began_s = loop.time()
             self.auth.on_link_up(self.peer, outbound.formats)
             await outbound.lost
@@ -282,11 +276,23 @@ class PeerLink:
         self._try_plaintext = False
         await loop.create_connection(lambda: outbound, host, port)
 
-    def admit(self, messages: Sequence[Message]) -> bool:
-        """Return True if the caller should now `write` these messages as one frame.
+    def write(self, frame: bytes) -> None:
+        """Write an encoded frame, or drop it if the connection is down or full."""
+        transport = self.transport
+        # A broken connection keeps its transport until the task notices.
+        if (
+            transport is None
+            or transport.is_closing()
+            or transport.get_write_buffer_size() > MAX_BUFFER_BYTES
+        ):
+            self.auth.frames_dropped += 1
+        else:
+            transport.write(frame)
 
-        False means that they were dropped because the connection is down or full, or that they are a single
-        large message, which has been queued to be sent in parts.
+    def send_large(self, messages: Sequence[Message]) -> None:
+        """Send messages of which the last is large, or drop them if the connection is down or full.
+
+        A single message that exceeds the frame size is queued, to be sent in parts.
         """
         transport = self.transport
         size = len(messages[0][2]) if len(messages) == 1 else 0
@@ -295,24 +301,16 @@ class PeerLink:
             or transport.is_closing()
             or transport.get_write_buffer_size() > MAX_BUFFER_BYTES
         ):
-            self.auth.frames_dropped += 1  # A broken connection keeps its transport until the task notices.
+            self.auth.frames_dropped += 1
         elif size <= self.auth.frame_bytes:
-            return True
+            transport.writelines(encode_frame_buffers(messages))
         elif self._large_bytes and self._large_bytes + size > MAX_LARGE_QUEUE_BYTES:
             self.auth.frames_dropped += 1
         else:
             self._large_bytes += size
             self._large_messages.put_nowait(messages[0])
-        return False
 
-    def write(self, frame: Sequence[bytes | memoryview]) -> None:
-        """Write an encoded frame that `admit` has accepted."""
-        assert self.transport is not None
-        if self._uses_tls and sum(map(len, frame)) <= TLS_COALESCE_BYTES:
-            frame = (b"".join(frame),)  # Otherwise each piece would become its own TLS record.
-        self.transport.writelines(frame)
-
-    async def _send_large(self, outbound: Outbound) -> None:
+    async def _send_parts(self, outbound: Outbound) -> None:
         """Send the queued large messages in parts, letting other frames go between the parts."""
         transport = outbound.transport
         assert transport is not None

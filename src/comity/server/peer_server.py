@@ -17,10 +17,12 @@ from comity.formats.errors import FrameError
 from comity.formats.frames import (
     MAX_FRAME_BYTES,
     PART_BYTES,
+    PART_KIND,
+    ZERO_COPY_BYTES,
     FrameParser,
     Message,
     MessageAssembler,
-    encode_frame_buffers,
+    encode_frame,
 )
 from comity.formats.handshake import (
     DIALLER,
@@ -63,6 +65,8 @@ class Inbound(asyncio.Protocol):
     def __init__(self, port: PeerPort) -> None:
         self.port = port
         """The `PeerPort` that accepted this connection."""
+        self._driver = port.driver
+        self._host = port.driver.host
         self.parser = FrameParser(MAX_HANDSHAKE_BYTES)
         self.assembler = MessageAssembler(MAX_STORED_BYTES + port.auth.frame_bytes)
         self.peer = 0
@@ -82,6 +86,16 @@ class Inbound(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Process handshake messages or, once the peer is authenticated, its frames."""
+        frame = self.parser.single_frame(data)
+        if frame and self.peer and frame[0][1] != PART_KIND and len(frame) <= MAX_MESSAGES_PER_STEP:
+            self._driver.deliver(self._host.peer_input.on_frame, self.peer, frame)
+            if self._host.peers.rejected:
+                self._close_if_rejected()
+        else:
+            self._on_stream_data(data)
+
+    def _on_stream_data(self, data: bytes) -> None:
+        """Process a read that holds anything other than one ordinary frame."""
         try:
             frames = self.parser.feed(data)
             if self.peer:
@@ -212,12 +226,14 @@ class Inbound(asyncio.Protocol):
             self.transport.resume_reading()
 
     def _deliver(self, frames: list[list[Message]]) -> None:
-        host = self.port.driver.host
-        peers = host.peers
         for frame in frames:
-            host.peer_input.on_frame(self.peer, frame)
-        if self.peer in peers.rejected and self.transport is not None and not self.transport.is_closing():
-            self._reject(peers.rejected[self.peer])
+            self._host.peer_input.on_frame(self.peer, frame)
+        self._close_if_rejected()
+
+    def _close_if_rejected(self) -> None:
+        reason = self._host.peers.rejected.get(self.peer)
+        if reason is not None and self.transport is not None and not self.transport.is_closing():
+            self._reject(reason)
 
 
 class PeerPort:
@@ -243,6 +259,8 @@ class PeerPort:
         self.rejected_connections = 0
         """The number of incoming connections rejected, such as from another cluster or version."""
         self._listener: Listener | None = None
+        self._large_bytes = min(ZERO_COPY_BYTES, self.auth.frame_bytes)
+        """The size from which a frame's last message is not copied into the frame."""
 
     def listen(self, address: str) -> int:
         """Listen for peers on host:port, and return the bound port. Raises `AddressError`."""
@@ -325,16 +343,18 @@ class PeerPort:
 
     def send(self, frames: Sequence[tuple[int, Sequence[Envelope]]]) -> None:
         """Send one frame to each listed peer. Consecutive identical frames are encoded only once."""
-        before: Sequence[Envelope] = ()
-        pieces: Sequence[bytes | memoryview] = ()
+        encoded, frame = None, b""
         for peer, envelopes in frames:
             link = self.links.get(peer)
             if link is None:
                 self.auth.frames_dropped += 1
-            elif link.admit(envelopes):
-                if envelopes != before:
-                    before, pieces = envelopes, encode_frame_buffers(envelopes)
-                link.write(pieces)
+            elif envelopes == encoded:
+                link.write(frame)
+            elif len(envelopes[-1][2]) < self._large_bytes:
+                encoded, frame = envelopes, encode_frame(envelopes)
+                link.write(frame)
+            else:
+                link.send_large(envelopes)
 
     def shut_down(self) -> None:
         """Close the port and all peer connections."""

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 
 from comity.node.runtime.turn import WalWrite
 from comity.server.ballast import BallastFile
+from comity.server.wal_mark import WalMark
 
 _DISK_FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})
 _RESOURCE_ERRORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
@@ -35,11 +36,6 @@ PREALLOCATE_BYTES = 4 << 20
 """The zeros written ahead of the WAL's end. An append then changes no file metadata, so fdatasync need not
 wait for the file system's journal.
 """
-DURABLE_SEQUENCE_FORMAT = b"%020d\n"
-"""The format of the file that records the last durable frame's sequence number. Recovery uses that number to
-tell a torn final write from lost data. The file is not synced, so the number may be too low after a power
-failure.
-"""
 LARGE_FRAME_BYTES = 64 << 10
 """Above this average frame size, writing zeros first costs more than it saves, and fallocate is
 used instead.
@@ -56,9 +52,7 @@ class WalFiles:
 
     def __init__(self, directory: str, reserve: BallastFile | None = None, mark: str = "") -> None:
         self._directory = directory
-        self._durable_sequence_fd = (
-            os.open(mark, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640) if mark else -1
-        )
+        self._mark = WalMark(mark) if mark else None
         self._ballast = reserve
         self.low_space_reason = ""
         """Why disk space is low, so that the ballast file (reserved disk space) is below its full size; "" if
@@ -87,16 +81,12 @@ class WalFiles:
         Raises `DiskFullError` after rolling the segment back, or `DiskFailedError`.
         """
         began_ns = time.perf_counter_ns()
+        size = len(write.data)
         try:
-            if write.segment != self._segment:
-                with self._resize_lock:
-                    self._open(write.segment)
-            if self._data_bytes + len(write.data) <= self._file_bytes:
-                self._write(write.data)
-            else:
-                with self._resize_lock:
-                    self._write(write.data)
-                    self._file_bytes = max(self._file_bytes, self._data_bytes + len(write.data))
+            if write.segment != self._segment or self._data_bytes + size > self._file_bytes:
+                self._write_and_grow(write)
+            elif (written := os.pwrite(self._fd, write.data, self._data_bytes)) < size:
+                self._write_rest(write.data, written)
         except OSError as error:
             self._on_write_error(write, "write", error, _DISK_FULL_ERRORS | _RESOURCE_ERRORS)
             return
@@ -107,13 +97,20 @@ class WalFiles:
         except OSError as error:
             self._on_write_error(write, "fdatasync", error, _DISK_FULL_ERRORS)
             return
-        if self._durable_sequence_fd >= 0:
-            with contextlib.suppress(OSError):  # If this fails, the older sequence number is still valid.
-                os.pwrite(self._durable_sequence_fd, DURABLE_SEQUENCE_FORMAT % write.sequence, 0)
-        self._data_bytes += len(write.data)
+        if self._mark is not None:
+            self._mark.advance(write.sequence)
+        self._data_bytes += size
         self._frames += 1
-        self._frame_bytes += len(write.data)
+        self._frame_bytes += size
         self.sync_ns = time.perf_counter_ns() - began_ns
+
+    def _write_and_grow(self, write: WalWrite) -> None:
+        """Write data that starts a new segment, or that may end beyond the preallocated space."""
+        with self._resize_lock:
+            if write.segment != self._segment:
+                self._open(write.segment)
+            self._write_rest(write.data, os.pwrite(self._fd, write.data, self._data_bytes))
+            self._file_bytes = max(self._file_bytes, self._data_bytes + len(write.data))
 
     def _on_write_error(
         self, write: WalWrite, action: str, error: OSError, recoverable: frozenset[int]
@@ -168,10 +165,12 @@ class WalFiles:
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
-        for fd in (self._directory_fd, self._durable_sequence_fd):
-            if fd >= 0:
-                os.close(fd)
-        self._directory_fd = self._durable_sequence_fd = -1
+        if self._directory_fd >= 0:
+            os.close(self._directory_fd)
+            self._directory_fd = -1
+        if self._mark is not None:
+            self._mark.close()
+            self._mark = None
         self._segment = ""
 
     @property
@@ -236,8 +235,7 @@ class WalFiles:
             os.fsync(self._fd)
             self._file_bytes = self._data_bytes
 
-    def _write(self, data: bytes) -> None:
-        written = os.pwrite(self._fd, data, self._data_bytes)
+    def _write_rest(self, data: bytes, written: int) -> None:
         while written < len(data):
             more = os.pwrite(self._fd, memoryview(data)[written:], self._data_bytes + written)
             if more == 0:

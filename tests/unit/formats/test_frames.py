@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import random
+import struct
 import tracemalloc
 
 import pytest
@@ -198,3 +200,40 @@ def test_frame_fed_byte_by_byte_is_buffered_and_parsed(first: int) -> None:
     assert parser.pending_bytes == first
     read = [found for at in range(first, len(frame)) for found in parser.feed(frame[at : at + 1])]
     assert read == [[(1, 1, b"x" * 10)]]
+
+
+def test_single_frame_shortcut_agrees_with_feed_on_any_sequence_of_reads() -> None:
+    rng, shortcuts = random.Random(1), 0
+    for _ in range(500):
+        reads = []
+        for _ in range(4):
+            inner = encode_frame([(1, 2, rng.randbytes(rng.randrange(40)))] * rng.randrange(3))
+            outer = encode_frame([(1, 2, inner)])
+            damaged = bytearray(inner)
+            damaged[rng.randrange(len(inner))] ^= 1
+            bodies = (b"\xdd\0\0\0\0", b"\x91\x01")  # A long array, and no message.
+            invalid = [struct.pack(">II", len(body), crc32c(body)) + body for body in bodies]
+            reads += rng.choices(
+                [
+                    [inner],
+                    [inner * 2],
+                    [outer[: -len(inner)], inner],
+                    [bytes(damaged)],
+                    invalid[:1],
+                    invalid[1:],
+                ],
+                weights=[8, 2, 2, 1, 1, 1],
+            )[0]
+        short, general = FrameParser(70), FrameParser(70)
+        for data in reads:
+            frame = short.single_frame(data)
+            try:
+                expected = general.feed(data)
+            except FrameError:
+                assert frame is None
+                with pytest.raises(FrameError):
+                    short.feed(data)
+            else:
+                assert (short.feed(data) if frame is None else [frame]) == expected
+                shortcuts += frame is not None
+    assert shortcuts > 300

@@ -16,7 +16,8 @@ from comity.node import Host, Job, NodeLimits, Turn, WalWrite
 from comity.node.runtime.metrics import Metrics
 from comity.server import driver as driver_module
 from comity.server.clients import Client
-from comity.server.driver import INLINE_SYNC_NS, AsyncioDriver
+from comity.server.driver import AsyncioDriver
+from comity.server.sync_policy import INLINE_SYNC_NS
 from comity.server.wal_files import DiskFailedError, DiskFullError, WalFiles
 
 FAR_NS = 1 << 62

@@ -577,7 +577,8 @@ def test_message_sent_as_link_breaks_is_dropped_without_error(
 
         def send() -> None:
             try:
-                assert not link.admit([(0, 0, b"x")])
+                one.port.send([(2, [(0, 0, b"x")])])
+                link.send_large([(0, 0, b"x")])
                 dropped.append(one.port.auth.frames_dropped)
             except RuntimeError as error:
                 dropped.append(error)
@@ -591,7 +592,7 @@ def test_message_sent_as_link_breaks_is_dropped_without_error(
         assert link.transport is not None
         link.transport.abort()
         await until(lambda: dropped)
-        assert dropped == [1]
+        assert dropped == [2]
 
     run(body)
 

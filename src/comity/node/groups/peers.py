@@ -383,15 +383,13 @@ class Peers:
         Raises `msgspec.DecodeError` if the message is malformed.
         """
         group = self.router.replicas.get(number)
-        room = len(self.early_messages) < MAX_EARLY_MESSAGES and len(body) < MAX_EARLY_MESSAGE_BYTES
-        if group is None and number > self.newest_group_id > 0 and room:
-            self.early_messages.append((peer, number, bytes(body)))
-            return True
-        if group is None or (group.keyed and self.jobs.disk_is_behind):
+        if group is None:
+            return self._keep_early_message(peer, number, body)
+        if group.keyed and self.jobs.disk_is_behind:
             # Dropping is backpressure while the disk is behind. The sender retries.
             return False
         message = group.protocol.codec.decode(body)
-        if not number and self.members and peer not in self.members:
+        if peer not in self.members and not number and self.members:
             self._notify_removed(peer)
         try:
             group.core.receive(self.context.now_ns, peer, message)
@@ -408,6 +406,16 @@ class Peers:
         finally:
             self.scheduler.on_input(group)
         return True
+
+    def _keep_early_message(self, peer: NodeId, number: int, body: bytes | memoryview) -> bool:
+        """Buffer a message for a group that may be newer than this node's catalogue. Return False to drop
+        it.
+        """
+        room = len(self.early_messages) < MAX_EARLY_MESSAGES and len(body) < MAX_EARLY_MESSAGE_BYTES
+        if number > self.newest_group_id > 0 and room:
+            self.early_messages.append((peer, number, bytes(body)))
+            return True
+        return False
 
     def _notify_removed(self, peer: NodeId) -> None:
         """Tell a node that it was removed. If it missed its removal, it would otherwise campaign forever."""

@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+import msgspec
+
 from comity.protocols.engine.contract import Engine, EngineError
 from comity.security.chain import Line
 
@@ -13,8 +15,7 @@ Envelope = tuple[int, int, bytes | memoryview]
 """One message in a peer frame, as (group ID, kind, body). The body is opaque to the I/O driver."""
 
 
-@dataclass(slots=True, frozen=True)
-class WalWrite:
+class WalWrite(msgspec.Struct, frozen=True, gc=False):
     """A request to append `data` to a WAL segment, sync it, and call `Host.on_wal_written(sequence)`.
 
     At most one is outstanding. If `creates` is true, the segment is new and its directory entry must be

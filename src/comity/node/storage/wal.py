@@ -69,23 +69,14 @@ class _Segment(msgspec.Struct, eq=False):
             self.highest_index_by_group[group] = index
 
 
-class _Batch(msgspec.Struct, eq=False):
+class Batch(msgspec.Struct, eq=False):
     """Records that become durable together, and the messages that wait for them."""
 
-    size: int = 0
-    records: list[tuple[int, int, bytes]] = []
-    record_count_by_group: dict[int, int] = {}
+    records: list[wal.LogRecord] = []
+    counts: dict[int, int] = {}
     """For each group with records in this batch, the number of its records queued since the node started."""
-    held_messages: list[tuple[int, Envelope]] = []
-
-
-class Written(msgspec.Struct, frozen=True):
-    """The result of a durable WAL write: how many records of each group are now durable in total, and the
-    (peer, message) pairs that waited for them.
-    """
-
-    counts: dict[int, int]
-    released: list[tuple[int, Envelope]]
+    released: list[tuple[int, Envelope]] = []
+    """The (peer, message) pairs that may be sent once the batch is durable."""
 
 
 class WriteAheadLog:
@@ -120,8 +111,12 @@ class WriteAheadLog:
         self._segments: list[_Segment] = []
         self._current: _Segment | None = None
         self._next_sequence = 1
-        self._open_batch = _Batch()
-        self._inflight: _Batch | None = None
+        self.write_due = False
+        """Whether there is something to write and no write is in flight."""
+        self.queued_bytes = 0
+        """The size of the records queued for the next write."""
+        self._open_batch = Batch()
+        self._inflight: Batch | None = None
         self._inflight_sequence = 0
         self._record_count_by_group: dict[int, int] = {}
         self._forgotten: dict[int, None] = {}
@@ -202,14 +197,12 @@ class WriteAheadLog:
         """
         self.format = self.format or default_format
         self.incarnation += 1
-        self._current = None
-        self._new_segment_due = True
+        self.rotate()
 
     def change_format(self, number: int, unnumbered: bool = False) -> None:
         """Switch to another format version, starting a new segment with the next write."""
         self.format, self.unnumbered = number, unnumbered
-        self._current = None
-        self._new_segment_due = True
+        self.rotate()
 
     def record_directories(self, names: Mapping[int, str]) -> None:
         """Queue a record with the names of members' data directories, ahead of any record that their messages
@@ -234,6 +227,7 @@ class WriteAheadLog:
         """Make the next write, which is now due, start a new segment and delete those that no group needs."""
         self._current = None
         self._new_segment_due = True
+        self.write_due = self._inflight is None
 
     def format_1_until(self, group: int) -> int:
         """Return the highest log index of a group in the WAL segments that have the first release's format.
@@ -254,17 +248,17 @@ class WriteAheadLog:
         batch = self._open_batch
         for record in records:
             batch.records.append((group, record.index, record.data))
-            batch.size += len(record.data)
-        total = self._record_count_by_group.get(group, 0) + len(records)
-        self._record_count_by_group[group] = total
-        batch.record_count_by_group[group] = total
+            self.queued_bytes += len(record.data)
+            self.write_due = self._inflight is None
+        totals = self._record_count_by_group
+        batch.counts[group] = totals[group] = totals.get(group, 0) + len(records)
 
     def hold_until_durable(self, peer: int, envelope: Envelope) -> bool:
         """Hold a message until all records queued so far are durable. Return False if it can be sent now."""
         if self._open_batch.records:
-            self._open_batch.held_messages.append((peer, envelope))
+            self._open_batch.released.append((peer, envelope))
         elif self._inflight is not None:
-            self._inflight.held_messages.append((peer, envelope))
+            self._inflight.released.append((peer, envelope))
         else:
             return False
         return True
@@ -279,16 +273,6 @@ class WriteAheadLog:
         """Whether a write is in flight."""
         return self._inflight is not None
 
-    @property
-    def queued_bytes(self) -> int:
-        """The size of the records queued for the next write."""
-        return self._open_batch.size
-
-    @property
-    def write_due(self) -> bool:
-        """Whether there is something to write and no write is in flight."""
-        return self._inflight is None and bool(self._open_batch.records or self._new_segment_due)
-
     def write(
         self,
         segment_bytes: int,
@@ -302,46 +286,61 @@ class WriteAheadLog:
         """
         if not self.write_due:
             return None
-        self._new_segment_due = False
-        batch, self._open_batch = self._open_batch, _Batch()
-        sequence = self._next_sequence
-        self._next_sequence += 1
-        current = self._current
-        creates = current is None or current.size >= segment_bytes
-        removes: tuple[str, ...] = ()
-        records = batch.records
-        if current is None or creates:
-            # The new boot records supersede queued ones, which may name an earlier format.
-            records = [record for record in records if record[0] != HOST_GROUP]
-            head = [(HOST_GROUP, 0, boot) for boot in self._boot_records()]
-            for group, record in checkpoint():
-                head.append((group, record.index, record.data))
-                # A checkpoint that includes entries replaces the group's records in older segments.
-                if record.index:
-                    for segment in self._segments:
-                        segment.highest_index_by_group.pop(group, None)
-            records = head + records
-            current = self._current = _Segment(wal.segment_name(sequence), unnumbered=self.unnumbered)
-            removes = () if self.pinned else self._drop_unneeded_segments(compacted)
-            self._segments.append(current)
-        for group, index, _ in records:
-            if group not in self._forgotten:
-                current.record_index(group, index)
-        data = wal.encode_frame(sequence, records, self.cipher.encrypt if self.cipher is not None else None)
-        current.size += len(data)
+        batch = self._inflight = self._open_batch
+        self._open_batch = Batch()
+        self.write_due = False
+        self.queued_bytes = 0
+        sequence = self._inflight_sequence = self._next_sequence
+        self._next_sequence = sequence + 1
+        segment = self._current
+        if segment is not None and segment.size < segment_bytes:
+            creates = False
+            removes: tuple[str, ...] = ()
+        else:
+            creates = True
+            segment, removes = self._start_segment(batch, checkpoint, compacted)
+        highest = segment.highest_index_by_group
+        for group, index, _ in batch.records:
+            if index > highest.get(group, 0) and group not in self._forgotten:
+                highest[group] = index
+        data = wal.encode_frame(sequence, batch.records, None if self.cipher is None else self.cipher.encrypt)
+        segment.size += len(data)
         self.bytes_written += len(data)
         self.frames_written += 1
-        self._inflight = batch
-        self._inflight_sequence = sequence
-        return WalWrite(sequence, current.name, data, creates, removes)
+        return WalWrite(sequence, segment.name, data, creates, removes)
 
-    def on_written(self, sequence: int) -> Written | None:
-        """Complete the write in flight. Return None if `sequence` is not that write."""
-        batch = self._inflight
-        if batch is None or sequence != self._inflight_sequence:
+    def _start_segment(
+        self,
+        batch: Batch,
+        checkpoint: Callable[[], Sequence[tuple[int, Record]]],
+        compacted: Callable[[int], int],
+    ) -> tuple[_Segment, tuple[str, ...]]:
+        """Start a segment with the write in flight, and put the checkpoint ahead of that write's records.
+
+        Return the segment, and the names of the segments that are no longer needed.
+        """
+        self._new_segment_due = False
+        head = [(HOST_GROUP, 0, boot) for boot in self._boot_records()]
+        for group, record in checkpoint():
+            head.append((group, record.index, record.data))
+            # A checkpoint that includes entries replaces the group's records in older segments.
+            if record.index:
+                for segment in self._segments:
+                    segment.highest_index_by_group.pop(group, None)
+        # The new boot records supersede queued ones, which may name an earlier format.
+        batch.records = head + [record for record in batch.records if record[0] != HOST_GROUP]
+        self._current = _Segment(wal.segment_name(self._inflight_sequence), unnumbered=self.unnumbered)
+        removes = () if self.pinned else self._drop_unneeded_segments(compacted)
+        self._segments.append(self._current)
+        return self._current, removes
+
+    def on_written(self, sequence: int) -> Batch | None:
+        """Complete the write in flight and return its batch. Return None if `sequence` is not that write."""
+        if sequence != self._inflight_sequence:
             return None
-        self._inflight = None
-        return Written(batch.record_count_by_group, batch.held_messages)
+        batch, self._inflight = self._inflight, None
+        self.write_due = True if self._open_batch.records else self._new_segment_due
+        return batch
 
     def _drop_unneeded_segments(self, compacted: Callable[[int], int]) -> tuple[str, ...]:
         """Forget the oldest segments up to the first that a group still needs, and return their names. Later

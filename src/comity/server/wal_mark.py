@@ -1,0 +1,75 @@
+"""The file that records the sequence number of the last durable WAL frame.
+
+Recovery uses that number to tell a torn final write from lost data. It is updated after each fdatasync and
+before anything is acknowledged, so it survives the death of the process. The file is not synced, so the
+number may be too low after a power failure.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import sys
+
+MARK_FORMAT = b"%020d\n"
+MARK_BYTES = len(MARK_FORMAT % 0)
+OVERWRITING_FILE_SYSTEMS = frozenset({"ext4", "tmpfs"})
+"""The file systems that need no free space to overwrite an allocated block. Others may copy the block, and on
+a full disk a store to a mapped page would then kill the process with SIGBUS.
+"""
+_DIGIT_PAIRS = [int.from_bytes(b"%02d" % number, sys.byteorder) for number in range(100)]
+
+
+class WalMark:
+    """Updates the mark file at `path`, mostly without a system call.
+
+    Where that is safe, the number's last two digits are mapped into memory. They change in one aligned store,
+    so a killed process never leaves a mix of two numbers. The other digits change with `pwrite`.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+        self._mappable = file_system_type(self._fd) in OVERWRITING_FILE_SYSTEMS
+        self._last_digits = memoryview(b"")
+        self._mapped_until = 0
+        """The first sequence number whose leading digits differ from the file's; 0 without a mapping."""
+
+    def advance(self, sequence: int) -> None:
+        """Record `sequence`, which is no lower than the last. After an error, the older number stays."""
+        if sequence < self._mapped_until:
+            self._last_digits[0] = _DIGIT_PAIRS[sequence % 100]
+            return
+        try:
+            if os.pwrite(self._fd, MARK_FORMAT % sequence, 0) == MARK_BYTES and self._mappable:
+                if not self._last_digits:
+                    self._map()
+                self._mapped_until = sequence - sequence % 100 + 100
+        except OSError:
+            pass  # The older number is still true.
+
+    def _map(self) -> None:
+        # Allocate the block first: ext4 may keep a small file in its inode, and move it at the first store.
+        os.posix_fallocate(self._fd, 0, MARK_BYTES)
+        self._last_digits = memoryview(mmap.mmap(self._fd, MARK_BYTES))[-3:-1].cast("H")
+
+    def close(self) -> None:
+        """Unmap and close the file."""
+        self._mapped_until, self._mappable = 0, False
+        self._last_digits.release()  # This drops the only reference to the mapping.
+        os.close(self._fd)
+
+
+def file_system_type(fd: int) -> str:
+    """Return the type of the file system that holds an open file, or "" if it is unknown."""
+    device = os.fstat(fd).st_dev
+    wanted = f"{os.major(device)}:{os.minor(device)}"
+    with (
+        contextlib.suppress(OSError),
+        open("/proc/self/mountinfo", encoding="ascii", errors="replace") as file,
+    ):
+        for line in file:
+            mount, _, source = line.partition(" - ")
+            if mount.split(" ")[2:3] == [wanted]:
+                return source.partition(" ")[0]
+    return ""
