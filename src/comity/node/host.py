@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from comity.formats.frames import MAX_MESSAGES
 from comity.keyspaces.options import AnyProtocol
 from comity.node.assemble import Components, DriverHooks
 from comity.node.groups.local import LocalReplica, LogReplicaBase
-from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.messages import KIND_CORE
+from comity.node.runtime.outgoing_frames import pack_frames
 from comity.node.runtime.turn import Envelope, Turn
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica import NEVER, REASON_INVALID, Operation, Outcome, Record, Refused, TransferLeadership
@@ -65,8 +65,10 @@ class Host(Components):
         """Whether a graceful shutdown is complete."""
         self.deadline_ns = 0
         """The latest time at which the I/O driver must call `on_timer`."""
-        self._backlogged_groups = 0
-        """How many groups had entries left to apply at the end of the last turn."""
+        self._backlogged_groups: dict[int, None] = {}
+        """The scheduling keys of the groups that this turn leaves with entries to apply."""
+        self._apply_bytes = APPLY_BYTES_PER_TURN
+        """The bytes of log entries that each group may apply in one pass of this turn."""
         self._stop_deadline_ns = NEVER
         self._system_ms = 0
 
@@ -96,7 +98,8 @@ class Host(Components):
         `deadline_ns` may be earlier than necessary, so a call may find nothing to do.
         """
         self.scheduler.on_timer()
-        self.jobs.tick()
+        if self.jobs.needs_tick:
+            self.jobs.tick()
         self.context.timers.fire_due(self.context.now_ns)
         return self.has_work()
 
@@ -105,20 +108,14 @@ class Host(Components):
         context = self.context
         if (
             context.dirty_groups
-            or self.coordinator.has_pending_work
             or context.frames
-            or self.peers.links_changed
-            or context.stopping
+            or context.background_due
+            or self.coordinator.has_pending_work
             or self.clients.has_work
-            or self.jobs.has_ready_job
-            or context.offloaded_tasks
-            or context.engine_calls
-            or self.audit.lines
             or (self.wal.write_due and not self.disk.engine_stalled_reason)
-            or context.fatal_error is not None
         ):
             return True
-        self.deadline_ns = self._next_deadline()
+        self._update_deadline()
         return False
 
     # -- startup and shutdown
@@ -154,7 +151,7 @@ class Host(Components):
         """
         if self.context.stopping:
             return
-        self.context.stopping = True
+        self.context.stopping = self.context.background_due = True
         self.client_drain.begin()
         self._stop_deadline_ns = self.context.now_ns + STOP_GRACE_NS
         self.router.transfer_leaderships()
@@ -190,8 +187,8 @@ class Host(Components):
         self.disk.on_wal_written()
         if context.tracer.in_wal_write:
             context.tracer.on_wal_written()
-        for peer, (number, kind, body) in written.released:
-            context.send(peer, number, kind, body)
+        for peer, envelope in written.released:
+            context.frames.setdefault(peer, []).append(envelope)
         for number, count in written.counts.items():
             group = self.router.replicas.get(number)
             if group is not None:
@@ -238,45 +235,15 @@ class Host(Components):
 
     def turn(self) -> Turn:
         """Process all input since the last turn, and return the I/O that the driver must perform."""
-        context, clients, coordinator = self.context, self.clients, self.coordinator
-        now = context.now_ns
+        context, clients = self.context, self.clients
         context.admission_epoch += 1
-        backlogged: dict[int, None] = {}
-        share = APPLY_BYTES_PER_TURN // (self._backlogged_groups or 1)
         # Applying entries answers clients, whose queued commands then make more groups dirty.
-        for _ in range(PASSES_PER_TURN):
-            if clients.resumable:
-                self.client_input.resume()
-            if coordinator.has_pending_work:
-                coordinator.tick()
-            dirty, context.dirty_groups = context.dirty_groups, {}
-            if not dirty:
+        passes = PASSES_PER_TURN
+        while context.dirty_groups or clients.resumable or self.coordinator.has_pending_work:
+            if not passes:
                 break
-            for key in dirty:
-                group = self.router.by_schedule_key(key)
-                if group is None:
-                    continue  # The group was dropped after it was marked dirty.
-                if isinstance(group, LocalReplica):
-                    group.send_pending(now)
-                    self._apply_effects(group, now)
-                    if (
-                        group.committed_entries
-                        and (context.frames or self.wal.write_due)
-                        and group.defer_apply()
-                    ):
-                        # Send messages and write the WAL first: the leader waits for those, but not for this
-                        # apply.
-                        backlogged[key] = None
-                    elif group.apply(now, share):
-                        backlogged[key] = None
-                self.scheduler.schedule(group)
-            self.jobs.tick()
-            self.reconciler.tick()
-            if self.scripts.has_pending_work:
-                self.scripts.tick()
-            if self.blocked_clients.waiters:
-                self.blocked_clients.tick()
-        self._backlogged_groups = len(backlogged)
+            passes -= 1
+            self._run_groups()
         if context.stopping and not self.stopped:
             self._continue_stop()
         turn = Turn()
@@ -288,36 +255,82 @@ class Host(Components):
             self.disk.on_wal_write_started()
         if context.tracer.awaiting_wal_write and (turn.wal_write is not None or not self.wal.write_in_flight):
             context.tracer.on_wal_write_started(due=turn.wal_write is not None)
-        if context.frames:
-            frames, context.frames = context.frames, {}
+        if frames := context.frames:
+            context.frames = {}
             if context.events.unannounced:
                 context.events.announce_time(frames, self.peers.up)
-            turn.frames = self._pack_frames(frames)
+            turn.frames = pack_frames(frames, self.config.bounds.frame_bytes)
+        if context.background_due:
+            self._collect_background_io(turn)
+        if self._backlogged_groups:
+            self._apply_bytes = APPLY_BYTES_PER_TURN // len(self._backlogged_groups)
+            context.dirty_groups.update(self._backlogged_groups)
+            self._backlogged_groups = {}
+        else:
+            self._apply_bytes = APPLY_BYTES_PER_TURN
+        # If work is left over, ask for another turn immediately.
+        if context.dirty_groups or clients.resumable or self.coordinator.has_pending_work:
+            self.deadline_ns = context.now_ns
+        else:
+            self._update_deadline()
+        return turn
+
+    def _run_groups(self) -> None:
+        """Make one pass of a turn: dispatch the commands that can resume, run each group that has work, and
+        then the components that wait for applied entries.
+        """
+        context = self.context
+        if self.clients.resumable:
+            self.client_input.resume()
+        if self.coordinator.has_pending_work:
+            self.coordinator.tick()
+        dirty, context.dirty_groups = context.dirty_groups, {}
+        if not dirty:
+            return
+        now = context.now_ns
+        for key in dirty:
+            group = self.router.replicas.get(key)
+            if group is None:
+                # The group has no replica here, or was dropped after it was marked dirty.
+                if proxy := self.router.by_schedule_key(key):
+                    self.scheduler.schedule(proxy)
+                continue
+            group.send_pending(now)
+            self._apply_effects(group, now)
+            # Messages and the WAL write go first: the leader waits for those, but not for a large apply.
+            if (
+                group.committed_entries and (context.frames or self.wal.write_due) and group.defer_apply()
+            ) or group.apply(now, self._apply_bytes):
+                self._backlogged_groups[key] = None
+            self.scheduler.schedule(group)
+        if self.jobs.needs_tick:
+            self.jobs.tick()
+        if context.reconcile_due or self.default.machine.catalogue[0] != context.catalogue_version:
+            self.reconciler.tick()
+        if self.scripts.has_pending_work:
+            self.scripts.tick()
+        if self.blocked_clients.waiters:
+            self.blocked_clients.tick()
+
+    def _collect_background_io(self, turn: Turn) -> None:
+        """Add to `turn` the I/O that components announce with `NodeContext.background_due`."""
+        context = self.context
         turn.jobs = self.jobs.start_next_job()
-        if self.audit.lines:
-            turn.audit = self.audit.drain()
-        if context.offloaded_tasks:
-            turn.tasks, context.offloaded_tasks = context.offloaded_tasks, []
-        if context.engine_calls:
-            turn.engine_calls, context.engine_calls = context.engine_calls, []
+        turn.audit = self.audit.drain()
+        turn.tasks, context.offloaded_tasks = context.offloaded_tasks, []
+        turn.engine_calls, context.engine_calls = context.engine_calls, []
         if self.peers.links_changed:
             turn.links = self.peers.drain_links()
         turn.cluster_key = self.reconciler.cluster_key.poll_new_key()
-        # If work is left over, ask for another turn immediately.
-        if backlogged or clients.resumable or context.dirty_groups or coordinator.has_pending_work:
-            context.dirty_groups.update(backlogged)
-            self.deadline_ns = now
-        else:
-            self.deadline_ns = self._next_deadline()
-        return turn
+        context.background_due = context.stopping or context.fatal_error is not None
 
-    def _next_deadline(self) -> int:
-        deadline = min(self.jobs.deadline_ns(), self.context.timers.deadline_ns())
-        if self.context.stopping and self.context.now_ns < self._stop_deadline_ns:
-            # After the grace period only storage jobs remain, and an expired deadline would spin the loop.
-            deadline = min(deadline, self._stop_deadline_ns, self.client_drain.deadline_ns)
-        heap = self.scheduler.heap
-        return min(deadline, heap[0][0]) if heap else deadline
+    def _update_deadline(self) -> None:
+        context = self.context
+        timers_ns = context.timers.cached_deadline_ns or context.timers.deadline_ns()
+        self.deadline_ns = min(timers_ns, self.scheduler.heap[0][0])
+        # After the grace period only storage jobs remain, and an expired deadline would spin the loop.
+        if context.stopping and context.now_ns < self._stop_deadline_ns:
+            self.deadline_ns = min(self.deadline_ns, self._stop_deadline_ns, self.client_drain.deadline_ns)
 
     def _apply_effects(self, group: LocalReplica, now: int) -> None:
         """Move the output of a group's protocol core into the WAL, the outgoing frames and the apply queue.
@@ -326,32 +339,26 @@ class Host(Components):
         before them are durable.
         """
         effects = group.core.take(now)
-        records = group.drain_wal_records()
-        if records:
-            self.wal.add(group.number, records)
-        if not effects:
-            return
         number = group.number
-        encode = group.protocol.codec.encode
+        if group.keyed and (records := group.drain_wal_records()):
+            self.wal.add(number, records)
         if effects.write:
             self.wal.add(number, effects.write)
             if group.traced_entries:
                 group.on_wal_write(effects.write)
         # A message that is broadcast to several peers is encoded only once.
-        encoded: dict[int, bytes] = {}
+        envelopes: dict[int, Envelope] = {}
         for send in effects.send:
             key = id(send.message)
-            body = encoded.get(key)
-            if body is None:
-                body = encoded[key] = encode(send.message)
-            self.context.send(send.peer, number, messages.KIND_CORE, body)
+            if key not in envelopes:
+                envelopes[key] = (number, KIND_CORE, group.protocol.codec.encode(send.message))
+            self.context.frames.setdefault(send.peer, []).append(envelopes[key])
         for send in effects.send_durable:
             key = id(send.message)
-            body = encoded.get(key)
-            if body is None:
-                body = encoded[key] = encode(send.message)
-            if not self.wal.hold_until_durable(send.peer, (number, messages.KIND_CORE, body)):
-                self.context.send(send.peer, number, messages.KIND_CORE, body)
+            if key not in envelopes:
+                envelopes[key] = (number, KIND_CORE, group.protocol.codec.encode(send.message))
+            if not self.wal.hold_until_durable(send.peer, envelopes[key]):
+                self.context.frames.setdefault(send.peer, []).append(envelopes[key])
         if effects.apply:
             group.commit(effects.apply)
         for reply in effects.reply:
@@ -360,23 +367,6 @@ class Host(Components):
                 callback(reply.outcome)
         for request in effects.snapshot:
             group.snapshot(request)
-
-    def _pack_frames(self, frames: dict[int, list[Envelope]]) -> list[tuple[int, list[Envelope]]]:
-        """Pack each peer's envelopes into frames that respect the size and message count limits."""
-        limit = self.config.bounds.frame_bytes
-        result = []
-        for peer, envelopes in frames.items():
-            size = 0
-            part: list[Envelope] = []
-            for envelope in envelopes:
-                length = len(envelope[2]) + 16
-                if part and (size + length > limit or len(part) == MAX_MESSAGES):
-                    result.append((peer, part))
-                    part, size = [], 0
-                part.append(envelope)
-                size += length
-            result.append((peer, part))
-        return result
 
     def _checkpoint(self) -> list[tuple[int, Record]]:
         """Return the records with which a new WAL segment starts."""
@@ -407,4 +397,9 @@ class Host(Components):
         self.clients.check_invariants()
         assert not self.context.metrics.defects, "a command has shown a defect"
         self.blocked_clients.check()
-        self.context.timers.check()
+        context = self.context
+        context.timers.check()
+        assert context.reconcile_due or not self.reconciler.has_unfinished_work, "the reconciler is not due"
+        assert context.background_due or not (
+            context.offloaded_tasks or context.engine_calls or self.audit.lines or self.peers.links_changed
+        ), "background I/O was not announced"

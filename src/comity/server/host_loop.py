@@ -3,9 +3,9 @@
 Each loop callback passes an input event to the host. Before the loop sleeps, the host runs one turn: it
 processes all input that has arrived as one batch, and returns the I/O to perform, which is started at once.
 
-Input events and turns go through `HostLoop.enter`. Any exception there is treated as a broken invariant and
-stops the node, rather than risk a wrong reply. Queries such as those for status and metrics call the host
-directly.
+Input events and turns go through `HostLoop.enter`, `deliver` and `flush`. Any exception there is treated as
+a broken invariant and stops the node, rather than risk a wrong reply. Queries such as those for status and
+metrics call the host directly.
 """
 
 from __future__ import annotations
@@ -58,43 +58,56 @@ class HostLoop(ABC):
         try:
             return handler(*args)
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
-            self.fail(f"{type(error).__name__}: {error}", error)
+            self._fail_after(error)
             return None
 
     def deliver(self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
         """Pass an input event to the node: call `handler` as `enter` does, and then schedule the node to
         process the resulting work, or update its timer.
         """
-        return self.enter(self._deliver_and_schedule, handler, args)
-
-    def _deliver_and_schedule(self, handler: Callable[[*Args], Result], args: tuple[*Args]) -> Result:
-        answer = handler(*args)
-        if not self._turn_scheduled:
-            if self.host.has_work():
+        if self.fatal is not None:
+            return None
+        host = self.host
+        host.set_time(elapsed_ns(), time.time_ns() // 1_000_000)
+        try:
+            answer = handler(*args)
+            if self._turn_scheduled:
+                return answer
+            if host.has_work():
                 self._turn_scheduled = True
                 self.loop.call_soon(self.flush)
             else:
-                self.set_timer(self.host.deadline_ns)
+                self.set_timer(host.deadline_ns)
+        except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
+            self._fail_after(error)
+            return None
         return answer
 
     def flush(self) -> None:
         """Let the node process all input that has arrived, and perform the I/O that it produces."""
         self._turn_scheduled = False
-        self.enter(self._turn)
+        if self.fatal is not None:
+            return
+        host, now_ns = self.host, elapsed_ns()
+        host.set_time(now_ns, time.time_ns() // 1_000_000)
+        try:
+            if host.deadline_ns <= now_ns:
+                # Under continuous writes, each completion postpones `_on_immediate`, so timers fire here too.
+                host.on_timer()
+            self.execute_turn(host.turn())
+        except Exception as error:  # noqa: BLE001  # After half a turn, the node would wait for a write forever.
+            self._fail_after(error)
 
-    def _turn(self) -> None:
-        host = self.host
-        if host.deadline_ns <= host.context.now_ns:
-            # Under continuous writes, each completion postpones `_immediate`, so timers must also fire here.
-            host.on_timer()
-        # This runs inside `enter`: a half-executed turn would leave the node waiting for a write forever.
-        self.execute_turn(host.turn())
+    def _fail_after(self, error: Exception) -> None:
+        self.fail(f"{type(error).__name__}: {error}", error)
 
     def set_timer(self, deadline_ns: int) -> None:
         """Wake the host no later than the deadline.
 
         A timer that is set for an earlier time is kept, which is cheaper than re-arming it after every turn.
         """
+        if self._timer is not None and self._timer_ns <= deadline_ns > self.host.context.now_ns:
+            return
         now_ns = elapsed_ns()
         if deadline_ns <= now_ns:
             # Reschedule each time, so that this turn's socket writes leave before the next turn starts.
@@ -103,8 +116,6 @@ class HostLoop(ABC):
             self._immediate_wakeup = self.loop.call_soon(self._on_immediate)
             return
         if self._timer is not None:
-            if self._timer_ns <= deadline_ns:
-                return
             self._timer.cancel()
         self._timer_ns = deadline_ns
         # Round up to the loop's millisecond resolution, to avoid spinning during the last millisecond.

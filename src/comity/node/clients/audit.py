@@ -137,6 +137,7 @@ class AuditTrail:
         self._has_own_lines = self._has_own_lines or kind != HEAD
         name = _printable(user)
         self.lines.append(Line(self.context.wall_ms, kind, name, address, what[:MAX_TEXT_LENGTH], allowed))
+        self.context.background_due = True
 
     def record_commands(self, request: ClientRequest) -> None:
         """Log the commands of a request that `comity-audit-commands` selects, before they are executed."""

@@ -46,6 +46,11 @@ class AclLease:
         waiting for that.
         """
 
+    @property
+    def awaits_apply(self) -> bool:
+        """Whether a renewal waits for this node to apply the metadata log."""
+        return self._read_index >= 0
+
     def on_catalogue_changed(self) -> None:
         """Load the users of a new catalogue, and start or stop renewing the lease."""
         catalogue = self.metadata.catalogue
@@ -91,6 +96,7 @@ class AclLease:
     def _on_read_index(self, outcome: Outcome) -> None:
         if isinstance(outcome, ReadAt):
             self._read_index = outcome.index
+            self.context.reconcile_due = True
             self.tick()
         else:
             self.deadline_ns = self.context.now_ns + RETRY_NS
@@ -98,7 +104,7 @@ class AclLease:
 
     def tick(self) -> None:
         """Extend the lease once this node has applied the metadata log up to the renewal's read index. Call
-        once per event-loop iteration.
+        after applying entries, while `awaits_apply` is true.
         """
         if 0 <= self._read_index <= self.metadata.router.default.machine.applied:
             self._read_index = -1

@@ -130,6 +130,7 @@ class ClusterVersion:
         if self._is_compacting_format_1:
             self._format_1_compacted = self._format_1_entries.compact()
         self.is_up_to_date = self._format_1_compacted and self.context.format == self.newest_format
+        self.context.reconcile_due = True
         newest = self._next_format()
         if newest and self.context.now_ns >= max(self._retry_ns, self._earliest_upgrade_ns()):
             self._retry_ns = self.context.now_ns + RETRY_NS

@@ -47,6 +47,7 @@ class DirectoryIdentities:
         # An older release would drop the field when it rewrites the catalogue. An embedded node has no peers.
         supported = self.context.format >= WITH_ENTRY_FORMATS and not self.peers.config.embedded
         self.has_unrecorded_names = supported and bool(self._names_missing_from(self.metadata.catalogue))
+        self.context.reconcile_due = True
         self._retry_ns = 0
 
     def tick(self) -> None:

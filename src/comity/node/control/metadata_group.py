@@ -172,6 +172,7 @@ class MetadataGroup:
             has_started is None,
         )
         self.pending_changes.append(change)
+        self.context.reconcile_due = True
         self.context.timers.invalidate(TimerId.CATALOGUE)
         self._attempt_change(change)
 

@@ -149,8 +149,8 @@ class CatalogueReconciler:
 
     def tick(self) -> None:
         """Apply a new catalogue to this node, check whether the node has caught up since its start, and
-        confirm the catalogue version to the controller once older requests have finished. Call once per
-        event-loop iteration.
+        confirm the catalogue version to the controller once older requests have finished. Call after the
+        groups have run, if there is a new catalogue or `NodeContext.reconcile_due` is set.
         """
         if self.config.charters_only:
             return
@@ -170,6 +170,21 @@ class CatalogueReconciler:
             self._changed_groups.clear()
             self._schedule_report()
         self._advance_pending_work()
+        self.context.reconcile_due = self.has_unfinished_work
+
+    @property
+    def has_unfinished_work(self) -> bool:
+        """Whether `tick` may have something to do even without a new catalogue."""
+        return bool(
+            not self.metadata.ready
+            or self.acl_lease.awaits_apply
+            or self.confirmed_version < self.metadata.version
+            or self.metadata.pending_changes
+            or self.cluster_key.needs_proposal
+            or not self.cluster_version.is_up_to_date
+            or self.identities.has_unrecorded_names
+            or self.static_keyspaces.missing_keyspaces
+        )
 
     def _advance_pending_work(self) -> None:
         """Advance unfinished control plane work: pending catalogue changes, proposing the cluster key, format
@@ -256,6 +271,7 @@ class CatalogueReconciler:
         if version == self.metadata.version:
             return
         self.context.timers.invalidate(TimerId.CATALOGUE)
+        self.context.reconcile_due = self.context.background_due = True  # The cluster key may be new.
         catalogue, changed = self._decoder.read(data)
         for handle in self.router.byzantine_replicas.values():
             if catalogue.refers_to_group(handle.number):

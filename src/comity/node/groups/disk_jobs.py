@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
 from comity.node.runtime.turn import Job
 from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
@@ -28,6 +29,8 @@ RETRY_NS = 1_000_000_000
 """The delay before the first retry of a failed job. It doubles up to `RETRY_MAX_NS`."""
 RETRY_MAX_NS = 16_000_000_000
 
+MEASUREMENTS_PER_FLUSH = 64
+"""How often the size of the unflushed rows is measured while `NodeLimits.flush_bytes` are applied."""
 SCATTERED_RATIO = 8
 """If the unflushed rows are at least this many times as large as the writes that changed them, the writes
 count as small updates scattered over many rows.
@@ -71,6 +74,8 @@ class StorageJobs:
     """Called when a flush has copied the dirty keys and is queued."""
     disk_full: bool = False
     """Whether the engine cannot write because the disk is full."""
+    needs_tick: bool = False
+    """Whether the event loop must call `tick` after the groups have run."""
     _last_job_id: int = 0
     _queued_jobs: deque[_QueuedJob] = field(default_factory=deque)
     _low_priority_reads: deque[_QueuedJob] = field(default_factory=deque)
@@ -93,6 +98,8 @@ class StorageJobs:
     """Whether the next `tick` must check if a flush or a sync is needed, even if none is due yet."""
     _applied_bytes: int = 0
     """Bytes applied since the last flush began."""
+    _check_at_bytes: int = 0
+    """The value of `_applied_bytes` below which more writes cannot change the decision to flush."""
     _measured_at_bytes: int = 0
     """The value of `_applied_bytes` when the size of the unflushed rows was last measured."""
     _flushing_bytes: int = 0
@@ -106,9 +113,19 @@ class StorageJobs:
     _finished: bool = False
     """Whether the final sync of a graceful shutdown is done."""
 
+    def __post_init__(self) -> None:
+        self.context.timers.register_computed(TimerId.STORAGE_JOBS, self.tick, self.deadline_ns)
+
+    def _reschedule(self) -> None:
+        """Tell the event loop that the queue or a deadline has changed."""
+        self.context.timers.invalidate(TimerId.STORAGE_JOBS)
+        if self.has_ready_job:
+            self.context.background_due = True
+
     def add(self, kind: str, run: Callable[[], None], then: Callable[[], None]) -> None:
         """Queue a job; `then` runs on the loop once it is done."""
         self._queued_jobs.append(_QueuedJob(kind, run, then))
+        self._reschedule()
 
     @property
     def has_ready_job(self) -> bool:
@@ -122,6 +139,7 @@ class StorageJobs:
         work = self._queued_jobs.popleft()
         self._last_job_id += 1
         self._running = (self._last_job_id, work)
+        self._reschedule()
         return [Job(self._last_job_id, work.kind, lambda: self._attempt(work))]
 
     def _attempt(self, work: _QueuedJob) -> None:
@@ -141,6 +159,7 @@ class StorageJobs:
             return
         work = self._running[1]
         self._running = None
+        self._reschedule()
         if error is not None:
             self._fail(error)
             return
@@ -159,6 +178,7 @@ class StorageJobs:
     def retry_now(self) -> None:
         """Retry the failed job without further delay, because disk space has become available."""
         self._retry_at_ns, self._retry_delay_ns = 0, RETRY_NS
+        self._reschedule()
 
     def _fail(self, error: str) -> None:
         self.context.fail(f"the storage engine failed: {error}")
@@ -173,6 +193,8 @@ class StorageJobs:
         self.disk_full = error.full
         self._retry_at_ns = self.context.now_ns + self._retry_delay_ns
         self._retry_delay_ns = min(2 * self._retry_delay_ns, RETRY_MAX_NS)
+        self.needs_tick = True
+        self._reschedule()
 
     def _recover_engine(self) -> bool:
         """Try to make the engine writable again. This runs on the event loop, so there are no concurrent
@@ -197,7 +219,7 @@ class StorageJobs:
         node would start the replica again without some of its votes and acknowledged writes.
         """
         self._erasures.append(_QueuedJob("erase", run, then))
-        self.on_applied()
+        self._request_flush_check()
 
     # -- flush, sync, compact
 
@@ -206,20 +228,28 @@ class StorageJobs:
         interval.
         """
         self._applied_bytes += size
-        self._flush_check_needed = True
+        if self._applied_bytes >= self._check_at_bytes:
+            self._request_flush_check()
+
+    def _request_flush_check(self) -> None:
+        self._flush_check_needed = self.needs_tick = True
         if self._flush_due_ns == NEVER:
             self._flush_due_ns = self.context.now_ns + self.context.bounds.flush_interval_ns
+            self._reschedule()
 
     def flush_soon(self) -> None:
         """Make a flush due now, because a caller waits for the engine to have the applied state."""
         self._flush_due_ns = self.context.now_ns
+        self.needs_tick = True
+        self._reschedule()
 
     def on_wal_written(self) -> None:
         """After a WAL write, start a sync of the storage engine if much of the WAL would have to be replayed
         after a crash. Applying entries triggers the same check, but the write may finish long after the last
         apply.
         """
-        if not self._flushing and self.unsynced_bytes >= self.context.bounds.log_bytes // 4:
+        unsynced_bytes = self.wal.bytes_written - self._wal_bytes_at_sync
+        if unsynced_bytes >= self.context.bounds.log_bytes // 4 and not self._flushing:
             self._flush_check_needed = True
             self.tick()
 
@@ -254,6 +284,20 @@ class StorageJobs:
         """Start a flush, a sync or a low-priority snapshot read that is due, and report a stalled engine to
         `DiskHealth`.
         """
+        self._start_due_jobs()
+        self.needs_tick = bool(self._write_error or self._low_priority_reads)
+        bounds = self.context.bounds
+        if self._flush_due_ns == NEVER:
+            self._check_at_bytes = 0  # The next write starts the flush interval.
+        elif self._flushing:
+            self._check_at_bytes = NEVER  # The end of the flush requests a check.
+        else:
+            self._check_at_bytes = min(
+                self._measured_at_bytes + bounds.flush_bytes // MEASUREMENTS_PER_FLUSH, bounds.unflushed_bytes
+            )
+        self._reschedule()
+
+    def _start_due_jobs(self) -> None:
         bounds = self.context.bounds
         late = self.context.now_ns >= self._flush_due_ns
         if self._low_priority_reads and self.context.now_ns >= self._next_low_priority_ns:
@@ -270,7 +314,10 @@ class StorageJobs:
             return
         self._flush_check_needed = False
         dirty = 0
-        if late or self._applied_bytes - self._measured_at_bytes >= bounds.flush_bytes // 64:
+        if (
+            late
+            or self._applied_bytes - self._measured_at_bytes >= bounds.flush_bytes // MEASUREMENTS_PER_FLUSH
+        ):
             self._measured_at_bytes = self._applied_bytes
             dirty = self._dirty_bytes()
         # Syncing bounds the recovery time: the WAL is replayed at about 100,000 commands per second.
@@ -311,7 +358,7 @@ class StorageJobs:
         snapshot. With `sync`, the job also makes them durable.
         """
         self._flushing = True
-        self._flush_due_ns = NEVER
+        self._flush_due_ns, self._check_at_bytes = NEVER, 0
         self._flushing_bytes, self._applied_bytes, self._measured_at_bytes = self._applied_bytes, 0, 0
         flushes = []
         for group in self.replicas.values():
@@ -335,7 +382,7 @@ class StorageJobs:
         def then() -> None:
             self._flushing = False
             self._flushing_bytes = 0
-            self.on_applied()  # More may have been applied during the flush.
+            self._request_flush_check()  # More may have been applied during the flush.
             for group, job in flushes:
                 group.machine.end_flush(job)
                 self.context.dirty_groups[group.key] = None  # It may have waited for this to apply more.
@@ -408,6 +455,8 @@ class StorageJobs:
         (self._queued_jobs if urgent else self._low_priority_reads).append(
             _QueuedJob("snapshot-read", run, then)
         )
+        self.needs_tick = True
+        self._reschedule()
 
     def _start_low_priority(self) -> None:
         """Queue the next low-priority snapshot read. The pause after it is proportional to the time that it

@@ -261,7 +261,7 @@ class Peers:
         """
         for node, formats in self.formats_by_node.items():
             if node not in self.members and self.format_rejection(node, formats) and self.links.pop(node, ""):
-                self.links_changed = True
+                self.links_changed = self.context.background_due = True
 
     def directory_rejection(self, peer: NodeId, incarnation: int, directory: str) -> str:
         """Return a rejection if a peer has come back with a different or an outdated data
@@ -336,7 +336,7 @@ class Peers:
                 links.setdefault(member.node, member.peer)
         if links != self.links:
             self.links = links
-            self.links_changed = True
+            self.links_changed = self.context.background_due = True
         self.members = frozenset(self.router.default.core.members.everyone())
         self._current_and_former_members.update(self.members)
         for peer, (_, directory) in self._handshakes.items():

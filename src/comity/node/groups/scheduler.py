@@ -17,9 +17,10 @@ class GroupScheduler:
     def __init__(self, context: NodeContext, directory: KeyRouter) -> None:
         self.context = context
         self.router = directory
-        self.heap: list[tuple[int, int]] = []
+        self.heap: list[tuple[int, int]] = [(NEVER, 0)]
         """Pairs of a deadline and a group's key. Each group has an entry at or before its real deadline.
-        Entries that are too early are harmless, so postponing a deadline costs nothing."""
+        Entries that are too early are harmless, so postponing a deadline costs nothing. The initial entry
+        is never due, so the heap is never empty."""
 
     def schedule(self, group: ActiveGroup) -> None:
         """Add a heap entry for the group if its deadline is now earlier than its existing entry."""
@@ -41,7 +42,7 @@ class GroupScheduler:
     def on_timer(self) -> None:
         """Wake the groups whose deadlines have passed."""
         now_ns, heap = self.context.now_ns, self.heap
-        while heap and heap[0][0] <= now_ns:
+        while heap[0][0] <= now_ns:
             deadline_ns, key = heappop(heap)
             group = self.router.by_schedule_key(key)
             if group is None or deadline_ns != group.scheduled_ns:

@@ -79,6 +79,13 @@ class NodeContext:
         self.stopping = False
         self.drained = False
         """Whether shutdown has finished draining clients, so that new commands are rejected."""
+        self.background_due = True
+        """Whether the next turn must look for the I/O that most turns do not have: storage jobs, thread pool
+        tasks, calls to external backends, audit lines, peer links, the cluster key and shutdown. A component
+        sets this when it has such work, so that no turn has to ask for it.
+        """
+        self.reconcile_due = True
+        """Whether the reconciler has unfinished work, which it continues whenever a group has run."""
         self.dirty_groups: dict[int, None] = {}
         """The scheduling keys (see `GroupHandle`) of the groups that have work in this turn, as an ordered
         set.
@@ -139,6 +146,7 @@ class NodeContext:
     def fail(self, reason: str) -> None:
         """Tell the I/O driver to stop this node, because continuing could lose or corrupt data."""
         self.fatal_error = reason
+        self.background_due = True
 
     def report_internal_error(self, error: Exception, **fields: object) -> None:
         """Log and count an internal error in a command.
@@ -161,6 +169,7 @@ class NodeContext:
         self._last_task_id += 1
         self.task_callbacks[self._last_task_id] = then
         self.offloaded_tasks.append((self._last_task_id, work))
+        self.background_due = True
 
     def call_engine(
         self,
@@ -172,6 +181,7 @@ class NodeContext:
         """Have the I/O driver run `call` on the external backend at `url`, then call `done` or `failed`."""
         # One queue holds calls with different result types. The signature has matched `done` to `call`.
         self.engine_calls.append(EngineCall(url, call, cast("Callable[[object], None]", done), failed))
+        self.background_due = True
 
     def random_bytes(self, size: int) -> bytes:
         """Return `size` pseudorandom bytes. They are unpredictable only if `HostConfig.entropy` is set."""
@@ -183,7 +193,4 @@ class NodeContext:
 
     def send(self, peer: NodeId, group: int, kind: int, body: bytes | memoryview) -> None:
         """Queue a message in this turn's frame to a peer."""
-        frame = self.frames.get(peer)
-        if frame is None:
-            frame = self.frames[peer] = []
-        frame.append((group, kind, body))
+        self.frames.setdefault(peer, []).append((group, kind, body))

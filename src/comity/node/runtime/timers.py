@@ -15,6 +15,7 @@ from comity.replica import NEVER
 class TimerId(IntEnum):
     """The timers of a node. Timers that are due together fire in this order."""
 
+    STORAGE_JOBS = auto()
     CATALOGUE = auto()
     SENTINEL = auto()
     SUBSCRIPTION_FEED = auto()
@@ -74,6 +75,8 @@ class TimerQueue:
         """
         self._earliest_ns: int | None = None
         """The minimum of all deadlines, or None if one has changed since the last scan."""
+        self.cached_deadline_ns = 0
+        """The result of `deadline_ns` while it is known to be current, and otherwise 0."""
 
     def register(self, name: TimerId, callback: Callable[[], None]) -> Timer:
         """Add a timer that is not due until its owner sets a deadline."""
@@ -92,11 +95,12 @@ class TimerQueue:
         """
         self.register(name, callback)
         self._computed[name] = deadline
-        self._stale.add(name)
+        self.invalidate(name)
 
     def invalidate(self, name: TimerId) -> None:
         """Report that the deadline of a computed timer may have changed."""
         self._stale.add(name)
+        self.cached_deadline_ns = 0
 
     def deadline_ns(self) -> int:
         """Return the earliest deadline, or `NEVER`."""
@@ -105,11 +109,13 @@ class TimerQueue:
                 self._recompute(name)
         if self._earliest_ns is None:
             self._earliest_ns = min([timer.deadline_ns for timer in self._timers.values()], default=NEVER)
+        if not self._stale:
+            self.cached_deadline_ns = self._earliest_ns
         return self._earliest_ns
 
     def fire_due(self, now_ns: int) -> None:
         """Call each timer that is due, once. A callback can make a later timer due in the same call."""
-        if not self._stale and now_ns < self.deadline_ns():
+        if now_ns < self.cached_deadline_ns or (not self._stale and now_ns < self.deadline_ns()):
             return
         for name, timer in self._timers.items():
             if name in self._stale:
@@ -117,7 +123,7 @@ class TimerQueue:
             if now_ns >= timer.deadline_ns:
                 timer.callback()
                 if name in self._computed:
-                    self._stale.add(name)
+                    self.invalidate(name)
 
     def check(self) -> None:
         """Raise `AssertionError` if the deadline of a computed timer has changed without `invalidate`."""
@@ -131,3 +137,4 @@ class TimerQueue:
 
     def _on_change(self) -> None:
         self._earliest_ns = None
+        self.cached_deadline_ns = 0

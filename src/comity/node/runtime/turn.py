@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgspec
@@ -54,26 +54,25 @@ class EngineCall(NamedTuple):
     failed: Callable[[EngineError], None]
 
 
-@dataclass(slots=True)
-class Turn:
+class Turn(msgspec.Struct):
     """The I/O that results from one turn, like etcd's `Ready`. The fields may be handled in any order."""
 
     # The (peer, envelopes) of each frame to send. A frame for a disconnected peer may be dropped.
-    frames: list[tuple[int, list[Envelope]]] = field(default_factory=list)
+    frames: list[tuple[int, list[Envelope]]] = []
     wal_write: WalWrite | None = None
     # The (connection, bytes) to send, in order for each connection.
-    replies: list[tuple[int, bytes]] = field(default_factory=list)
+    replies: list[tuple[int, bytes]] = []
     # The connections to close once their replies are flushed.
-    close: list[int] = field(default_factory=list)
+    close: list[int] = []
     # The paused connections to read from again.
-    resume: list[int] = field(default_factory=list)
-    jobs: list[Job] = field(default_factory=list)
+    resume: list[int] = []
+    jobs: Sequence[Job] = ()
     # The (task ID, function) pairs to run off the loop in any order. Report each with `Host.on_task_done`,
     # even if it raised.
-    tasks: list[tuple[int, Callable[[], object]]] = field(default_factory=list)
+    tasks: Sequence[tuple[int, Callable[[], object]]] = ()
     engine_calls: Sequence[EngineCall] = ()
     # The lines to append to the audit log. Report the result with `AuditTrail.on_written`.
-    audit: list[Line] = field(default_factory=list)
+    audit: Sequence[Line] = ()
     # If not None, the complete set of peers to stay connected to, as node ID -> host:port.
     links: dict[int, str] | None = None
     # If not empty, the new shared secret for peer handshakes, which the driver must store.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -39,18 +38,8 @@ def test_large_requests_go_in_separate_log_entries(through_leader: bool) -> None
     cluster = Cluster(3, bounds=bounds)
     leader = cluster.elect()
     node = leader if through_leader else leader % 3 + 1
-    largest = 0
-    for host in cluster.hosts.values():
-        send = host.context.send
-
-        def recording_send(
-            peer: int, group: int, kind: int, body: bytes | memoryview, send: Callable[..., None] = send
-        ) -> None:
-            nonlocal largest
-            largest = max(largest, len(body))
-            send(peer, group, kind, body)
-
-        host.context.send = recording_send  # type: ignore[method-assign]
+    sizes = []
+    cluster.turned = lambda _, turn: sizes.extend(len(body) for _, frame in turn.frames for *_, body in frame)
     connection = cluster.connect(node)
     requests = b"".join(encode(("SET", name, b"x" * 3000)) for name in "abcd")
     send_in_pieces(cluster, node, connection, requests, 512)
@@ -58,7 +47,7 @@ def test_large_requests_go_in_separate_log_entries(through_leader: bool) -> None
     assert cluster.received(node, connection) == b"+OK\r\n" * 4
     # An append may carry several entries, but no entry holds two of these batches.
     assert all(len(entry.payload) < 4000 for entry in entries_of(cluster.hosts[leader]))
-    assert largest > 3000
+    assert max(sizes) > 3000
 
 
 def entries_of(host: Host) -> list[Any]:
