@@ -27,6 +27,7 @@ from comity.protocols.raft.messages import (
 )
 from comity.protocols.raft.options import RaftOptions
 from comity.protocols.raft.quiescence import Quiescence
+from comity.protocols.raft.read_quorum import FALLBACK_NS, ReadQuorum
 from comity.protocols.raft.records import hard_state_record, recover
 from comity.protocols.raft.transfer import LeadershipTransfer
 from comity.replica import (
@@ -98,6 +99,7 @@ class RaftCore(LoggedCore):
         )
         self.followers.members = encode_members(context.members)
         self.rounds = HeartbeatRounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)
+        self.read_quorum = ReadQuorum(self.rounds)
         number = context.stream("raft.reads").word() >> 3
         self.read_index = ReadIndexClient(disk, ReadIndex, number, options.retry_ns, options.election_ns)
         self.conf_changes = ConfChanges(options, self.configurations, self.followers)
@@ -147,6 +149,8 @@ class RaftCore(LoggedCore):
         if elections.role is LEADER:
             if now_ns >= self.rounds.deadline_ns:
                 self.tick(now_ns)
+            if now_ns >= self.read_quorum.deadline_ns:
+                self.start_round(now_ns)
             if now_ns >= self.transfer.deadline_ns:
                 self.transfer.abort()
             if now_ns >= self.rounds.commit_deadline_ns:
@@ -163,7 +167,12 @@ class RaftCore(LoggedCore):
         """The earliest deadline of the timers that apply to the current role."""
         if self.elections.role is LEADER:
             rounds = self.rounds
-            return min(rounds.deadline_ns, rounds.commit_deadline_ns, self.transfer.deadline_ns)
+            return min(
+                rounds.deadline_ns,
+                rounds.commit_deadline_ns,
+                self.transfer.deadline_ns,
+                self.read_quorum.deadline_ns,
+            )
         return min(self.elections.deadline_ns, self.read_index.retry_ns)
 
     def take(self, now_ns: int) -> Effects:
@@ -288,6 +297,7 @@ class RaftCore(LoggedCore):
         for request in self.rounds.drain():
             self.reply(request, Refused(REASON_NO_LEADER, "leadership was lost"))
         self.rounds.end()
+        self.read_quorum.clear()
         self.followers.clear()
         self.log.matched = self.log.commit
         self.first_index = 0
@@ -297,6 +307,7 @@ class RaftCore(LoggedCore):
 
         A node that is being removed gets entries until its removal commits, so that it learns of it.
         """
+        self.read_quorum.peers.clear()
         self.followers.set_followers(
             now_ns, sorted(self.configurations.everyone() | {self.node}), self.log.last + 1
         )
@@ -354,8 +365,7 @@ class RaftCore(LoggedCore):
             and not rounds.read_round
             and self.may_serve_reads()
         ):
-            rounds.begin_reads()
-            self.start_round(now_ns)
+            self.start_read_round(now_ns)
         followers.replicate(now_ns, self.log.last)
         rounds.announce_commit(now_ns, self.options.eager_commit)
 
@@ -493,13 +503,15 @@ class RaftCore(LoggedCore):
         if self.rounds.quorum_timed_out(now_ns, timeout_ns) and self.options.check_quorum:
             self.context.note("raft.no_quorum", term=self.elections.term)
             self.elections.become_follower(now_ns, self.elections.term, 0)
+            self.read_quorum.clear()
             return
         self.start_round(now_ns, self.quiescence.should_propose(now_ns))
         self.followers.retransmit(now_ns, self.log.last)
         self.transfer.send_timeout_now()
 
     def start_round(self, now_ns: int, quiet: bool = False) -> None:
-        """Start a heartbeat round and count the leader's own acknowledgement."""
+        """Start a heartbeat round among all followers and count the leader's own acknowledgement."""
+        self.read_quorum.clear()
         self.rounds.start(now_ns, quiet)
         self.followers.progress[self.node].round = self.rounds.round
         if len(self.configurations.members.voters) == 1:  # Any other quorum needs a follower's reply.
@@ -541,6 +553,10 @@ class RaftCore(LoggedCore):
             peer.round = message.round
             if message.round > self.rounds.confirmed_round:
                 self.confirm_quorum_round()
+                if not self.rounds.read_round:  # No read waits for a round in flight.
+                    self.read_quorum.deadline_ns = NEVER
+                    if not self.read_quorum.peers and message.round == self.rounds.confirmed_round:
+                        self.read_quorum.select(now_ns, self.members)
         if message.quiet:
             self.quiescence.on_agreement(sender, message.round)
 
@@ -554,6 +570,17 @@ class RaftCore(LoggedCore):
             self.read_index.waiting_reads.append(request)
         else:
             self.reply(request, Refused(REASON_NO_LEADER, "no leader is known"))
+
+    def start_read_round(self, now_ns: int) -> None:
+        """Start the heartbeat round that confirms the waiting reads."""
+        rounds, read_quorum = self.rounds, self.read_quorum
+        rounds.begin_reads()
+        if read_quorum.peers:
+            read_quorum.deadline_ns = now_ns + FALLBACK_NS
+            rounds.start_among(now_ns, read_quorum.peers)
+            self.followers.progress[self.node].round = rounds.round
+        else:
+            self.start_round(now_ns)
 
     def may_serve_reads(self) -> bool:
         """Return True once an entry of this term is committed.
@@ -764,7 +791,8 @@ class RaftCore(LoggedCore):
         if elections.role is not LEADER:
             if not log.commit <= log.matched:
                 return f"commit {log.commit} <= matched {log.matched}"
-            if rounds.deadline_ns != NEVER or self.transfer.target or self.followers.peers:
+            timer_ns = min(rounds.deadline_ns, self.read_quorum.deadline_ns)
+            if timer_ns != NEVER or self.transfer.target or self.followers.peers:
                 return "a non-leader has leader state"
             return (
                 "reads are in flight without a leader"

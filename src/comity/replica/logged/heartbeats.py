@@ -107,6 +107,12 @@ class HeartbeatRounds:
         self.round_sent_times_ns.append(now_ns)
         self.send_commit(self.followers.peers, self.round, *more)
 
+    def start_among(self, now_ns: int, peers: list[Progress]) -> None:
+        """Start a round by sending a heartbeat only to `peers`."""
+        self.round += 1
+        self.round_sent_times_ns.append(now_ns)
+        self.send_commit(peers, self.round)
+
     def sent_ns(self, number: int) -> int:
         """Return the send time of round `number`, or `LONG_AGO_NS` if it is no longer recorded."""
         try:
