@@ -12,6 +12,8 @@ request. Chunks that may contain these take the Python path.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from typing import Any
 
 import hiredis
 
@@ -63,6 +65,21 @@ REQUEST_TOO_LARGE = (
 TOO_MANY_ARGUMENTS = (
     b"-ERR request has more than %d arguments (bounds.request_arguments): nothing was done; split it\r\n"
 )
+
+SINGLE_BYTES, SINGLE_ARGUMENTS = 8 << 10, 32
+"""The limits on a request that `parse_single` accepts."""
+_SINGLE_LINES = 2 * SINGLE_ARGUMENTS + 1
+_pack: Callable[[Any], bytes] = hiredis.pack_command  # Its stub allows only tuples of one item.
+
+
+def parse_single(data: bytes) -> list[bytes] | None:
+    """Return the command if `data` is exactly one small array of two or more strings without line ends in
+    them, otherwise None. The result is right if encoding it gives `data` again.
+    """
+    if len(data) > SINGLE_BYTES:
+        return None
+    args = data.split(b"\r\n", _SINGLE_LINES)[2::2]
+    return args if len(args) > 1 and _pack(tuple(args)) == data else None
 
 
 class RequestParser:
@@ -136,6 +153,16 @@ class RequestParser:
     def pending_bytes(self) -> int:
         """The buffered bytes of an incomplete command: at most `max_request_bytes` plus one line."""
         return len(self._buffer)
+
+    @property
+    def accepts_single(self) -> bool:
+        """Whether `feed` would return any command that `parse_single` returns, and keep its state."""
+        return (
+            not self._buffer
+            and self.error is None
+            and self._fast_bytes >= SINGLE_BYTES
+            and self.max_arguments >= SINGLE_ARGUMENTS
+        )
 
     def feed(self, data: bytes) -> list[list[bytes]]:
         """Return the commands that `data` completes. Malformed input sets `error` instead of raising."""

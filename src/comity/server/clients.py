@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import cast
 
+from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.connection import MASTER
 from comity.server.host_loop import HostLoop
 from comity.server.lingering_close import close_after_input
@@ -53,14 +54,15 @@ class Client(asyncio.Protocol):
         self.port.on_connect(self)
 
     def data_received(self, data: bytes) -> None:
-        """Pass input to the node, and pause reading if the node asks for that.
+        """Pass input to the node, together with that of other clients if it is small."""
+        chunks = self.port.chunks
+        if chunks is None or self.number in chunks or len(data) > SINGLE_BYTES:
+            self.port.receive_now(self.number, data)
+        else:
+            chunks[self.number] = data
 
-        Pausing cannot wait until the node next processes its input, because the loop could read megabytes
-        before then.
-        """
-        driver = self.port.driver
-        if driver.deliver(driver.host.client_input.on_data, self.number, data) and self.transport is not None:
-            self.transport.pause_reading()
+    def eof_received(self) -> None:
+        self.port.on_end_of_input(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.port.on_disconnect(self)
@@ -143,6 +145,10 @@ class ClientPort:
         self.clients: dict[int, Client | Loopback] = {}
         self.slow_readers: dict[int, SlowReader] = {}
         """The clients whose write buffers are full, by connection ID."""
+        self.chunks: dict[int, bytes] | None = None
+        """The input that is being collected in this iteration of the event loop, by connection ID. It is None
+        until the iteration's first input, which does not wait.
+        """
         self._next_connection_id = 1
         self._unchecked_bytes = 0
         """The bytes written to slow readers since the last check."""
@@ -232,9 +238,49 @@ class ClientPort:
 
     def on_disconnect(self, client: Client | Loopback) -> None:
         """Unregister a closed client."""
+        self._deliver_collected(client.number)
         self.slow_readers.pop(client.number, None)
         if self.clients.pop(client.number, None) is not None:
             self.driver.enter(self.driver.host.client_input.on_disconnect, client.number)
+
+    # -- input
+
+    def receive_now(self, number: int, data: bytes) -> None:
+        """Pass a client's input to the node without delay, behind any that was collected from it.
+
+        Large or repeated input cannot wait for the end of the iteration, because the loop could read
+        megabytes before the node asks for a pause.
+        """
+        if self.chunks is None:
+            self.chunks = {}
+            # This comes before the turn that the input schedules, so the collected input joins that turn.
+            self.driver.loop.call_soon(self._end_collecting)
+        elif number in self.chunks:
+            data = self.chunks.pop(number) + data
+        self._deliver({number: data})
+
+    def on_end_of_input(self, client: Client) -> None:
+        """Send the replies that are ready, before the transport of a half-closed connection closes."""
+        self._deliver_collected(client.number)
+        if self.driver.host.clients.has_work:
+            self.driver.flush()
+
+    def _deliver_collected(self, number: int) -> None:
+        """Pass on the input that was collected from a client that will send no more."""
+        if self.chunks and number in self.chunks:
+            self.driver.deliver(self.driver.host.client_input.on_data, number, self.chunks.pop(number))
+
+    def _end_collecting(self) -> None:
+        chunks, self.chunks = self.chunks, None
+        if chunks:
+            self._deliver(chunks)
+
+    def _deliver(self, chunks: dict[int, bytes]) -> None:
+        """Pass input to the node, and pause reading from the clients that the node names."""
+        for number in self.driver.deliver(self.driver.host.client_input.on_chunks, chunks) or ():
+            client = self.clients.get(number)
+            if isinstance(client, Client) and client.transport and not client.transport.is_closing():
+                client.transport.pause_reading()
 
     # -- replies
 

@@ -71,7 +71,7 @@ class FakeHost:
     def turn(self) -> Turn:
         return self.turns.pop(0) if self.turns else Turn()
 
-    def on_data(self, connection: int, data: bytes) -> None:
+    def on_chunks(self, connection: int, data: bytes) -> None:
         self.calls.append(("data", connection, data))
 
     def on_connect(
@@ -338,7 +338,9 @@ def test_assertion_error_in_turn_stops_node() -> None:
     assert asyncio.run(main()) == "AssertionError: two leaders of one term"
 
 
-@pytest.mark.parametrize("handler", ["on_connect", "on_data", "on_disconnect", "on_writable", "on_job_done"])
+@pytest.mark.parametrize(
+    "handler", ["on_connect", "on_chunks", "on_disconnect", "on_writable", "on_job_done"]
+)
 def test_assertion_error_in_any_input_handler_stops_node(handler: str) -> None:
     def breaks(*given: object) -> None:
         raise AssertionError("counted twice")

@@ -31,6 +31,7 @@ class CommandInfo:
         "failed",
         "first_key",
         "has_nested_replies",
+        "is_direct",
         "is_flush",
         "is_range_command",
         "kind",
@@ -93,6 +94,13 @@ class CommandInfo:
         """Which of a group's `cached_rejections` applies to the command: `ADDS` for a write that may add
         data, otherwise the command's kind.
         """
+        self.is_direct = (
+            command.first_key == 1
+            and self.kind != LOCAL
+            and not (self.may_block or self.runs_script or self.may_name_database or self.is_range_command)
+            and command.name != b"DUMP"  # It may have to extend the timeouts first.
+        )
+        """Whether the command starts with a key and needs only its group, as `DirectDispatch` requires."""
 
     def blocks_with(self, args: list[bytes]) -> bool:
         """Return whether a command with the `blocking` flag may block with these arguments. XREAD, for

@@ -250,6 +250,39 @@ class Connection(msgspec.Struct, eq=False):
     """For an internal connection, the callback that consumes `output`. It is called at the end of each turn
     in which the connection was answered. A client has one during `ClientManager.hold_output`.
     """
+    is_plain: bool = False
+    """Whether the connection is known to satisfy `uses_no_features`, with at most one command outstanding,
+    which `DirectDispatch` has submitted. Whatever may end that clears this flag.
+    """
+
+    def uses_no_features(self) -> bool:
+        """Return whether this client has no buffered input, and no state that affects how its next command is
+        dispatched or answered, other than its user, database, protocol and consistency level.
+        """
+        return self.parser.accepts_single and not (
+            self.queue
+            or self.multi_commands is not None
+            or self.multi_bytes
+            or self.executing_commands
+            or self.reply_filter
+            or self.subscriptions
+            or self.tracking
+            or self.suppressed_replies
+            or self.pushes_after_reply
+            or self.trace
+            or self.trace_parent
+            or self.is_uncounted
+            or self.on_output
+            or self.deferred
+            or self.paused
+            or self.closing
+            or self.final_error
+        )
+
+    def become_plain(self) -> bool:
+        """Recompute and return `is_plain`. No command may be outstanding."""
+        self.is_plain = self.uses_no_features()
+        return self.is_plain
 
     def add_outstanding(self, mode: int, group_id: int, count: int = 1) -> None:
         """Record that `count` more commands of kind `mode` (`LOG` or `READ`) are outstanding in a replication
@@ -279,6 +312,7 @@ class Connection(msgspec.Struct, eq=False):
     def discard_input(self) -> None:
         """Discard all input that has not been dispatched, including an open transaction."""
         self.queue.clear()
+        self.is_plain = False
         if self.proxied_group == NO_GROUP:
             self.parser = RequestParser()
         self.partial_bytes = 0

@@ -25,6 +25,7 @@ from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
 from comity.node.clients.parked import ParkedClients
 from comity.node.clients.pause import Pause
+from comity.node.clients.plain_replies import deliver_plain
 from comity.node.clients.probe_traffic import is_probe_command
 from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.trace_sampler import TraceSampler
@@ -83,6 +84,8 @@ class ClientManager:
         self._large_buffers: dict[int, Connection] = {}
         """The connections that exceeded `UNCOUNTED_INPUT_BYTES` at the last check."""
         self._connections_to_flush: list[Connection] = []
+        self._plain_replies: list[tuple[int, bytes]] = []
+        """The replies to plain connections, by connection number. They precede any `Connection.output`."""
         self.parked = ParkedClients(context, self._mark_resumable, self.answer)
         """The clients whose next command waits for migrating or locked keys."""
         self.sampler = TraceSampler(context, self.parked.parked_since_ns, key_size)
@@ -161,7 +164,7 @@ class ClientManager:
 
     def defer(self, connection: Connection) -> None:
         """Suspend a connection until the next turn, when the I/O driver has reported any backpressure."""
-        connection.deferred = True
+        connection.deferred, connection.is_plain = True, False
         self._deferred[connection.number] = connection
 
     def hold_output(self, connection: Connection) -> None:
@@ -175,7 +178,7 @@ class ClientManager:
             connection.deferred = True
             self._deferred.pop(connection.number, None)
 
-        connection.on_output = suspend
+        connection.on_output, connection.is_plain = suspend, False
 
     def release_output(self, connection: Connection) -> None:
         """End `hold_output`."""
@@ -195,7 +198,7 @@ class ClientManager:
         """Whether dispatch must wait until the pending replies are handed to the I/O driver, because the
         previous turn already deferred connections for producing too much output.
         """
-        return self._read_budget_exhausted and bool(self._connections_to_flush)
+        return self._read_budget_exhausted and bool(self._connections_to_flush or self._plain_replies)
 
     # -- replies
 
@@ -275,6 +278,13 @@ class ClientManager:
             group_histogram = metrics.group_histogram(requests[0].connection.group_id)
             group_histogram.observe(now - requests[0].arrived_ns, len(replies))
             group_histogram.failed += sum([reply[:1] == b"-" for reply in replies]) if failed else 0
+        if (
+            not failed
+            and len(requests) == len(replies)
+            and (len(requests) > 1 or (requests and requests[0].connection.is_plain))
+            and deliver_plain(requests, replies, self._plain_replies, self.stats, now, slow_ns)
+        ):
+            return
         info, histogram = None, metrics.sync
         plain_get = inspects = False
         several = len(requests) > 1
@@ -448,7 +458,7 @@ class ClientManager:
         in `ParkedClients` instead of retrying immediately.
         """
         connection.outstanding -= len(commands)
-        connection.covered_reads = 0
+        connection.covered_reads, connection.is_plain = 0, False
         whole, connection.original_command = connection.original_command, None
         if not (connection.closed or connection.closing):
             at = connection.requeued_count
@@ -512,13 +522,19 @@ class ClientManager:
     def has_work(self) -> bool:
         """Whether the next turn has work to do for clients."""
         return bool(
-            self._connections_to_flush or self.resumable or self._deferred or self._connections_to_unpause
+            self._plain_replies
+            or self._connections_to_flush
+            or self.resumable
+            or self._deferred
+            or self._connections_to_unpause
         )
 
     def collect_output(self, turn: Turn) -> None:
         """Add to `turn` the pending replies and the connections to close or to resume reading from, and reset
         the per-turn state.
         """
+        if self._plain_replies:
+            turn.replies, self._plain_replies = [*turn.replies, *self._plain_replies], []
         for connection in self._connections_to_flush:
             connection.flush_scheduled = False
             if connection.trace is not None:
@@ -551,6 +567,9 @@ class ClientManager:
         """Assert the invariants of all connections."""
         for connection in self.connections.values():
             assert connection.outstanding >= 0, f"connection {connection.number} was answered too often"
+            assert not connection.is_plain or (
+                connection.uses_no_features() and connection.outstanding < 2
+            ), f"connection {connection.number} is wrongly marked as plain"
             assert connection.outstanding or connection.mode == IDLE, (
                 f"connection {connection.number} waits for nothing in mode {connection.mode}"
             )

@@ -50,6 +50,15 @@ class TraceSampler:
         """End the span of a closed connection, if it has one."""
         self._end_span(connection, "client disconnected")
 
+    def count_down(self, requests: list[ClientRequest]) -> None:
+        """Count requests of one command each, whose connections are not traced, and sample those due."""
+        while len(requests) >= self.countdown and requests:
+            passed = max(self.countdown, 1)
+            self.countdown -= passed
+            self.sample(requests[passed - 1])
+            requests = requests[passed:]
+        self.countdown -= len(requests)
+
     def sample(self, request: ClientRequest) -> None:
         """Before a request executes, count it for hot key detection if a sample is due, and start its span if
         it is to be traced.
@@ -86,7 +95,7 @@ class TraceSampler:
     ) -> ActiveSpan:
         span = self.tracer.begin(name.upper(), parent, began_ns, client=connection.address or "local")
         span.ends_at_answered_commands = connection.answered_commands
-        connection.trace = span
+        connection.trace, connection.is_plain = span, False
         return span
 
     def on_slow(self, request: ClientRequest) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from comity.formats import resp
@@ -10,6 +11,7 @@ from comity.node.clients.connection import MASTER, Connection
 from comity.node.clients.ids import client_id
 from comity.node.clients.manager import READ_BYTES_PER_TURN, UNCOUNTED_INPUT_BYTES, ClientManager
 from comity.node.clients.traffic import TrafficMeter
+from comity.node.dispatch.direct import DirectDispatch
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INTERNAL_ERROR, OVERLOADED
@@ -34,10 +36,12 @@ class ClientInput:
     traffic: TrafficMeter
 
     def __post_init__(self) -> None:
+        self.direct = DirectDispatch(self.dispatcher.admission, self.dispatcher.router)
         self.context.settings.watch(self._update_limits)
 
     def _update_limits(self) -> None:
         for connection in self.clients.connections.values():
+            connection.is_plain = False
             if not connection.parser.unauthenticated:
                 self.context.request_limits.apply_to(connection.parser)
 
@@ -47,6 +51,7 @@ class ClientInput:
         A command's deadline starts when the command leaves the queue.
         """
         clients = self.clients
+        connection.is_plain = False
         limit, traced = clients.bounds.connection_commands, clients.sampler
         while connection.queue and not connection.deferred and connection.outstanding < limit:
             if clients.pause.until_ns and clients.pause.hold_if_paused(
@@ -120,15 +125,30 @@ class ClientInput:
 
     def on_data(self, number: int, data: bytes) -> bool:
         """Parse and dispatch bytes from a client. Return True if reading must pause."""
+        return bool(self.on_chunks({number: data}))
+
+    def on_chunks(self, chunks: Mapping[int, bytes]) -> list[int]:
+        """Parse and dispatch the bytes that have arrived together, by connection number. Return the
+        connections from which reading must pause.
+        """
+        if self.context.now_ns >= self.traffic.next_sample_ns:
+            self.traffic.sample()
+        declined = self.direct.submit(chunks)
+        if not declined:
+            return []
+        return [number for number, args in declined if self._enqueue(number, chunks[number], args)]
+
+    def _enqueue(self, number: int, data: bytes, args: list[bytes] | None) -> bool:
+        """Pass bytes through a connection's parser and queue. `args` is their only command, if that is known.
+        Return True if reading must pause.
+        """
         connection = self.clients.connections.get(number)
         if connection is None or connection.closing or connection.final_error is not None:
             return False
-        now_ns = connection.last_input_ns = self.context.now_ns
-        if now_ns >= self.traffic.next_sample_ns:
-            self.traffic.sample()
+        connection.last_input_ns, connection.is_plain = self.context.now_ns, False
         parser, queue = connection.parser, connection.queue
         before = connection.partial_bytes
-        commands = parser.feed(data)
+        commands = [args] if args else parser.feed(data)
         partial = connection.partial_bytes = parser.pending_bytes
         connection.received_bytes += len(data)
         if commands:
@@ -221,7 +241,7 @@ class ClientInput:
             return
         connection.writable = ok
         if not ok:
-            connection.paused = True
+            connection.paused, connection.is_plain = True, False
         else:
             self.clients.resumable[number] = connection
 

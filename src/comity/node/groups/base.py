@@ -64,6 +64,8 @@ class GroupHandle:
     """Whether this is a local replica that replicates each key separately, without a log."""
     validates_commands = False
     """Whether each command must pass `check_command` before it is added to a batch."""
+    takes_direct_commands = False
+    """Whether `DirectDispatch` may pass commands to `submit_all`."""
     swap_epoch = 0
     """A number that increases when a SWAPDB of the group's database begins or ends. A request that was routed
     under another number may be misrouted.
@@ -163,6 +165,17 @@ class GroupHandle:
     @abc.abstractmethod
     def submit(self, request: ClientRequest) -> None:
         """Execute a batch of commands from one connection, and deliver the replies in order."""
+
+    def has_room_for(self, count: int) -> bool:
+        """Return whether this many small commands can be submitted before `rejection` must be asked again."""
+        return False
+
+    def submit_all(self, requests: list[ClientRequest]) -> None:
+        """Submit writes, or linearizable reads, that have the same name and RESP version. Each request has
+        one command, and its connection has nothing outstanding.
+        """
+        for request in requests:
+            self.submit(request)
 
     def has_key(self, key: bytes) -> bool:
         """Return whether a replica on this node has a key."""

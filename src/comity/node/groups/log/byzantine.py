@@ -39,6 +39,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
     core: ByzantineCore
     machine: ByzantineStateMachine
     combines_batches = False  # The protocol orders each batch as a request of its own.
+    takes_direct_commands = False
 
     def __init__(
         self,

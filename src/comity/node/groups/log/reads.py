@@ -84,6 +84,19 @@ class ReadPipeline:
             self.clients.read_bytes += log.machine.visited_bytes
             self.clients.answer_reads(connection, request.commands, replies)
 
+    def submit_all(self, requests: list[ClientRequest]) -> None:
+        """Queue linearizable reads for the next ReadIndex round, as described at `GroupHandle.submit_all`."""
+        group_id = self.replica.number
+        for request in requests:
+            connection = request.connection
+            connection.mode = READ
+            connection.group_id = group_id
+            connection.outstanding = 1
+            connection.pending_reads = request
+        self.awaiting_round += requests
+        if len(self.awaiting_round) >= self.context.bounds.commands_waiting:
+            self.replica.admission_epoch = STALE_EPOCH
+
     def _min_read_index(self) -> int:
         """Return the log index that covers the keys migrated into this group, which reads must wait for, or 0
         once it is applied.

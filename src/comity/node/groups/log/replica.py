@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
@@ -64,6 +65,7 @@ class LogReplica(LogReplicaBase):
 
     combines_batches = True
     """Whether one log entry may hold several batches of commands."""
+    takes_direct_commands = True
 
     def __init__(
         self,
@@ -116,6 +118,20 @@ class LogReplica(LogReplicaBase):
         pipeline = self.reads if request.mode == READ else self.writes
         pipeline.submit(request)
         if not pipeline.held:  # Otherwise the event that they wait for schedules a turn.
+            self.context.dirty_groups[self.key] = None
+
+    def has_room_for(self, count: int) -> bool:
+        bounds, writes = self.bounds, self.writes
+        return (
+            max(writes.waiting_commands, len(self.reads.awaiting_round)) + count <= bounds.commands_waiting
+            and writes.waiting_bytes + count * SINGLE_BYTES <= bounds.waiting_bytes
+        )
+
+    def submit_all(self, requests: list[ClientRequest]) -> None:
+        self.submitted_commands += len(requests)
+        pipeline = self.reads if requests[0].mode == READ else self.writes
+        pipeline.submit_all(requests)
+        if not pipeline.held:
             self.context.dirty_groups[self.key] = None
 
     def can_pipeline(self, connection: Connection, kind: int) -> bool:

@@ -35,6 +35,7 @@ SLOW_BATCH_BYTES = 2 << 20
 """A larger batch is resent late during a `TimeoutExtension`, because a duplicate costs as much to log."""
 
 _is_sent = attrgetter("sent")
+_size = attrgetter("size")
 
 
 class BatchBuilder(msgspec.Struct, eq=False):
@@ -167,6 +168,30 @@ class WritePipeline:
             self.close_batch(builder)
         if self.waiting_commands >= bounds.commands_waiting:
             self.replica.admission_epoch = STALE_EPOCH  # Make admission notice that the queue is full.
+
+    def submit_all(self, requests: list[ClientRequest]) -> None:
+        """Add commands to the open batch, as described at `GroupHandle.submit_all`."""
+        builder, bounds, group_id = (
+            self.builders[requests[0].connection.protocol],
+            self.bounds,
+            self.replica.number,
+        )
+        commands, size = builder.commands, builder.size + sum(map(_size, requests))
+        if size >= bounds.batch_bytes or len(commands) + len(requests) >= bounds.batch_commands:
+            for request in requests:
+                self.submit(request)
+            return
+        for request in requests:
+            connection = request.connection
+            connection.mode = LOG
+            connection.group_id = group_id
+            connection.outstanding = 1
+            commands += request.commands
+        builder.requests += requests
+        builder.size = size
+        self.waiting_commands += len(requests)
+        if self.waiting_commands >= bounds.commands_waiting:
+            self.replica.admission_epoch = STALE_EPOCH
 
     def _split(self, request: ClientRequest, builder: BatchBuilder) -> BatchBuilder:
         """Split a large client request over as many batches as it needs, and return the last, open one."""

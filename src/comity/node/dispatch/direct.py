@@ -1,0 +1,135 @@
+"""Direct dispatch: from the bytes of many clients to the open batch of a group, without their queues.
+
+Most input is one keyed command from a client that has nothing outstanding and uses no feature that changes
+how it is dispatched or answered (see `Connection.is_plain`). Such commands are sorted by group and name, and
+each sort is checked, counted and submitted once.
+
+This path never rejects a command and never makes one wait. It leaves every such decision to `Dispatcher`, by
+declining the command before it has changed anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from comity.formats.requests import parse_single
+from comity.node.clients.command_info import READ, CommandInfo
+from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.manager import READ_BYTES_PER_TURN
+from comity.node.dispatch.admission import Admission
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.router import KeyRouter
+from comity.replica import LINEARIZABLE
+
+Declined = list[tuple[int, list[bytes] | None]]
+"""The connections whose input takes the general path, each with its command if that is already parsed."""
+
+_Alike = tuple[GroupHandle, bytes, int, int, str]
+"""What commands share if they are checked together: the group, the name, the argument count, the RESP
+version and the requested consistency level.
+"""
+_Arrival = tuple[Connection, list[bytes], int]
+"""A command with its connection and its size in bytes."""
+
+
+class DirectDispatch:
+    """Submits the commands of plain connections straight to the local log replicas."""
+
+    def __init__(self, admission: Admission, router: KeyRouter) -> None:
+        self.admission = admission
+        self.router = router
+        self.context = admission.context
+        self.clients = admission.clients
+
+    def submit(self, chunks: Mapping[int, bytes]) -> Declined:
+        """Submit the commands that need no queue from `chunks`, which maps connection numbers to input."""
+        clients = self.clients
+        if (
+            clients.pause.until_ns
+            or clients.rate_limiter.has_rate_limits
+            or clients.read_bytes >= READ_BYTES_PER_TURN
+            or clients.command_index.format != self.context.format
+        ):
+            return [(number, None) for number in chunks]
+        connections, tables = clients.connections, self.router.tables
+        declined: Declined = []
+        sorts: dict[_Alike, list[_Arrival]] = {}
+        for number, data in chunks.items():
+            connection = connections.get(number)
+            if (
+                connection is None
+                or connection.outstanding
+                or (args := parse_single(data)) is None
+                or not (connection.is_plain or connection.become_plain())
+            ):
+                declined.append((number, None))
+                continue
+            table = tables[connection.database]
+            group = table.sole_owner or table.route_key(args[1])
+            if not group.takes_direct_commands:
+                declined.append((number, args))
+                continue
+            alike = group, args[0], len(args), connection.protocol, connection.level
+            if alike in sorts:
+                sorts[alike].append((connection, args, len(data)))
+            else:
+                sorts[alike] = [(connection, args, len(data))]
+        for (group, name, length, _, requested), arrivals in sorts.items():
+            info = clients.command_index.find(name)
+            level = requested or group.level
+            if info is not None and self._admits(group, info, length, level, arrivals):
+                self._submit_alike(group, info, level, arrivals, declined)
+            else:
+                declined += [(connection.number, args) for connection, args, _ in arrivals]
+        return declined
+
+    def _admits(
+        self, group: GroupHandle, info: CommandInfo, length: int, level: str, arrivals: list[_Arrival]
+    ) -> bool:
+        """Return whether `Dispatcher` would submit each of these commands to `group` now, apart from ACLs."""
+        if not (info.is_direct and info.min_args <= length <= info.max_args):
+            return False
+        if not (info.single_key or length == 2 or self.router.tables[arrivals[0][0].database].sole_owner):
+            return False  # Only the first key has been routed.
+        if info.kind == READ and level != LINEARIZABLE:
+            return False  # These reads run at once, so the limit on reply bytes applies between them.
+        if group.admission_epoch != self.context.admission_epoch:
+            self.admission.refresh_rejections(group)
+        return (
+            group.cached_rejections[info.admission_class] is None
+            and level in group.guarantees.levels
+            and not group.has_locks
+            and (len(arrivals) == 1 or group.has_room_for(len(arrivals)))
+        )
+
+    def _submit_alike(
+        self, group: GroupHandle, info: CommandInfo, level: str, arrivals: list[_Arrival], declined: Declined
+    ) -> None:
+        """Submit the admitted commands that their users may run, and add the others to `declined`."""
+        clients, now_ns, name, kind = self.clients, self.context.now_ns, info.name, info.kind
+        requests = []
+        for connection, args, size in arrivals:
+            if connection.needs_acl_check and not self._is_permitted(connection, info, args):
+                declined.append((connection.number, args))
+                continue
+            connection.last_input_ns = now_ns
+            connection.last_command = name
+            connection.received_bytes += size
+            requests.append(ClientRequest(connection, group, info, kind, level, [args], now_ns, size))
+        if not requests:
+            return
+        info.calls += len(requests)
+        clients.sampler.count_down(requests)
+        if clients.monitor.monitors:
+            for request in requests:
+                clients.monitor.broadcast(request)
+        if clients.audit.audited_commands:
+            for request in requests:
+                clients.audit.record_commands(request)
+        group.submit_all(requests)
+
+    def _is_permitted(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
+        try:
+            return self.admission.access.denial(connection, info, args) is None
+        except Exception:  # noqa: BLE001 - the general path reports the bug, and closes only this client
+            return False
