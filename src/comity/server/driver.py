@@ -163,12 +163,13 @@ class AsyncioDriver(HostLoop):
 
     def _on_appended(self, write: WalWrite) -> None:
         took_ns = self.files.sync_ns
-        self.host.metrics.observe_sync(took_ns)
+        self.host.metrics.sync.observe(took_ns)
         self._unchecked_bytes += len(write.data)
         if write.creates:
             self._manage_space(write)
         else:
-            self._sync_policy.observe(write.sequence, took_ns)
+            if took_ns >= self._sync_policy.relevant_from_ns:
+                self._sync_policy.observe(write.sequence, took_ns)
             if self._unchecked_bytes >= SPACE_CHECK_BYTES or self.files.low_space_reason:
                 self._manage_space(write)
         # Run the turn immediately, because acknowledgements are waiting for this write.

@@ -6,6 +6,8 @@ INLINE_SYNC_NS = 4_000_000
 """While the average fsync latency is below this, the WAL is synced on the event loop, which is cheaper than
 handing the write to a thread.
 """
+FAST_SYNC_NS = 1_000_000
+"""While the average is below this, an fsync that is also below it cannot change the decision."""
 SYNCS_TO_AVERAGE = 8
 """Each fsync has a weight of one over this number in the moving average of fsync latency."""
 STALL_NS = 100_000_000
@@ -22,6 +24,8 @@ class SyncPolicy:
     def __init__(self) -> None:
         self.inline = True
         """Whether the next write should be synced on the event loop."""
+        self.relevant_from_ns = FAST_SYNC_NS
+        """The latency from which a write must be passed to `observe`."""
         self._average_ns = 0
         self._last_stall = -STALL_MEMORY_WRITES
         self._on_thread_until = 0
@@ -34,3 +38,4 @@ class SyncPolicy:
             self._last_stall = sequence
         self._average_ns += (took_ns - self._average_ns) // SYNCS_TO_AVERAGE
         self.inline = self._average_ns < INLINE_SYNC_NS and sequence >= self._on_thread_until
+        self.relevant_from_ns = FAST_SYNC_NS if self.inline and self._average_ns < FAST_SYNC_NS else 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
@@ -280,6 +281,34 @@ def test_fast_disk_syncs_inline_and_slow_disk_in_thread() -> None:
         driver.flush()
         assert ("written", 3) not in host.calls, "a slow disk is synced in a thread"
         await until(lambda: ("written", 3) in host.calls)
+
+    run(body)
+
+
+def test_disk_space_is_checked_and_preallocated_as_the_wal_grows() -> None:
+    async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
+        driver.headroom = SimpleNamespace(low_space_reason=lambda resuming=False: "nearly full")
+        disk.needs_preallocation, disk.extend = True, lambda: disk.calls.append(("extend", None))
+        half = bytes(driver_module.SPACE_CHECK_BYTES // 2)
+        for sequence in (1, 2):
+            assert ("low", "nearly full") not in host.calls
+            host.turns = [Turn(wal_write=WalWrite(sequence, "1.wal", half, False))]
+            driver.flush()
+        assert ("low", "nearly full") in host.calls
+        await until(lambda: ("extend", None) in disk.calls)
+
+    run(body)
+
+
+def test_timer_fires_while_a_write_hangs_on_the_thread() -> None:
+    async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
+        released = threading.Event()
+        disk.append = lambda order: released.wait(20)
+        host.turns = [write(1, creates=True)]
+        host.deadline_ns = elapsed_ns() + 50_000_000
+        driver.flush()
+        await until(lambda: ("wake",) in host.calls)
+        released.set()
 
     run(body)
 

@@ -9,7 +9,8 @@ def writes_on_thread(latencies_ms):
     policy, count = SyncPolicy(), 0
     for sequence, took_ms in enumerate(latencies_ms, 1):
         count += not policy.inline
-        policy.observe(sequence, int(took_ms * 1e6))
+        if took_ms * 1e6 >= policy.relevant_from_ns:
+            policy.observe(sequence, int(took_ms * 1e6))
     return count
 
 

@@ -116,10 +116,6 @@ class Metrics:
                 del self.groups[next(iter(self.groups))]
         return found
 
-    def observe_sync(self, duration_ns: int) -> None:
-        """Record the duration of a WAL append with its fdatasync."""
-        self.sync.observe(duration_ns)
-
     def error(self, reply: bytes, times: int = 1) -> None:
         """Count an error reply under its error code. Once 64 codes are known, new ones are ignored."""
         word = reply[1:33].split(b" ", 1)[0].split(b"\r", 1)[0].decode("latin-1")

@@ -106,18 +106,18 @@ class WriteAheadLog:
         """Whether all segments must be kept, because they hold records of groups that are not running."""
         self.frames_recovered = 0
         self.bytes_written = 0
-        self.frames_written = 0
         self._recovered: dict[int, list[Record]] = {}
         self._segments: list[_Segment] = []
         self._current: _Segment | None = None
-        self._next_sequence = 1
+        self._last_sequence = 0
+        """The sequence number of the newest frame, which may be in flight."""
+        self._recovered_sequence = 0
         self.write_due = False
         """Whether there is something to write and no write is in flight."""
         self.queued_bytes = 0
         """The size of the records queued for the next write."""
         self._open_batch = Batch()
         self._inflight: Batch | None = None
-        self._inflight_sequence = 0
         self._record_count_by_group: dict[int, int] = {}
         self._forgotten: dict[int, None] = {}
         self._new_segment_due = False
@@ -151,12 +151,12 @@ class WriteAheadLog:
                     segment.record_index(group, index)
                     log._restore(segment, group, index, record)
             log._segments.append(segment)
-            log._next_sequence = expected if expected is not None else 1
+            log._last_sequence = scan.frames[-1].sequence
         if not log._segments and ordered:
             # Every segment is torn. Do not go back to sequence numbers that may have been used.
-            log._next_sequence = max(wal.first_sequence(name) for name, _ in ordered)
+            log._last_sequence = max(wal.first_sequence(name) for name, _ in ordered) - 1
         log.unnumbered = log.format == FIRST and any(each.unnumbered for each in log._segments)
-        end = log._next_sequence - 1
+        end = log._recovered_sequence = log._last_sequence
         if end < durable:
             name = log._segments[-1].name if log._segments else wal.segment_name(1)
             size = log._segments[-1].size if log._segments else 0
@@ -290,8 +290,7 @@ class WriteAheadLog:
         self._open_batch = Batch()
         self.write_due = False
         self.queued_bytes = 0
-        sequence = self._inflight_sequence = self._next_sequence
-        self._next_sequence = sequence + 1
+        sequence = self._last_sequence = self._last_sequence + 1
         segment = self._current
         if segment is not None and segment.size < segment_bytes:
             creates = False
@@ -306,7 +305,6 @@ class WriteAheadLog:
         data = wal.encode_frame(sequence, batch.records, None if self.cipher is None else self.cipher.encrypt)
         segment.size += len(data)
         self.bytes_written += len(data)
-        self.frames_written += 1
         return WalWrite(sequence, segment.name, data, creates, removes)
 
     def _start_segment(
@@ -329,14 +327,14 @@ class WriteAheadLog:
                     segment.highest_index_by_group.pop(group, None)
         # The new boot records supersede queued ones, which may name an earlier format.
         batch.records = head + [record for record in batch.records if record[0] != HOST_GROUP]
-        self._current = _Segment(wal.segment_name(self._inflight_sequence), unnumbered=self.unnumbered)
+        self._current = _Segment(wal.segment_name(self._last_sequence), unnumbered=self.unnumbered)
         removes = () if self.pinned else self._drop_unneeded_segments(compacted)
         self._segments.append(self._current)
         return self._current, removes
 
     def on_written(self, sequence: int) -> Batch | None:
         """Complete the write in flight and return its batch. Return None if `sequence` is not that write."""
-        if sequence != self._inflight_sequence:
+        if sequence != self._last_sequence:
             return None
         batch, self._inflight = self._inflight, None
         self.write_due = True if self._open_batch.records else self._new_segment_due
@@ -370,6 +368,11 @@ class WriteAheadLog:
     def forgotten_groups(self) -> Sequence[int]:
         """The IDs of the permanently dropped groups that were passed to `forget`, in that order."""
         return tuple(self._forgotten)
+
+    @property
+    def frames_written(self) -> int:
+        """How many writes were started since the node started."""
+        return self._last_sequence - self._recovered_sequence
 
     @property
     def current_segment_bytes(self) -> int:

@@ -58,6 +58,7 @@ def test_records_of_all_groups_share_one_write_and_are_recovered_in_order() -> N
         Record(3, b"d"),
     ]
     assert again.take_recovered(6) == [Record(1, b"c")]
+    assert (journal.frames_written, again.frames_written) == (2, 0)
 
 
 def test_only_one_write_is_in_flight_and_the_rest_waits_for_the_next() -> None:
