@@ -72,7 +72,7 @@ class FakeHost:
     def turn(self) -> Turn:
         return self.turns.pop(0) if self.turns else Turn()
 
-    def on_chunks(self, connection: int, data: bytes) -> None:
+    def on_data(self, connection: int, data: bytes) -> None:
         self.calls.append(("data", connection, data))
 
     def on_connect(
