@@ -11,7 +11,7 @@ from comity.formats.versions import SUPPORTED, WITH_DATABASES
 from comity.store.client_sessions import SessionTable
 from comity.store.engines import Engine
 from comity.store.errors import CommandError
-from comity.store.expiry import ExpiryIndex
+from comity.store.expiry import READ_AHEAD, ExpiryIndex
 from comity.store.layout import ABSENT, FAMILY_FIELDS, Cell
 from comity.store.limits import MAX_STRING_BYTES
 from comity.store.ordered_index import OrderedIndex
@@ -338,13 +338,18 @@ class CommandContext(WriteBackCache):
         """Return a mutable version of the collection at a key, or a new empty one. Call `save` after changing
         it.
         """
-        value = self.value(key, kind)
+        value: Value | None
+        value, _, expires_ms = self.dirty.get(key) or self.load(key)
         if value is None:
-            self.delete(key)  # The key may be expired but not yet reclaimed.
             return new_value(kind, self.rows)
+        if expires_ms and expires_ms <= self.now_ms:
+            self.delete(key)
+            return new_value(kind, self.rows)
+        if value.__class__ is not Value or value.kind is not kind:
+            raise CommandError(WRONG_TYPE)
         if value.epoch != self.rows.epoch:
             value = value.writable()
-        if kind is HASH and 0 < (value.metadata or 0) <= self.now_ms:
+        if value.metadata and kind is HASH and value.metadata <= self.now_ms:
             drop_expired(value, self.now_ms, len(value.trees[2]))
             self.save(key, value)
             return self.for_update(key, kind)
@@ -367,7 +372,10 @@ class CommandContext(WriteBackCache):
             if self.changes.enabled:
                 self.changes.touch(key, old, old)
             return  # Already saved by this entry. A later entry updates its weight.
-        self.store(key, (value, self.index, old[2]))
+        if old[0] is value and key in self.dirty and not self.changes.enabled:
+            self.dirty[key] = (value, self.index, old[2])
+        else:
+            self.store(key, (value, self.index, old[2]))
         if old[0] is None:
             self.keys += 1
             if self.ordered_index is not None:
@@ -435,6 +443,36 @@ class CommandContext(WriteBackCache):
         """Delete up to `limit` expired keys, earliest first, stopping at a locked key. Return the number
         deleted.
         """
+        first = self.expiry.first()
+        if first is None or first[0] > self.now_ms:
+            return 0
+        if self.txns:
+            return self._reclaim_until_locked(limit)
+        count = 0
+        while count < limit and (due := self.expiry.take_due(self.now_ms, min(limit - count, READ_AHEAD))):
+            self._delete_expired([key for _, key in due])
+            count += len(due)
+        return count
+
+    def _delete_expired(self, keys: list[bytes]) -> None:
+        """Delete expired keys that have already been taken out of the expiry index."""
+        deletions, index, erase = self.last_deletion_by_bucket, self.index, self.erase
+        for key in keys:
+            data = erase(key)[0]
+            if data.__class__ is not bytes:
+                self._free_value(key, data)
+                if data.kind.may_be_empty:
+                    self.signal_ready(key)  # Wake clients blocked on the deleted stream.
+            deletions[xxh3_64_intdigest(key) % WATCH_BUCKETS] = index
+        if self.ordered_index is not None:
+            for key in keys:
+                self.ordered_index.remove(key)
+        self.keys -= len(keys)
+        client_keys = len(keys) - sum(map(is_probe_key, keys))
+        self.expired_key_count += client_keys
+        self.changes.expired_keys += client_keys
+
+    def _reclaim_until_locked(self, limit: int) -> int:
         for count in range(limit):
             first = self.expiry.first()
             if first is None or first[0] > self.now_ms or self.txns.blocks(first[1:], writes=True):

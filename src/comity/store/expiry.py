@@ -6,7 +6,10 @@ find the earliest), the entries removed, and the same two sets for a flush in pr
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections.abc import Callable
 from heapq import heapify, heappop, heappush
+from itertools import filterfalse, islice
 
 from comity.store import layout
 from comity.store.engines import Engine
@@ -92,6 +95,40 @@ class ExpiryIndex:
         below = self._first_stored_entry()
         return below if first is None or (below is not None and below < first) else first
 
+    def take_due(self, now_ms: int, limit: int) -> list[Entry]:
+        """Remove and return up to `limit` of the earliest entries that expire by `now_ms`, in order.
+
+        A call stops at the end of what was read ahead from the engine. Only an empty result means that no
+        entry is due.
+        """
+        self._first_stored_entry()
+        ahead, position = self._read_ahead_entries, self._read_ahead_position
+        stored = ahead[position : position + limit]
+        end = (now_ms + 1, b"")
+        if stored:  # Stored entries beyond these may precede those in the heaps.
+            end = min(end, (stored[-1][0], stored[-1][1] + b"\0"))
+        added, removed = self.added, self.removed
+        recent = _pop_before(self._heap, end, limit, added.__contains__)
+        flushing = _pop_before(self._flushing_heap, end, limit, lambda entry: entry not in removed)
+        kept = filterfalse(self.flushing_removed.__contains__, stored[: bisect_left(stored, end)])
+        due = sorted({**recent, **flushing, **dict.fromkeys(filterfalse(removed.__contains__, kept))})
+        for entry in due[limit:]:
+            if entry in recent:
+                heappush(self._heap, entry)
+            elif entry in flushing:
+                heappush(self._flushing_heap, entry)
+        del due[limit:]
+        for entry in due:
+            if entry in added:
+                del added[entry]
+            else:
+                removed[entry] = None
+        self.count -= len(due)
+        if due and (passed := bisect_left(stored, due[-1])):
+            self._read_ahead_position += passed - 1
+            self._read_ahead_start = stored[passed - 1]
+        return due
+
     def _first_stored_entry(self) -> Entry | None:
         while True:
             while self._read_ahead_position < len(self._read_ahead_entries):
@@ -107,14 +144,9 @@ class ExpiryIndex:
     def _read_ahead(self) -> None:
         past = self._read_ahead_entries[-1] if self._read_ahead_entries else None
         start = layout.expiry_key(self._family, *(past or self._read_ahead_start))
-        found: list[Entry] = []
-        for engine_key, _ in self.engine.scan(start, layout.prefix_end(self._family)):
-            entry = layout.decode_expiry_key(self._family, engine_key)
-            if entry != past:
-                found.append(entry)
-                if len(found) == READ_AHEAD:
-                    break
-        self._read_ahead_entries = found
+        records = islice(self.engine.scan(start, layout.prefix_end(self._family)), READ_AHEAD)
+        found = [layout.decode_expiry_key(self._family, engine_key) for engine_key, _ in records]
+        self._read_ahead_entries = found[1:] if found[:1] == [past] else found
         self._read_ahead_position = 0
         self._read_ahead_at_end = len(found) < READ_AHEAD
 
@@ -143,3 +175,15 @@ class ExpiryIndex:
         if changed:
             # The read-ahead buffer may hold entries whose removal is no longer recorded in memory.
             self._reset_read_ahead(first)
+
+
+def _pop_before(
+    heap: list[Entry], end: Entry, limit: int, is_current: Callable[[Entry], bool]
+) -> dict[Entry, None]:
+    """Pop up to `limit` distinct entries that sort before `end`, discarding stale ones."""
+    found: dict[Entry, None] = {}
+    while heap and heap[0] < end and len(found) < limit:
+        entry = heappop(heap)
+        if is_current(entry):
+            found[entry] = None
+    return found

@@ -168,6 +168,17 @@ class WriteBackCache:
             self.changes.touch(key, old, cell)
         return old
 
+    def erase(self, key: bytes) -> Cell:
+        """Do what `store(key, ABSENT)` does for a key that exists, faster for a string."""
+        old = self.dirty.get(key)
+        cell = old or self.load(key)
+        if cell[0].__class__ is not bytes or self.changes.enabled:
+            return self.store(key, ABSENT)
+        self.dirty_bytes += len(key) if old is None else -len(cell[0])
+        self.weight -= KEY_OVERHEAD_BYTES + len(key) + len(cell[0])
+        self.dirty[key] = ABSENT
+        return cell
+
     def rotate(self) -> None:
         """Make the hot cache the cold one and start an empty hot cache, evicting the keys unused since the
         previous call.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
+from math import isinf
 
 from xxhash import xxh3_64_digest
 
@@ -121,6 +122,21 @@ def charge_returned_elements(ctx: CommandContext, found: Sequence[bytes]) -> Non
     ctx.charge_bytes(size)
 
 
+def charge_returned_element(ctx: CommandContext, element: bytes) -> None:
+    """Do what `charge_returned_elements` does for a single element, faster while no limit is near."""
+    size, limits = len(element) + MAX_OVERHEAD_BYTES, ctx.limits
+    total = ctx.generated_bytes + size
+    if (
+        size <= limits.answer_bytes
+        and total <= limits.made_per_entry
+        and ctx.scanned_count < limits.visited_per_entry
+    ):
+        ctx.generated_bytes = total
+        ctx.scanned_count += 1
+    else:
+        charge_returned_elements(ctx, (element,))
+
+
 def as_single_chunk(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     """Yield `found` as a single chunk for `strings_reply`."""
     yield found
@@ -232,10 +248,10 @@ MAX_INTEGRAL_DOUBLE = 1 << 62
 
 def format_double(number: float) -> bytes:
     """Format a double as Redis does, with the fewest digits that round-trip."""
-    if number in (float("inf"), float("-inf")):
+    if abs(number) <= MAX_INTEGRAL_DOUBLE and number == int(number):
+        return b"%d" % number
+    if isinf(number):
         return b"inf" if number > 0 else b"-inf"
-    if number == int(number) and abs(number) <= MAX_INTEGRAL_DOUBLE:
-        return b"%d" % int(number)
     sign, text = ("-", repr(-number)) if number < 0 else ("", repr(number))
     mantissa, _, exponent = text.partition("e")
     whole, _, fraction = mantissa.partition(".")

@@ -55,6 +55,10 @@ def hset(ctx: CommandContext, args: list[bytes], keep_ttl: bool = False) -> byte
     if len(args) % 2:
         raise arity_error(args[0])
     value = ctx.for_update(args[1], HASH)
+    if len(args) == 4 and not value.metadata:
+        old = value.trees[0].put(member_key(args[2]), args[3])
+        ctx.save(args[1], value)
+        return ONE if old is None else ZERO
     put = value.trees[0].put
     added = 0
     for at in range(2, len(args), 2):

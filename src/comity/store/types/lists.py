@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 
 from comity.formats.resp import OK, array
@@ -24,13 +25,14 @@ from comity.store.replies import ZERO, bulk
 from comity.store.types.elements import (
     MAX_ELEMENTS,
     as_single_chunk,
+    charge_returned_element,
     charge_returned_elements,
     check_count,
     split_numkeys,
     strings_reply,
 )
 from comity.store.values.tree import Tree
-from comity.store.values.value import LIST
+from comity.store.values.value import LIST, Value
 
 SLOW_ON_LONG_LIST = "the element is far from both ends of a long list"
 SCAN_STEP = 128
@@ -46,27 +48,40 @@ def list_tree(ctx: CommandContext, key: bytes) -> Tree | None:
     return None if value is None else value.trees[0]
 
 
-def _push(ctx: CommandContext, key: bytes, elements: list[bytes], left: bool) -> bytes:
+def _push(ctx: CommandContext, key: bytes, element: bytes, left: bool) -> int:
+    value = ctx.for_update(key, LIST)
+    length = value.trees[0].push(element, left)
+    ctx.save(key, value)
+    if ctx.blocked_keys:
+        ctx.signal_ready(key)
+    return length
+
+
+def _push_several(ctx: CommandContext, key: bytes, elements: list[bytes], left: bool) -> int:
     value = ctx.for_update(key, LIST)
     tree = value.trees[0]
-    if left or len(elements) == 1:
+    if left:
         for element in elements:
-            tree.insert(0 if left else len(tree), element)
+            tree.push(element, left)
     else:
         tree.extend(elements)
     ctx.save(key, value)
     ctx.signal_ready(key)
-    return number(len(tree))
+    return len(tree)
 
 
 def lpush(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LPUSH: prepend elements to a list."""
-    return _push(ctx, args[1], args[2:], left=True)
+    if len(args) == 3:
+        return b":%d\r\n" % _push(ctx, args[1], args[2], left=True)
+    return number(_push_several(ctx, args[1], args[2:], left=True))
 
 
 def rpush(ctx: CommandContext, args: list[bytes]) -> bytes:
     """RPUSH: append elements to a list."""
-    return _push(ctx, args[1], args[2:], left=False)
+    if len(args) == 3:
+        return b":%d\r\n" % _push(ctx, args[1], args[2], left=False)
+    return number(_push_several(ctx, args[1], args[2:], left=False))
 
 
 def lpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -79,16 +94,22 @@ def rpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
     return ZERO if list_tree(ctx, args[1]) is None else rpush(ctx, args)
 
 
+def _pop_one(ctx: CommandContext, key: bytes, value: Value, left: bool) -> bytes:
+    """Remove and return the first or last element of the list `value`, which is stored at `key`."""
+    value = value.writable()
+    element: bytes = value.trees[0].pop(left, partial(charge_returned_element, ctx))
+    ctx.save(key, value)
+    return element
+
+
 def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
     """Remove and return up to `count` elements from one end of a list, outermost first. The list
     must exist.
     """
     value = ctx.for_update(key, LIST)
-    tree = value.trees[0]
     if count == 1:
-        found = [tree.pop(left, lambda element: charge_returned_elements(ctx, [element]))]
-        ctx.save(key, value)
-        return found
+        return [_pop_one(ctx, key, value, left)]
+    tree = value.trees[0]
     size = len(tree)
     count = check_count(min(count, size))
     start, stop = (0, count) if left else (size - count, size)
@@ -100,15 +121,16 @@ def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
 
 
 def _pop_command(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
+    if len(args) == 2:
+        value = ctx.value(args[1], LIST)
+        return ctx.null if value is None else bulk(_pop_one(ctx, args[1], value, left))
     if len(args) > 3:
         raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())
-    count = 1
-    if len(args) == 3:
-        count = integer_at_least(args[2], NOT_POSITIVE)
+    count = integer_at_least(args[2], NOT_POSITIVE)
     if list_tree(ctx, args[1]) is None:
-        return ctx.null if len(args) == 2 else ctx.null_array
+        return ctx.null_array
     found = pop(ctx, args[1], count, left) if count else []
-    return bulk(found[0]) if len(args) == 2 else strings_reply(ctx, len(found), as_single_chunk(found))
+    return strings_reply(ctx, len(found), as_single_chunk(found))
 
 
 def lpop(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -308,11 +330,11 @@ def _parse_is_left(word: bytes) -> bool:
 
 
 def _move(ctx: CommandContext, source: bytes, target: bytes, taken_left: bool, put_left: bool) -> bytes:
-    if list_tree(ctx, source) is None:
+    if ctx.value(source, LIST) is None:
         return ctx.null
-    list_tree(ctx, target)  # Raise WRONGTYPE before anything is popped.
-    (element,) = pop(ctx, source, 1, taken_left)
-    _push(ctx, target, [element], put_left)
+    ctx.value(target, LIST)  # Raise WRONGTYPE before anything is popped.
+    element = _pop_one(ctx, source, ctx.for_update(source, LIST), taken_left)
+    _push(ctx, target, element, put_left)
     return bulk(element)
 
 

@@ -53,14 +53,14 @@ def _tree(ctx: CommandContext, key: bytes) -> Tree | None:
 def sadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SADD: add members to a set."""
     value = ctx.for_update(args[1], SET)
-    tree = value.trees[0]
-    before = len(tree)
+    added = 0
     for member in args[2:]:
-        tree.put(member_key(member))
-    added = len(tree) - before
-    if added:
-        ctx.save(args[1], value)
-    return number(added)
+        if value.trees[0].put(member_key(member)) is None:
+            added += 1
+    if not added:
+        return ZERO
+    ctx.save(args[1], value)
+    return b":%d\r\n" % added
 
 
 def srem(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -51,6 +51,9 @@ def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
     if len(args) == 3:
         ctx.put(args[1], args[2])
         return OK
+    if len(args) == 5 and (option := args[3].upper()) in EXPIRY_OPTIONS:
+        ctx.put(args[1], args[2], expiry_time(ctx, b"set", option, args[4]))
+        return OK
     return _set_with_options(ctx, args)
 
 

@@ -60,6 +60,7 @@ class Rows:
         "last_collection_id",
         "leaf_entries",
         "max_inline_entries",
+        "min_leaf_entries",
         "misses",
     )
 
@@ -94,6 +95,8 @@ class Rows:
         """
         self.max_inline_entries = entries
         self.leaf_entries = max(3, entries // 4)
+        self.min_leaf_entries = max(1, self.leaf_entries // 4)
+        """A leaf with fewer entries is merged with a sibling if they fit, or removed if it is empty."""
         self.inner_entries = 2 * entries
 
     def _clear(self) -> None:
@@ -105,7 +108,10 @@ class Rows:
 
     def load(self, number: int) -> Node:
         """Return the B-tree node stored in row `number`. The caller must not modify it."""
-        node = self.dirty.get(number) or self.flushing.get(number) or self.hot.get(number)
+        node = self.dirty.get(number)
+        if node is not None:
+            return node
+        node = self.flushing.get(number) or self.hot.get(number)
         if node is None:
             node = self.cold.get(number)
             if node is None:

@@ -6,11 +6,14 @@ nodes count the entries under each child, so position, rank and range lookups ta
 The root is stored in the key's record, so a small collection is a single inline leaf. When it outgrows that,
 it is split into separate rows (`Rows`), which merge back as it shrinks. A node that a flush may be writing is
 copied before it is changed (see `Node.epoch`).
+
+`add`, `drop` and `push` know beforehand how the counts will change, so they adjust them on the way down and
+record no path. They walk down a second time only if the leaf must be split or merged.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from typing import Any
@@ -40,7 +43,8 @@ class Tree:
         """The index of this tree in its value."""
 
     def __len__(self) -> int:
-        return len(self.root)
+        root = self.root
+        return len(root.keys or root.values) if root.counts is None else root.subtree_entry_count
 
     # -- by key
 
@@ -72,14 +76,44 @@ class Tree:
 
     def put(self, key: bytes, value: Any = None) -> Any:
         """Insert or update a key. Return None if it is new, and otherwise its old value (True in a set)."""
-        path, leaf = self._writable_leaf_for_key(key)
+        path: Path = []
+        leaf, rows = self.root, self.nodes.rows
+        if leaf.epoch != rows.epoch:
+            leaf = self._writable_root()
+        while leaf.counts is not None:
+            at = bisect_right(leaf.keys, key) - 1
+            path.append((leaf, at))
+            child = rows.dirty.get(leaf.values[at])
+            leaf = rows.load_for_update(leaf.values[at]) if child is None else child
         keys = leaf.keys
-        at = bisect_left(keys, key)
-        if at < len(keys) and keys[at] == key:
-            return self._replace(path, leaf, at, value) if self.has_values else True
+        at = bisect_right(keys, key)
+        if at and keys[at - 1] == key:
+            return self._replace(path, leaf, at - 1, value) if self.has_values else True
         keys.insert(at, key)
         self._finish_insert(path, leaf, at, len(key), value)
         return None
+
+    def add(self, key: bytes) -> None:
+        """Insert a key that is known to be new into a set."""
+        node, rows = self.root, self.nodes.rows
+        if rows.journals or node.epoch != rows.epoch:
+            self.put(key)
+            return
+        size, limit = len(key), rows.max_inline_entries
+        if node.counts is not None:
+            rows.dirty_bytes += ENTRY_BYTES + size
+            limit = rows.leaf_entries
+        while node.counts is not None:
+            at = bisect_right(node.keys, key) - 1
+            node.counts[at] += 1
+            node.subtree_entry_count += 1
+            child = rows.dirty.get(node.values[at])
+            node = rows.load_for_update(node.values[at]) if child is None else child
+        insort(node.keys, key)
+        node.size += size
+        self.nodes.content_bytes += size
+        if node.size > MAX_LEAF_BYTES or len(node.keys) > limit:
+            self._split(*self._writable_leaf_for_key(key), bisect_left(node.keys, key))
 
     def remove(self, key: bytes) -> bool:
         """Remove a key, and return True if it existed."""
@@ -90,9 +124,27 @@ class Tree:
 
     def drop(self, key: bytes) -> None:
         """Remove a key that is known to exist."""
-        path, leaf = self._writable_leaf_for_key(key)
-        at = bisect_left(leaf.keys, key)
-        self._delete(path, leaf, at, at + 1)
+        node, rows = self.root, self.nodes.rows
+        if rows.journals or node.epoch != rows.epoch:
+            path, leaf = self._writable_leaf_for_key(key)
+            at = bisect_left(leaf.keys, key)
+            self._delete(path, leaf, at, at + 1)
+            return
+        while node.counts is not None:
+            at = bisect_right(node.keys, key) - 1
+            node.counts[at] -= 1
+            node.subtree_entry_count -= 1
+            child = rows.dirty.get(node.values[at])
+            node = rows.load_for_update(node.values[at]) if child is None else child
+        at = bisect_left(node.keys, key)
+        size = len(node.keys.pop(at))
+        if node.values:
+            value = node.values.pop(at)
+            size += len(value) if value.__class__ is bytes else 8
+        node.size -= size
+        self.nodes.content_bytes -= size
+        if len(node.keys) < rows.min_leaf_entries and node is not self.root:
+            self._rebalance(*self._writable_leaf_for_key(key))
 
     # -- by position
 
@@ -104,6 +156,14 @@ class Tree:
             node = load(node.values[place])
         return (node.keys[position] if node.keys else b"", node.values[position] if node.values else None)
 
+    def outermost_key(self, lowest: bool) -> bytes:
+        """Return the lowest or the highest key of a tree that is not empty."""
+        node, end = self.root, 0 if lowest else -1
+        while node.counts is not None:
+            node = self.nodes.rows.load(node.values[end])
+        last = node.own_entry_count - 1  # This raises for a leaf that was not fetched from another shard.
+        return node.keys[0 if lowest else last]
+
     def set(self, position: int, value: Any) -> None:
         """Replace the value at `position`, which must be in range."""
         path, leaf, at = self._writable_leaf_at(position)
@@ -114,6 +174,32 @@ class Tree:
         path, leaf, at = self._writable_leaf_at(max(0, position - 1))
         at += position > 0
         self._finish_insert(path, leaf, at, 0, value)
+
+    def push(self, value: bytes, left: bool) -> int:
+        """Prepend or append a value to a sequence, and return the new length."""
+        root = node = self.root
+        rows = self.nodes.rows
+        if rows.journals or root.epoch != rows.epoch:
+            self.insert(0 if left else len(self), value)
+            return len(self)
+        size, end = len(value), 0 if left else -1
+        while node.counts is not None:
+            node.counts[end] += 1
+            node.subtree_entry_count += 1
+            child = rows.dirty.get(node.values[end])
+            node = rows.load_for_update(node.values[end]) if child is None else child
+        values = node.values
+        values.insert(0 if left else len(values), value)
+        node.size += size
+        self.nodes.content_bytes += size
+        if node is root:
+            length, limit = len(values), rows.max_inline_entries
+        else:
+            length, limit = root.subtree_entry_count, rows.leaf_entries
+            rows.dirty_bytes += ENTRY_BYTES + size
+        if node.size > MAX_LEAF_BYTES or len(values) > limit:
+            self._split(*self._writable_leaf_at(0 if left else length - 1))
+        return length
 
     def extend(self, values: Sequence[bytes]) -> None:
         """Append values to a sequence, one leaf at a time. The nodes end up as after single insertions."""
@@ -139,10 +225,29 @@ class Tree:
         """Remove and return the first or last value of a sequence. `check` sees it first, and may raise to
         cancel.
         """
-        path, leaf, at = self._writable_leaf_at(0 if left else len(self) - 1)
-        value = leaf.values[at]
+        path: Path = []
+        leaf, rows = self.root, self.nodes.rows
+        if leaf.epoch != rows.epoch:
+            leaf = self._writable_root()
+        while leaf.counts is not None:
+            at = 0 if left else len(leaf.counts) - 1
+            path.append((leaf, at))
+            child = rows.dirty.get(leaf.values[at])
+            leaf = rows.load_for_update(leaf.values[at]) if child is None else child
+        values = leaf.values
+        at = 0 if left else len(values) - 1
+        value = values[at]
         check(value)
-        self._delete(path, leaf, at, at + 1)
+        if rows.journals:
+            self._journal_edit(Action.CUT, path, leaf, at, 1)
+        del values[at]
+        leaf.size -= len(value)
+        self.nodes.content_bytes -= len(value)
+        for node, at in path:
+            node.counts[at] -= 1  # type: ignore[index]
+            node.subtree_entry_count -= 1
+        if path and len(values) < rows.min_leaf_entries:
+            self._rebalance(path, leaf)
         return value
 
     def cut(self, start: int, stop: int) -> None:
@@ -230,16 +335,11 @@ class Tree:
 
     def _writable_leaf_for_key(self, key: bytes) -> tuple[Path, Node]:
         path: Path = []
-        node, rows = self.root, self.nodes.rows
-        if node.epoch != rows.epoch:
-            node = self._writable_root()
-        if node.counts is not None:
-            dirty = rows.dirty
-            while node.counts is not None:
-                at = bisect_right(node.keys, key) - 1
-                path.append((node, at))
-                number = node.values[at]
-                node = dirty.get(number) or rows.load_for_update(number)
+        node, rows = self._writable_root(), self.nodes.rows
+        while node.counts is not None:
+            at = bisect_right(node.keys, key) - 1
+            path.append((node, at))
+            node = rows.load_for_update(node.values[at])
         return path, node
 
     def _writable_leaf_at(self, position: int) -> tuple[Path, Node, int]:
@@ -248,8 +348,7 @@ class Tree:
         while node.counts is not None:
             at, position = node.child_at(position)
             path.append((node, at))
-            number = node.values[at]
-            node = rows.dirty.get(number) or rows.load_for_update(number)
+            node = rows.load_for_update(node.values[at])
         return path, node, position
 
     def _journal_edit(self, action: Action, path: Path, leaf: Node, at: int, value: Any) -> None:
@@ -293,14 +392,15 @@ class Tree:
         rows = nodes.rows
         if rows.journals:
             self._journal_edit(Action.INSERT, path, leaf, at, value)
-        limit = rows.max_inline_entries
         if path:
             rows.dirty_bytes += ENTRY_BYTES + size
             limit = rows.leaf_entries
             for node, place in path:
                 node.counts[place] += 1  # type: ignore[index]
                 node.subtree_entry_count += 1
-        if leaf.size > MAX_LEAF_BYTES or (len(leaf.keys) or len(leaf.values)) > limit:
+        else:
+            limit = rows.max_inline_entries
+        if leaf.size > MAX_LEAF_BYTES or len(leaf.keys or leaf.values) > limit:
             self._split(path, leaf, at)
 
     def _fits(self, node: Node, limit: int) -> bool:
@@ -356,11 +456,14 @@ class Tree:
         before = leaf.size
         leaf.cut(start, stop)
         self.nodes.content_bytes += leaf.size - before
-        if not path:
-            return
-        self._adjust_counts(path, start - stop)
+        if path:
+            self._adjust_counts(path, start - stop)
+            self._rebalance(path, leaf)
+
+    def _rebalance(self, path: Path, leaf: Node) -> None:
+        """Merge or remove a leaf if it has become small, and then its ancestors as needed."""
         rows = self.nodes.rows
-        node, few = leaf, max(1, rows.leaf_entries // 4)
+        node, few = leaf, rows.min_leaf_entries
         while path and node.own_entry_count < few:
             node, place = path.pop()
             if not self._merge_or_remove_child(node, place):

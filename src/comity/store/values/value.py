@@ -91,8 +91,9 @@ class Value:
         size = weight = OVERHEAD_BYTES
         for tree in self.trees:
             root = tree.root
-            size += root.size + ENTRY_BYTES * (len(root.keys) or len(root.values))
-            weight += ENTRY_BYTES * len(root)
+            own_bytes = ENTRY_BYTES * len(root.keys or root.values)
+            size += root.size + own_bytes
+            weight += own_bytes if root.counts is None else ENTRY_BYTES * root.subtree_entry_count
         self.weight = weight + self.rows.content_bytes
         return size
 

@@ -24,6 +24,7 @@ from comity.store.types.sorted_sets.order import (
     decode_scored_members,
     lex_range_to_ranks,
     members_reply,
+    pop_one,
     put,
     remove,
     remove_between,
@@ -66,7 +67,8 @@ def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
         old = put(value, args[3], score)
         if old != score:
             ctx.save(args[1], value)
-            ctx.signal_ready(args[1])
+            if ctx.blocked_keys:
+                ctx.signal_ready(args[1])
         return ONE if old is None else ZERO
     options, pairs = parse_zadd_options(args)
     scores = [parse_double(text) for text in pairs[::2]]
@@ -163,6 +165,8 @@ def zremrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
 def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Scored]:
     """Remove and return up to `count` members with the lowest or the highest scores, outermost first."""
     value = ctx.for_update(key, SORTED_SET)
+    if count == 1:
+        return [pop_one(ctx, key, value, lowest)]
     size = len(value.trees[1])
     count = min(count, size)
     start, stop = (0, count) if lowest else (size - count, size)
@@ -174,16 +178,18 @@ def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Score
 
 
 def _pop_command(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
+    if len(args) == 2:  # Without a count, the reply is a flat pair.
+        value = ctx.value(args[1], SORTED_SET)
+        if value is None:
+            return b"*0\r\n"
+        member, score = pop_one(ctx, args[1], value.writable(), lowest)
+        return b"*2\r\n$%d\r\n%b\r\n%b" % (len(member), member, score_reply(ctx, score))
     if len(args) > 3:
         raise arity_error(args[0])
-    count = 1
-    if len(args) == 3:
-        count = integer_at_least(args[2], NOT_POSITIVE)
+    count = integer_at_least(args[2], NOT_POSITIVE)
     if sorted_set(ctx, args[1]) is None or not count:
         return b"*0\r\n"
     found = pop(ctx, args[1], count, lowest)
-    if len(args) == 2:  # Without a count, the reply is a flat pair.
-        return array([bulk(found[0][0]), score_reply(ctx, found[0][1])])
     return members_reply(ctx, found, with_scores=True)
 
 

@@ -10,7 +10,10 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
 from comity.store.types.elements import (
+    MAX_ELEMENT_BYTES,
+    TOO_LONG,
     array_reply,
+    charge_returned_element,
     check_bytes,
     check_count,
     format_double,
@@ -32,8 +35,6 @@ _double = Struct(">d")
 _word = Struct(">Q")
 _SIGN = 1 << 63
 _ALL_BITS = (1 << 64) - 1
-_SORTABLE_FIRST_BYTE = [bytes((first | 128,)) for first in range(128)]
-"""Maps the first byte of a non-negative double to the first byte of its sortable form."""
 
 NOT_A_RANGE = b"ERR min or max is not a float"
 NOT_A_STRING_RANGE = b"ERR min or max not valid string range item"
@@ -43,18 +44,20 @@ def sortable_score(score: float, after: int = 0) -> bytes:
     """Encode a score as 8 bytes that sort like the scores. With `after=1`, return the next higher
     encoding.
     """
-    packed = _double.pack(score + 0.0)
-    if packed[0] < 128 and not after:
-        return _SORTABLE_FIRST_BYTE[packed[0]] + packed[1:]
-    word = int.from_bytes(packed, "big")
+    if score > 0 and not after:
+        return _double.pack(-score)  # A positive score only has its sign bit flipped.
+    word = int.from_bytes(_double.pack(score + 0.0), "big")
     return ((word ^ (_ALL_BITS if word & _SIGN else _SIGN)) + after).to_bytes(SCORE_BYTES, "big")
 
 
 def score_of(place: bytes) -> float:
     """Decode the score from a key of the score-ordered tree."""
-    (word,) = _word.unpack_from(place)
-    (score,) = _double.unpack(_word.pack(word ^ (_SIGN if word & _SIGN else _ALL_BITS)))
-    return float(score)
+    score: float
+    if place[0] & 128:
+        score = -_double.unpack_from(place)[0]
+    else:
+        (score,) = _double.unpack(_word.pack(_word.unpack_from(place)[0] ^ _ALL_BITS))
+    return score
 
 
 def sorted_set(ctx: CommandContext, key: bytes) -> tuple[Tree, Tree] | None:
@@ -68,10 +71,10 @@ def put(value: Value, member: bytes, score: float) -> float | None:
     members, order = value.trees
     old: float | None = members.put(member_key(member), score)
     if old is None:
-        order.put(sortable_score(score) + member)
+        order.add(sortable_score(score) + member)
     elif old != score:
         order.drop(sortable_score(old) + member)
-        order.put(sortable_score(score) + member)
+        order.add(sortable_score(score) + member)
     return old
 
 
@@ -94,6 +97,23 @@ def remove(value: Value, member: bytes) -> bool:
     members.drop(place)
     order.drop(sortable_score(score) + member)
     return True
+
+
+def pop_one(ctx: CommandContext, key: bytes, value: Value, lowest: bool) -> Scored:
+    """Remove and return the member with the lowest or the highest score, and save the set."""
+    members, order = value.trees
+    place = order.outermost_key(lowest)
+    member = place[SCORE_BYTES:]
+    if len(place) > MAX_ELEMENT_BYTES:
+        raise CommandError(TOO_LONG % MAX_ELEMENT_BYTES)
+    charge_returned_element(ctx, member)
+    if len(order) == 1:
+        ctx.delete(key)
+    else:
+        order.drop(place)
+        members.remove(member_key(member))
+        ctx.save(key, value)
+    return member, score_of(place)
 
 
 def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, stop: int) -> list[bytes]:

@@ -75,12 +75,11 @@ def _parse_trim_options(args: list[bytes], at: int) -> tuple[_Trim, int]:
     if at >= len(args):
         raise syntax_error()
     if by_length:
-        trim = _Trim(length=integer(args[at]))
+        trim = _Trim(integer(args[at]), approximate=about)
         if trim.length < 0:
             raise CommandError(b"ERR The MAXLEN argument must be >= 0.")
     else:
-        trim = _Trim(min_id=parse_id(args[at]))
-    trim = trim._replace(approximate=about)
+        trim = _Trim(min_id=parse_id(args[at]), approximate=about)
     at += 1
     if at < len(args) and args[at].upper() == b"LIMIT":
         if not about:
@@ -100,25 +99,29 @@ def _is_policy(ctx: CommandContext, word: bytes) -> bool:
 def _trim_entries(ctx: CommandContext, value: Value, trim: _Trim, policy: bytes, added: int) -> int:
     """Trim a stream that has had `added` entries in total, and return the number removed."""
     tree = value.trees[0]
-    gone = max(0, len(tree) - trim.length if trim.length >= 0 else tree.rank(trim.min_id))
+    length = len(tree)
+    gone = max(0, length - trim.length if trim.length >= 0 else tree.rank(trim.min_id))
     if trim.limit >= 0:
         gone = min(gone, trim.limit)
     if policy in (DELREF, ACKED):
-        end = len(tree) if trim.length >= 0 else tree.rank(trim.min_id)
+        end = length if trim.length >= 0 else tree.rank(trim.min_id)
         gone, examined = trim_with_policy(value, policy, gone, end)
         ctx.scanned_count += examined  # The caller has checked the limit before changing anything.
         return gone
-    if trim.approximate and gone < len(tree):
+    if trim.approximate and gone < length:
         # Redis removes only whole nodes.
-        gone = max(0, gone - (added - len(tree) + gone) % NODE_ENTRIES)
-    tree.cut(0, gone)
+        gone = max(0, gone - (added - length + gone) % NODE_ENTRIES)
+    if gone:
+        tree.cut(0, gone)
     return gone
 
 
 def _new_id(ctx: CommandContext, text: bytes, last: bytes) -> bytes:
     """Return the ID for a new entry from XADD's ID argument. It must be greater than `last`."""
     if text == b"*":
-        place = max(make_id(ctx.now_ms, 0), next_id(last) if last != LAST_ID else LAST_ID)
+        place = make_id(ctx.now_ms, 0)
+        if place <= last != LAST_ID:
+            return next_id(last)
     elif text.endswith(b"-*"):
         place = make_id(parse_id_part(text[:-2]), 0)
         if place[:8] == last[:8]:
@@ -163,7 +166,8 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     if trim is not _NO_TRIM:
         _trim_entries(ctx, value, trim, policy, added + 1)
     ctx.save(args[1], value)
-    ctx.signal_ready(args[1])
+    if ctx.blocked_keys:
+        ctx.signal_ready(args[1])
     return bulk(format_id(place))
 
 

@@ -101,7 +101,7 @@ def make_id(milliseconds: int, sequence: int) -> bytes:
 
 def format_id(place: bytes) -> bytes:
     """Format a stream ID as `milliseconds-sequence`."""
-    return b"%d-%d" % (int.from_bytes(place[:8], "big"), int.from_bytes(place[8:16], "big"))
+    return b"%d-%d" % divmod(int.from_bytes(place[:16], "big"), 1 << 64)
 
 
 def parse_id_part(text: bytes) -> int:

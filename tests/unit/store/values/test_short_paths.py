@@ -1,0 +1,101 @@
+"""The short paths for single elements and for expiry have the same results as the general ones."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from comity.store import expiry, layout
+from comity.store.engines.memory import MemoryEngine
+from comity.store.values import tree as trees
+from comity.store.values.journal import Journal
+from comity.store.values.node import Node
+from comity.store.values.rows import Rows, ValueRows, engine_writes, pack_node
+from comity.store.values.tree import Tree
+
+
+class Collection:
+    """A set, a map and a sequence. While any journal exists, the trees take their general paths."""
+
+    def __init__(self, inline_limit: int, is_general: bool) -> None:
+        self.rows = Rows(MemoryEngine(), b"", 1 << 20)
+        self.rows.set_inline_limit(inline_limit)
+        if is_general:
+            self.rows.journals[-1] = Journal(0, 0)
+        self.nodes = ValueRows(self.rows)
+        self.set, self.map, self.sequence = (
+            Tree(self.nodes, Node([], [], None, 0), valued) for valued in (False, True, True)
+        )
+
+    def flush(self) -> None:
+        self.rows.begin_flush()
+        self.rows.engine.write(engine_writes(self.rows.family, self.rows.flushing, []))
+        self.rows.end_flush()
+
+    def state(self) -> tuple:
+        nodes = [self.set.root, self.map.root, self.sequence.root, *filter(None, self.rows.dirty.values())]
+        packed = [(pack_node(node), node.size, len(node)) for node in nodes]
+        return packed, [*self.rows.dirty], self.nodes.content_bytes, self.rows.dirty_bytes
+
+
+@pytest.mark.parametrize("inline_limit", [0, 4, 32])
+def test_single_element_edits_build_the_same_nodes_as_general_ones(inline_limit, monkeypatch):
+    monkeypatch.setattr(trees, "MAX_LEAF_BYTES", 300)
+    chooser = random.Random(inline_limit)
+    short, general = Collection(inline_limit, is_general=False), Collection(inline_limit, is_general=True)
+    keys: list[bytes] = []
+    for step in range(1200):
+        left = chooser.random() < 0.5
+        if not keys or chooser.random() < (0.8 if step < 500 else 0.2):
+            key = chooser.randbytes(chooser.choice([6, 6, 6, 120]))
+            keys.append(key)
+            for each in (short, general):
+                each.set.add(key)
+                each.map.put(key, key if left else 1.5)
+                assert each.sequence.push(key, left) == len(keys)
+        else:
+            assert short.set.outermost_key(left) == (min(keys) if left else max(keys))
+            key = keys.pop(chooser.randrange(len(keys)))
+            for each in (short, general):
+                each.set.drop(key)
+                each.map.drop(key)
+            at = 0 if left else len(keys)
+            assert short.sequence.pop(left, lambda _: None) == general.sequence.at(at)[1]
+            general.sequence.cut(at, at + 1)
+        assert short.state() == general.state()
+        if chooser.random() < 0.05:
+            short.flush()
+            general.flush()
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_due_entries_are_taken_in_order_from_memory_flush_and_engine(seed, monkeypatch):
+    monkeypatch.setattr(expiry, "READ_AHEAD", 5)
+    chooser, engine, prefix = random.Random(seed), MemoryEngine(), layout.generation_prefix(1, 2)
+    family = layout.family_prefix(prefix, layout.FAMILY_EXPIRY)
+    index = expiry.ExpiryIndex(engine, prefix)
+    expected: set[tuple[int, bytes]] = set()
+    flush_steps = 0
+    for _ in range(2000):
+        draw = chooser.random()
+        if draw < 0.8:
+            entry = chooser.randrange(1, 20), chooser.choice([b"", b"a", b"a\0", b"b"])
+            (index.remove if entry in expected else index.add)(*entry)
+            expected ^= {entry}
+        elif draw < 0.9:
+            now_ms, limit = chooser.randrange(22), chooser.randint(1, 9)
+            due = sorted(entry for entry in expected if entry[0] <= now_ms)[:limit]
+            taken = index.take_due(now_ms, limit)
+            assert taken == due[: len(taken) or None]
+            expected -= set(taken)
+        elif (flush_steps := flush_steps + 1) % 3 == 1:
+            index.begin_flush()
+        elif flush_steps % 3 == 2:
+            engine.write([(layout.expiry_key(family, *each), None) for each in index.flushing_removed])
+            engine.write([(layout.expiry_key(family, *each), b"") for each in index.flushing_added])
+        else:
+            index.end_flush()
+        assert index.count == len(expected)
+        if chooser.random() < 0.2:
+            assert index.first() == min(expected, default=None)
