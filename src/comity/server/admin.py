@@ -184,6 +184,7 @@ class AdminPort:
 
     async def status(self, request: Request, rights: Permissions) -> Response:
         """Respond with the JSON that `comity status` shows."""
+        self.driver.deliver(self.driver.host.router.apply_postponed)
         status = self.driver.host.status()
         own = status.get("addresses", {}).get(status["node"])
         if own is not None and not own["redis"]:
@@ -195,6 +196,7 @@ class AdminPort:
     async def metrics(self, request: Request, rights: Permissions) -> Response:
         """Respond with the metrics in the Prometheus text format."""
         peers = self.driver.peers
+        self.driver.deliver(self.driver.host.router.apply_postponed)
         text = render(self.driver.host, peers.auth.frames_dropped, peers.rejected_connections)
         return text_response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 

@@ -33,7 +33,7 @@ class Admin:
             access=SimpleNamespace(users={DEFAULT_USER_NAME: Permissions(DEFAULT_USER_NAME, DEFAULT_USER)}),
             health=lambda: (True, "ready"),
             status=lambda: {"node": 1},
-            router=SimpleNamespace(by_name={b"default": None}),
+            router=SimpleNamespace(by_name={b"default": None}, apply_postponed=lambda: None),
             administer=self.administer,
             authenticator=SimpleNamespace(
                 check_credentials=lambda *who: SimpleNamespace(

@@ -98,6 +98,9 @@ class LocalReplica(ActiveGroup):
         """Apply about `limit` bytes of committed entries. Return whether more can be applied right away."""
         return False
 
+    def apply_postponed(self) -> None:
+        """Apply the committed entries that `apply` has postponed because nothing waited for them."""
+
     def snapshot(self, request: SnapshotRead | SnapshotWrite) -> None:
         """Read or stage a chunk of a snapshot on behalf of the core."""
         raise AssertionError(f"keyspace {self.name} has no snapshots")

@@ -46,6 +46,7 @@ class KeyRouter:
 
     def __init__(self, context: NodeContext, protocol: AnyProtocol) -> None:
         """Create a router without groups. `protocol` is that of the metadata group."""
+        self._context = context
         unknown, several, held = PLACEHOLDER_NUMBERS
         self.unknown_placeholder: GroupHandle = UnavailableGroup(context, unknown, "?", protocol)
         """The placeholder for keys whose keyspace this node does not know yet."""
@@ -146,6 +147,14 @@ class KeyRouter:
             log.transfer_leadership()
 
     # -- lookups
+
+    def apply_postponed(self) -> None:
+        """Apply the entries that followers have postponed, because commands are about to read the state."""
+        postponed = self._context.groups_with_postponed_entries
+        for number in postponed:
+            if replica := self.replicas.get(number):
+                replica.apply_postponed()
+        postponed.clear()
 
     def log_replicas(self) -> list[LogReplicaBase]:
         """Return the local replicas of all log-replicated groups."""

@@ -86,6 +86,8 @@ class NodeContext:
         """
         self.reconcile_due = True
         """Whether the reconciler has unfinished work, which it continues whenever a group has run."""
+        self.groups_with_postponed_entries: dict[int, None] = {}
+        """The groups whose replicas may have postponed applying entries, as an ordered set."""
         self.dirty_groups: dict[int, None] = {}
         """The scheduling keys (see `GroupHandle`) of the groups that have work in this turn, as an ordered
         set.

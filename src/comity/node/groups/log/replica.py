@@ -20,6 +20,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.eviction import Eviction
+from comity.node.groups.log.lazy_apply import LazyApply
 from comity.node.groups.log.reads import ReadPipeline
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.groups.log.writes import WritePipeline
@@ -94,6 +95,9 @@ class LogReplica(LogReplicaBase):
         self.committed_entries: deque[Committed] = deque()
         self.committed_bytes = 0
         self._deferred_turns = 0
+        self._lazy = LazyApply()
+        self._may_apply_lazily = not getattr(getattr(core, "options", None), "eager_commit", True)
+        """Whether the keyspace allows followers without waiting clients to lag."""
         self._throttled = False
         """Whether the last `apply` was postponed to limit the rate at which a standby replica catches up."""
         self._undecided_checked_ns = 0
@@ -247,7 +251,7 @@ class LogReplica(LogReplicaBase):
         Return whether more can be applied without waiting for a flush. A replica that no client uses yet
         applies in the background, at a throttled rate.
         """
-        self._throttled = False
+        self._throttled, self._lazy.deadline_ns = False, NEVER
         entries = self.committed_entries
         if not (entries or self.reads.awaiting_apply) or self.installing_snapshot:
             return False
@@ -255,7 +259,41 @@ class LogReplica(LogReplicaBase):
             self._throttled = not self.context.catch_up_throttle.try_acquire(now_ns)
             if self._throttled:
                 return False
-        machine, jobs = self.machine, self.jobs
+        elif (
+            self.leader != self.context.node
+            and self._may_apply_lazily
+            and not self._is_awaited()
+            and self._lazy.postpone(now_ns, entries[-1], self.committed_bytes)
+        ):
+            self.context.groups_with_postponed_entries[self.key] = None
+            return False
+        return self._apply_entries(limit)
+
+    def _is_awaited(self) -> bool:
+        """Return whether a client or a component of this node may be waiting for entries to be applied."""
+        writes, reads, machine = self.writes, self.reads, self.machine
+        return bool(
+            writes.inflight_batches
+            or writes.waiting_commands
+            or reads.round
+            or reads.awaiting_round
+            or reads.awaiting_apply
+            or machine.blocked_keys
+            or machine.changes.enabled
+            or self.context.backup_buffers.readers
+            or self.context.reconcile_due
+            or self.context.stopping
+            or self.traced_entries
+        )
+
+    def apply_postponed(self) -> None:
+        if self._lazy.deadline_ns != NEVER and not self.installing_snapshot:
+            self._lazy.deadline_ns = NEVER
+            self._apply_entries(NEVER)
+            self.context.dirty_groups[self.key] = None
+
+    def _apply_entries(self, limit: int) -> bool:
+        machine, jobs, entries = self.machine, self.jobs, self.committed_entries
         self._deferred_turns = size = 0
         applied = machine.applied
         while entries and not jobs.at_unflushed_limit:
@@ -341,7 +379,9 @@ class LogReplica(LogReplicaBase):
 
     def deadline_ns(self) -> int:
         writes, reads = self.writes, self.reads
-        deadline = min(self.core.deadline_ns, writes.linger.until_ns, reads.linger.until_ns)
+        deadline = min(
+            self.core.deadline_ns, writes.linger.until_ns, reads.linger.until_ns, self._lazy.deadline_ns
+        )
         if self._throttled:
             deadline = min(deadline, self.context.catch_up_throttle.until_ns)
         if writes.inflight_batches or writes.waiting_commands:

@@ -1,0 +1,52 @@
+"""Lets a follower apply many small entries at once, while nothing on its node waits for them.
+
+Applying ten entries in a row takes much less time than applying each after its own wake-up, and it keeps the
+work from delaying the follower's acknowledgements. Clients cannot see the delay: the node applies the
+postponed entries before it reads any command (`KeyRouter.apply_postponed`).
+"""
+
+from __future__ import annotations
+
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.replica import NEVER, Committed
+from comity.replica.logged import COMMAND
+
+APPLY_INTERVAL_NS = 10 * MILLISECOND_NS
+"""The shortest time between two applies of a lazy follower."""
+MAX_DELAY_NS = 50 * MILLISECOND_NS
+"""The time after the last apply at which a timer applies the postponed entries, if no further entry has
+caused that. It exceeds `APPLY_INTERVAL_NS`, so that steady writes need no timer.
+"""
+MAX_POSTPONED_BYTES = 16 << 10
+INTERNAL_COMMAND_PREFIX = b"COMITY."
+"""Internal commands change the catalogue, locks or migrations, which other components wait for."""
+
+
+class LazyApply:
+    """Decides whether the committed entries of a follower that no client waits for may stay unapplied."""
+
+    __slots__ = ("_applied_ns", "_checked_index", "deadline_ns")
+
+    def __init__(self) -> None:
+        self.deadline_ns = NEVER
+        """The time at which the postponed entries must be applied, or `NEVER` if there are none."""
+        self._applied_ns = -APPLY_INTERVAL_NS
+        self._checked_index = 0
+        """The index of the newest entry that `postpone` has seen."""
+
+    def postpone(self, now_ns: int, newest: Committed, size_bytes: int) -> bool:
+        """Return whether to postpone the unapplied entries, which end with `newest` and have this size. If
+        not, the caller must apply them.
+        """
+        checked, self._checked_index = self._checked_index, newest.index
+        if (
+            now_ns - self._applied_ns < APPLY_INTERVAL_NS
+            and size_bytes <= MAX_POSTPONED_BYTES
+            and newest.index - checked <= 1  # Entries that were committed together are a batch already.
+            and newest.kind == COMMAND
+            and INTERNAL_COMMAND_PREFIX not in newest.payload
+        ):
+            self.deadline_ns = self._applied_ns + MAX_DELAY_NS
+            return True
+        self._applied_ns = now_ns
+        return False

@@ -1,0 +1,93 @@
+"""A follower applies small entries in batches, but no client can see the delay."""
+
+import msgspec
+import pytest
+from tests.support.memory_cluster import Cluster
+
+from comity.node.groups.log.lazy_apply import MAX_DELAY_NS, MAX_POSTPONED_BYTES
+from comity.node.runtime.config import MILLISECOND_NS
+
+COMMIT_NOTICE_MS = 2
+
+
+class LazyCluster(Cluster):
+    """A cluster with the Raft options of `comity serve`."""
+
+    def configured(self, config):
+        keyspaces = [
+            msgspec.structs.replace(each, options={"eager_commit": False}) for each in config.keyspaces
+        ]
+        return msgspec.structs.replace(config, keyspaces=tuple(keyspaces))
+
+
+@pytest.fixture
+def cluster():
+    cluster = LazyCluster(3)
+    cluster.leader = cluster.elect()
+    cluster.follower = 1 + cluster.leader % 3
+    cluster.run(500)
+    return cluster
+
+
+def write(cluster, *last):
+    """Write three entries and then `last` at the leader, and wait until the followers know the commit."""
+    for command in (*[("INCR", "counter")] * 3, last):
+        assert not cluster.call(cluster.leader, command).startswith(b"-")
+    cluster.run(COMMIT_NOTICE_MS)
+
+
+def unapplied(cluster):
+    return len(cluster.hosts[cluster.follower].default.committed_entries)
+
+
+def test_follower_without_clients_postpones_entries_for_a_bounded_time(cluster):
+    write(cluster, "SET", "key", "new")
+    assert unapplied(cluster) == 3
+    cluster.run(MAX_DELAY_NS // MILLISECOND_NS)
+    assert len({host.default.digest() for host in cluster.hosts.values()}) == 1
+
+
+def test_eventual_read_at_follower_sees_postponed_entries(cluster):
+    connection = cluster.connect(cluster.follower)
+    cluster.send(cluster.follower, connection, ("COMITY.CONSISTENCY", "eventual"))
+    assert cluster.received(cluster.follower, connection) == b"+OK\r\n"
+    write(cluster, "SET", "key", "new")
+    assert unapplied(cluster)
+    cluster.send(cluster.follower, connection, ("GET", "key"))
+    assert cluster.received(cluster.follower, connection) == b"$3\r\nnew\r\n"
+
+
+@pytest.mark.parametrize(
+    ("waiting", "written"),
+    [
+        ([("BLPOP", "key", 0)], ("RPUSH", "key", "new")),
+        ([("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("GET", "key")], ("SET", "key", "new")),
+        (
+            [("CONFIG", "SET", "notify-keyspace-events", "EA"), ("SUBSCRIBE", "__keyevent@0__:set")],
+            ("SET", "key", "new"),
+        ),
+    ],
+)
+def test_client_waiting_at_follower_is_notified_with_the_commit(cluster, waiting, written):
+    connection = cluster.connect(cluster.follower)
+    for command in waiting:
+        cluster.send(cluster.follower, connection, command)
+        cluster.run(20)
+    cluster.received(cluster.follower, connection)
+    write(cluster, *written)
+    assert b"$3\r\nkey\r\n" in cluster.received(cluster.follower, connection)
+
+
+def test_write_at_follower_is_answered_at_once(cluster):
+    write(cluster, "SET", "key", "new")
+    before_ns = cluster.now_ns
+    assert cluster.call(cluster.follower, ("INCR", "counter")) == b":4\r\n"
+    assert cluster.now_ns == before_ns
+
+
+@pytest.mark.parametrize(
+    "command", [("SET", "key", "v" * MAX_POSTPONED_BYTES), ("KEYSPACE", "CREATE", "other")]
+)
+def test_large_or_internal_entry_is_not_postponed(cluster, command):
+    write(cluster, *command)
+    assert not unapplied(cluster)
