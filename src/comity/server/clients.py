@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import cast
 
@@ -46,7 +46,7 @@ class Client(asyncio.Protocol):
         """The role that the node reports on the client's port."""
         self.transport: asyncio.Transport | None = None
         self.written_bytes = 0
-        """The total reply bytes passed to the transport."""
+        """The reply bytes passed to the transport while the client was a slow reader."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -145,6 +145,8 @@ class ClientPort:
         self.clients: dict[int, Client | Loopback] = {}
         self.slow_readers: dict[int, SlowReader] = {}
         """The clients whose write buffers are full, by connection ID."""
+        self._writers: dict[int, Callable[[bytes], None]] = {}
+        """The `write` method of each socket whose buffer has room, by connection ID."""
         self.chunks: dict[int, bytes] | None = None
         """The input that is being collected in this iteration of the event loop, by connection ID. It is None
         until the iteration's first input, which does not wait.
@@ -220,6 +222,7 @@ class ClientPort:
         """Configure a new client's socket, and register the client with the node."""
         assert client.transport is not None
         self.clients[client.number] = client
+        self._writers[client.number] = client.transport.write
         connection = client.transport.get_extra_info("socket")
         if connection is not None and connection.family != socket.AF_UNIX:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -240,6 +243,7 @@ class ClientPort:
         """Unregister a closed client."""
         self._deliver_collected(client.number)
         self.slow_readers.pop(client.number, None)
+        self._writers.pop(client.number, None)
         if self.clients.pop(client.number, None) is not None:
             self.driver.enter(self.driver.host.client_input.on_disconnect, client.number)
 
@@ -284,8 +288,17 @@ class ClientPort:
 
     # -- replies
 
+    def write_all(self, replies: Iterable[tuple[int, bytes]]) -> None:
+        """Write the replies of a turn, each with its connection ID."""
+        writers = self._writers
+        for number, data in replies:
+            if number in writers:
+                writers[number](data)
+            else:
+                self.write(number, data)
+
     def write(self, number: int, data: bytes) -> None:
-        """Write replies to a client, unless it has disconnected."""
+        """Write replies to a client and count them, unless it has disconnected."""
         client = self.clients.get(number)
         if client is None or client.transport is None:
             return
@@ -300,6 +313,7 @@ class ClientPort:
         """Stop reading and executing the commands of a client whose write buffer is full, and start tracking
         it as a slow reader.
         """
+        self._writers.pop(client.number, None)
         self.slow_readers[client.number] = SlowReader(client, self.driver.loop.time())
         if self._check_timer is None:
             self._check_timer = self.driver.loop.call_later(CHECK_INTERVAL_S, self._on_check_timer)
@@ -309,7 +323,8 @@ class ClientPort:
 
     def on_buffer_drained(self, client: Client) -> None:
         """Lift the backpressure on a client whose write buffer has drained."""
-        self.slow_readers.pop(client.number, None)
+        if self.slow_readers.pop(client.number, None) is not None and client.transport is not None:
+            self._writers[client.number] = client.transport.write
         self.driver.deliver(self.driver.host.client_input.on_writable, client.number, True)
 
     def _on_check_timer(self) -> None:

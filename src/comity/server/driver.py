@@ -81,8 +81,8 @@ class AsyncioDriver(HostLoop):
         # Send frames first, so that the followers write to disk in parallel with this node.
         if turn.frames:
             self.peers.send(turn.frames)
-        for number, data in turn.replies:
-            self.clients.write(number, data)
+        if turn.replies:
+            self.clients.write_all(turn.replies)
         if (
             turn.resume
             or turn.close

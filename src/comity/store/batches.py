@@ -126,16 +126,11 @@ def encode_batch(
     """
     head = (origin, incarnation, sequence, after, version, protocol)
     last = (refusals,) if refusals else ()
-    if len(commands) >= MIN_COMPACT_COMMANDS and _all_plain_sets(commands):
-        keys = [args[1] for args in commands]
-        values = [args[2] for args in commands]
-        return _encode((*head, (), keys, values, *last))
+    if len(commands) >= MIN_COMPACT_COMMANDS and set(map(len, commands)) == {3}:
+        names, keys, values = zip(*commands, strict=True)
+        if PLAIN_SET.issuperset(names):
+            return _encode((*head, (), keys, values, *last))
     return _encode((*head, commands, (), (), *last) if last else (*head, commands))
-
-
-def _all_plain_sets(commands: Sequence[Sequence[bytes]]) -> bool:
-    names = {args[0] if len(args) == 3 else b"" for args in commands}
-    return names <= PLAIN_SET
 
 
 def encode_proposal(

@@ -318,21 +318,13 @@ class CommandContext(WriteBackCache):
 
     def put_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Store plain strings in order. Equivalent to calling `put` for each pair, but faster."""
-        dirty, index = self.dirty, self.index
-        changes = self.changes
-        grown = 0
-        for key, data in zip(keys, values, strict=True):
-            old = dirty.get(key)
-            if changes.enabled:
+        if self.changes.enabled:
+            for key, data in zip(keys, values, strict=True):
                 self.put(key, data)
-                changes.end_command([b"SET", key, data])
-            elif old is None or old[2] or old[0].__class__ is not bytes:
+                self.changes.end_command([b"SET", key, data])
+        else:
+            for key, data in self.overwrite_strings(dict(zip(keys, values, strict=True)), self.index):
                 self.put(key, data)
-            else:
-                dirty[key] = (data, index, 0)
-                grown += len(data) - len(old[0])
-        self.dirty_bytes += grown
-        self.weight += grown
 
     def for_update(self, key: bytes, kind: Kind) -> Value:
         """Return a mutable version of the collection at a key, or a new empty one. Call `save` after changing

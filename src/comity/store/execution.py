@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 
 from comity.formats.resp import OK
 from comity.formats.versions import WITH_DATABASES
@@ -24,7 +25,9 @@ from comity.store.commands.transfers import ARRIVE, DEPART
 from comity.store.commands.two_phase import KEEP
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError, StoreError
+from comity.store.layout import ABSENT
 from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY
+from comity.store.types.strings import get
 
 _EMPTY_COMMAND = b"-ERR empty command\r\n"
 _CANNOT_NEST = b"-ERR '%b' cannot be inside another command\r\n"
@@ -34,6 +37,8 @@ READ_REPLY_TOO_LARGE = (
     b"commands between two writes or in a transaction\r\n"
 )
 _UNBOUNDED = 1 << 62
+_GET = frozenset({b"GET", b"get"})
+_name_of = itemgetter(0)
 
 INTERNAL_ERROR = (
     b"-ERR this command failed in a way nobody expected, and may have been carried out in part\r\n"
@@ -121,6 +126,8 @@ def read_all(
     """Execute read commands and return their replies. Stop early once the reply bytes, plus a byte equivalent
     for each key scanned, reach the limit `left`.
     """
+    if len(commands) > 1 and set(map(len, commands)) == {2} and _GET.issuperset(map(_name_of, commands)):
+        return _get_all(ctx, commands, left, failed)
     answers: list[bytes] = []
     append = answers.append
     entry_of = READ_DISPATCH.get
@@ -138,6 +145,31 @@ def read_all(
         append(answer)
         left -= len(answer)
         if left <= ctx.scanned_count * REPLY_BYTES_PER_SCANNED_KEY:
+            break
+    return answers
+
+
+def _get_all(
+    ctx: CommandContext, commands: Sequence[list[bytes]], left: int, failed: FailureHandler
+) -> list[bytes]:
+    """Do what `read_all` does if all commands are well-formed GETs, without a call for each."""
+    answers = []
+    dirty, flushing, hot = ctx.dirty, ctx.flushing, ctx.hot
+    for name, key in commands:
+        data, _, expires_ms = dirty.get(key) or flushing.get(key) or hot.get(key, ABSENT)
+        if data.__class__ is bytes and (not expires_ms or expires_ms > ctx.now_ms):
+            answer = b"$%d\r\n%b\r\n" % (len(data), data)
+        else:
+            try:
+                answer = get(ctx, [name, key])
+            except CommandError as error:
+                answer = replies.error(error.text)
+            except Exception as error:  # noqa: BLE001 - one client's read is no reason to stop
+                answer = failed([name, key], error)
+            hot = ctx.hot  # Loading a key may start a new generation of the cache.
+        answers.append(answer)
+        left -= len(answer)
+        if left <= 0:
             break
     return answers
 

@@ -11,7 +11,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from heapq import merge
-from itertools import islice
+from itertools import filterfalse, islice, repeat
+from operator import itemgetter
 from typing import Any
 
 from xxhash import xxh3_64_digest
@@ -23,6 +24,8 @@ from comity.store.layout import ABSENT, Cell
 from comity.store.limits import KEY_OVERHEAD_BYTES
 from comity.store.values.records import decode_cell
 from comity.store.values.rows import Rows
+
+_value_of, _expiry_of = itemgetter(0), itemgetter(2)
 
 
 class CreatedKeys:
@@ -178,6 +181,33 @@ class WriteBackCache:
         self.weight -= KEY_OVERHEAD_BYTES + len(key) + len(cell[0])
         self.dirty[key] = ABSENT
         return cell
+
+    def overwrite_strings(self, strings: dict[bytes, bytes], index: int) -> list[tuple[bytes, bytes]]:
+        """Store those of `strings` that replace a cached string without an expiry time, all at once and
+        without reporting changes. Remove the others from `strings`, and return them in order.
+        """
+        dirty = self.dirty
+        hot = map(self.hot.get, strings, repeat(ABSENT))
+        cells = list(map(dirty.get, strings, map(self.flushing.get, strings, hot)))
+        others = []
+        if any(map(_expiry_of, cells)) or set(map(type, map(_value_of, cells))) != {bytes}:
+            others = [
+                item
+                for item, cell in zip(strings.items(), cells, strict=True)
+                if cell[0].__class__ is not bytes or cell[2]
+            ]
+            if len(others) == len(strings):
+                strings.clear()
+                return others
+        old = dict(zip(strings, map(_value_of, cells), strict=True))
+        for key, _ in others:
+            del strings[key], old[key]
+        grown = sum(map(len, strings.values())) - sum(map(len, old.values()))
+        clean = list(filterfalse(dirty.__contains__, strings))
+        self.dirty_bytes += grown + sum(map(len, clean)) + sum(map(len, map(old.__getitem__, clean)))
+        self.weight += grown
+        dirty.update(zip(strings, zip(strings.values(), repeat(index), repeat(0)), strict=True))
+        return others
 
     def rotate(self) -> None:
         """Make the hot cache the cold one and start an empty hot cache, evicting the keys unused since the

@@ -131,3 +131,63 @@ def test_total_output_limit_closes_clients_with_largest_buffers(
         port.answer(client, (10 + number) * MEGABYTE)
     port.advance(0)
     assert [transport.is_closing() for _, transport in made] == [False] * 7 + [True] * 2
+
+
+class Input:
+    """A Redis port with three clients, whose node records its input and may ask for a pause."""
+
+    def __init__(self) -> None:
+        self.events: list[Any] = []
+        self.soon: list[Any] = []
+        self.paused: list[int] = []
+        client_input = SimpleNamespace(
+            on_connect=lambda *_: None,
+            on_chunks=lambda chunks: (
+                self.events.append(chunks) or [n for n in chunks if chunks[n] == b"pause"]
+            ),
+            on_data=lambda number, data: self.events.append({number: data}),
+            on_disconnect=self.events.append,
+        )
+        host = SimpleNamespace(
+            config=SimpleNamespace(bounds=NodeLimits()),
+            client_input=client_input,
+            clients=SimpleNamespace(has_work=True),
+        )
+        driver = SimpleNamespace(
+            host=host,
+            loop=SimpleNamespace(call_soon=self.soon.append),
+            deliver=lambda handler, *args: handler(*args),
+            enter=lambda handler, *args: handler(*args),
+            flush=lambda: self.events.append("turn"),
+        )
+        port = ClientPort(cast("HostLoop", driver))
+        self.clients = [Client(port, number, False) for number in range(3)]
+        for client in self.clients:
+            socket = Socket()
+            socket.pause_reading = lambda number=client.number: self.paused.append(number)
+            client.connection_made(socket)
+
+
+def test_small_input_of_one_loop_iteration_reaches_the_node_together() -> None:
+    port = Input()
+    for client, data in zip(port.clients, (b"a", b"b", b"pause"), strict=True):
+        client.data_received(data)
+    port.soon.pop()()
+    assert (port.events, port.paused, port.soon) == ([{0: b"a"}, {1: b"b", 2: b"pause"}], [2], [])
+
+
+@pytest.mark.parametrize(
+    ("event", "expected"),
+    [
+        (lambda client: client.data_received(b"c"), [{1: b"bc"}]),
+        (lambda client: client.eof_received(), [{1: b"b"}, "turn"]),
+        (lambda client: client.connection_lost(None), [{1: b"b"}, 1]),
+    ],
+)
+def test_collected_input_precedes_the_next_event_of_its_client(event: Any, expected: list[Any]) -> None:
+    port = Input()
+    port.clients[0].data_received(b"a")
+    port.clients[1].data_received(b"b")
+    event(port.clients[1])
+    port.soon.pop()()
+    assert port.events[1:] == expected

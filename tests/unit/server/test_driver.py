@@ -72,6 +72,10 @@ class FakeHost:
     def turn(self) -> Turn:
         return self.turns.pop(0) if self.turns else Turn()
 
+    def on_chunks(self, chunks: dict[int, bytes]) -> None:
+        for connection, data in chunks.items():
+            self.on_data(connection, data)
+
     def on_data(self, connection: int, data: bytes) -> None:
         self.calls.append(("data", connection, data))
 

@@ -42,6 +42,8 @@ turn, which bounds the output buffered for a client that does not read it.
 UNCOUNTED_INPUT_BYTES = 64 << 10
 """Undispatched input up to this size per client does not count toward `NodeLimits.waiting_bytes`."""
 
+_is_plain = attrgetter("connection.is_plain")
+
 
 class ClientManager:
     """All connections of one node."""
@@ -281,7 +283,7 @@ class ClientManager:
         if (
             not failed
             and len(requests) == len(replies)
-            and (len(requests) > 1 or (requests and requests[0].connection.is_plain))
+            and any(map(_is_plain, requests))
             and deliver_plain(requests, replies, self._plain_replies, self.stats, now, slow_ns)
         ):
             return

@@ -7,8 +7,8 @@ the turn's output. Statistics are counted once for commands that have the same n
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain, groupby
-from operator import attrgetter
+from itertools import chain, compress, groupby
+from operator import attrgetter, not_
 
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats
 from comity.node.clients.connection import IDLE, ClientRequest
@@ -28,14 +28,16 @@ def deliver_plain(
     """Answer the requests of plain connections that took less than `slow_ns`, and mark them as done. Return
     whether all requests were answered. Each request must have one reply, and no reply may be an error.
     """
-    remaining, metrics, left = iter(replies), stats.metrics, len(requests)
-    for (info, arrived_ns), alike in groupby(requests, _name_and_arrival):
-        took_ns = now_ns - arrived_ns
-        if took_ns >= slow_ns:
-            list(zip(alike, remaining, strict=False))  # Skip their replies.
+    start, metrics, complete = 0, stats.metrics, True
+    for (info, arrived_ns), group in groupby(requests, _name_and_arrival):
+        alike = list(group)
+        sent = replies[start : start + len(alike)]
+        start += len(alike)
+        if now_ns - arrived_ns >= slow_ns:
+            complete = False
             continue
-        answered, sent = [], []
-        for request, reply in zip(alike, remaining, strict=False):
+        skipped = set()
+        for request, reply in zip(alike, sent, strict=True):
             connection = request.connection
             if connection.is_plain and not (request.done or connection.flush_scheduled):
                 request.done = True
@@ -44,17 +46,20 @@ def deliver_plain(
                 connection.answered_commands += 1
                 connection.sent_bytes += len(reply)
                 output.append((connection.number, reply))
-                answered.append(request)
-                sent.append(reply)
-        if not sent:
-            continue
-        left -= len(sent)
-        metrics.histogram(info.name).observe(took_ns, len(sent))
+            else:
+                skipped.add(request)
+        if skipped:
+            complete = False
+            if len(skipped) == len(alike):
+                continue
+            answered = list(map(not_, map(skipped.__contains__, alike)))
+            alike, sent = list(compress(alike, answered)), list(compress(sent, answered))
+        metrics.histogram(info.name).observe(now_ns - arrived_ns, len(sent))
         if info.name == "get":
             misses = sum(map(sent.count, NULL_REPLIES))
             metrics.keyspace_misses += misses
             metrics.keyspace_hits += len(sent) - misses
         elif info.looks_up_keys:
-            commands = list(chain.from_iterable(map(_commands, answered)))
-            stats.count_lookups(answered[0].connection.database, commands, sent, False)
-    return not left
+            commands = list(chain.from_iterable(map(_commands, alike)))
+            stats.count_lookups(alike[0].connection.database, commands, sent, False)
+    return complete

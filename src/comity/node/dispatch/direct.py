@@ -10,6 +10,7 @@ declining the command before it has changed anything.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
 
 from comity.formats.requests import parse_single
@@ -44,16 +45,17 @@ class DirectDispatch:
     def submit(self, chunks: Mapping[int, bytes]) -> Declined:
         """Submit the commands that need no queue from `chunks`, which maps connection numbers to input."""
         clients = self.clients
+        index = clients.command_index
         if (
             clients.pause.until_ns
             or clients.rate_limiter.has_rate_limits
             or clients.read_bytes >= READ_BYTES_PER_TURN
-            or clients.command_index.format != self.context.format
+            or index.format != self.context.format
         ):
             return [(number, None) for number in chunks]
         connections, tables = clients.connections, self.router.tables
         declined: Declined = []
-        sorts: dict[_Alike, list[_Arrival]] = {}
+        sorts: dict[_Alike, list[_Arrival]] = defaultdict(list)
         for number, data in chunks.items():
             connection = connections.get(number)
             if (
@@ -70,12 +72,9 @@ class DirectDispatch:
                 declined.append((number, args))
                 continue
             alike = group, args[0], len(args), connection.protocol, connection.level
-            if alike in sorts:
-                sorts[alike].append((connection, args, len(data)))
-            else:
-                sorts[alike] = [(connection, args, len(data))]
+            sorts[alike].append((connection, args, len(data)))
         for (group, name, length, _, requested), arrivals in sorts.items():
-            info = clients.command_index.find(name)
+            info = index.by_spelling.get(name) or index.find(name)
             level = requested or group.level
             if info is not None and self._admits(group, info, length, level, arrivals):
                 self._submit_alike(group, info, level, arrivals, declined)
@@ -119,7 +118,10 @@ class DirectDispatch:
         if not requests:
             return
         info.calls += len(requests)
-        clients.sampler.count_down(requests)
+        if len(requests) < clients.sampler.countdown:
+            clients.sampler.countdown -= len(requests)
+        else:
+            clients.sampler.count_down(requests)
         if clients.monitor.monitors:
             for request in requests:
                 clients.monitor.broadcast(request)

@@ -6,6 +6,9 @@ has applied it.
 
 from __future__ import annotations
 
+from itertools import chain
+from operator import attrgetter
+
 import msgspec
 
 from comity.formats import resp
@@ -22,6 +25,9 @@ from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, Outcome, ReadAt
 
 ROUND_TIMEOUT_NS = 1000 * MILLISECOND_NS
 ROUND_RETRY_DELAY_NS = 10 * MILLISECOND_NS
+
+_protocol_and_kind = attrgetter("connection.protocol", "info.kind")
+_commands = attrgetter("commands")
 
 
 class ReadIndexRound(msgspec.Struct):
@@ -178,7 +184,6 @@ class ReadPipeline:
         return False
 
     def _execute(self, runs: list[ClientRequest]) -> None:
-        machine = self.replica.machine
         if self.replica.has_locks:
             blocked = [run for run in runs if any(self.replica.is_blocked(args) for args in run.commands)]
             self.clients.requeue(blocked)
@@ -186,21 +191,30 @@ class ReadPipeline:
             if not runs:
                 return
         self.linger.on_answered(self.context.now_ns, runs[0].arrived_ns, len(runs), len(self.awaiting_round))
-        for protocol in (2, 3):
-            chosen = [run for run in runs if run.connection.protocol == protocol and run.info.kind == READ]
-            if not chosen:
-                continue
-            commands = [command for run in chosen for command in run.commands]
-            replies = machine.read(commands, protocol, max_bytes=READ_BYTES_PER_TURN)
-            self.clients.read_bytes += machine.visited_bytes + sum(map(len, replies))
-            if len(replies) < len(commands):
-                self._deliver_partly(chosen, replies)
-            else:
-                self.clients.deliver(chosen, replies)
-        for run in runs:
-            if run.info.kind != READ:  # WATCH
+        if len(runs) == 1 or len(set(map(_protocol_and_kind, runs))) == 1:
+            self._execute_alike(runs)
+            return
+        for alike in ((2, READ), (3, READ)):
+            if chosen := [run for run in runs if _protocol_and_kind(run) == alike]:
+                self._execute_alike(chosen)
+        if watches := [run for run in runs if run.info.kind != READ]:
+            self._execute_alike(watches)
+
+    def _execute_alike(self, runs: list[ClientRequest]) -> None:
+        """Execute and answer either reads that have the same RESP version, or WATCH commands."""
+        machine, clients = self.replica.machine, self.clients
+        if runs[0].info.kind != READ:
+            for run in runs:
                 versions = machine.versions(run.commands[0][1:])
-                self.clients.deliver([run], [resp.bulk(msgspec.msgpack.encode(versions))])
+                clients.deliver([run], [resp.bulk(msgspec.msgpack.encode(versions))])
+            return
+        commands = list(chain.from_iterable(map(_commands, runs)))
+        replies = machine.read(commands, runs[0].connection.protocol, max_bytes=READ_BYTES_PER_TURN)
+        clients.read_bytes += machine.visited_bytes + sum(map(len, replies))
+        if len(replies) < len(commands):
+            self._deliver_partly(runs, replies)
+        else:
+            clients.deliver(runs, replies)
 
     def _deliver_partly(self, runs: list[ClientRequest], replies: list[bytes]) -> None:
         """Deliver the replies that were produced before the per-turn size limit was reached, and requeue the

@@ -171,11 +171,8 @@ class WritePipeline:
 
     def submit_all(self, requests: list[ClientRequest]) -> None:
         """Add commands to the open batch, as described at `GroupHandle.submit_all`."""
-        builder, bounds, group_id = (
-            self.builders[requests[0].connection.protocol],
-            self.bounds,
-            self.replica.number,
-        )
+        builder = self.builders[requests[0].connection.protocol]
+        bounds, group_id = self.bounds, self.replica.number
         commands, size = builder.commands, builder.size + sum(map(_size, requests))
         if size >= bounds.batch_bytes or len(commands) + len(requests) >= bounds.batch_commands:
             for request in requests:
