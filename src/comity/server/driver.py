@@ -173,10 +173,7 @@ class AsyncioDriver(HostLoop):
             if self._unchecked_bytes >= SPACE_CHECK_BYTES or self.files.low_space_reason:
                 self._manage_space(write)
         # Run the turn immediately, because acknowledgements are waiting for this write.
-        if self.enter(self._on_wal_written, write.sequence):
-            self.flush()
-        elif self.fatal is None:
-            self.set_timer(self.host.deadline_ns)
+        self.deliver_now(self.host.on_wal_written, write.sequence)
 
     def _manage_space(self, write: WalWrite) -> None:
         """After a durable write, delete obsolete segments, report a nearly full disk, and preallocate."""
@@ -199,10 +196,6 @@ class AsyncioDriver(HostLoop):
             self.fail(str(error))
         else:
             self.fail(f"the write-ahead log failed: {error!r}", error)
-
-    def _on_wal_written(self, sequence: int) -> bool:
-        self.host.on_wal_written(sequence)
-        return self.host.has_work()
 
     def _on_segments_removed(self, error: BaseException | None) -> None:
         if error is not None:

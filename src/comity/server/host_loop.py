@@ -3,9 +3,9 @@
 Each loop callback passes an input event to the host. Before the loop sleeps, the host runs one turn: it
 processes all input that has arrived as one batch, and returns the I/O to perform, which is started at once.
 
-Input events and turns go through `HostLoop.enter`, `deliver` and `flush`. Any exception there is treated as
-a broken invariant and stops the node, rather than risk a wrong reply. Queries such as those for status and
-metrics call the host directly.
+Input events and turns go through `HostLoop.enter`, `deliver`, `deliver_now` and `flush`. Any exception there
+is treated as a broken invariant and stops the node, rather than risk a wrong reply. Queries such as those for
+status and metrics call the host directly.
 """
 
 from __future__ import annotations
@@ -83,7 +83,24 @@ class HostLoop(ABC):
             return None
         return answer
 
-    def flush(self) -> None:
+    def deliver_now(self, handler: Callable[[*Args], object], *args: *Args) -> None:
+        """Pass an input event to the node as `deliver` does, but process the resulting work at once."""
+        if self.fatal is not None:
+            return
+        host, now_ns = self.host, elapsed_ns()
+        host.set_time(now_ns, time.time_ns() // 1_000_000)
+        try:
+            handler(*args)
+            if not host.has_work():
+                self.set_timer(host.deadline_ns)
+                return
+            if host.deadline_ns <= now_ns:
+                host.on_timer()
+            self.execute_turn(host.turn())
+        except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
+            self._fail_after(error)
+
+    def flush(self, timers_fired: bool = False) -> None:
         """Let the node process all input that has arrived, and perform the I/O that it produces."""
         self._turn_scheduled = False
         if self.fatal is not None:
@@ -91,7 +108,7 @@ class HostLoop(ABC):
         host, now_ns = self.host, elapsed_ns()
         host.set_time(now_ns, time.time_ns() // 1_000_000)
         try:
-            if host.deadline_ns <= now_ns:
+            if host.deadline_ns <= now_ns and not timers_fired:
                 # Under continuous writes, each completion postpones `_on_immediate`, so timers fire here too.
                 host.on_timer()
             self.execute_turn(host.turn())
@@ -132,7 +149,7 @@ class HostLoop(ABC):
 
     def _wake(self) -> None:
         if self.enter(self.host.on_timer):
-            self.flush()
+            self.flush(timers_fired=True)
         elif self.fatal is None:
             self.set_timer(self.host.deadline_ns)
 

@@ -44,6 +44,10 @@ from comity.placement import UNLABELLED
 from comity.replica import NEVER, Members, SeededRng, View
 
 TICK_NS = 100 * MILLISECOND_NS
+IDLE_TICK_NS = 10 * TICK_NS
+"""The interval between runs while the catalogue has nothing to manage. A catalogue change, or a report with
+news, still makes the controller run at once.
+"""
 STARTUP_GRACE_NS = 5 * TICK_NS
 LEADER_TRANSFER_INTERVAL_NS = 10_000 * MILLISECOND_NS
 """The minimum time between two attempts of a degraded controller to hand over its node's leaderships."""
@@ -187,7 +191,8 @@ class Controller:
         if self.detector is None:
             self._activate(now_ns)
         self._detect_failures(now_ns)
-        self.deadline_ns = now_ns + TICK_NS
+        idle = not self.metadata.needs_controller and now_ns >= self._grace_until_ns
+        self.deadline_ns = now_ns + (IDLE_TICK_NS if idle else TICK_NS)
         if now_ns < self._proposal_deadline_ns:
             return
         after = self._next_change(self.metadata.catalogue)

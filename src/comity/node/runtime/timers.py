@@ -8,8 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum, auto
+from operator import attrgetter
 
 from comity.replica import NEVER
+
+_DEADLINE_OF = attrgetter("deadline_ns")
 
 
 class TimerId(IntEnum):
@@ -108,14 +111,14 @@ class TimerQueue:
             for name in tuple(self._stale):
                 self._recompute(name)
         if self._earliest_ns is None:
-            self._earliest_ns = min([timer.deadline_ns for timer in self._timers.values()], default=NEVER)
+            self._earliest_ns = min(map(_DEADLINE_OF, self._timers.values()), default=NEVER)
         if not self._stale:
             self.cached_deadline_ns = self._earliest_ns
         return self._earliest_ns
 
     def fire_due(self, now_ns: int) -> None:
         """Call each timer that is due, once. A callback can make a later timer due in the same call."""
-        if now_ns < self.cached_deadline_ns or (not self._stale and now_ns < self.deadline_ns()):
+        if now_ns < (self.cached_deadline_ns or self.deadline_ns()):
             return
         for name, timer in self._timers.items():
             if name in self._stale:

@@ -27,6 +27,9 @@ SLOW_START_S = 3.0
 """The time after which to warn about members without a data directory, even if the nodes are not
 ready yet.
 """
+SUPERVISION_INTERVAL_S = 0.25
+REPLACEMENT_CHECK_S = 1.0
+"""The interval between scans of the data directory for rebuilt nodes, while all nodes are running."""
 MEMBERSHIP_CHECK_S = 5.0
 """The interval between checks for nodes that were removed from the cluster."""
 DEFAULT_BASE_PORT = 7001
@@ -349,8 +352,12 @@ class LocalCluster:
 
     def _supervise(self) -> int:
         next_check_s = time.monotonic() + MEMBERSHIP_CHECK_S
+        next_scan_s = 0.0
         while not self.stopping:
-            self._start_replacements()
+            exited = any(child.exit_code is not None for child in self.children.values())
+            if exited or time.monotonic() > next_scan_s:
+                next_scan_s = time.monotonic() + REPLACEMENT_CHECK_S
+                self._start_replacements()
             self._poll_children()
             if time.monotonic() > next_check_s:
                 next_check_s = time.monotonic() + MEMBERSHIP_CHECK_S
@@ -358,7 +365,7 @@ class LocalCluster:
             away = [child for child in self.children.values() if child.exit_code is not None]
             if len(away) == len(self.children) and not any(map(self._should_restart, away)):
                 break
-            time.sleep(0.1)
+            time.sleep(0.1 if away else SUPERVISION_INTERVAL_S)
         return 1 if any(child.exit_code is not None for child in self.children.values()) else 0
 
     def _start_replacements(self) -> None:
