@@ -117,10 +117,12 @@ def expiry_time(ctx: CommandContext, name: bytes, option: bytes, text: bytes) ->
     time = integer(text)
     if time <= 0:
         raise expiry_error(name)
-    if option in (b"EX", b"EXAT"):
-        time *= 1000
-    if option in (b"EX", b"PX"):
+    if option == b"EX":
+        time = 1000 * time + ctx.now_ms
+    elif option == b"PX":
         time += ctx.now_ms
+    elif option == b"EXAT":
+        time *= 1000
     if time > INTEGER_MAX:
         raise expiry_error(name)
     return time

@@ -137,6 +137,8 @@ def _new_id(ctx: CommandContext, text: bytes, last: bytes) -> bytes:
 
 def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XADD: add an entry to a stream."""
+    if args[2] == b"*" and len(args) % 2:
+        return _add_entry(ctx, args[1], b"*", args[3:])
     at, creates, trim, policy = 2, True, _NO_TRIM, b""
     while at < len(args) and args[at] != b"*":
         option = args[at].upper()
@@ -158,17 +160,30 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR The ID specified in XADD must be greater than 0-0")
     if not creates and ctx.value(args[1], STREAM) is None:
         return ctx.null
-    value = ctx.for_update(args[1], STREAM)
-    tree, (last, deleted, added, groups, numbers) = value.trees[0], metadata_of(value)
-    place = _new_id(ctx, args[at], last)
-    tree.put(place, pack(fields))
+    return _add_entry(ctx, args[1], args[at], fields, trim=trim, policy=policy)
+
+
+def _add_entry(
+    ctx: CommandContext,
+    key: bytes,
+    id_text: bytes,
+    fields: list[bytes],
+    *,
+    trim: _Trim = _NO_TRIM,
+    policy: bytes = b"",
+) -> bytes:
+    value = ctx.for_update(key, STREAM)
+    last, deleted, added, groups, numbers = metadata_of(value)
+    place = _new_id(ctx, id_text, last)
+    value.trees[0].put(place, pack(fields))
     value.metadata = StreamMetadata(place, deleted, added + 1, groups, numbers)
     if trim is not _NO_TRIM:
         _trim_entries(ctx, value, trim, policy, added + 1)
-    ctx.save(args[1], value)
+    ctx.save(key, value)
     if ctx.blocked_keys:
-        ctx.signal_ready(args[1])
-    return bulk(format_id(place))
+        ctx.signal_ready(key)
+    text = format_id(place)
+    return b"$%d\r\n%b\r\n" % (len(text), text)
 
 
 def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
