@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from operator import itemgetter
 
 import hiredis
@@ -94,7 +95,10 @@ class CommandStats:
             info = readers.get(args[0])
             if info is None or reply[:1] == b"-":
                 continue
-            if len(reply) <= _MAX_MISSING_KEY_REPLY_BYTES or info.name in _VARIABLE_LENGTH_COMMANDS:
+            short = len(reply) <= _MAX_MISSING_KEY_REPLY_BYTES
+            if short and info.single_key and info.first_key == 1 and _proves_key(reply):
+                metrics.keyspace_hits += 1
+            elif short or info.name in _VARIABLE_LENGTH_COMMANDS:
                 self._count_lookup(database, info, args, _decode(reply))
             elif info.single_key:
                 metrics.keyspace_hits += 1
@@ -134,6 +138,12 @@ class CommandStats:
             hits = sum([self.key_exists(database, key) for key in keys])
         self.metrics.keyspace_hits += hits
         self.metrics.keyspace_misses += len(keys) - hits
+
+
+@lru_cache(maxsize=1024)
+def _proves_key(reply: bytes) -> bool:
+    """Return whether a short reply to a read of one key shows that the key exists."""
+    return not _may_be_missing(_decode(reply))
 
 
 def _may_be_missing(result: object) -> bool:

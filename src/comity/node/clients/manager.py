@@ -400,6 +400,27 @@ class ClientManager:
         if len(replies) < len(commands):
             self._defer_reads(connection, commands[len(replies) :])
 
+    def answer_direct_reads(
+        self, requests: list[ClientRequest], commands: list[list[bytes]], replies: list[bytes]
+    ) -> None:
+        """Do `answer_reads` for requests of one command each, which `DirectDispatch` has submitted."""
+        if len(replies) < len(requests) or has_error(replies):
+            for at, request in enumerate(requests):
+                self.answer_reads(request.connection, request.commands, replies[at : at + 1])
+            return
+        self.context.metrics.local_reads += len(replies)
+        self.read_bytes += sum(map(len, replies))
+        self.stats.count_lookups(requests[0].connection.database, commands, replies, False)
+        for request, reply in zip(requests, replies, strict=True):
+            connection = request.connection
+            connection.answered_commands += 1
+            if connection.is_plain and not connection.flush_scheduled:
+                connection.sent_bytes += len(reply)
+                self._plain_replies.append((connection.number, reply))
+            else:
+                connection.output.append(reply)
+                self._schedule_flush(connection)
+
     def requeue_reads(self, connection: Connection, commands: list[list[bytes]]) -> None:
         """Requeue outstanding reads that were not executed, for a later turn."""
         if commands:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
+from operator import attrgetter, itemgetter
 
 from comity.formats.requests import parse_single
 from comity.node.clients.command_info import READ, CommandInfo
@@ -31,6 +32,7 @@ version and the requested consistency level.
 """
 _Arrival = tuple[Connection, list[bytes], int]
 """A command with its connection and its size in bytes."""
+_connection, _session_tokens = itemgetter(0), attrgetter("session_tokens")
 
 
 class DirectDispatch:
@@ -90,8 +92,12 @@ class DirectDispatch:
             return False
         if not (info.single_key or length == 2 or self.router.tables[arrivals[0][0].database].sole_owner):
             return False  # Only the first key has been routed.
-        if info.kind == READ and level != LINEARIZABLE:
-            return False  # These reads run at once, so the limit on reply bytes applies between them.
+        if (
+            info.kind == READ
+            and level != LINEARIZABLE
+            and (not group.can_read_at_once or any(map(_session_tokens, map(_connection, arrivals))))
+        ):
+            return False  # These reads may have to wait for the replica.
         if group.admission_epoch != self.context.admission_epoch:
             self.admission.refresh_rejections(group)
         return (

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from operator import itemgetter
 
 from comity.formats import resp
 from comity.formats.skipped_requests import SkippedRequest
@@ -335,7 +336,7 @@ class Dispatcher:
 
 def _all_same_command(queue: Collection[list[bytes]], info: CommandInfo) -> bool:
     """Return whether all queued commands have the same name and a valid number of arguments."""
-    if info.node_subcommands or info.may_name_database or len({args[0] for args in queue}) > 1:
+    if info.node_subcommands or info.may_name_database or len(set(map(itemgetter(0), queue))) > 1:
         return False
-    lengths = {len(args) for args in queue}
+    lengths = set(map(len, queue))
     return info.min_args <= min(lengths) and max(lengths) <= info.max_args

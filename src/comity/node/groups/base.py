@@ -166,13 +166,19 @@ class GroupHandle:
     def submit(self, request: ClientRequest) -> None:
         """Execute a batch of commands from one connection, and deliver the replies in order."""
 
+    @property
+    def can_read_at_once(self) -> bool:
+        """Whether the local state can serve any read that is not linearizable and has no session token."""
+        return False
+
     def has_room_for(self, count: int) -> bool:
         """Return whether this many small commands can be submitted before `rejection` must be asked again."""
         return False
 
     def submit_all(self, requests: list[ClientRequest]) -> None:
-        """Submit writes, or linearizable reads, that have the same name and RESP version. Each request has
-        one command, and its connection has nothing outstanding.
+        """Submit commands that have the same name, RESP version and consistency level. Each request has one
+        command, and its connection has nothing outstanding. Reads that are not linearizable require
+        `can_read_at_once`, and connections without session tokens.
         """
         for request in requests:
             self.submit(request)

@@ -7,6 +7,7 @@ from tests.support.memory_cluster import Cluster, encode
 
 from comity.formats.requests import RequestParser, parse_single
 from comity.node import NodeLimits
+from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.dispatch.direct import DirectDispatch
 from comity.node.groups.log.replica import LogReplica
 
@@ -43,6 +44,8 @@ def run_clients(seed, keyspaces, follower):
     host = cluster.hosts[node]
     assert cluster.call(node, ["ACL", "SETUSER", "limited", "on", ">secret", "~k0*", "+@all"]) == b"+OK\r\n"
     clients = [cluster.connect(node) for _ in range(CLIENTS)]
+    for client in clients[:3]:
+        cluster.send(node, client, ("COMITY.CONSISTENCY", "session"))
     keys = [
         f"{prefix}k{number}" for prefix in ("", *(f"{name}:" for name in keyspaces[1:])) for number in (0, 1)
     ]
@@ -78,7 +81,7 @@ def run_clients(seed, keyspaces, follower):
         "data": [cluster.call(node, ("DUMP", key + end)) for key in keys for end in ("", "l", "h")],
         "calls": {n: (i.calls, i.rejected, i.failed) for n, i in host.clients.command_index.by_name.items()},
         "latencies": {name: histogram.count for name, histogram in metrics.latency.items()},
-        "lookups": (metrics.keyspace_hits, metrics.keyspace_misses, metrics.errors),
+        "lookups": (metrics.keyspace_hits, metrics.keyspace_misses, metrics.local_reads, metrics.errors),
         "clients": [
             (
                 each.received_bytes,
@@ -118,6 +121,22 @@ def test_commands_that_arrive_together_respect_the_limit_on_waiting_commands():
     cluster.turn(node)
     cluster.run(20)
     assert [cluster.received(node, client)[:1] for client in clients] == [b"+"] * 4 + [b"-"] * 2
+
+
+def test_weak_reads_that_arrive_together_respect_the_limit_on_reply_bytes():
+    cluster = Cluster()
+    node = cluster.elect()
+    value = b"v" * (READ_BYTES_PER_TURN // 8)
+    assert cluster.call(node, ("SET", "k", value)) == b"+OK\r\n"
+    host, clients = cluster.hosts[node], [cluster.connect(node) for _ in range(12)]
+    for client in clients:
+        cluster.send(node, client, ("COMITY.CONSISTENCY", "eventual"))
+        cluster.received(node, client)
+    host.client_input.on_chunks(dict.fromkeys(clients, encode(("GET", "k"))))
+    assert [bool(host.clients.connections[client].queue) for client in clients] == [False] * 8 + [True] * 4
+    cluster.turn(node)
+    cluster.run(5)
+    assert {cluster.received(node, client) for client in clients} == {b"$%d\r\n%b\r\n" % (len(value), value)}
 
 
 def test_a_single_request_is_parsed_as_by_the_parser_or_not_at_all():

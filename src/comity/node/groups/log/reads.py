@@ -91,8 +91,20 @@ class ReadPipeline:
             self.clients.answer_reads(connection, request.commands, replies)
 
     def submit_all(self, requests: list[ClientRequest]) -> None:
-        """Queue linearizable reads for the next ReadIndex round, as described at `GroupHandle.submit_all`."""
+        """Queue linearizable reads for the next ReadIndex round, or execute weaker ones now. See
+        `GroupHandle.submit_all`.
+        """
         group_id = self.replica.number
+        if requests[0].level != LINEARIZABLE:
+            for request in requests:
+                request.connection.group_id = group_id
+            machine, clients = self.replica.machine, self.clients
+            commands = list(chain.from_iterable(map(_commands, requests)))
+            budget = READ_BYTES_PER_TURN - clients.read_bytes
+            replies = machine.read(commands, requests[0].connection.protocol, max_bytes=budget)
+            clients.read_bytes += machine.visited_bytes
+            clients.answer_direct_reads(requests, commands, replies)
+            return
         for request in requests:
             connection = request.connection
             connection.mode = READ

@@ -124,6 +124,10 @@ class LogReplica(LogReplicaBase):
         if not pipeline.held:  # Otherwise the event that they wait for schedules a turn.
             self.context.dirty_groups[self.key] = None
 
+    @property
+    def can_read_at_once(self) -> bool:
+        return not self.min_read_tokens
+
     def has_room_for(self, count: int) -> bool:
         bounds, writes = self.bounds, self.writes
         return (
