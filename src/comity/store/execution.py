@@ -9,7 +9,7 @@ from comity.formats.resp import OK
 from comity.formats.versions import WITH_DATABASES
 from comity.store import replies
 from comity.store.batches import PLAIN_SET
-from comity.store.command import Apply, Command
+from comity.store.command import Apply, Command, node_only
 from comity.store.command_table import (
     INTERNAL,
     TABLE,
@@ -67,6 +67,8 @@ def _dispatch_table(commands: list[tuple[bytes, Command]]) -> dict[bytes, _Dispa
     return found
 
 
+_UNKNOWN: _DispatchEntry = (node_only, 0, 0, False)
+"""Stands in for a name that is not in a table. Its handler is never called."""
 LOG_DISPATCH = _dispatch_table([*TABLE.items(), *INTERNAL.items()])
 """The handlers of all commands that a log entry may contain, by each common spelling of the name."""
 READ_DISPATCH = _dispatch_table(
@@ -100,16 +102,14 @@ def execute_batch(
     entry_of = LOG_DISPATCH.get
     changes = ctx.changes
     for args in commands:
-        if len(args) == 3 and args[0] in PLAIN_SET and not changes.enabled:
+        count = len(args)
+        if count == 3 and args[0] in PLAIN_SET and not changes.enabled:
             ctx.put(args[1], args[2])
             append(OK)
             continue
-        entry = entry_of(args[0]) if args else None
+        apply, min_args, max_args, writes = entry_of(args[0], _UNKNOWN) if count else _UNKNOWN
         try:
-            if entry is None or not entry[3] or not entry[1] <= len(args) <= entry[2]:
-                answer = execute(ctx, args)
-            else:
-                answer = entry[0](ctx, args)
+            answer = apply(ctx, args) if writes and min_args <= count <= max_args else execute(ctx, args)
         except CommandError as error:
             answer = replies.error(error.text)
         except Exception as error:  # noqa: BLE001 - an entry that stopped one replica would stop all
