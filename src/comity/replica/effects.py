@@ -188,25 +188,39 @@ class SnapshotWrite(msgspec.Struct, frozen=True):
     replaces: bool = False
 
 
-class Effects(msgspec.Struct, eq=False):
+class Effects:
     """The outputs of a replica's state machine during one event-loop iteration, like etcd's `Ready`."""
 
-    send: list[Send] = []
-    write: list[Record] = []
-    send_durable: list[Send] = []
-    apply: list[Committed] = []
-    reply: list[Reply] = []
-    snapshot: list[SnapshotRead | SnapshotWrite] = []
-    call: list[Call] = []
-    """Requests to other groups, which the node ignores. Kept for protocol plugins written for earlier
-    releases.
-    """
+    __slots__ = ("_call", "apply", "reply", "send", "send_durable", "snapshot", "write")
+
+    def __init__(self) -> None:
+        self.send: list[Send] = []
+        self.write: list[Record] = []
+        self.send_durable: list[Send] = []
+        self.apply: list[Committed] = []
+        self.reply: list[Reply] = []
+        self.snapshot: list[SnapshotRead | SnapshotWrite] = []
+
+    @property
+    def call(self) -> list[Call]:
+        """Requests to other groups, which the node ignores. Kept for protocol plugins written for earlier
+        releases.
+
+        The list is created on first use, because a core creates an `Effects` in every turn.
+        """
+        if not hasattr(self, "_call"):
+            self._call: list[Call] = []
+        return self._call
+
+    @call.setter
+    def call(self, calls: list[Call]) -> None:
+        self._call = calls
 
     def __bool__(self) -> bool:
         """Return True if there is any output."""
         return bool(self.send or self.write or self.send_durable or self.apply or self.reply or self.snapshot)
 
     def __repr__(self) -> str:
-        lanes = sorted(self.__struct_fields__)
+        lanes = (slot.removeprefix("_") for slot in self.__slots__)
         filled = ", ".join(f"{lane}={getattr(self, lane)!r}" for lane in lanes if getattr(self, lane))
         return f"Effects({filled})"
