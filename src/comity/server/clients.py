@@ -54,7 +54,9 @@ class Client(asyncio.Protocol):
         self.port.on_connect(self)
 
     def data_received(self, data: bytes) -> None:
-        """Pass input to the node, together with that of other clients if it is small."""
+        """Pass input to the node. Small input waits for the end of the event loop's iteration, to be passed
+        on with that of other clients, unless it is the iteration's first.
+        """
         chunks = self.port.chunks
         if chunks is None or self.number in chunks or len(data) > SINGLE_BYTES:
             self.port.receive_now(self.number, data)
@@ -87,6 +89,7 @@ class SlowReader:
     def __init__(self, client: Client, now_s: float) -> None:
         self.client = client
         self.read_bytes = client.written_bytes - client.buffered_bytes
+        """A count that grows as the client reads. It may start below 0: only its changes matter."""
         self.since_s = now_s
         """When the client was last seen to make progress."""
 
@@ -275,6 +278,7 @@ class ClientPort:
             self.driver.deliver(self.driver.host.client_input.on_data, number, self.chunks.pop(number))
 
     def _end_collecting(self) -> None:
+        """Pass on the input that was collected in this iteration of the event loop."""
         chunks, self.chunks = self.chunks, None
         if chunks:
             self._deliver(chunks)
@@ -298,7 +302,9 @@ class ClientPort:
                 self.write(number, data)
 
     def write(self, number: int, data: bytes) -> None:
-        """Write replies to a client and count them, unless it has disconnected."""
+        """Write replies to a slow reader or an in-process client and count their bytes, unless it has
+        disconnected.
+        """
         client = self.clients.get(number)
         if client is None or client.transport is None:
             return

@@ -26,7 +26,9 @@ startup.
 """
 WORKER_STOP_S = 5.0
 SPACE_CHECK_BYTES = 256 << 10
-"""Free and preallocated disk space are checked each time the WAL has grown by this much."""
+"""Free and preallocated disk space are checked each time the WAL has grown by this much. They are also
+checked for each new segment, and after every write while the ballast file is below its full size.
+"""
 
 
 class AsyncioDriver(HostLoop):
@@ -63,6 +65,7 @@ class AsyncioDriver(HostLoop):
         self._audit = audit
         self._sync_policy = SyncPolicy()
         self._unchecked_bytes = 0
+        """The bytes appended to the WAL since disk space was last checked."""
         self._preallocating = False
         self._low_on_space = False
         """Whether disk space is low, with a timer pending to check it again."""
@@ -111,6 +114,7 @@ class AsyncioDriver(HostLoop):
             self._append(turn.wal_write)
 
     def _execute_occasional_work(self, turn: Turn) -> None:
+        """Perform the parts of a turn other than frames, replies and the WAL write. Most turns have none."""
         clients = self.clients
         for number in turn.resume:
             clients.resume(number)
@@ -162,6 +166,7 @@ class AsyncioDriver(HostLoop):
             self._on_append_failed(write, error)
 
     def _on_appended(self, write: WalWrite) -> None:
+        """Record the latency of a durable write, check the disk space if that is due, and tell the node."""
         took_ns = self.files.sync_ns
         self.host.metrics.sync.observe(took_ns)
         self._unchecked_bytes += len(write.data)
@@ -189,6 +194,7 @@ class AsyncioDriver(HostLoop):
             self._engine_worker.submit(self.files.extend, self._on_preallocated)
 
     def _on_append_failed(self, write: WalWrite, error: BaseException) -> None:
+        """Retry the write later if the disk is full. Any other error stops the node."""
         if isinstance(error, DiskFullError):
             self.deliver(self.host.on_wal_failed, write.sequence, str(error))
             self.loop.call_later(RETRY_FULL_DISK_S, self._append, write)

@@ -101,7 +101,10 @@ class HostLoop(ABC):
             self._fail_after(error)
 
     def flush(self, timers_fired: bool = False) -> None:
-        """Let the node process all input that has arrived, and perform the I/O that it produces."""
+        """Let the node process all input that has arrived, and perform the I/O that it produces.
+
+        Timers that are due fire first, unless `timers_fired` says that the caller has just fired them.
+        """
         self._turn_scheduled = False
         if self.fatal is not None:
             return

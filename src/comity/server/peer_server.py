@@ -95,7 +95,7 @@ class Inbound(asyncio.Protocol):
             self._on_stream_data(data)
 
     def _on_stream_data(self, data: bytes) -> None:
-        """Process a read that holds anything other than one ordinary frame."""
+        """Process a read that is not exactly one small, ordinary frame from an authenticated peer."""
         try:
             frames = self.parser.feed(data)
             if self.peer:
@@ -231,6 +231,7 @@ class Inbound(asyncio.Protocol):
         self._close_if_rejected()
 
     def _close_if_rejected(self) -> None:
+        """Close the connection if the node has rejected this peer."""
         reason = self._host.peers.rejected.get(self.peer)
         if reason is not None and self.transport is not None and not self.transport.is_closing():
             self._reject(reason)
@@ -342,7 +343,9 @@ class PeerPort:
                 self.links[peer] = PeerLink(self.auth, peer, address)
 
     def send(self, frames: Sequence[tuple[int, Sequence[Envelope]]]) -> None:
-        """Send one frame to each listed peer. Consecutive identical frames are encoded only once."""
+        """Send one frame to each listed peer. Consecutive identical frames are encoded only once, unless they
+        end with a large message.
+        """
         encoded, frame = None, b""
         for peer, envelopes in frames:
             link = self.links.get(peer)

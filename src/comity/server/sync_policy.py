@@ -9,7 +9,9 @@ handing the write to a thread.
 FAST_SYNC_NS = 1_000_000
 """While the average is below this, an fsync that is also below it cannot change the decision."""
 SYNCS_TO_AVERAGE = 8
-"""Each fsync has a weight of one over this number in the moving average of fsync latency."""
+"""Each fsync passed to `SyncPolicy.observe` has a weight of one over this number in the moving average of
+fsync latency.
+"""
 STALL_NS = 100_000_000
 """An fsync that takes this long is a stall: on the event loop, it delays heartbeats."""
 STALL_MEMORY_WRITES = 512
@@ -25,10 +27,12 @@ class SyncPolicy:
         self.inline = True
         """Whether the next write should be synced on the event loop."""
         self.relevant_from_ns = FAST_SYNC_NS
-        """The latency from which a write must be passed to `observe`."""
+        """The lowest latency that must be passed to `observe`. Faster writes cannot change `inline`."""
         self._average_ns = 0
         self._last_stall = -STALL_MEMORY_WRITES
+        """The sequence number of the last write that stalled."""
         self._on_thread_until = 0
+        """The sequence number up to which writes stay on the thread after repeated stalls."""
 
     def observe(self, sequence: int, took_ns: int) -> None:
         """Record how long the write of the frame `sequence` took."""

@@ -236,6 +236,7 @@ class WalFiles:
             self._file_bytes = self._data_bytes
 
     def _write_rest(self, data: bytes, written: int) -> None:
+        """Finish a short write at the segment's end, of which the first `written` bytes are in the file."""
         while written < len(data):
             more = os.pwrite(self._fd, memoryview(data)[written:], self._data_bytes + written)
             if more == 0:

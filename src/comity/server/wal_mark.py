@@ -19,6 +19,7 @@ OVERWRITING_FILE_SYSTEMS = frozenset({"ext4", "tmpfs"})
 a full disk a store to a mapped page would then kill the process with SIGBUS.
 """
 _DIGIT_PAIRS = [int.from_bytes(b"%02d" % number, sys.byteorder) for number in range(100)]
+"""The two ASCII digits of each number below 100, as one 16-bit integer."""
 
 
 class WalMark:
@@ -32,6 +33,7 @@ class WalMark:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         self._mappable = file_system_type(self._fd) in OVERWRITING_FILE_SYSTEMS
         self._last_digits = memoryview(b"")
+        """The last two digits in the file, mapped as one 16-bit integer; empty without a mapping."""
         self._mapped_until = 0
         """The first sequence number whose leading digits differ from the file's; 0 without a mapping."""
 

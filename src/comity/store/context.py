@@ -317,7 +317,7 @@ class CommandContext(WriteBackCache):
             self.rows.delete_value(value.rows.collection_id)
 
     def put_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Store plain strings in order. Equivalent to calling `put` for each pair, but faster."""
+        """Store plain strings. Equivalent to calling `put` for each pair in order, but faster."""
         if self.changes.enabled:
             for key, data in zip(keys, values, strict=True):
                 self.put(key, data)
@@ -465,6 +465,9 @@ class CommandContext(WriteBackCache):
         self.changes.expired_keys += client_keys
 
     def _reclaim_until_locked(self, limit: int) -> int:
+        """Delete expired keys one at a time, up to `limit` or the first that a transaction has locked. Return
+        the number deleted.
+        """
         for count in range(limit):
             first = self.expiry.first()
             if first is None or first[0] > self.now_ms or self.txns.blocks(first[1:], writes=True):

@@ -152,7 +152,7 @@ def read_all(
 def _get_all(
     ctx: CommandContext, commands: Sequence[list[bytes]], left: int, failed: FailureHandler
 ) -> list[bytes]:
-    """Do what `read_all` does if all commands are well-formed GETs, without a call for each."""
+    """Do what `read_all` does if all commands are well-formed GETs. Cached strings need no handler call."""
     answers = []
     dirty, flushing, hot = ctx.dirty, ctx.flushing, ctx.hot
     for name, key in commands:

@@ -183,8 +183,9 @@ class WriteBackCache:
         return cell
 
     def overwrite_strings(self, strings: dict[bytes, bytes], index: int) -> list[tuple[bytes, bytes]]:
-        """Store those of `strings` that replace a cached string without an expiry time, all at once and
-        without reporting changes. Remove the others from `strings`, and return them in order.
+        """Store those of `strings` that replace a dirty, flushing or hot string without an expiry time, all
+        at once and without reporting changes. `index` is the log index of the write. Remove the other pairs
+        from `strings`, and return them in order.
         """
         dirty = self.dirty
         hot = map(self.hot.get, strings, repeat(ABSENT))

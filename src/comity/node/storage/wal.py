@@ -112,6 +112,7 @@ class WriteAheadLog:
         self._last_sequence = 0
         """The sequence number of the newest frame, which may be in flight."""
         self._recovered_sequence = 0
+        """The value of `_last_sequence` when recovery ended."""
         self.write_due = False
         """Whether there is something to write and no write is in flight."""
         self.queued_bytes = 0
@@ -333,7 +334,9 @@ class WriteAheadLog:
         return self._current, removes
 
     def on_written(self, sequence: int) -> Batch | None:
-        """Complete the write in flight and return its batch. Return None if `sequence` is not that write."""
+        """Complete the write in flight and return its batch. Return None if there is none, or `sequence` is
+        not its number.
+        """
         if sequence != self._last_sequence:
             return None
         batch, self._inflight = self._inflight, None

@@ -52,7 +52,7 @@ class DurableLog(Log):
     # -- entries
 
     def write(self, entries: list[Entry]) -> None:
-        """Append entries to the log and queue their WAL records."""
+        """Append entries, of which there must be at least one, to the log and queue their WAL records."""
         disk, index, size_bytes = self.disk, self.last, 0
         for entry in entries:
             index += 1

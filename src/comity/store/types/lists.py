@@ -49,6 +49,7 @@ def list_tree(ctx: CommandContext, key: bytes) -> Tree | None:
 
 
 def _push(ctx: CommandContext, key: bytes, element: bytes, left: bool) -> int:
+    """Add one element at the head (`left`) or the tail of a list, and return the new length."""
     value = ctx.for_update(key, LIST)
     length = value.trees[0].push(element, left)
     ctx.save(key, value)
@@ -58,6 +59,9 @@ def _push(ctx: CommandContext, key: bytes, element: bytes, left: bool) -> int:
 
 
 def _push_several(ctx: CommandContext, key: bytes, elements: list[bytes], left: bool) -> int:
+    """Add elements one after another at the head (`left`) or the tail of a list, and return the new
+    length.
+    """
     value = ctx.for_update(key, LIST)
     tree = value.trees[0]
     if left:

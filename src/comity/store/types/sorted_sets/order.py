@@ -100,7 +100,9 @@ def remove(value: Value, member: bytes) -> bool:
 
 
 def pop_one(ctx: CommandContext, key: bytes, value: Value, lowest: bool) -> Scored:
-    """Remove and return the member with the lowest or the highest score, and save the set."""
+    """Remove and return the member with the lowest or the highest score, and save the set, or delete it if
+    that was its last member. `value` must be writable.
+    """
     members, order = value.trees
     place = order.outermost_key(lowest)
     member = place[SCORE_BYTES:]

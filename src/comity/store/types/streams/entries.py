@@ -172,6 +172,7 @@ def _add_entry(
     trim: _Trim = _NO_TRIM,
     policy: bytes = b"",
 ) -> bytes:
+    """Append an entry with the ID that `id_text` asks for, trim the stream, and return XADD's reply."""
     value = ctx.for_update(key, STREAM)
     last, deleted, added, groups, numbers = metadata_of(value)
     place = _new_id(ctx, id_text, last)
