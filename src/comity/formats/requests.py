@@ -1,12 +1,14 @@
 """Parses a client's byte stream into commands: RESP arrays of bulk strings, and inline commands.
 
-Three paths give the same result. A chunk with one short request is split at its line ends, and its headers
-are checked against the lengths. A chunk of complete, ordinary arrays goes to hiredis, which keeps no state
-between chunks. Anything else is parsed header by header in Python, buffering only the incomplete command, so
-a declared count or length takes no memory before its bytes arrive.
+`RequestParser` has three paths, which give the same result. A chunk with one short request is split at its
+line ends, and its headers are checked against the lengths. A chunk of complete, ordinary arrays goes to
+hiredis, which keeps no state between chunks. Anything else is parsed header by header in Python, buffering
+only the incomplete command, so a declared count or length takes no memory before its bytes arrive.
 
 hiredis was written for replies: it preallocates for declared counts and accepts types that are invalid in a
 request. Chunks that may contain these take the Python path.
+
+`parse_single` is a stateless shortcut that may replace `RequestParser.feed` while `accepts_single` is true.
 """
 
 from __future__ import annotations
@@ -73,8 +75,10 @@ _pack: Callable[[Any], bytes] = hiredis.pack_command  # Its stub allows only tup
 
 
 def parse_single(data: bytes) -> list[bytes] | None:
-    """Return the command if `data` is exactly one small array of two or more strings without line ends in
-    them, otherwise None. The result is right if encoding it gives `data` again.
+    """Return the command if `data` is exactly one small array of two or more strings, none of which contains
+    CRLF. Otherwise return None.
+
+    The headers are not parsed. The result is validated by encoding it again and comparing that with `data`.
     """
     if len(data) > SINGLE_BYTES:
         return None
@@ -156,7 +160,9 @@ class RequestParser:
 
     @property
     def accepts_single(self) -> bool:
-        """Whether `feed` would return any command that `parse_single` returns, and keep its state."""
+        """Whether `parse_single` may replace `feed`: no input is buffered, there was no error, and the limits
+        allow every command that it returns.
+        """
         return (
             not self._buffer
             and self.error is None

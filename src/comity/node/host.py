@@ -29,6 +29,7 @@ WAL segment if they take at most the segment size divided by this number. Their 
 deleted.
 """
 PASSES_PER_TURN = 4
+"""The maximum number of passes over the groups in one turn."""
 APPLY_BYTES_PER_TURN = 64 << 10
 """The bytes of log entries to apply in each of a turn's `PASSES_PER_TURN` passes over the groups. It is
 divided among the groups that had a backlog in the previous turn.
@@ -71,6 +72,7 @@ class Host(Components):
         """The bytes of log entries that each group may apply in one pass of this turn."""
         self._stop_deadline_ns = NEVER
         self._system_ms = 0
+        """The uncorrected Unix time that was last passed to `set_time`."""
 
     @property
     def fatal(self) -> str | None:
@@ -277,8 +279,8 @@ class Host(Components):
         return turn
 
     def _run_groups(self) -> None:
-        """Make one pass of a turn: dispatch the commands that can resume, run each group that has work, and
-        then the components that wait for applied entries.
+        """Make one pass of a turn: dispatch the commands that can resume, and run each group that has work.
+        If any had work, also run the components that wait for applied entries.
         """
         context = self.context
         if self.clients.resumable:
@@ -326,6 +328,7 @@ class Host(Components):
         context.background_due = context.stopping or context.fatal_error is not None
 
     def _update_deadline(self) -> None:
+        """Set `deadline_ns` to the earliest deadline of the timers, the groups and a graceful shutdown."""
         context = self.context
         timers_ns = context.timers.cached_deadline_ns or context.timers.deadline_ns()
         self.deadline_ns = min(timers_ns, self.scheduler.heap[0][0])

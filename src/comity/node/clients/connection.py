@@ -104,7 +104,9 @@ class Connection(msgspec.Struct, eq=False):
     outstanding: int = 0
     """The number of commands that were dispatched and are not yet answered. Never negative."""
     output: list[bytes] = []
-    """The replies to send at the end of this turn."""
+    """The replies and pushes to send at the end of this turn. The reply to a plain connection (see
+    `is_plain`) may bypass this list.
+    """
     flush_scheduled: bool = False
     """Whether `ClientManager.collect_output` will hand this connection's output to the I/O driver in this
     turn.

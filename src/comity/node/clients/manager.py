@@ -87,7 +87,9 @@ class ClientManager:
         """The connections that exceeded `UNCOUNTED_INPUT_BYTES` at the last check."""
         self._connections_to_flush: list[Connection] = []
         self._plain_replies: list[tuple[int, bytes]] = []
-        """The replies to plain connections, by connection number. They precede any `Connection.output`."""
+        """The (connection number, reply) pairs that bypass `Connection.output`, see `Connection.is_plain`.
+        They are sent before that output.
+        """
         self.parked = ParkedClients(context, self._mark_resumable, self.answer)
         """The clients whose next command waits for migrating or locked keys."""
         self.sampler = TraceSampler(context, self.parked.parked_since_ns, key_size)
@@ -403,7 +405,9 @@ class ClientManager:
     def answer_direct_reads(
         self, requests: list[ClientRequest], commands: list[list[bytes]], replies: list[bytes]
     ) -> None:
-        """Do `answer_reads` for requests of one command each, which `DirectDispatch` has submitted."""
+        """Deliver the replies to reads that `DirectDispatch` has submitted and that were served
+        synchronously. Each request has one command. Those beyond the end of `replies` are requeued.
+        """
         if len(replies) < len(requests) or has_error(replies):
             for at, request in enumerate(requests):
                 self.answer_reads(request.connection, request.commands, replies[at : at + 1])

@@ -25,8 +25,11 @@ def deliver_plain(
     now_ns: int,
     slow_ns: int,
 ) -> bool:
-    """Answer the requests of plain connections that took less than `slow_ns`, and mark them as done. Return
-    whether all requests were answered. Each request must have one reply, and no reply may be an error.
+    """Append to `output` the replies to plain connections, and mark their requests as done. Return whether
+    all requests were answered.
+
+    A request is left to the caller if it took `slow_ns` or longer, or if its connection is not plain or has
+    other output pending. Each request must have one reply, and no reply may be an error.
     """
     start, metrics, complete = 0, stats.metrics, True
     for (info, arrived_ns), group in groupby(requests, _name_and_arrival):

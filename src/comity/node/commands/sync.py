@@ -26,11 +26,13 @@ NO_REPLICATION = (
 )
 MAX_TRANSFERS = 2
 POLL_NS = 10 * MILLISECOND_NS
+"""How often the running transfers are checked for closed, stalled or writable connections."""
 KEEPALIVE_NS = SECOND_NS
 """Until the file begins, the client gets a newline this often, as it does from Redis."""
 STALL_TIMEOUT_NS = 60 * SECOND_NS
 """A transfer is cancelled when its client's output buffer has been full for this long."""
 MARK_BYTES = 20
+"""The number of random bytes in an end mark or a replication ID, which are sent in hexadecimal."""
 _REPLICA_OPTIONS = frozenset(
     {b"listening-port", b"ip-address", b"ack", b"getack", b"version", b"rdb-channel"}
 )

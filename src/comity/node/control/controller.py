@@ -45,8 +45,8 @@ from comity.replica import NEVER, Members, SeededRng, View
 
 TICK_NS = 100 * MILLISECOND_NS
 IDLE_TICK_NS = 10 * TICK_NS
-"""The interval between runs while the catalogue has nothing to manage. A catalogue change, or a report with
-news, still makes the controller run at once.
+"""The interval between runs while the catalogue has nothing to manage, but node reports are stored. Without
+any, the controller sleeps. A catalogue change, or a report with news, still makes it run at once.
 """
 STARTUP_GRACE_NS = 5 * TICK_NS
 LEADER_TRANSFER_INTERVAL_NS = 10_000 * MILLISECOND_NS

@@ -1,8 +1,9 @@
-"""Direct dispatch: from the bytes of many clients to the open batch of a group, without their queues.
+"""Direct dispatch: passes the commands of many clients to a local log replica, bypassing their queues.
 
 Most input is one keyed command from a client that has nothing outstanding and uses no feature that changes
-how it is dispatched or answered (see `Connection.is_plain`). Such commands are sorted by group and name, and
-each sort is checked, counted and submitted once.
+how it is dispatched or answered (see `Connection.is_plain`). Such commands are collected into lists of
+similar ones (see `_Alike`), and each list is checked, counted and submitted once. Only ACLs are checked per
+command.
 
 This path never rejects a command and never makes one wait. It leaves every such decision to `Dispatcher`, by
 declining the command before it has changed anything.
@@ -45,7 +46,9 @@ class DirectDispatch:
         self.clients = admission.clients
 
     def submit(self, chunks: Mapping[int, bytes]) -> Declined:
-        """Submit the commands that need no queue from `chunks`, which maps connection numbers to input."""
+        """Submit the commands that need no queue from `chunks`, which maps connection numbers to input.
+        Return the connections whose input was declined.
+        """
         clients = self.clients
         index = clients.command_index
         if (
@@ -137,6 +140,7 @@ class DirectDispatch:
         group.submit_all(requests)
 
     def _is_permitted(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
+        """Return whether the ACLs allow a command. An exception counts as no, so the command is declined."""
         try:
             return self.admission.access.denial(connection, info, args) is None
         except Exception:  # noqa: BLE001 - the general path reports the bug, and closes only this client

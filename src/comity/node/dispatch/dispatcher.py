@@ -1,7 +1,8 @@
-"""The dispatcher: checks each client command once and chooses its executor.
+"""The dispatcher: checks each queued client command and chooses its executor.
 
 It checks the command's name and arity, the client's permissions, and that the command's group accepts it at
-the requested consistency level. Consecutive commands for one group are combined into one `ClientRequest`.
+the requested consistency level. Consecutive commands for one group are combined into one `ClientRequest`. The
+commands that `DirectDispatch` accepts are not queued, and so bypass the dispatcher.
 """
 
 from __future__ import annotations

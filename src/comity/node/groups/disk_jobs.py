@@ -117,7 +117,9 @@ class StorageJobs:
         self.context.timers.register_computed(TimerId.STORAGE_JOBS, self.tick, self.deadline_ns)
 
     def _reschedule(self) -> None:
-        """Tell the event loop that the queue or a deadline has changed."""
+        """Tell the event loop that the queue or a deadline has changed, and request a turn if a job can
+        start.
+        """
         self.context.timers.invalidate(TimerId.STORAGE_JOBS)
         if self.has_ready_job:
             self.context.background_due = True

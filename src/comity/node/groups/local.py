@@ -77,7 +77,7 @@ class LocalReplica(ActiveGroup):
 
     def drain_wal_records(self) -> Sequence[Record]:
         """Return the WAL records that the replica has produced in this turn in addition to those of its
-        protocol core.
+        protocol core. The event loop asks only `keyed` replicas.
         """
         return ()
 

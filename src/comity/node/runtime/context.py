@@ -85,9 +85,13 @@ class NodeContext:
         sets this when it has such work, so that no turn has to ask for it.
         """
         self.reconcile_due = True
-        """Whether the reconciler has unfinished work, which it continues whenever a group has run."""
+        """Whether the reconciler may have unfinished work, which it continues whenever a group has run. A
+        component sets this when it creates such work. Followers do not postpone applying entries meanwhile.
+        """
         self.groups_with_postponed_entries: dict[int, None] = {}
-        """The groups whose replicas may have postponed applying entries, as an ordered set."""
+        """The IDs of the groups whose replicas may have postponed applying entries (see `LazyApply`), as an
+        ordered set.
+        """
         self.dirty_groups: dict[int, None] = {}
         """The scheduling keys (see `GroupHandle`) of the groups that have work in this turn, as an ordered
         set.

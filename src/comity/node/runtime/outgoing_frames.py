@@ -8,6 +8,7 @@ from comity.formats.frames import MAX_MESSAGES
 from comity.node.runtime.turn import Envelope
 
 ENVELOPE_OVERHEAD_BYTES = 16
+"""The bytes that each message is assumed to take in a frame, in addition to its body."""
 
 
 def pack_frames(queued: dict[int, list[Envelope]], max_bytes: int) -> list[tuple[int, list[Envelope]]]:

@@ -12,14 +12,17 @@ from comity.replica import NEVER, Committed
 from comity.replica.logged import COMMAND
 
 APPLY_INTERVAL_NS = 10 * MILLISECOND_NS
-"""The shortest time between two applies of a lazy follower."""
+"""Entries are postponed only for this long after the last time that `LazyApply.postpone` returned False."""
 MAX_DELAY_NS = 50 * MILLISECOND_NS
-"""The time after the last apply at which a timer applies the postponed entries, if no further entry has
-caused that. It exceeds `APPLY_INTERVAL_NS`, so that steady writes need no timer.
+"""The time, counted like `APPLY_INTERVAL_NS`, at which a timer applies the postponed entries if nothing else
+has. It exceeds that interval, so that steady writes need no timer.
 """
 MAX_POSTPONED_BYTES = 16 << 10
+"""Unapplied entries are postponed only up to this total size."""
 INTERNAL_COMMAND_PREFIX = b"COMITY."
-"""Internal commands change the catalogue, locks or migrations, which other components wait for."""
+"""An entry that contains these bytes is never postponed. Internal commands change the catalogue, locks or
+migrations, which other components wait for.
+"""
 
 
 class LazyApply:
@@ -31,6 +34,7 @@ class LazyApply:
         self.deadline_ns = NEVER
         """The time at which the postponed entries must be applied, or `NEVER` if there are none."""
         self._applied_ns = -APPLY_INTERVAL_NS
+        """The time at which `postpone` last returned False."""
         self._checked_index = 0
         """The index of the newest entry that `postpone` has seen."""
 

@@ -196,6 +196,9 @@ class ReadPipeline:
         return False
 
     def _execute(self, runs: list[ClientRequest]) -> None:
+        """Execute and answer reads for which the state is recent enough. Requeue those whose keys
+        are locked.
+        """
         if self.replica.has_locks:
             blocked = [run for run in runs if any(self.replica.is_blocked(args) for args in run.commands)]
             self.clients.requeue(blocked)

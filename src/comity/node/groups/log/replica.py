@@ -94,6 +94,7 @@ class LogReplica(LogReplicaBase):
         self.eviction = Eviction(self)
         self.committed_entries: deque[Committed] = deque()
         self.committed_bytes = 0
+        """The total payload size of `committed_entries`."""
         self._deferred_turns = 0
         self._lazy = LazyApply()
         self._may_apply_lazily = not getattr(getattr(core, "options", None), "eager_commit", True)
@@ -253,7 +254,8 @@ class LogReplica(LogReplicaBase):
         """Apply about `limit` bytes of committed entries, and release the reads that waited for them.
 
         Return whether more can be applied without waiting for a flush. A replica that no client uses yet
-        applies in the background, at a throttled rate.
+        applies in the background, at a throttled rate. A follower that nothing waits for may postpone small
+        entries, see `LazyApply`.
         """
         self._throttled, self._lazy.deadline_ns = False, NEVER
         entries = self.committed_entries
@@ -297,6 +299,7 @@ class LogReplica(LogReplicaBase):
             self.context.dirty_groups[self.key] = None
 
     def _apply_entries(self, limit: int) -> bool:
+        """Do the work of `apply`, without throttling or postponing it."""
         machine, jobs, entries = self.machine, self.jobs, self.committed_entries
         self._deferred_turns = size = 0
         applied = machine.applied

@@ -123,6 +123,7 @@ class WritePipeline:
         self.forwarded: list[Forwarded] = []
         """The batches that other nodes have forwarded to this leader, and that it has not proposed yet."""
         self.forwarded_size = 0
+        """The total size in bytes of the batches in `forwarded`."""
         self.sequence = 0
         """The sequence number of this node's newest batch."""
         self.applied_sequence = 0
@@ -346,6 +347,9 @@ class WritePipeline:
         )
 
     def _propose(self, now_ns: int) -> None:
+        """Propose the forwarded batches and this node's unsent ones. If there are none and keys are due to
+        expire, propose an empty entry that advances the log's time.
+        """
         if self.context.clock_unchecked or self.large_entry_pending:
             return
         batches: list[bytes] = []
