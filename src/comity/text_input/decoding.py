@@ -17,6 +17,7 @@ _ENCODINGS = (
     (rb"[\t-~]\0[^\0]\0", "utf-16-le"),
     (rb"\0[\t-~]\0[^\0]", "utf-16-be"),
 )
+"""Pairs of a pattern for the first bytes of a text and the codec that it indicates."""
 
 
 class UnreadableText(OSError):
@@ -86,8 +87,9 @@ class _Transcoder(io.RawIOBase):
 def utf8_stream(stream: BinaryIO, head_bytes: int) -> tuple[bytes, BinaryIO]:
     """Return up to `head_bytes` of a text as UTF-8 without a byte order mark, and a stream of the rest.
 
-    UTF-8 passes through at no cost, so the caller validates it and accepts CRLF. For other encodings, this
-    function and the returned stream raise `UnreadableText`.
+    UTF-8 passes through at no cost, so the caller validates it and accepts CRLF. Other encodings, and text
+    whose first lines end in a lone CR, are converted. For those, this function and the returned stream may
+    raise `UnreadableText`.
     """
     head = stream.read(head_bytes)
     has_only_returns = b"\r" in head[:-1] and b"\n" not in head

@@ -12,7 +12,7 @@ MAX_KEY_BYTES = 64 << 10
 MAX_SETTINGS_BYTES = 4 << 20
 """The size limit of a configuration, a topology or a schedule."""
 MAX_LIST_BYTES = 16 << 20
-"""The size limit of a file of users, charters or certificates."""
+"""The size limit of a PEM file, and of a list of users, charters or issued certificates."""
 MAX_CASE_BYTES = 64 << 20
 """The size limit of a saved simulation case."""
 
@@ -72,7 +72,9 @@ def read_toml(path: FilePath, max_bytes: int) -> bytes:
 
 
 def read_pem(path: FilePath) -> bytes:
-    """Return the text of a PEM file that OpenSSL also opens by its path, and so cannot be converted."""
+    """Return the text of a PEM file. Reject UTF-16 and UTF-32, because OpenSSL may also open the
+    file itself.
+    """
     data = _read_limited(path, MAX_LIST_BYTES)
     if (encoding := encoding_of(data)) != "utf-8":
         name = os.path.basename(path)

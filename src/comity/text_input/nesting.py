@@ -22,6 +22,7 @@ _NOT_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[]{}")
 
 
 def _has_deep_brackets(code: bytes) -> bool:
+    """Return True if brackets nest more than `MAX_DEPTH` levels deep in text without strings or comments."""
     steps = (1 if bracket in b"[{" else -1 for bracket in code.translate(None, _NOT_BRACKETS))
     return any(depth > MAX_DEPTH for depth in accumulate(steps))
 

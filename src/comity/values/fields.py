@@ -21,8 +21,10 @@ _DURATION_UNIT_BY_SUFFIX = {"ns": "ns", "us": "us", "ms": "ms", "s": "s", "secon
 
 
 def parse_field(name: str, kind: Any, value: Any) -> Any:
-    """Parse a string given for a boolean, size or duration setting, and return any other value unchanged.
-    Raise `InvalidValueError` if the string is malformed. The caller checks types and ranges.
+    """Parse a string given for a boolean, size or duration setting of the type `kind`.
+
+    Return any other value unchanged, including "null" for an optional setting. Raise `InvalidValueError` if
+    the string is malformed. The caller checks types and ranges.
     """
     if not isinstance(value, str):
         return value

@@ -44,6 +44,7 @@ _LOG_LEVELS = {
 _NUMBER = r"(?:[0-9]+(?:_[0-9]+)*(?:\.[0-9]*)?|\.[0-9]+)(?:e[+-]?[0-9]{1,2})?"
 _SIZE = re.compile(rf"({_NUMBER})\s*([a-z]*)")
 _DURATION_PART = re.compile(rf"({_NUMBER})\s*([^\W\d_]+)\s*")
+"""Matches one number and its unit, such as the `1h` of `1h30m`."""
 
 
 class InvalidValueError(ValueError):

@@ -18,6 +18,7 @@ REDIS_PORT = 6379
 TLS_BY_SCHEME = {"redis": False, "valkey": False, "rediss": True, "valkeys": True}
 """Whether each URL scheme selects TLS."""
 _QUERY_START = re.compile(r"\?(?=\w+=)")
+"""Matches a `?` that is followed by `NAME=`, and so may start the query."""
 _LOCATION = re.compile(r"(?:[\w.-]+|\[[^\]]+\])(?::\d+)?(?:,[^/]*)?(?:/\d*)?")
 """Matches the part of a URL between the credentials and the query: the hosts and the database."""
 
@@ -31,6 +32,7 @@ class RedisUrl(NamedTuple):
 
     addresses: tuple[str, ...]
     secure: bool
+    """Whether to use TLS."""
     user: str
     password: str
     database: int
@@ -169,6 +171,9 @@ def reject_bare_number(address: str) -> None:
 
 
 def _address(part: str) -> str:
+    """Return an address as HOST:PORT, with the default port if it has none. Raise `UrlError` if it is
+    invalid.
+    """
     reject_bare_number(part)
     host, colon, port = part.rpartition(":")
     if not colon or part.endswith("]"):

@@ -56,7 +56,9 @@ class RelayedNodes:
         """The sequence number and the time of each node's latest request, until it is answered."""
 
     def connect_to(self, addresses: Collection[str]) -> list[str]:
-        """Return the addresses of the nodes that do not owe a response."""
+        """Return the addresses of the nodes that owe no response, or have owed one for over
+        `LOST_AFTER_S`.
+        """
         while self._receive(0.0) is not None:
             pass
         lost_s = self.now_s() - LOST_AFTER_S
@@ -82,6 +84,7 @@ class RelayedNodes:
         return found
 
     def _receive(self, deadline_s: float) -> Response | None:
+        """Return the next response, or None if none arrives by the monotonic time `deadline_s`."""
         try:
             response = self._inbox.get(timeout=max(0.0, deadline_s - self.now_s()))
         except Empty:

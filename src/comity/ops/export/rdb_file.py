@@ -30,6 +30,7 @@ COMMON_HEADER = b"REDIS0011"
 FIELD_TTL_HEADERS = {Flavor.REDIS: b"REDIS0012", Flavor.VALKEY: b"VALKEY080"}
 """The header of a file with hash field TTLs, by flavor."""
 AUX, EXPIRY_MS, SELECT_DATABASE, END = b"\xfa", b"\xfc", b"\xfe", b"\xff"
+"""The RDB opcodes for a metadata field, a key's expiry time, a change of database and the end of the file."""
 PART_BYTES = 1 << 20
 
 
@@ -37,7 +38,8 @@ class RdbFile:
     """The RDB file of a snapshot. Each call of `parts` yields the same bytes.
 
     The file is specific to `flavor` only if the data has hash field TTLs. Keys that were due to expire but
-    still existed are written with their expiry times, so the clock of this machine decides nothing.
+    still existed are written with their expiry times, and hash fields expire by the snapshot's own clock.
+    Thus the clock of this machine decides nothing.
     """
 
     def __init__(self, snapshot: Snapshot, flavor: Flavor, *, functions_only: bool = False) -> None:
@@ -47,7 +49,7 @@ class RdbFile:
             machine.context.field_expiry.first() is not None for machine in self._image.machines.values()
         )
         self.keys_by_database: Counter[int] = Counter()
-        """The number of keys that `parts` has encoded."""
+        """The number of keys in each database that the latest call of `parts` has encoded."""
 
     def parts(self) -> Iterator[bytes]:
         """Yield the file in parts of about `PART_BYTES`."""
@@ -103,6 +105,7 @@ class RdbFile:
         yield END
 
     def _key_pieces(self, context: CommandContext, key: bytes, cell: Cell) -> Iterator[bytes]:
+        """Yield the expiry time, type, name and value of one key."""
         value, _, expires_ms = cell
         if expires_ms:
             yield EXPIRY_MS + expires_ms.to_bytes(8, "little")

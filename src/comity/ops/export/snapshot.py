@@ -1,4 +1,8 @@
-"""Captures one complete recovery point of a running cluster, and restores it into temporary storage."""
+"""Captures one complete recovery point of a running cluster, and restores it into temporary storage.
+
+A recovery point is a state of the cluster that a backup can restore. It is built from a snapshot of each
+replication group and the log entries that follow it.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,9 @@ CAPTURE_INTERVAL_S = 1.0
 QUICK_RETRIES_S = 5.0
 """After this long without progress, attempts slow down to `CAPTURE_INTERVAL_S`."""
 MAX_SNAPSHOT_ATTEMPTS = 10
+"""An export fails if the snapshot of one replication group has to be started more often than this."""
 SEGMENT_BYTES = 2 << 20
+"""The size at which the captured records are stored as a segment, which is one temporary file."""
 ENGINE_MEMORY_BYTES = 8 << 20
 """The temporary data is written and read in order, so larger buffers would not help."""
 
@@ -53,6 +59,7 @@ class _ScratchArchive(Archive):
         """The latest segment that ends with a complete recovery point, if any."""
 
     def add(self, name: PackName, pack: Pack) -> None:
+        """Store a segment. Raise `BackupError` if a snapshot has exceeded `MAX_SNAPSHOT_ATTEMPTS`."""
         if any(isinstance(piece, Chunk) and piece.serial > MAX_SNAPSHOT_ATTEMPTS for piece in pack.pieces):
             raise BackupError(
                 "the data changes faster than it can be copied; try again under less load, or raise "
@@ -97,7 +104,7 @@ def _capture(nodes: Nodes, seeds: Collection[str], archive: _ScratchArchive) -> 
 def take_snapshot(
     nodes: Nodes, seeds: Collection[str], scratch: Path | None, on_captured: Callable[[], None]
 ) -> Iterator[Snapshot]:
-    """Copy the cluster into a temporary directory within `scratch`. Raises `BackupError`.
+    """Copy the cluster into a temporary directory, within `scratch` if that is given. Raises `BackupError`.
 
     `on_captured` is called once the nodes are no longer needed. The temporary data is always encrypted,
     because the cluster's own data may be.

@@ -21,7 +21,9 @@ class ExportResult(NamedTuple):
     """The contents of an exported file."""
 
     at_ms: int
+    """The time of the exported data, in Unix milliseconds."""
     keys_by_database: dict[int, int]
+    """The number of keys in each database that has any."""
     libraries: int
     """The number of function libraries."""
     has_field_ttls: bool
@@ -33,8 +35,9 @@ def export_to_file(
 ) -> ExportResult:
     """Export the cluster at `url` to a file, or to standard output if `path` is None.
 
-    A file whose name ends in .gz is gzipped. Temporary files go to `scratch`, or else beside the file.
-    Raises `CommandError`.
+    A file whose name ends in .gz is gzipped. Temporary files go to `scratch`, or else beside the file, or
+    else to the system's temporary directory. Raises `CommandError`, also if a keyspace is in an external
+    backend and `skip_external` is not set.
     """
     gzipped = path is not None and path.suffix.lower() == ".gz"
     if path is not None:

@@ -15,8 +15,9 @@ from comity.ops.importer.connection import BulkConnection, connection_pool, is_e
 SETTING = b"notify-keyspace-events"
 """The server setting that enables keyspace notifications."""
 LISTEN_S = 0.1
+"""How long the listener blocks at a time, and how long `drain` waits for notifications in transit."""
 MAX_TRACKED_KEYS = 100_000
-"""After more changes than this, the next pass reads all keys."""
+"""Once this many keys have changed on a server, the next pass reads all keys."""
 
 
 class ChangeTracker:
@@ -28,6 +29,7 @@ class ChangeTracker:
         self._changed_keys: set[tuple[int, bytes]] = set()
         self._lock = threading.Lock()
         self._original_setting: bytes | None = None
+        """The value of `SETTING` to restore, or None if it has not been changed."""
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._listen, daemon=True)
 
@@ -43,7 +45,9 @@ class ChangeTracker:
                 self._thread.start()
 
     def drain(self) -> set[tuple[int, bytes]] | None:
-        """Return the databases and keys that changed since the last call, or None if they are not known."""
+        """Return the (database, key) pairs that changed since the last call, or None if they are
+        not known.
+        """
         if not self._thread.is_alive():
             return None
         time.sleep(LISTEN_S)  # Wait for the notifications of writes that preceded this call.

@@ -14,12 +14,13 @@ from comity.store.scan import keyspace_of_pattern
 
 LEADERLESS_MODES = (b"paxos", b"quorum", b"gossip")
 DATABASE_PREFIX = b":db"
+"""The keyspace of a database other than 0 is named by this prefix and the database's number."""
 RELEASED_PROBE_KEY = re.compile(rb"([^:]+:)?comity-watch-[0-9a-f]{11}-[0-9]+-[0-3]")
 """The keys of the consistency probe of earlier releases, which SCAN lists like any other."""
 
 
 def create_keyspaces(source: BulkConnection, target: Target) -> None:
-    """Create the selected keyspaces that the destination lacks. If that fails for one, reject its keys."""
+    """Create the selected keyspaces that a comity destination lacks. If one fails, reject its keys."""
     if not target.limits.is_comity:
         return
     for name, mode, level, _ in _call(source, b"KEYSPACE", b"LIST"):
@@ -68,6 +69,7 @@ def keyspace_scans(
 
 
 def _database_of(name: bytes) -> int:
+    """Return the number of the database that holds the keyspace `name`."""
     return int(name.removeprefix(DATABASE_PREFIX)) if name.startswith(DATABASE_PREFIX) else 0
 
 
@@ -81,6 +83,7 @@ def _name_on_target(name: bytes, target: Target) -> bytes | None:
 
 
 def _call(source: BulkConnection, *args: bytes) -> Any:
+    """Send a command and return its reply. Raise an error reply."""
     reply = source.call(*args)
     if is_error(reply):
         raise reply

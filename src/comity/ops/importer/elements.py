@@ -8,13 +8,17 @@ from comity.ops.importer.connection import Command
 
 CHUNK_ELEMENTS = 2000
 CHUNK_BYTES = 512 << 10
+"""A command ends once it has `CHUNK_ELEMENTS` elements or this many bytes of them."""
 ADDING_COMMANDS = {"list": b"RPUSH", "set": b"SADD", "hash": b"HSET", "zset": b"ZADD"}
 
 
 def element_commands(
     key: bytes, kind: str, elements: Iterable[bytes], field_expiry: Mapping[bytes, int] | None = None
 ) -> Iterator[Command]:
-    """Yield the commands that add elements to a key. Fields alternate with values, members with scores."""
+    """Yield the commands that add elements to a key. Fields alternate with values, members with scores.
+
+    `field_expiry` gives the expiry times of hash fields in Unix milliseconds.
+    """
     for chunk in _chunks(elements, 2 if kind in ("hash", "zset") else 1):
         if kind == "zset":
             chunk[::2], chunk[1::2] = chunk[1::2], chunk[::2]

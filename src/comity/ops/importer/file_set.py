@@ -18,6 +18,7 @@ MANIFEST_SUFFIXES = (".manifest", ".manifest.gz")
 DEFAULT_AOF_DIRECTORY = "appendonlydir"
 
 _WORD = re.compile(rb'"((?:\\.|[^"\\])*)"|(\S+)')
+"""Matches a word of a manifest, either in double quotes or plain."""
 
 
 def read_chunks(path: Path, advance: Callable[[int], None] = lambda _: None) -> Generator[bytes, None, None]:
@@ -35,7 +36,11 @@ def read_chunks(path: Path, advance: Callable[[int], None] = lambda _: None) -> 
 
 
 def files_of(path: Path) -> list[Path]:
-    """Return the files to read, in order. Raise `FormatError` or `OSError`."""
+    """Return the files to read, in order. Raise `FormatError` or `OSError`.
+
+    `path` is a data file, a manifest, or a directory with a manifest. A data file is refused if a manifest
+    beside it shows that it holds only part of an AOF.
+    """
     if path.is_dir():
         return _listed_files(_manifest_in(path))
     path.stat()
@@ -67,7 +72,7 @@ def _manifest_in(directory: Path) -> Path:
 
 
 def _listed_files(manifest: Path) -> list[Path]:
-    """Return the base file and the incremental files of a manifest, without those that are history."""
+    """Return a manifest's base file and incremental files, without the obsolete files of type `h`."""
     with closing(read_chunks(manifest)) as chunks:
         text = next(chunks, b"")
     if len(text) > MAX_MANIFEST_BYTES:

@@ -1,6 +1,7 @@
 """Imports an RDB file, an append-only file (AOF) or an AOF directory.
 
-Everything is read and checked before the first key is written.
+Before the first key is written, RDB data is verified and an AOF is replayed in full. Damage inside a single
+value may still be found later.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ def _now_ms() -> int:
 
 def _report_loss(target: Target, database: int | None, name: bytes, reason: str) -> None:
     # The loss is not filed under the key's database, because writing the key would withdraw it.
+    """Report lost data, unless it belongs to a key that is not selected. `database` is None for a non-key."""
     if database is None:
         target.report.reject(NO_DATABASE, name, reason)
     elif target.wants(database, name):

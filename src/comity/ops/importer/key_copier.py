@@ -48,12 +48,15 @@ class KeyCopier:
     scan: int
     """The number of the latest scan of all keys."""
     changes: int = 0
-    """The number of keys copied, rejected or deleted so far."""
+    """The number of keys copied, rejected or deleted so far, not counting those deleted for having
+    expired.
+    """
     _before: dict[bytes, Copied] = field(default_factory=dict)
     """The ledger's entries for the batch's keys, from before this copy."""
     _expiry: dict[bytes, int] = field(default_factory=dict)
     """Each existing key's expiry time in Unix milliseconds, or 0 for none."""
     _prefetched: dict[Command, Any] = field(default_factory=dict)
+    """The replies that `_prefetch` has read ahead, by command."""
 
     def copy(self, keys: list[bytes], *, once_per_scan: bool) -> int:
         """Copy or delete the keys that have changed, and return their number.
@@ -109,6 +112,7 @@ class KeyCopier:
         return dump[0] in PORTABLE_RDB_TYPES and len(dump) <= MAX_RESTORE_BYTES
 
     def _copy_with_commands(self, keys: list[bytes]) -> None:
+        """Copy keys by reading them with the commands of their types, instead of DUMP."""
         kinds = {}
         for key, reply in zip(keys, list(self._replies([(b"TYPE", key) for key in keys])), strict=True):
             if is_error(reply):
@@ -170,6 +174,7 @@ class KeyCopier:
         return self.servers.replies(self.address, self.database, commands)
 
     def _call(self, command: Command) -> Any:
+        """Return the prefetched reply to a command, or else ask the source. Raise an error reply."""
         if command in self._prefetched:
             reply = self._prefetched[command]
         else:
@@ -189,10 +194,12 @@ class KeyCopier:
         return False
 
     def _record(self, key: bytes, fingerprint: bytes) -> None:
+        """Count a change, and record the key's new state in the ledger."""
         self.changes += 1
         self.ledger.record(self.database, key, Copied(fingerprint, self._expiry[key], self.scan))
 
     def _reject(self, key: bytes, reason: str) -> None:
+        """Report a key as rejected, unless it was last rejected for the same reason."""
         self._expiry[key], fingerprint = 0, xxh3_128_digest(reason.encode())
         if self._has_changed(key, fingerprint):
             self.target.reject(self.database, key, reason)
@@ -200,6 +207,9 @@ class KeyCopier:
         del self._expiry[key]
 
     def _delete(self, key: bytes) -> None:
+        """Delete a key that the source no longer has from the destination, if the ledger has an
+        entry for it.
+        """
         if (before := self._before.get(key)) is not None:
             self.target.delete(self.database, key)
             self.ledger.remove(self.database, key)

@@ -7,16 +7,20 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 PAGE_KEYS = 500
+"""The number of entries that `missed_by` reads per query."""
 
 
 class Copied(NamedTuple):
     """The state of a key when it was last read."""
 
     fingerprint: bytes
-    """A hash of the value. It is empty while the value is being written."""
+    """A hash of the value, or of the reason why the key was rejected. It is empty while a collection is being
+    written.
+    """
     expires_ms: int
+    """The expiry time in Unix milliseconds, or 0 for none."""
     scan: int
-    """The number of the scan during which it was read."""
+    """The number of the latest scan of all keys that had begun when the key was read."""
 
 
 class CopyLedger:

@@ -41,6 +41,7 @@ class LiveImport:
         self._scan = 0
         """The number of the latest scan of all keys."""
         self._needs_scan = True
+        """Whether the next pass must scan all keys, as at the start and after a lost connection."""
 
     def passes(self, limit: int) -> Iterator[int]:
         """Copy in up to `limit` passes, and yield the number of changes of each. A dry run makes one pass."""
@@ -64,6 +65,9 @@ class LiveImport:
             report.keys = self._ledger.count_without(rejection[:2] for rejection in report.rejections())
 
     def _pass_with_reconnection(self) -> int:
+        """Make a pass, starting again for up to `RECONNECT_S` if the source fails. Return the number of
+        changes.
+        """
         deadline = None
         while True:
             try:
@@ -94,7 +98,9 @@ class LiveImport:
         return changes or int(layout != self._servers.layout)
 
     def _copy_notified(self) -> int:
-        """Copy the keys that the notifications name, and return the number of changes."""
+        """Copy the keys that the notifications name, and return the number of changes. If the changes on any
+        master are unknown, copy nothing.
+        """
         drained = [tracker.drain() for tracker in self._trackers]
         if None in drained:
             return 0
@@ -126,6 +132,7 @@ class LiveImport:
         return scans
 
     def _scan_keys(self, address: Address, database: int, pattern: bytes) -> Iterator[list[bytes]]:
+        """Yield, in batches, the selected keys that a SCAN of one server finds."""
         cursor = b"0"
         while True:
             command = b"SCAN", cursor, b"MATCH", pattern, b"COUNT", b"%d" % BATCH_KEYS

@@ -15,6 +15,7 @@ class DecodedValue(NamedTuple):
     kind: str
     elements: list[bytes]
     field_expiry: dict[bytes, int]
+    """The expiry time in Unix milliseconds of each hash field that has one."""
 
 
 def is_stream(dump: bytes) -> bool:
@@ -33,8 +34,10 @@ def decode_payload(dump: bytes) -> DecodedValue:
 
 
 def canonical_value(dump: bytes, horizon_ms: float) -> object:
-    """Return a form of a payload that does not depend on its encoding, without the hash fields that expire
-    before `horizon_ms`. Streams are compared only by type.
+    """Return a form of a payload that does not depend on its encoding, for comparisons.
+
+    Hash fields that expire by `horizon_ms` are left out, and a hash with no others gives None. All streams
+    give the same result.
     """
     if is_stream(dump):
         return "stream"

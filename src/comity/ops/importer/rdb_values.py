@@ -1,4 +1,8 @@
-"""Writes the entries of an RDB file: small values as DUMP payloads, and large ones as commands."""
+"""Writes the entries of an RDB file to a `Sink`.
+
+Small values are passed as DUMP payloads. Large ones, and hashes with field TTLs, are passed as elements or
+commands.
+"""
 
 from __future__ import annotations
 
@@ -92,6 +96,9 @@ def _write_key(file: RdbFile, entry: Entry, sink: Sink, now_ms: int) -> None:
 
 
 def _expiring_hash_commands(key: bytes, elements: Iterator[bytes], now_ms: int) -> Iterator[Command]:
+    """Yield the commands that build a hash from (field, value, expiry time) triples, without
+    expired fields.
+    """
     while batch := list(islice(elements, 3 * FIELDS_PER_BATCH)):
         if len(batch) % 3:
             raise FormatError("a hash field has no expiry time")

@@ -25,7 +25,7 @@ class ImportReport:
         self.keys = 0
         """The number of keys that arrived."""
         self.changing = 0
-        """The number of changes that the last pass over a running source found."""
+        """The number of changes that the last pass over a running source found. It is 0 in a dry run."""
         self.different: list[tuple[int, bytes]] = []
         """The (database, key) pairs that were read back with another value than was written."""
         self.skipped_databases: set[int] = set()

@@ -1,4 +1,4 @@
-"""A random sample of the written values, which the import reads back."""
+"""A random sample of the small values that were sent with RESTORE, which the import reads back."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class WrittenSample:
         self._values: dict[tuple[int, bytes], tuple[int, bytes]] = {}
         """The expiry time and payload of each sampled (database, key)."""
         self._slots: list[tuple[int, bytes]] = []
-        """The reservoir. It keeps the names of discarded keys."""
+        """The reservoir of (database, key) pairs. A pair stays in it after `discard`."""
         self._candidates = 0
         """The number of values offered so far that were small enough."""
 

@@ -51,14 +51,19 @@ def parse_address(text: str, default_host: str) -> Address:
 
 
 class SourceServers:
-    """The masters of a standalone server, a Sentinel deployment or a Redis Cluster."""
+    """The masters of a standalone server, a Sentinel deployment or a Redis Cluster.
+
+    For a comity cluster, the node at the given address counts as the only master.
+    """
 
     def __init__(self, options: dict[str, Any], master_name: str = "") -> None:
         self._options, self._master_name = options, master_name
         self.seed: Address = options.get("host", "localhost"), options.get("port", 6379)
         """The address that the user gave."""
         self._connections: dict[tuple[Address, int, bool], BulkConnection] = {}
+        """The open connections, by address, database and whether the connection is the spare one."""
         self._without_password: set[Address] = set()
+        """The servers that rejected the login because they have no password."""
         self._owners: list[Address | None] = []
         """The master of each hash slot. Empty unless the source is a Redis Cluster."""
         self.masters: list[Address] = []
@@ -92,7 +97,11 @@ class SourceServers:
         return self._connections[name]
 
     def discover(self) -> None:
-        """Find the current masters. Raise `ValueError` if some of the data has none."""
+        """Find the current masters.
+
+        Raise `ValueError` if a sentinel's master cannot be chosen, a cluster does not list any master with
+        slots, or the source is a replica that has lost its master.
+        """
         entry = self._entry()
         info = self.connection(entry).info(b"server")
         if "sentinel" in (info.get("redis_mode"), info.get("server_mode")):
@@ -143,6 +152,9 @@ class SourceServers:
         return self.seed
 
     def _follow_redirects(self, address: Address, database: int, command: Command, reply: Any) -> Any:
+        """Follow MOVED and ASK, and return the final reply. Raise `redis.ConnectionError` if the reply says
+        that the source is unavailable for now.
+        """
         for _ in range(MAX_REDIRECTS):
             code = reply_code(reply) if is_error(reply) else None
             if code in ("CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN", "BUSY"):
@@ -155,6 +167,7 @@ class SourceServers:
         return reply
 
     def _ask_sentinel(self, sentinel: Address) -> Address:
+        """Return the address of the master that the user named, or else of the sentinel's only master."""
         reply = self.connection(sentinel).call(b"SENTINEL", b"MASTERS")
         if is_error(reply):
             raise reply

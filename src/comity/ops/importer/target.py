@@ -59,6 +59,7 @@ class Target:
         self._sample: WrittenSample | None = WrittenSample()
         """The values to read back. None after `execute`, whose commands may have changed them."""
         self._database_errors: dict[int, str] = {}
+        """The result of `_database_error` for each database that was tried, by the destination's number."""
         self._bytes_by_keyspace: Counter[bytes] = Counter()
         """The bytes that a dry run would have written, by keyspace."""
         self._clients: dict[int, Any] = {}
@@ -131,7 +132,9 @@ class Target:
             self._writer.add(self._number(database), Write(key, [(b"DEL", key)], done), len(key))
 
     def execute(self, database: int, args: Command, key: bytes = b"") -> None:
-        """Execute any command. An error is reported under `key`, or else under the command's name."""
+        """Queue any command, unless its database or `key` is not selected or this is a dry run. An error is
+        reported under `key`, or else under the command's name.
+        """
         if not self.wants(database, key) if key else self.database_for(database) is None:
             return
         self._sample = None
@@ -159,8 +162,8 @@ class Target:
             self.report.reject(NO_DATABASE, header, error)
 
     def administer(self, *args: bytes) -> str:
-        """Wait for pending writes, then execute an idempotent command. Return its error message, or "" on
-        success.
+        """Wait for pending writes, then execute an idempotent command unless this is a dry run. Return its
+        error message, or "" if there is none.
         """
         self.flush()
         return "" if self.dry_run else self._writer.run(0, [args], repeatable=True)
@@ -188,7 +191,10 @@ class Target:
     # -- finishing
 
     def verify(self) -> None:
-        """Wait for all writes. Then read back a sample, and report what the memory limits cannot hold."""
+        """Wait for all writes. Then read back a sample, and report whether the destination evicted keys.
+
+        A dry run instead reports the keyspaces whose data would exceed their `maxmemory`.
+        """
         self.flush()
         for keyspace, size in self._bytes_by_keyspace.items():
             if 0 < (limit := self.limits.memory_bytes(keyspace)) < size:
@@ -267,6 +273,7 @@ class Target:
             self._sample.offer(database, key, expires_ms, dump)
 
     def _put_decoded(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
+        """Replace a key with the value in a DUMP payload, using ordinary commands instead of RESTORE."""
         try:
             value = decode_payload(dump)
         except FormatError as error:

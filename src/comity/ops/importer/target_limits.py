@@ -19,6 +19,7 @@ FEATURE_BY_COMMAND = {
     b"RPUSH": "lists",
     b"HPEXPIREAT": "field TTLs",
 }
+"""The name, for error messages, of the kind of data that each command writes."""
 
 
 class TargetLimits:
@@ -30,6 +31,7 @@ class TargetLimits:
         self.argument_bytes = int(connection.setting(b"proto-max-bulk-len") or 0) or MAX_STRING_BYTES
         """The size limit of one argument (`proto-max-bulk-len`)."""
         self._modes: dict[bytes, str] = {}
+        """The replication mode of each keyspace. It is "" for one that could not be created."""
         self._closed: dict[bytes, str] = {}
         """The keyspaces whose keys are all rejected, each with the reason."""
         rows = connection.call(b"KEYSPACE", b"LIST") if self.is_comity else []

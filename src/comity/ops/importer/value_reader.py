@@ -22,6 +22,7 @@ PAGE = b"%d" % PAGE_ELEMENTS
 SCAN_COMMANDS = {"hash": b"HSCAN", "set": b"SSCAN", "zset": b"ZSCAN"}
 READABLE_TYPES = ("string", "list", "stream", *SCAN_COMMANDS)
 MAX_ID_PART = (1 << 64) - 1
+"""The largest value of either number in a stream ID."""
 TEMPORARY_GROUP = b"comity-import"
 """A consumer group that is created and destroyed only to create an empty stream."""
 CLOCK_TOLERANCE_MS = 1000
@@ -71,6 +72,9 @@ def without_read_time(command: Command) -> Command:
 
 
 def _field_expiry(call: Call, key: bytes, fields: list[bytes]) -> dict[bytes, int]:
+    """Return the expiry time of each field, or -1 for none. The result is empty if the source lacks field
+    TTLs.
+    """
     try:
         times = call(field_expiry_read(key, fields))
     except redis.ResponseError as error:
@@ -116,6 +120,7 @@ def _stream_commands(call: Call, key: bytes) -> Iterator[Command]:
 def _group_commands(
     call: Call, key: bytes, group: dict[bytes, Any], known_ms: dict[bytes, int]
 ) -> Iterator[Command]:
+    """Yield the commands that rebuild a consumer group. `known_ms` has exact delivery times by entry ID."""
     name, read = group[b"name"], group.get(b"entries-read")
     counter = () if read is None else (b"ENTRIESREAD", b"%d" % read)
     yield b"XGROUP", b"CREATE", key, name, group[b"last-delivered-id"], *counter
@@ -161,6 +166,7 @@ def _deliveries(
 
 
 def _pending(call: Call, key: bytes, group: bytes) -> Iterator[list[Any]]:
+    """Yield the XPENDING row of each pending entry of a consumer group."""
     return _pages(lambda start: call((b"XPENDING", key, group, start, b"+", PAGE)))
 
 

@@ -1,4 +1,4 @@
-"""Sends an import's writes in order, in pipelines, and retries those that failed for a passing reason."""
+"""Sends an import's writes in order, in pipelines, and retries those that failed for a transient reason."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from comity.ops.importer.connection import BulkConnection, Command, is_error
 
 BATCH_COMMANDS = 1000
 BATCH_BYTES = 1 << 20
+"""A batch is sent once it has `BATCH_COMMANDS` commands or this many bytes."""
 RETRY_S = 30.0
 """How long a write is retried before the destination counts as unreachable."""
 RETRY_PAUSE_S = 0.1
 NO_EFFECT_CODES = ("TRYAGAIN", "CLUSTERDOWN", "MASTERDOWN", "BUSY")
-"""The codes of passing errors that mean that the command was not executed."""
+"""The codes of transient errors that mean that the command was not executed."""
 CONNECTION_ERRORS = (redis.ConnectionError, redis.TimeoutError)
 
 
@@ -27,7 +28,7 @@ class TargetUnreachableError(OSError):
 
 
 class Write(NamedTuple):
-    """Commands that succeed or fail together."""
+    """Commands that are retried together and have one outcome. They are not executed atomically."""
 
     key: bytes | None
     """The key that the commands replace, which makes them safe to repeat. None for any other commands."""
@@ -43,7 +44,9 @@ class PipelinedWriter:
         self._options = options
         self._connections: dict[int, BulkConnection] = {}
         self._database = 0
+        """The database of the writes in `_batch`."""
         self._batch: list[Write] = []
+        """The writes that are queued but not yet sent."""
         self._keys: set[bytes | None] = set()
         """The keys that the writes in `_batch` replace."""
         self._commands = self._bytes = 0
@@ -110,6 +113,7 @@ class PipelinedWriter:
             connection.close()
 
     def _send(self) -> None:
+        """Send the queued writes, if there are any, after reading the replies to the batch in flight."""
         if not self._batch:
             return
         self._settle()
@@ -143,6 +147,9 @@ class PipelinedWriter:
                 write.done(str(found[0]))
 
     def _resend(self, database: int, batch: list[Write], error: Exception) -> None:
+        """Repeat a batch's writes one by one after a lost connection. Raise `TargetUnreachableError` if they
+        are not safe to repeat.
+        """
         if batch[0].key is None:
             raise TargetUnreachableError(f"lost the destination: {error}")
         for write in batch:

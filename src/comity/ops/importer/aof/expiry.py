@@ -6,6 +6,7 @@ import re
 
 _INTEGER = re.compile(rb"-?\d{1,19}")
 _UNIT_MS = {b"EX": 1000, b"PX": 1}
+"""The milliseconds in the unit of each option that gives a TTL."""
 _EXPIRING_COMMANDS = {
     b"EXPIRE": (b"PEXPIREAT", 1000),
     b"PEXPIRE": (b"PEXPIREAT", 1),
@@ -16,6 +17,7 @@ _EXPIRING_COMMANDS = {
 _FIRST_OPTION = {b"SET": 3, b"GETEX": 2, b"HSETEX": 2, b"HGETEX": 2}
 """The index of the argument at which each command's options start."""
 _OPTIONS_WITH_VALUE = (b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE")
+"""The options of SET that are followed by a value, which must not be mistaken for an option."""
 
 
 def with_absolute_expiry(args: list[bytes], now_ms: int) -> list[bytes]:
@@ -51,6 +53,7 @@ def _with_absolute_option(args: list[bytes], at: int, now_ms: int) -> list[bytes
 
 
 def _deadline(duration: bytes, unit_ms: int, now_ms: int) -> bytes:
+    """Return the Unix milliseconds at which a TTL ends, or 0 if the TTL is not positive."""
     if not _INTEGER.fullmatch(duration):
         return duration  # The command rejects it.
     return b"%d" % (now_ms + int(duration) * unit_ms if int(duration) > 0 else 0)

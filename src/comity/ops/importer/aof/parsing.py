@@ -12,6 +12,7 @@ COMMAND_STARTS = (b"*", b"#")
 TIMESTAMP = b"#TS:"
 """The prefix of an annotation with the time, in Unix seconds."""
 MAX_LINE_BYTES = 1024
+"""The size limit of an annotation, or of a line that gives a count or a length."""
 MAX_DIGITS = 18
 
 
@@ -24,9 +25,10 @@ class IncompleteTailError(FormatError):
 
 
 def read_commands(reader: FileReader) -> Iterator[tuple[int, list[bytes]]]:
-    """Yield each command, with its name in upper case, after the last timestamp in Unix milliseconds or 0.
+    """Yield (time, arguments) for each command, with the command's name in upper case.
 
-    The commands of a transaction are yielded once it is complete, without MULTI and EXEC.
+    The time is that of the latest timestamp annotation in Unix milliseconds, or 0 if there has been none. The
+    commands of a transaction are yielded once it is complete, without MULTI and EXEC.
     """
     written_ms = start = 0
     transaction: list[list[bytes]] | None = None
@@ -71,6 +73,7 @@ def _read_command(reader: FileReader) -> list[bytes]:
 
 
 def _number(line: bytes, prefix: bytes) -> int:
+    """Return the number that follows `prefix` in a line, or raise `FormatError`."""
     digits = line[len(prefix) :].rstrip(b"\r\n")
     if not line.startswith(prefix) or not digits.isdigit() or len(digits) > MAX_DIGITS:
         raise FormatError(f"expected {prefix.decode()} and a number")

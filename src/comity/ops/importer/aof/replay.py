@@ -24,15 +24,22 @@ UNSUPPORTED = b"-ERR the command is not supported\r\n"
 
 
 class Replay:
-    """The state of the connection that an AOF describes. A failed command rejects the keys that it writes."""
+    """Executes the commands of an AOF as if they came from one connection.
+
+    If a command fails, the keys that it writes are marked as rejected. If none are known, the failure goes to
+    `report_loss`. A failed SELECT raises `FormatError`.
+    """
 
     def __init__(self, store: ScratchStore, start_ms: int, report_loss: ReportLoss) -> None:
         self.store = store
         self._start_ms = self._now_ms = start_ms
+        """When the import started, and when the current command was logged (the start, if that is
+        unknown).
+        """
         self._report_loss = report_loss
         self._selected_database = 0
         self._scripts = store.new_database()
-        """The source of each script by its SHA-1. Redis before 5.0 logged scripts, not their effects."""
+        """The source of each script by its SHA-1. Old versions of Redis logged scripts, not their effects."""
         self._lua = Lua(lambda _level, _text: None, limits=LONG_SCRIPT_LIMITS)
         self._lua.timeout_ms = SCRIPT_TIMEOUT_MS
         self._handlers: dict[bytes, Callable[[list[bytes]], bytes]] = {
@@ -56,6 +63,7 @@ class Replay:
             b"RESTORE-ASKING": lambda args: self._run([b"RESTORE", *args[1:]]),
             **dict.fromkeys(WITHOUT_EFFECT, lambda _: OK),
         }
+        """The commands that need other treatment than plain execution in the selected database."""
 
     def start_file(self) -> None:
         """Select database 0, in which each file starts."""
@@ -77,6 +85,7 @@ class Replay:
             self._report_loss(None, args[0][:50], reason)
 
     def _written_keys(self, args: list[bytes]) -> list[bytes]:
+        """Return the keys that a failed command would have written, as far as they are known."""
         entry = find(args[0])
         if entry is None:
             # The first argument of a module's command is its key, unless that holds an ordinary value.
@@ -142,6 +151,7 @@ class Replay:
         return integer(int(self._copy_key(args[1], number, args[2], replaces=b"REPLACE" in options)))
 
     def _copy_key(self, key: bytes, number: int, new_key: bytes, *, replaces: bool) -> bool:
+        """Copy a key of the selected database to the database `number`, and return whether it was copied."""
         store = self.store
         if not store.database(self._selected_database).cell(key):
             return False
@@ -199,6 +209,7 @@ class Replay:
         return UNSUPPORTED if name in (b"EVAL", b"EVALSHA") else self._run([name, *args[1:]])
 
     def _time_to_live(self, args: list[bytes]) -> bytes:
+        """Answer a script's TTL or PTTL as of the time at which the script was logged."""
         cell = self.store.database(self._selected_database).cell(args[1])
         if cell is None or not cell[2]:
             return integer(-2 if cell is None else -1)
@@ -208,6 +219,7 @@ class Replay:
     # -- idempotent producers
 
     def _add_entry(self, args: list[bytes]) -> bytes:
+        """Execute XADD without its option for idempotent producers, and report the loss if it has one."""
         plain = without_producer(args)
         if plain is not args:
             self._record_producer(args)

@@ -25,12 +25,17 @@ from comity.store.types.streams.dumping import encode_stream_chunks
 from comity.store.values.value import STREAM
 
 REPLAY_CLOCK_MS = 1
-"""The time in the store. Nothing may expire during a replay: a later command may extend a TTL that is past by
-now, or change a key that must stay expired. The AOF has a DEL for each key that expired on its server.
+"""The time in the store, except while a stream command runs.
+
+Nothing may expire during a replay: a later command may extend a TTL that is past by now, or change a key that
+must stay expired. The AOF has a DEL for each key that expired on its server.
 """
 CACHE_BYTES = 4 << 20
+"""The cache size of each database. It is also the amount of changed data above which one flushes to disk."""
 ENGINE_MEMORY_BYTES = 16 << 20
+"""The size of the storage engine's block cache, and that of its memory table."""
 COMMANDS_PER_ENTRY, BYTES_PER_ENTRY = 200, 256 << 10
+"""A database applies an empty log entry after this many commands, or this many bytes of arguments."""
 
 _LIMITS = StoreLimits(cache_bytes=CACHE_BYTES, replicated=ReplicatedLimits().for_checked_writes())
 _EMPTY_ENTRY = encode_proposal(REPLAY_CLOCK_MS, [])
@@ -42,6 +47,7 @@ class ScratchDatabase:
     def __init__(self, group: int, engine: RocksEngine) -> None:
         self.machine = StateMachine(group, engine, _LIMITS)
         self._commands_left = self._bytes_left = 0
+        """The commands and argument bytes that may still be executed before the next empty log entry."""
 
     def execute(self, args: list[bytes], now_ms: int = REPLAY_CLOCK_MS) -> bytes:
         """Execute a command at the time `now_ms`, and return its reply."""
@@ -71,7 +77,7 @@ class ScratchDatabase:
         return self.machine.context.cell(key)
 
     def cells(self) -> Iterator[tuple[bytes, Cell]]:
-        """Yield each key with its record."""
+        """Yield each key with its (value, log index, expiry time)."""
         return ((place[HASH_BYTES:], cell) for place, cell in self.machine.context.walk())
 
     def rdb_pieces(self, key: bytes, cell: Cell) -> Iterator[bytes]:
@@ -145,6 +151,9 @@ class ScratchStore:
             write_entries(_rdb_file(self._importable_pieces(number, sink, now_ms)), sink, now_ms)
 
     def _importable_pieces(self, number: int, sink: Sink, now_ms: int) -> Iterator[bytes]:
+        """Yield a database in RDB encoding, with the unexpired keys that `sink` wants. Report the keys that
+        cannot be imported to `sink` instead.
+        """
         database = self.databases[number]
         yield b"%c%b" % (DATABASE, length(number))
         for key, cell in database.cells():
@@ -205,6 +214,7 @@ class ScratchStore:
 
 
 def _rdb_file(pieces: Iterable[bytes]) -> RdbFile:
+    """Return a reader of an RDB file that consists of `pieces` between a header and an end mark."""
     return RdbFile(FileReader(chain([b"VALKEY080"], _chunks(pieces), [bytes((END,)), NO_CHECKSUM])))
 
 
