@@ -27,6 +27,7 @@ it is counted exactly. Otherwise it is estimated from the number of commands.
 """
 
 MAX_SEQUENCE_DIGITS = 19
+"""The number of digits of the largest sequence number of CLIENT ONCE, 2**63 - 1."""
 
 
 @dataclass(eq=False)
@@ -63,7 +64,8 @@ class Admission:
     def rejection(self, group: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
         """Return the error if a group does not accept a read or a write now, otherwise None.
 
-        `removes` marks a write that only removes data, which a nearly full disk still allows.
+        `removes` marks a write that only removes data, which a nearly full disk still allows. `maxmemory` is
+        not checked here.
         """
         if group.admission_epoch != self.context.admission_epoch:
             self.refresh_rejections(group)

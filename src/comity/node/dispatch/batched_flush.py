@@ -1,6 +1,7 @@
-"""FLUSHDB and FLUSHALL over groups that have no log, whose keys are listed and then deleted in batches.
+"""FLUSHDB and FLUSHALL when some of the groups have no log.
 
-The flush is not atomic: a key that is written while it runs may remain.
+The keys of such a group are listed and then deleted in batches. A group with a log executes the command
+itself. The flush is not atomic: a key that is written while it runs may remain.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ class BatchedFlush:
         self.clients = scatter_gather.clients
         self.request = request
         self._groups = list(self._covered_groups())
+        """The groups that the command covered when it started."""
         self._remaining = deque(self._groups)
+        """The groups that are not emptied yet. The first is the current one."""
         self._has_deleted = False
         """Whether some keys may already be gone, so that a later error cannot claim that nothing was done."""
 
@@ -38,7 +41,9 @@ class BatchedFlush:
         return table.groups_covered(request.info, request.commands[0])
 
     def flush_next_group(self) -> None:
-        """Start to empty the next group, or answer the client if none is left."""
+        """Start to empty the next group. If none is left, answer the client, or start again if the set of
+        groups has changed.
+        """
         if not self._remaining:
             if self._groups == list(self._covered_groups()):
                 self.clients.deliver([self.request], [resp.OK])
@@ -57,6 +62,7 @@ class BatchedFlush:
         self._send([[b"SCAN", cursor, b"COUNT", b"%d" % BATCH_KEYS]], self._on_page, pinned=True)
 
     def _on_page(self, replies: list[bytes]) -> None:
+        """Delete those keys of a SCAN reply that the current group still owns."""
         cursor, keys = parse_scan_page(replies[0])
         number = self._remaining[0].number
         deletions = [[b"DEL", key] for key in keys if self.router.still_owns(number, key)]
@@ -70,6 +76,7 @@ class BatchedFlush:
         self._continue_at(cursor)
 
     def _continue_at(self, cursor: bytes) -> None:
+        """Scan on from `cursor`, or go to the next group if the cursor is 0."""
         if cursor == b"0":
             self._remaining.popleft()
             self.flush_next_group()

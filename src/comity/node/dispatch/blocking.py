@@ -5,8 +5,9 @@ it is retried when one of its keys changes. Without a local log replica the node
 polls instead. A change wakes this node's clients in arrival order, and disconnected clients are never
 retried.
 
-A change wakes one client, and each client that succeeds wakes two more. This serves many clients quickly with
-few wasted attempts. Reads consume nothing, so a change wakes all blocked readers.
+A change wakes one client for each data type and consumer group that clients wait for, and each client that
+succeeds wakes two more. This serves many clients quickly with few wasted attempts. Reads consume nothing, so
+a change wakes all blocked readers.
 """
 
 from __future__ import annotations
@@ -41,7 +42,9 @@ NULL_REPLIES = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 """The null replies with which a blocking command reports that it found nothing."""
 
 POLL_MIN_NS = 50 * MILLISECOND_NS
-"""The initial polling interval when this node cannot observe changes to the keys. It doubles each time."""
+"""The initial polling interval, as when this node cannot observe changes to the keys. It doubles each time,
+up to `POLL_MAX_NS`.
+"""
 POLL_MAX_NS = 1000 * MILLISECOND_NS
 
 WaitKey = tuple[int, bytes]
@@ -58,10 +61,11 @@ class Waiter(msgspec.Struct, eq=False):
     request: ClientRequest
     """The request for the most recent attempt to execute the command."""
     args: list[bytes]
+    """The command, in which each `$` of an XREAD is replaced by a stream ID before the first attempt."""
     keys: tuple[WaitKey, ...] = ()
     """The keys whose changes trigger a retry."""
     blocked: bool = False
-    """Whether the first attempt found nothing, so that the client is now blocked."""
+    """Whether an attempt has found nothing or had to be postponed, so that the client is now blocked."""
     wait_class: bytes = b""
     """The data type and consumer group that the client waits for. Clients that wait on the same key with the
     same wait class are served in order.
@@ -69,11 +73,15 @@ class Waiter(msgspec.Struct, eq=False):
     in_flight: bool = False
     """Whether an attempt has been submitted and is not answered yet."""
     deadline_ns: int = NEVER
+    """The time at which the command times out."""
     poll_ns: int = POLL_MIN_NS
     """The delay before the next retry, if the client has to poll."""
     unblock_reply: bytes = b""
-    """The reply set by CLIENT UNBLOCK, which is sent unless an attempt in flight succeeds."""
+    """The reply set by CLIENT UNBLOCK, which is sent unless an attempt in flight succeeds. It is empty if the
+    client is to get the timeout reply.
+    """
     finished: bool = False
+    """Whether the client has been answered, has disconnected, or has had its command requeued."""
 
 
 @dataclass(eq=False)
@@ -87,13 +95,16 @@ class BlockedClients:
     waiters: dict[int, Waiter] = field(default_factory=dict)
     """The blocked clients by connection number."""
     _waiters_by_key: dict[WaitKey, dict[int, Waiter]] = field(default_factory=dict)
+    """The waiters for each key, by connection number, in the order of their arrival."""
     _groups: dict[int, tuple[GroupHandle, int]] = field(default_factory=dict)
     """For each replication group with keys that clients block on, the replica or proxy that served it at the
-    last check, and its swap epoch. If either has changed, the clients register again.
+    last check, and its `swap_epoch`, which SWAPDB increases. If either has changed, the clients register
+    again.
     """
     _deadline_heap: list[tuple[int, int, Waiter]] = field(default_factory=list)
     """A heap of (time, tie-breaker, waiter) for both timeouts and polls."""
     _heap_sequence: int = 0
+    """The latest tie-breaker in `_deadline_heap`."""
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.BLOCKED_CLIENTS, self.on_timer)
@@ -111,6 +122,7 @@ class BlockedClients:
             self._attempt(waiter)
 
     def _attempt(self, waiter: Waiter) -> None:
+        """Execute a waiter's command once."""
         self._register(waiter)  # Register first, so that a write later in the same log entry is not missed.
         self._submit(waiter, waiter.args, partial(self._on_reply, waiter))
 
@@ -246,6 +258,7 @@ class BlockedClients:
         return group
 
     def _schedule(self, waiter: Waiter, at_ns: int) -> None:
+        """Have `on_timer` retry a waiter, or time it out, at `at_ns`."""
         self._heap_sequence += 1
         heappush(self._deadline_heap, (at_ns, self._heap_sequence, waiter))
         self.timer.set(self._deadline_heap[0][0])
@@ -335,6 +348,7 @@ class BlockedClients:
                 self._attempt(waiter)
 
     def _retry(self, waiter: Waiter) -> None:
+        """Make another attempt, unless one is in flight."""
         if not waiter.in_flight:
             self._attempt(waiter)
 

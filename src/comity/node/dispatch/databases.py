@@ -51,6 +51,7 @@ class Databases(Commands):
     refresh_catalogue: Callable[[], None]
     scatter_gather: ScatterGather
     _creating: set[int] = field(default_factory=set)
+    """The databases whose creation this node has requested and that await the reply."""
     _creation_errors: dict[int, bytes] = field(default_factory=dict)
     """Why the last attempt to create each database failed, until a client has been told."""
 
@@ -121,8 +122,10 @@ class Databases(Commands):
         return not (info.all_databases or _leaves_empty(info, args))
 
     def flushes_all(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
-        """Return whether a command is a client's FLUSHALL, also inside a well-formed CLIENT ONCE, in a
-        cluster that can have several databases.
+        """Return whether a command is a client's FLUSHALL, also inside a CLIENT ONCE, in a cluster that can
+        have several databases.
+
+        Any command other than FLUSHALL must be a well-formed CLIENT ONCE.
         """
         return (
             (info.all_databases or args[4].upper() == b"FLUSHALL")
@@ -209,6 +212,7 @@ class Databases(Commands):
         self._read_metadata(request.arrived_ns, done)
 
     def _read_metadata(self, arrived_ns: int, done: Callable[[list[bytes]], None]) -> None:
+        """Make a linearizable read in the metadata group, and pass `done` the reply or the rejection."""
         metadata = self.router.default
         if (rejection := self.admission.rejection(metadata, write=False)) is not None:
             done([rejection])
@@ -219,6 +223,9 @@ class Databases(Commands):
         metadata.submit(read)
 
     def _on_caught_up(self, request: ClientRequest, answers: list[bytes]) -> None:
+        """Continue a request after `_catch_up`: run its FLUSHALL, requeue its reads if the database exists
+        after all, or else answer them as an empty database would.
+        """
         connection = request.connection
         if answers[0][:1] == b"-" and answers[0] != HELD:
             self.clients.deliver_error([request], answers[0])
@@ -237,7 +244,9 @@ class Databases(Commands):
             self.clients.deliver([request], [execute_guarded(empty, args) for args in request.commands])
 
     def _flush_all(self, request: ClientRequest) -> None:
-        """Empty every group that FLUSHALL covers."""
+        """Empty every group that FLUSHALL covers. Inside CLIENT ONCE, fail instead if one of them
+        has no log.
+        """
         for group in self.router.flushed_groups():
             if _lacks_log(group):
                 if request.info.all_databases:
@@ -259,7 +268,7 @@ class Databases(Commands):
 
 
 def _lacks_log(group: GroupHandle) -> bool:
-    """Return whether a group serves keys without a log. A placeholder serves none."""
+    """Return whether a group serves keys without a log. A frozen or closed group serves none."""
     return not (group.has_log or group.frozen or group.closed_reason)
 
 

@@ -60,7 +60,9 @@ class LocalCommands:
                 self.clients.monitor.record_latency(request, 0)
 
     def reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
-        """Run a command's handler and return its reply, or None if the handler delivers the reply itself."""
+        """Run a command's handler and return its result, as described for `Handler`. An exception becomes an
+        error reply.
+        """
         try:
             handler = self.handlers.get(info.name) or self._subcommand(info.command, args)
             return handler(connection, args)

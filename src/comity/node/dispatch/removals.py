@@ -1,4 +1,4 @@
-"""The commands that a node still accepts when its disk is full, because they only remove data."""
+"""The commands that a node still accepts when its disk is nearly full, because they only remove data."""
 
 from __future__ import annotations
 

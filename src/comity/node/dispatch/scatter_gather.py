@@ -90,6 +90,7 @@ class FanOut(msgspec.Struct, eq=False):
     unstarted_parts: deque[SubRequest]
     """The sub-requests that have not been started."""
     unfinished_parts: int
+    """The number of parts, started or not, that still lack replies."""
     reply_bytes: int = 0
     """The total size of the buffered replies."""
 
@@ -115,6 +116,7 @@ class ScatterGather(GroupHandle):
         self.router = router
         self.admission = admission
         self.dispatch = dispatch
+        """Executes the commands that are queued on a connection."""
         self.buffered_bytes = 0
         """The total size of the replies that are buffered until other groups respond."""
 
@@ -154,6 +156,7 @@ class ScatterGather(GroupHandle):
         )
 
     def _start(self, fan_out: FanOut) -> None:
+        """Count the request as outstanding, and start up to `MAX_CONCURRENT_PARTS` of its parts."""
         request = fan_out.request
         request.connection.add_outstanding(request.mode, self.number, request.count)
         for part in fan_out.parts:
@@ -298,6 +301,7 @@ class ScatterGather(GroupHandle):
         return SubRequest(group, connection, len(commands), positions)
 
     def _start_next(self, fan_out: FanOut) -> None:
+        """Start the next unstarted part, if there is one."""
         if not fan_out.unstarted_parts:
             return
         connection = fan_out.unstarted_parts.popleft().connection
@@ -504,6 +508,7 @@ def _bulk_end(data: bytes, start: int) -> int:
 
 
 def _bulk_payload(item: bytes) -> bytes:
+    """Return the content of an encoded RESP bulk string."""
     return item[item.index(b"\r\n") + 2 : -2]
 
 

@@ -165,6 +165,7 @@ class TrackingTable:
         return {prefix for tracking in self._active_trackings() for prefix in tracking.prefixes}
 
     def _active_trackings(self) -> list[Tracking]:
+        """Return the tracking state of each connection that has tracking on."""
         return [each.tracking for each in self.tracking_connections.values() if each.tracking is not None]
 
     def _invalidate(self, tracking: Tracking, keys: list[bytes] | None) -> None:

@@ -71,7 +71,7 @@ class ConfChanges:
         return peer.state is REPLICATE and peer.match + self.options.promote_lag >= self.followers.log.last
 
     def caught_up(self) -> tuple[NodeId, ...]:
-        """Return the other voters, and the learners that are ready for promotion."""
+        """Return the other voters, and the learners that satisfy `is_caught_up`, whether alive or not."""
         votes = self.configurations.members.votes
         return tuple(
             peer.node for peer in self.followers.peers if votes(peer.node) or self.is_caught_up(peer)

@@ -92,6 +92,7 @@ class Elections:
         self.role = FOLLOWER
         self.term = durable.term
         self.vote: NodeId = durable.vote
+        """The node that this replica voted for in the current term, or 0."""
         self.written_hard_state = (self.term, self.vote)
         """The (term, vote) last written to the WAL. Equals the current pair between calls."""
         # The leader of the current term, or 0 if none is known.
@@ -111,6 +112,7 @@ class Elections:
         """Follower only: whether the group is quiesced, so node liveness stands in for heartbeats."""
         self.timeout_rng = context.stream("raft.election")
         self.timeout_ns = self.random_timeout()
+        """The current randomly drawn election timeout."""
         self.deadline_ns = NEVER
         """The election deadline, or `NEVER` while leading or quiesced. Heartbeats do not move it; `on_timer`
         extends it when it expires.
@@ -354,7 +356,8 @@ class Elections:
         return self.quiesced or now_ns - self.leader_contact_ns < self.options.election_ns
 
     def refuses_votes(self, now_ns: int, sender: NodeId) -> bool:
-        """Return True if `sender` gets no vote now, however up to date its log is.
+        """Return True if `sender` gets no vote now, however up to date its log is. A vote request for a
+        leadership transfer is exempt.
 
         Leader stickiness: an election under a live leader disrupts the group (thesis 4.2.3) and could violate
         its read lease (6.4.1).

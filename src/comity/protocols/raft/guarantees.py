@@ -62,4 +62,5 @@ def promise(options: RaftOptions, replicas: int) -> Guarantees:
 
 
 def _commit_lag(options: RaftOptions) -> str:
+    """Describe how long a leader may take to tell its followers about a commit."""
     return "one event-loop iteration" if options.eager_commit else spelled(options.commit_notify_ns)

@@ -14,7 +14,9 @@ class RequestVote(messages.Message, frozen=True, tag=1):
     last_index: Natural
     last_term: Natural
     transfer: bool = False
-    """Whether the leader requested this election, so that voters ignore leader stickiness."""
+    """Whether the leader requested this election, so that voters vote even if they believe that it
+    is alive.
+    """
 
 
 class VoteReply(messages.Message, frozen=True, tag=2):

@@ -36,7 +36,7 @@ class Quiescence:
         )
         """Whether this group may quiesce at all."""
         self.silent_nodes = () if context.silent is None else context.silent
-        """The nodes that the failure detector considers down. The host updates this collection."""
+        """The nodes that the failure detector considers down. The node runtime updates this collection."""
         self.configurations, self.elections = configurations, elections
         self.followers, self.rounds, self.log = followers, rounds, followers.log
         self.quiesced = False
@@ -69,7 +69,9 @@ class Quiescence:
         return idle
 
     def on_agreement(self, node: NodeId, number: int) -> None:
-        """Record that `node` quiesced in round `number`. The leader quiesces once all live followers have."""
+        """Record that `node` quiesced in round `number`. The leader quiesces once all live followers have,
+        and a quorum has confirmed the round.
+        """
         rounds = self.rounds
         if self.quiesced or number != self.proposal_round:
             return

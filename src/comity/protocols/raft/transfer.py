@@ -27,9 +27,11 @@ class LeadershipTransfer:
     def __init__(self, followers: Replicator, timeout_ns: int) -> None:
         self.followers = followers
         self.timeout_ns = timeout_ns
+        """How long a transfer may take before it is aborted."""
         self.target: NodeId = 0
         """The target of the transfer, or 0 if none is in progress."""
         self.request: RequestId | None = None
+        """The transfer request that awaits its reply, if any."""
         self.timeout_now_sent = False
         """Whether TimeoutNow was sent to the target."""
         self.timeout_now_term = 0

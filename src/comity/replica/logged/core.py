@@ -32,7 +32,9 @@ class LoggedCore(Core):
     log_type: ClassVar[type[DurableLog]] = DurableLog
     options: LogOptions
     followers: Replicator
+    """Sends entries and snapshots to other replicas, and tracks their progress."""
     incoming: IncomingSnapshot
+    """The state of receiving a snapshot."""
 
     def __init__(self, context: CoreContext, recovered: Recovered, replay: LogRecovery) -> None:
         super().__init__()

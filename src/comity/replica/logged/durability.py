@@ -17,6 +17,7 @@ class DebugTrail:
 
     def __init__(self, owner: str) -> None:
         self.owner = owner
+        """The replica's name in error messages."""
         self.latest: deque[tuple[Any, ...]] = deque(maxlen=HISTORY_EVENTS)
 
     def remember(self, *event: Any) -> None:

@@ -28,12 +28,14 @@ class ReadIndexClient:
     ) -> None:
         self.disk = disk
         self.request_type = request_type
+        """The protocol's subclass of `ReadIndex`."""
         self.batch_id = number
         """The ID of the latest batch. It starts at a random value, so that a late reply to a request from
         before a restart is not mistaken for a current one.
         """
         self.first_retry_ns, self.min_timeout_ns = retry_ns, min_timeout_ns
         self.waiting_reads: list[RequestId] = []
+        """The reads for the next ReadIndex request."""
         self.inflight: list[RequestId] = []
         """The reads covered by the ReadIndex request in flight."""
         self.sent_ns = 0

@@ -80,7 +80,7 @@ class HeartbeatReply(Message, frozen=True):
 
 
 class InstallSnapshot(Message, frozen=True):
-    """One chunk of the snapshot at (index, last_term)."""
+    """One chunk of the snapshot at (index, last_term). The other fields are those of `SnapshotChunk`."""
 
     index: Natural
     last_term: Natural

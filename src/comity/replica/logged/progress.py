@@ -68,7 +68,7 @@ class Progress:
         and a Raft leader that wakes from quiescence renews it.
         """
         self.received = 0
-        """The index that the follower last reported as received, durable or not."""
+        """The index that the follower's last heartbeat reply reported as received, durable or not."""
         self.has_lost_entries = False
         """Whether the follower has ever lost entries that it had acknowledged."""
         self.sent_ns = now_ns
@@ -93,6 +93,7 @@ class Progress:
         """
 
     def _enter(self, state: ProgressState) -> None:
+        """Change the state, and forget the Appends and the snapshot transfer in flight."""
         self.state = state
         self.paused = False
         self.inflight.clear()

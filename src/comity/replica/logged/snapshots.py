@@ -48,7 +48,10 @@ class Transfer:
         self.retry_ns = self.min_retry_ns
 
     def next_read(self, now_ns: int, peer: NodeId, pressing: bool) -> SnapshotRead | None:
-        """Return the next read request for the host, or None if paused or a chunk is already under way."""
+        """Return the next read request for the host, or None if paused or a chunk is already under way.
+
+        `pressing` marks the read as urgent, because the entries after the snapshot may soon be compacted.
+        """
         if self.chunk is not None or self.reading or self.paused:
             return None
         self.reading = True
@@ -107,7 +110,9 @@ class PartialSnapshot(msgspec.Struct):
     """The sender's term."""
     index: int
     term: int
+    """The term of the snapshot's last entry, which is at `index`."""
     members: bytes
+    """The encoded membership at `index`."""
     cursor: bytes = b""
 
 
@@ -117,12 +122,15 @@ class IncomingSnapshot:
     def __init__(self, disk: DurabilityTracker, reply: Callable[..., SnapshotReply]) -> None:
         self.disk = disk
         self.reply = reply
+        """The protocol's subclass of `SnapshotReply`."""
         self.partial: PartialSnapshot | None = None
+        """The snapshot that is being received or installed, if any."""
         self.chunks_being_staged = 0
         """The number of received chunks that were passed to the node and are not stored yet."""
         self.installing = 0
         """The index of the snapshot being installed, or 0. No entries are applied during installation."""
         self.pause_until_ns = -(1 << 62)
+        """The time until which chunks are ignored, after the host rejected one."""
 
     def ready(self, now_ns: int) -> bool:
         """Return True if another chunk can be accepted."""

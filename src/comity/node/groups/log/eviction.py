@@ -25,7 +25,7 @@ SAMPLE_KEYS = 64
 MAX_SAMPLES = 16
 """The maximum number of random key samples from which the victims of one eviction command are chosen."""
 EVICT_ONE_IN = 4
-"""One in this many keys of a sample is evicted."""
+"""At most one in this many keys of a sample is evicted, rounded up."""
 MAX_PROBE_KEYS = 1000
 """In a shard with at most this many evictable keys, the keys of the consistency probe, which are never
 evicted, are subtracted before deciding whether anything can be evicted. A larger shard is assumed to have
@@ -45,7 +45,9 @@ class Eviction:
         """The keyspace's memory budget, or None if it has no limit."""
         self.policy = "noeviction"
         self._samples_taken = 0
+        """The number of samples so far, whose hash gives the position of the next."""
         self._in_flight = False
+        """Whether an eviction command has been submitted and is not answered yet."""
 
     def configure(self, budget: MemoryBudget | None) -> None:
         """Set the memory budget and its eviction policy. None disables eviction."""
@@ -112,7 +114,9 @@ class Eviction:
 
     def _sample_victims(self) -> list[tuple[bytes, Cell]]:
         """Sample keys from a pseudo-random position in hash order, and return those that the policy ranks
-        lowest.
+        lowest, each with its (value, log index, expiry time).
+
+        Under a `volatile` policy, a sample without a TTL yields the client key that expires first.
         """
         self._samples_taken += 1
         context = self.machine.context

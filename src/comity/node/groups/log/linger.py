@@ -46,8 +46,10 @@ class BatchLinger:
         """
 
     def on_answered(self, now_ns: int, arrived_ns: int, count: int, waiting: int) -> None:
-        """Start lingering after `count` commands were answered, the first of which arrived at `arrived_ns`,
-        unless there is only one command in all or lingering is backing off.
+        """Start lingering after `count` commands were answered, the first of which arrived at `arrived_ns`.
+
+        `waiting` commands are already queued for the next batch. There is no lingering while backing off, or
+        if the answered and waiting commands are fewer than two.
         """
         if now_ns != self._answered_ns:
             self._answered_ns, self._answered_commands = now_ns, 0

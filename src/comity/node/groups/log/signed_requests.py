@@ -25,6 +25,7 @@ REPLY_CACHE_BYTES, CACHE_ENTRY_OVERHEAD_BYTES = 64 << 20, 1024
 to the requests that wait for verification.
 """
 MAX_UNVERIFIED = 4 * MAX_BLOCK_REQUESTS
+"""The limit on the number of requests that wait for verification."""
 INVALID_SIGNATURE_REPLY = (
     b"-NOPERM this order is not signed by a client of the charter in force: see comity charter show\r\n"
 )
@@ -49,12 +50,17 @@ class SignedRequests:
     def __init__(self, context: NodeContext, clients: ClientManager, core: ByzantineCore, key: int) -> None:
         self.context, self.clients, self.core, self.key = context, clients, core, key
         self.unverified_requests: list[tuple[ClientRequest, Request]] = []
+        """The requests that wait for verification, each as the client's command and the signed
+        request in it.
+        """
         self.verifying = False
+        """Whether a worker thread is verifying a batch."""
         self.waiting: dict[bytes, list[ClientRequest]] = {}
         """The client requests that wait for the result of each signed request, by its digest,
         oldest first.
         """
         self.reply_cache: OrderedDict[bytes, SignedReply] = OrderedDict()
+        """The replies to the latest applied requests, by the request's digest, oldest first."""
         self.reply_cache_bytes = 0
         self._signed_replies: dict[bytes, bytes] = {}
         """The signed form of each cached reply that a client has requested, kept so that a malicious client
@@ -123,7 +129,7 @@ class SignedRequests:
         return None
 
     def on_applied(self, request: Request, height: int, replies: list[bytes] | None) -> None:
-        """Cache and deliver the reply to an applied request. A duplicate in the log is ignored."""
+        """Cache and deliver the reply to an applied request, unless its reply is already cached."""
         digest = request.digest(self.core.keyspace_id)
         if digest in self.reply_cache:
             return
@@ -137,6 +143,7 @@ class SignedRequests:
             self.clients.deliver(runs, [self._reply(signed_reply)] * len(runs))
 
     def _reply(self, signed_reply: SignedReply) -> bytes:
+        """Return a reply with this replica's signature, encoded for the client."""
         if signed_reply.request not in self._signed_replies:
             self._signed_replies[signed_reply.request] = resp.bulk(
                 signed_reply.signed(self.core.context.secret)
@@ -144,11 +151,14 @@ class SignedRequests:
         return self._signed_replies[signed_reply.request]
 
     def expire(self, limit_ns: int) -> None:
-        """Report the requests that arrived at or before `limit_ns` as indeterminate."""
+        """Report a signed request as indeterminate to all of its waiting clients if the first of them arrived
+        at or before `limit_ns`.
+        """
         for digest in [digest for digest, runs in self.waiting.items() if runs[0].arrived_ns <= limit_ns]:
             self.clients.deliver_error(self.waiting.pop(digest), INDETERMINATE)
 
 
 def _size(signed_reply: SignedReply) -> int:
+    """Return the approximate memory that a cached reply takes, in bytes."""
     replies = signed_reply.replies or ()
     return CACHE_ENTRY_OVERHEAD_BYTES + sum(map(len, replies)) + 40 * len(replies)

@@ -24,6 +24,7 @@ class Entry(msgspec.Struct, eq=False):
     parent_context: SpanContext
     proposal_span: ActiveSpan | None = None
     committed_ns: int = 0
+    """The time at which this node learned that the entry is committed, or 0 until then."""
 
 
 class EntryTracer:
@@ -55,6 +56,7 @@ class EntryTracer:
             self._track(traced.index, Entry(found[0]))
 
     def _track(self, index: int, entry: Entry) -> None:
+        """Start tracing an entry, and give up the oldest one if there are more than `MAX_TRACED_ENTRIES`."""
         self.traced[index] = entry
         if len(self.traced) > MAX_TRACED_ENTRIES:
             oldest = self.traced.pop(next(iter(self.traced)))
