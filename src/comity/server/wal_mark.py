@@ -11,6 +11,7 @@ import contextlib
 import mmap
 import os
 import sys
+from threading import get_ident
 
 MARK_FORMAT = b"%020d\n"
 MARK_BYTES = len(MARK_FORMAT % 0)
@@ -32,6 +33,10 @@ class WalMark:
     def __init__(self, path: str) -> None:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         self._mappable = file_system_type(self._fd) in OVERWRITING_FILE_SYSTEMS
+        self._opening_thread = get_ident()
+        """The only thread that stores to the mapping. A page fault holds the GIL, so on the WAL thread it
+        would let a stalling disk stop the event loop.
+        """
         self._last_digits = memoryview(b"")
         """The last two digits in the file, mapped as one 16-bit integer; empty without a mapping."""
         self._mapped_until = 0
@@ -39,7 +44,7 @@ class WalMark:
 
     def advance(self, sequence: int) -> None:
         """Record `sequence`, which is no lower than the last. After an error, the older number stays."""
-        if sequence < self._mapped_until:
+        if sequence < self._mapped_until and get_ident() == self._opening_thread:
             self._last_digits[0] = _DIGIT_PAIRS[sequence % 100]
             return
         try:

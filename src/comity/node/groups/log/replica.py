@@ -248,6 +248,7 @@ class LogReplica(LogReplicaBase):
         if self.committed_bytes < self.bounds.apply_later_bytes or self._deferred_turns >= MAX_DEFERRED_TURNS:
             return False
         self._deferred_turns += 1
+        self._lazy.deadline_ns = NEVER  # Otherwise `apply_postponed` would apply the whole backlog at once.
         return True
 
     def apply(self, now_ns: int, limit: int) -> bool:
