@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 
 SECOND_NS = 1_000_000_000
-SUSPEND_NS = 100_000_000
+SUSPEND_THRESHOLD_NS = 100_000_000
 """`FallbackClock` assumes a suspend if the wall clock gains more than this on the monotonic clock."""
 
 
@@ -39,10 +39,10 @@ class FallbackClock:
         """Return nanoseconds since an arbitrary point."""
         last_lead_ns, suspended_ns = self._state
         before_ns, wall_ns, now_ns = time.monotonic_ns(), time.time_ns(), time.monotonic_ns()
-        if now_ns - before_ns > SUSPEND_NS // 2:
+        if now_ns - before_ns > SUSPEND_THRESHOLD_NS // 2:
             return self()  # The thread was descheduled between the readings.
         lead_ns = wall_ns - now_ns
-        if lead_ns - last_lead_ns > SUSPEND_NS:
+        if lead_ns - last_lead_ns > SUSPEND_THRESHOLD_NS:
             suspended_ns += lead_ns - last_lead_ns
         self._state = (lead_ns, suspended_ns)
         return now_ns + suspended_ns

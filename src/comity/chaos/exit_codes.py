@@ -24,9 +24,9 @@ CRASHED: Final = 70
 INTERRUPTED: Final = 130
 """The command was interrupted with Ctrl-C (128 + SIGINT)."""
 
-WORST_FIRST: Final = (CRASHED, UNUSABLE, BROKEN, INTERRUPTED, UNDECIDED, NOTHING_TESTED, HELD)
+EXIT_CODES_WORST_FIRST: Final = (CRASHED, UNUSABLE, BROKEN, INTERRUPTED, UNDECIDED, NOTHING_TESTED, HELD)
 
 
 def worst(codes: Iterable[int]) -> int:
-    """Return the most severe exit code according to `WORST_FIRST`, or `NOTHING_TESTED` if there is none."""
-    return min(codes, key=WORST_FIRST.index, default=NOTHING_TESTED)
+    """Return the most severe code by `EXIT_CODES_WORST_FIRST`, or `NOTHING_TESTED` if there is none."""
+    return min(codes, key=EXIT_CODES_WORST_FIRST.index, default=NOTHING_TESTED)

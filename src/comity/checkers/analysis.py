@@ -13,7 +13,7 @@ from comity.checkers.datatypes import DATA_TYPES, TRANSACTION_TYPES, DataType, d
 from comity.checkers.errors import UnsuitableHistory
 from comity.checkers.history import History, Operation, Outcome
 from comity.checkers.linearizability import sequential
-from comity.checkers.models import MODELS, OPT_IN_MODELS, TRANSACTIONAL, strongest, weaker_than
+from comity.checkers.models import MODELS, OPT_IN_MODELS, TRANSACTIONAL_MODELS, strongest, weaker_than
 from comity.checkers.registers import Staleness
 from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Limits, Report, Status, Verdict
@@ -99,7 +99,7 @@ class Analysis(msgspec.Struct, frozen=True, kw_only=True):
 def models_for(history: History, data_type: str | DataType, semantics: Semantics) -> tuple[str, ...]:
     """Return the consistency models that apply to a history of the given data type."""
     if data_type in TRANSACTION_TYPES:
-        return TRANSACTIONAL
+        return TRANSACTIONAL_MODELS
     if _is_register_like(data_type) and registers.applies(history, semantics):
         return ("linearizable", *registers.MODELS)
     return ("linearizable", "sequential")
@@ -208,7 +208,7 @@ class _Analysis:
             if report.status is Status.VALID:
                 for model in weaker_than("linearizable") - {"eventual"}:
                     models[model] = Status.VALID
-                if not any(event.f in registers.QUIESCENT for _, event in self.history.faults):
+                if not any(event.f in registers.QUIESCENCE_EVENTS for _, event in self.history.faults):
                     models["eventual"] = Status.VALID
         left = [model for model in wanted if model not in models]
         if left and plain:

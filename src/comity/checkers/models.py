@@ -11,7 +11,7 @@ from typing import Final
 
 from comity.checkers.verdict import Status
 
-SINGLE_OBJECT: Final = (
+SINGLE_OBJECT_MODELS: Final = (
     "linearizable",
     "sequential",
     "causal",
@@ -25,7 +25,7 @@ SINGLE_OBJECT: Final = (
 )
 """Non-transactional models. Each precedes the models that it implies, but some pairs are incomparable."""
 
-TRANSACTIONAL: Final = (
+TRANSACTIONAL_MODELS: Final = (
     "strict-serializable",
     "strong-session-serializable",
     "serializable",
@@ -46,7 +46,7 @@ This is not a ranking: serializability and strong snapshot isolation, for exampl
 defines which level is stronger than which.
 """
 
-MODELS: Final = (*SINGLE_OBJECT, *TRANSACTIONAL)
+MODELS: Final = (*SINGLE_OBJECT_MODELS, *TRANSACTIONAL_MODELS)
 
 OPT_IN_MODELS: Final = ("regular", "safe")
 """Register models that are checked only when requested by name."""

@@ -23,7 +23,7 @@ Directory = Annotated[
     Path,
     typer.Option("--secrets", help="The CA directory created by `comity init`.", envvar="COMITY_AUTHORITY"),
 ]
-DEFAULT_SECRETS = Path("comity-secrets")
+DEFAULT_SECRETS_DIR = Path("comity-secrets")
 Days = Annotated[int, duration_option("Validity period in days.", "d", least=1, most=3650, whole=True)]
 
 
@@ -40,7 +40,7 @@ def _open_pki(directory: Path) -> PkiDirectory:
 @app.command()
 def issue(
     who: Annotated[str, typer.Argument(help="N=HOST[,HOST] for a node, or a user name.")],
-    secrets: Directory = DEFAULT_SECRETS,
+    secrets: Directory = DEFAULT_SECRETS_DIR,
     days: Days = 365,
 ) -> None:
     """Issue a certificate for a node or a user.
@@ -73,7 +73,7 @@ def issue(
 
 @app.command()
 def renew(
-    secrets: Directory = DEFAULT_SECRETS,
+    secrets: Directory = DEFAULT_SECRETS_DIR,
     within: Annotated[
         int,
         duration_option("Renew certificates that expire within this many days.", "d", least=0, whole=True),
@@ -95,7 +95,7 @@ def renew(
 
 
 @app.command("list")
-def list_(secrets: Directory = DEFAULT_SECRETS, as_json: AsJson = False) -> None:
+def list_(secrets: Directory = DEFAULT_SECRETS_DIR, as_json: AsJson = False) -> None:
     """List the issued certificates and their expiry dates.
 
     \b
@@ -123,7 +123,7 @@ def revoke(
         str,
         typer.Argument(help="A serial number from `comity certs list`, or a subject such as 'node 3'."),
     ],
-    secrets: Directory = DEFAULT_SECRETS,
+    secrets: Directory = DEFAULT_SECRETS_DIR,
 ) -> None:
     """Revoke one certificate, or all certificates of a node or user.
 

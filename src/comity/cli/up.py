@@ -12,7 +12,7 @@ import typer
 from comity.cli import detached
 from comity.cli.options import Config, ConfiguredKeyspaces, Engine, ProtocolSources, StaticKeyspaces
 from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE_EXIT_CODE, LocalCluster, print_status
-from comity.ops.local.data_dir import DISK_KEY, LOG, current_node_id, node_directories, supervisor_pid
+from comity.ops.local.data_dir import DISK_KEY_FILE, LOG, current_node_id, node_directories, supervisor_pid
 from comity.ops.login import Login, use
 from comity.text_input import read_password
 
@@ -127,8 +127,8 @@ def up(
     if any(data.glob("charters/*.charter")):
         shared += ["--charters", str(data / "charters")]
     secrets = _prepare_tls_secrets(data, numbers, host) if secure else None
-    if (data / DISK_KEY).exists():  # Encrypted data needs its key even without --secure.
-        shared += ["--encryption-key", f"file:{data / DISK_KEY}"]
+    if (data / DISK_KEY_FILE).exists():  # Encrypted data needs its key even without --secure.
+        shared += ["--encryption-key", f"file:{data / DISK_KEY_FILE}"]
     # Never restart a memory-engine node: it has lost its votes, and could vote twice in a term.
     again = restart and engine != "memory"
     local = LocalCluster(
@@ -221,13 +221,13 @@ def _prepare_tls_secrets(data: Path, numbers: list[int], host: str) -> Path:
             _, password = pki_dir.create_pki_directory(path, "comity", dict.fromkeys(members, hosts))
             pki_dir.write_private_file(path / pki_dir.ADMIN_PASSWORD_FILE, password.encode())
             if not any((data / f"node-{node}").exists() for node in numbers):
-                pki_dir.write_private_file(data / DISK_KEY, token_hex(32).encode())
+                pki_dir.write_private_file(data / DISK_KEY_FILE, token_hex(32).encode())
             else:
                 print_status(
                     "if this cluster already has users, the generated password will not work; write the "
                     f"admin password to {path / pki_dir.ADMIN_PASSWORD_FILE}"
                 )
-        if not (data / DISK_KEY).exists():
+        if not (data / DISK_KEY_FILE).exists():
             print_status(f"the data in {data} is NOT encrypted at rest, because it was created without a key")
         password = read_password(path / pki_dir.ADMIN_PASSWORD_FILE)
     except (SettingsError, OSError) as error:

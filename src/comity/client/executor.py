@@ -33,12 +33,12 @@ CANNOT_MERGE_TOKENS = "give the token to a new connection"
 """Part of the error from a node that cannot merge two session tokens because it has no replica of the data
 that they refer to.
 """
-POOLED_SELECT = (
+POOLED_SELECT_ERROR = (
     "SELECT would change only one connection of the pool, so it was not sent; "
     "create a client with db=, or with single_connection_client=True"
 )
 """The error message for SELECT on a pooled connection."""
-QUEUED_SELECT = "SELECT was not sent; use pipeline() for a transaction over several databases"
+QUEUED_SELECT_ERROR = "SELECT was not sent; use pipeline() for a transaction over several databases"
 """The error message for SELECT inside MULTI on a dedicated connection."""
 NO_REPLY_ERRORS = (redis.ConnectionError, redis.TimeoutError)
 
@@ -135,7 +135,7 @@ class CommandExecutor:
         """Raise `redis.ResponseError` for a SELECT whose effect would not survive a failover."""
         current = self._database if own is None else own.db
         if (own is None or own.in_multi) and str(str_if_bytes(database)) != str(current):
-            raise redis.ResponseError(POOLED_SELECT if own is None else QUEUED_SELECT)
+            raise redis.ResponseError(POOLED_SELECT_ERROR if own is None else QUEUED_SELECT_ERROR)
 
     async def _execute_on_dedicated(
         self, request: Request, connection: FailoverMixin, retry_state: RetryState

@@ -16,7 +16,7 @@ need a few retries at once.
 """
 BUDGET_PER_CALL = 0.2
 """The fraction of a retry that each new call adds to the client's retry budget."""
-MAX_BUDGET = 100.0
+MAX_RETRY_BUDGET = 100.0
 """The capacity of the retry budget."""
 EXHAUSTED_BACKOFF_S = 0.5
 """The backoff while the retry budget is empty, so that clients do not overload a struggling cluster."""
@@ -26,11 +26,11 @@ class RetryBudget:
     """A token bucket of fast retries, shared by all calls of a client."""
 
     def __init__(self) -> None:
-        self._tokens = MAX_BUDGET
+        self._tokens = MAX_RETRY_BUDGET
 
     def earn(self) -> None:
         """Credit the budget for a new call."""
-        if self._tokens < MAX_BUDGET:
+        if self._tokens < MAX_RETRY_BUDGET:
             self._tokens += BUDGET_PER_CALL
 
     def spend(self) -> bool:

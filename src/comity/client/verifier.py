@@ -26,10 +26,10 @@ from comity.protocols.byzantine.signatures import public_key_of
 from comity.store.command import Command
 from comity.store.command_table import TABLE, arity_fits, keys_of, unknown_command, wrong_arity
 from comity.store.commands.transactions import encode_exec
-from comity.text_input import MAX_KEY_BYTES, MAX_LIST_BYTES, read_json, read_utf8
+from comity.text_input import MAX_KEY_BYTES, MAX_LIST_FILE_BYTES, read_json, read_utf8
 
 READ_BYTES = 64 << 10
-MAX_PIPELINED = 64
+MAX_PIPELINED_COMMANDS = 64
 """The most pipelined commands of one client that are in progress at once."""
 MAX_WATCHED_KEYS = 10_000
 UNSUPPORTED_FLAGS = frozenset({"connection", "script", "blocking", "internal"})
@@ -62,9 +62,10 @@ class ProxyConnection:
         with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
             while parser.error is None and (data := await reader.read(READ_BYTES)):
                 commands = parser.feed(data)
-                for start in range(0, len(commands), MAX_PIPELINED):
+                for start in range(0, len(commands), MAX_PIPELINED_COMMANDS):
                     begun = [
-                        await self._start_command(args) for args in commands[start : start + MAX_PIPELINED]
+                        await self._start_command(args)
+                        for args in commands[start : start + MAX_PIPELINED_COMMANDS]
                     ]
                     replies = [each if isinstance(each, bytes) else await each for each in begun]
                     if not writer.is_closing():
@@ -166,7 +167,7 @@ def load_quorum(charter: str | Path, key: str | Path, call_s: float, ca: str = "
 
     Raises `OSError` and `CharterError`.
     """
-    newest = read_charters(read_json(charter, MAX_LIST_BYTES))[-1]
+    newest = read_charters(read_json(charter, MAX_LIST_FILE_BYTES))[-1]
     secret = read_secret(read_utf8(key, MAX_KEY_BYTES))
     if public_key_of(secret) not in newest.clients.values():
         raise CharterError(

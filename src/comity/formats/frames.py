@@ -38,7 +38,7 @@ PART_KIND = 251
 """The message type code of one part of a split message."""
 PART_BYTES = 1 << 20
 
-_LONG_ARRAY = 0xDD
+_LONG_ARRAY_MARKER = 0xDD
 """The msgpack marker of an array with more than `MAX_MESSAGES` elements."""
 
 ZERO_COPY_BYTES = 1 << 16
@@ -139,7 +139,7 @@ class FrameParser:
         """
         if HEADER_BYTES < len(data) < self._single_frame_bytes:
             body = data[HEADER_BYTES:]
-            if data.startswith(_pack_header(len(body), crc32c(body))) and body[0] != _LONG_ARRAY:
+            if data.startswith(_pack_header(len(body), crc32c(body))) and body[0] != _LONG_ARRAY_MARKER:
                 try:
                     return _decode(body)
                 except msgspec.DecodeError:
@@ -176,7 +176,7 @@ class FrameParser:
                 body = whole[offset + HEADER_BYTES : end]
                 if crc32c(body) != checksum:
                     raise FrameError("frame checksum mismatch")
-                if body and body[0] == _LONG_ARRAY:
+                if body and body[0] == _LONG_ARRAY_MARKER:
                     raise FrameError(f"a frame has more than {MAX_MESSAGES} messages")
                 try:
                     frames.append(decode(body))

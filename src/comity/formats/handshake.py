@@ -20,7 +20,7 @@ import msgspec
 
 from comity.formats.errors import FrameError
 from comity.formats.frames import Message, encode_frame
-from comity.formats.versions import UNANNOUNCED, Formats
+from comity.formats.versions import UNANNOUNCED_FORMATS, Formats
 
 PROTOCOL_VERSION = 2
 MAX_HANDSHAKE_BYTES = 1 << 10
@@ -59,7 +59,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The nonce of an earlier hello that this node received in the listener's name, to ask whether the
     listener really sent it. Usually empty.
     """
-    formats: Formats = UNANNOUNCED
+    formats: Formats = UNANNOUNCED_FORMATS
     """The cluster formats that the connecting node can read."""
     invitation: str = ""
     """The join token of a new node; see `comity.node.control.join_tokens`."""
@@ -74,7 +74,7 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether the listener has the cluster key and requires proof of it."""
     sent: bool = False
     """Whether the listener sent the hello whose nonce is in `Hello.asks`."""
-    formats: Formats = UNANNOUNCED
+    formats: Formats = UNANNOUNCED_FORMATS
     """The cluster formats that the listener can read."""
 
 

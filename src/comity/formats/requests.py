@@ -46,7 +46,7 @@ _PLUS, _EQUALS, _PARENTHESIS, _GREATER, _TILDE, _BAR, _PERCENT = b"+=(>~|%"
 _COUNT_DIGITS = 2
 # While the data is small, joining is the fastest way to check that all elements are bytes.
 _join = b"".join
-_CHEAP_TO_JOIN = 64 << 10
+_CHEAP_TO_JOIN_BYTES = 64 << 10
 _LONG_BYTES = 4 << 10
 """A first command longer than this is parsed header by header instead of by hiredis."""
 _SKIPPING = b"*"
@@ -241,7 +241,7 @@ class RequestParser:
         reader = self._reader
         gets = reader.gets
         more = reader.has_data
-        check = _join if len(data) < _CHEAP_TO_JOIN else _only_bytes
+        check = _join if len(data) < _CHEAP_TO_JOIN_BYTES else _only_bytes
         try:
             reader.feed(data)
             command = gets()

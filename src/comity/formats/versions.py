@@ -74,5 +74,5 @@ class Formats(NamedTuple):
 SUPPORTED = Formats(FIRST, 9)
 """The formats that this version of comity can read."""
 
-UNANNOUNCED = Formats(FIRST, FIRST)
+UNANNOUNCED_FORMATS = Formats(FIRST, FIRST)
 """The formats assumed for a peer that announces none, because it predates format 2."""

@@ -15,7 +15,7 @@ from comity.values.urls import reject_bare_number
 
 DEFAULT_NODES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
 """The default Redis addresses of `comity up`."""
-DEFAULT_DATA = Path("comity-data")
+DEFAULT_DATA_DIR = Path("comity-data")
 """The default --data of `comity up`."""
 CONNECT_TIMEOUT_S = 2.0
 REPLY_TIMEOUT_S = 20.0
@@ -82,11 +82,11 @@ def _local_url() -> str:
     """Return the URL of a `comity up` that is running in the default data directory, or "" if there
     is none.
     """
-    if not os.path.exists(DEFAULT_DATA):
+    if not os.path.exists(DEFAULT_DATA_DIR):
         return ""
     from comity.ops.local.data_dir import supervisor_pid, url_of
 
-    return url_of(DEFAULT_DATA) if supervisor_pid(DEFAULT_DATA) else ""
+    return url_of(DEFAULT_DATA_DIR) if supervisor_pid(DEFAULT_DATA_DIR) else ""
 
 
 def _resolve_admin_addresses(admins: str) -> list[str]:

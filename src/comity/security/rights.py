@@ -30,7 +30,7 @@ _ALL_KEY_COMMANDS = {
     b"SWAPDB": READ_WRITE,
 }
 """Commands that implicitly access all keys, with the key permission that they need (0 if any suffices)."""
-_LISTS_KEYS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
+_KEY_LISTING_COMMANDS = frozenset({b"KEYS", b"SCAN", b"COMITY.RANGE"})
 """Commands that list key names, and so must stay within the user's key patterns."""
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."
 _GLOB_CHARACTERS = b"*?[\\"
@@ -108,7 +108,7 @@ class _CompiledSelector:
         if name == b"KEYSPACE" and len(args) > 2 and args[1].upper() == b"DROP":
             dropped = b"*" if is_database_keyspace(args[2].decode("latin-1")) else args[2] + b":*"
             return None if self._covers_pattern(dropped, WRITES) else Denial(KEY, dropped)
-        if name in _LISTS_KEYS and not self._covers_pattern(_pattern_of(args)):
+        if name in _KEY_LISTING_COMMANDS and not self._covers_pattern(_pattern_of(args)):
             return Denial(
                 KEY,
                 _pattern_of(args),

@@ -37,7 +37,7 @@ class RuleError(ValueError):
     """An invalid ACL rule. The message matches Redis's."""
 
 
-_CHANGE_SETTINGS = frozenset({"config|seton", "config|reset", "config|undo"})
+_SETTING_CHANGE_COMMANDS = frozenset({"config|seton", "config|reset", "config|undo"})
 """Commands that also change settings. `-config|set` denies them too, because rules written for Redis, which
 lacks them, name only that command.
 """
@@ -64,7 +64,7 @@ class Selector(msgspec.Struct, frozen=True, kw_only=True):
         for rule in self.commands:
             names = _commands_named_by(rule[1:])
             if rule == "-config|set":
-                names |= _CHANGE_SETTINGS
+                names |= _SETTING_CHANGE_COMMANDS
             found = found | names if rule[0] == "+" else found - names
         return found
 

@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 NODE, USER = "node", "user"
-AUTHORITY_DAYS = 3650
-DEFAULT_DAYS = 365
+AUTHORITY_VALIDITY_DAYS = 3650
+DEFAULT_VALIDITY_DAYS = 365
 VALIDITY_BACKDATE = timedelta(minutes=5)
 """Certificates are valid from this long before their creation, to tolerate clock skew."""
 
@@ -44,7 +44,7 @@ def create_authority(cluster: str, now: datetime) -> CertificatePair:
     """Create a self-signed CA for a cluster."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"comity cluster {cluster}"[:64])])
-    builder = _new_builder(name, name, key, now, AUTHORITY_DAYS)
+    builder = _new_builder(name, name, key, now, AUTHORITY_VALIDITY_DAYS)
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(_usage(signs=True), critical=True)
     builder = builder.add_extension(
@@ -57,7 +57,7 @@ def issue(
     by: CertificatePair,
     identity: Identity,
     now: datetime,
-    days: int = DEFAULT_DAYS,
+    days: int = DEFAULT_VALIDITY_DAYS,
     hosts: Sequence[str] = (),
 ) -> CertificatePair:
     """Issue a certificate for `identity`, signed by the CA `by`.
@@ -173,7 +173,9 @@ def revoke(by: CertificatePair, serials: Iterable[str], now: datetime) -> bytes:
     """Return a certificate revocation list (CRL) with these serial numbers, signed by the CA, in PEM."""
     issuer = x509.load_pem_x509_certificate(by.certificate)
     builder = x509.CertificateRevocationListBuilder().issuer_name(issuer.subject)
-    builder = builder.last_update(now - VALIDITY_BACKDATE).next_update(now + timedelta(days=AUTHORITY_DAYS))
+    builder = builder.last_update(now - VALIDITY_BACKDATE).next_update(
+        now + timedelta(days=AUTHORITY_VALIDITY_DAYS)
+    )
     for serial in sorted(set(serials)):
         entry = (
             x509.RevokedCertificateBuilder()

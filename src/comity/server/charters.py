@@ -17,13 +17,13 @@ from comity.protocols.byzantine.charter import (
 )
 from comity.protocols.byzantine.signatures import public_key_of
 from comity.server.errors import SettingsError
-from comity.text_input import MAX_KEY_BYTES, MAX_LIST_BYTES, read_json, read_utf8
+from comity.text_input import MAX_KEY_BYTES, MAX_LIST_FILE_BYTES, read_json, read_utf8
 
 
 def read_charter_file(path: Path) -> list[Charter]:
     """Read all versions of a charter from a file. Raises `SettingsError`."""
     try:
-        return read_charters(read_json(path, MAX_LIST_BYTES))
+        return read_charters(read_json(path, MAX_LIST_FILE_BYTES))
     except (OSError, CharterError) as error:
         raise _unusable(path, error) from None
 

@@ -28,7 +28,7 @@ from comity.server.keyspace_config import keyspace_spec, parse_keyspace_tables
 from comity.server.listener import split_address
 from comity.server.replacement import read_replacement
 from comity.server.tls import CLUSTER_KEY_FILE, USERS_FILE
-from comity.text_input import MAX_LIST_BYTES, read_utf8
+from comity.text_input import MAX_LIST_FILE_BYTES, read_utf8
 from comity.values.fields import parse_field
 from comity.values.scalars import InvalidValueError, parse_boolean, parse_log_level
 
@@ -258,7 +258,7 @@ def read_users_file(path: str) -> dict[bytes, bytes]:
     found: dict[bytes, bytes] = {}
     try:
         # Names, passwords and key patterns are byte strings, as in Redis.
-        lines = read_utf8(path, MAX_LIST_BYTES, allow_binary=True).splitlines()
+        lines = read_utf8(path, MAX_LIST_FILE_BYTES, allow_binary=True).splitlines()
     except OSError as error:
         raise SettingsError(
             f"secrets: the users in {path} cannot be read: {error.strerror}",

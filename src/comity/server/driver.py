@@ -18,7 +18,7 @@ from comity.server.threads import Worker
 from comity.server.tls import Tls
 from comity.server.wal_files import DiskFailedError, DiskFullError, NoFiles, WalFiles
 
-RETRY_FULL_DISK_S = 1.0
+FULL_DISK_RETRY_S = 1.0
 ENGINE_WRITE_BYTES = 1 << 20
 """The size assumed for a storage engine write when ballast (reserved disk space) is released for it. It
 counts as a large write, so the engine never gets the last part of the ballast, which is kept for votes and
@@ -197,7 +197,7 @@ class AsyncioDriver(HostLoop):
         """Retry the write later if the disk is full. Any other error stops the node."""
         if isinstance(error, DiskFullError):
             self.deliver(self.host.on_wal_failed, write.sequence, str(error))
-            self.loop.call_later(RETRY_FULL_DISK_S, self._append, write)
+            self.loop.call_later(FULL_DISK_RETRY_S, self._append, write)
         elif isinstance(error, DiskFailedError):
             self.fail(str(error))
         else:
@@ -218,7 +218,7 @@ class AsyncioDriver(HostLoop):
         self.deliver(self.host.disk.on_space_low, reason)
         if not self._low_on_space:
             self._low_on_space = True
-            self.loop.call_later(RETRY_FULL_DISK_S, self._refill_ballast)
+            self.loop.call_later(FULL_DISK_RETRY_S, self._refill_ballast)
 
     def _refill_ballast(self) -> None:
         if not self._closed:

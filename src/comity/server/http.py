@@ -21,7 +21,7 @@ from comity.server.tls import Tls
 MAX_HEAD_BYTES = 16 << 10
 MAX_BODY_BYTES = 64 << 10
 """The size limits of a request. An admin request needs only a few hundred bytes."""
-MAX_PENDING = 16
+MAX_PENDING_CONNECTIONS = 16
 MAX_CONNECTIONS = 24
 """The limits on connections that have not sent a complete request yet, and on all connections."""
 REQUEST_TIMEOUT_S = 5.0
@@ -211,7 +211,7 @@ class HttpServer:
         self.handler = handler
         self.log_event = log_event
         self.exchanges: set[Exchange] = set()
-        self.pending_connections = PendingConnections(MAX_PENDING, REQUEST_TIMEOUT_S)
+        self.pending_connections = PendingConnections(MAX_PENDING_CONNECTIONS, REQUEST_TIMEOUT_S)
         self.listener = Listener(
             sockets,
             lambda: Exchange(self),

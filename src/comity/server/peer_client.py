@@ -33,11 +33,11 @@ from comity.formats.handshake import (
     encode_proof,
     prove,
 )
-from comity.formats.versions import UNANNOUNCED
+from comity.formats.versions import UNANNOUNCED_FORMATS
 from comity.server.listener import split_address
 from comity.server.peer_auth import PeerAuthenticator
 
-MAX_BUFFER_BYTES = 64 << 20
+MAX_WRITE_BUFFER_BYTES = 64 << 20
 """Frames are dropped when a connection's write buffer exceeds this."""
 MAX_LARGE_QUEUE_BYTES = 320 << 20
 """A large message is dropped if it would take a connection's queue of them over this."""
@@ -94,7 +94,7 @@ class Outbound(asyncio.Protocol):
         self.writable = asyncio.Event()
         """Set while the write buffer is below its limit."""
         self.writable.set()
-        self.formats = UNANNOUNCED
+        self.formats = UNANNOUNCED_FORMATS
         """The cluster format versions that the peer supports."""
         self._aborted = False
         self._parser = FrameParser(MAX_HANDSHAKE_BYTES)
@@ -283,7 +283,7 @@ class PeerLink:
         if (
             transport is None
             or transport.is_closing()
-            or transport.get_write_buffer_size() > MAX_BUFFER_BYTES
+            or transport.get_write_buffer_size() > MAX_WRITE_BUFFER_BYTES
         ):
             self.auth.frames_dropped += 1
         else:
@@ -299,7 +299,7 @@ class PeerLink:
         if (
             transport is None
             or transport.is_closing()
-            or transport.get_write_buffer_size() > MAX_BUFFER_BYTES
+            or transport.get_write_buffer_size() > MAX_WRITE_BUFFER_BYTES
         ):
             self.auth.frames_dropped += 1
         elif size <= self.auth.frame_bytes:

@@ -49,7 +49,7 @@ from comity.server.peer_client import DIAL_TIMEOUT_S, HANDSHAKE_TIMEOUT_S, PeerL
 from comity.server.tls import Tls
 from comity.store.limits import MAX_STORED_BYTES
 
-MAX_UNAUTHENTICATED = 24
+MAX_UNAUTHENTICATED_CONNECTIONS = 24
 """The limit on incoming connections that have not completed the peer handshake."""
 MAX_OPENING_CONNECTIONS = 8
 """Without TLS, the most accepted connections that are set up at once. Each can evict an unauthenticated
@@ -256,7 +256,9 @@ class PeerPort:
         self.links: dict[int, PeerLink] = {}
         """The outgoing connection to each peer, by node ID."""
         self.inbound: set[Inbound] = set()
-        self.unauthenticated_connections = PendingConnections(MAX_UNAUTHENTICATED, HANDSHAKE_TIMEOUT_S)
+        self.unauthenticated_connections = PendingConnections(
+            MAX_UNAUTHENTICATED_CONNECTIONS, HANDSHAKE_TIMEOUT_S
+        )
         self.rejected_connections = 0
         """The number of incoming connections rejected, such as from another cluster or version."""
         self._listener: Listener | None = None

@@ -21,10 +21,10 @@ from typing import NamedTuple
 
 from comity.security.passwords import argon2_hash
 from comity.server import certificates, tls
-from comity.server.certificates import DEFAULT_DAYS, NODE, USER, CertificatePair, Identity
+from comity.server.certificates import DEFAULT_VALIDITY_DAYS, NODE, USER, CertificatePair, Identity
 from comity.server.errors import SettingsError
 from comity.server.replacement import sync_directory
-from comity.text_input import MAX_LIST_BYTES, read_json, read_pem
+from comity.text_input import MAX_LIST_FILE_BYTES, read_json, read_pem
 
 CA_KEY_FILE = "ca.key"
 ISSUED_FILE = "issued.json"
@@ -59,7 +59,7 @@ class PkiDirectory:
             self.authority = CertificatePair(
                 read_pem(path / tls.CA_CERTIFICATE_FILE), read_pem(path / CA_KEY_FILE)
             )
-            found = json.loads(read_json(path / ISSUED_FILE, MAX_LIST_BYTES))
+            found = json.loads(read_json(path / ISSUED_FILE, MAX_LIST_FILE_BYTES))
             self.cluster = str(found["cluster"])
             self.issued = [
                 IssuedCertificate(kind, name, serial, ends_s, revoked, tuple(hosts))
@@ -87,7 +87,7 @@ class PkiDirectory:
         text = json.dumps({"cluster": self.cluster, "certificates": self.issued}, indent=1)
         write_private_file(self.path / ISSUED_FILE, text.encode())
 
-    def issue_node(self, node: int, hosts: Sequence[str], days: int = DEFAULT_DAYS) -> Path:
+    def issue_node(self, node: int, hosts: Sequence[str], days: int = DEFAULT_VALIDITY_DAYS) -> Path:
         """Issue a node's certificate, and return the directory that now holds it and the shared secrets."""
         directory = self.path / f"node-{node}"
         directory.mkdir(mode=0o700, exist_ok=True)
@@ -102,7 +102,7 @@ class PkiDirectory:
                 write_private_file(directory / name, (self.path / name).read_bytes())
         return directory
 
-    def issue_user(self, name: str, days: int = DEFAULT_DAYS) -> Path:
+    def issue_user(self, name: str, days: int = DEFAULT_VALIDITY_DAYS) -> Path:
         """Issue a client certificate that authenticates as this user, and return its path."""
         signed = self._sign(Identity(self.cluster, USER, name), days, ())
         write_private_file(self.path / f"user-{name}.key", signed.key)

@@ -14,7 +14,7 @@ import msgspec
 from comity.server.errors import CorruptDataError
 
 REPLACEMENT_FILE = "successor.json"
-DAMAGED_PREFIX = "damaged-"
+DAMAGED_DIR_PREFIX = "damaged-"
 """The prefix of the subdirectory that keeps a damaged node's files. The node's ID follows."""
 FILES_MOVED_ASIDE = ("wal", "state", "written", "keys.json", "audit", "identity.json")
 """The files that are always moved aside. `cluster.key` is moved too if the replacement has no join token, and
@@ -55,7 +55,7 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
 
     def move_old_files_aside(self, directory: Path) -> None:
         """Move the damaged files to a subdirectory. This can resume after a crash. Raises `OSError`."""
-        aside = directory / f"{DAMAGED_PREFIX}{self.replaces}"
+        aside = directory / f"{DAMAGED_DIR_PREFIX}{self.replaces}"
         aside.mkdir(0o750, exist_ok=True)
         for name in FILES_MOVED_ASIDE:
             if os.path.lexists(directory / name):

@@ -21,7 +21,14 @@ NAME = "t"
 """Name of the keyspace under test."""
 
 RAFT = "raft"
-LOG_CLIENT_LEVELS = ("linearizable", "linearizable", "linearizable", "session", "sequential", "eventual")
+FULL_WORKLOAD_READ_LEVELS = (
+    "linearizable",
+    "linearizable",
+    "linearizable",
+    "session",
+    "sequential",
+    "eventual",
+)
 """The default read levels of the full workload. The first is the one that most clients use."""
 
 
@@ -71,7 +78,9 @@ def with_defaults(protocol: Protocol | KeyedProtocol, declared: Declared) -> Tri
     name = f"{protocol.name}-{declared.name}" if declared.name else protocol.name
     level = declared.level or _strongest_level(protocol, declared.options)
     usual = (
-        LOG_CLIENT_LEVELS if is_log and not declared.registers and level == LOG_CLIENT_LEVELS[0] else (level,)
+        FULL_WORKLOAD_READ_LEVELS
+        if is_log and not declared.registers and level == FULL_WORKLOAD_READ_LEVELS[0]
+        else (level,)
     )
     return Trial(
         **{
@@ -90,7 +99,7 @@ def with_defaults(protocol: Protocol | KeyedProtocol, declared: Declared) -> Tri
 
 def _strongest_level(protocol: Protocol | KeyedProtocol, options: dict[str, Any]) -> str:
     if protocol.promise is None:
-        return LOG_CLIENT_LEVELS[0]
+        return FULL_WORKLOAD_READ_LEVELS[0]
     return protocol.promise(msgspec.convert(options, protocol.options, strict=False), 3).levels[0]
 
 

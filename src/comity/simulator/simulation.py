@@ -33,7 +33,7 @@ MAX_CHECKER_STATES = 400_000
 """The most states that a history checker searches before it gives up without a verdict."""
 RESTORE_EVERY_STEPS = 15
 """During recovery, a removed member is asked to become a voter again once in this many steps."""
-FINAL_READER = 10_000
+FINAL_READER_ID = 10_000
 """ID of the client that reads every key after the cluster has recovered."""
 
 
@@ -373,23 +373,23 @@ class Simulation:
         keys = sorted(
             {operation.key for operation in self.case.operations if operation.kind in FINAL_READ_KINDS}
         )
-        reader = self.client(Client(number=FINAL_READER, node=1 + self.case.seed % self.case.nodes))
-        self.clients[FINAL_READER] = reader
+        reader = self.client(Client(number=FINAL_READER_ID, node=1 + self.case.seed % self.case.nodes))
+        self.clients[FINAL_READER_ID] = reader
         reader.connect()
         for key in keys:
-            reader.submit(Operation(at_ms=0, client=FINAL_READER, kind="get", key=key))
+            reader.submit(Operation(at_ms=0, client=FINAL_READER_ID, kind="get", key=key))
         counters = sorted(self.cluster.increment_counts) if self.cluster.trial.totals else []
         for key in counters:
-            reader.submit(Operation(at_ms=0, client=FINAL_READER, kind="see", key=key))
+            reader.submit(Operation(at_ms=0, client=FINAL_READER_ID, kind="see", key=key))
         counts = 0
         if self.cluster.trial.transactions:
             every = msgspec.json.encode([(key, None) for key in transactions.LIST_KEYS]).decode()
             for kind, text in (("lists", every), ("sum", "[]")):
-                reader.submit(Operation(at_ms=0, client=FINAL_READER, kind=kind, key="", value=text))
+                reader.submit(Operation(at_ms=0, client=FINAL_READER_ID, kind=kind, key="", value=text))
                 counts += 1
         writer = Operation(
             at_ms=0,
-            client=FINAL_READER,
+            client=FINAL_READER_ID,
             kind="set",
             key=f"{self.cluster.trial.prefix}after",
             value="recovery",

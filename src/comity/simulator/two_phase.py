@@ -33,7 +33,7 @@ LINK_MS = (15, 25)
 """Range of message latencies, long enough to be visible in a diagram."""
 WRITE_MS = (5, 15)
 """Range of durations of a durable write by the coordinator."""
-CRASHES_WITHIN_MS = 80
+CRASH_WINDOW_MS = 80
 """The coordinator crashes at a random time within this period after the transaction starts."""
 DOWNTIME_MS = 1000
 """How long the coordinator stays down."""
@@ -48,7 +48,7 @@ TITLES = {
     CLASSIC: "Classic two-phase commit: a coordinator crash blocks the participants",
     COMITY: "comity's two-phase commit: participants finish without the coordinator",
 }
-LOCK_COLOUR = 3
+LOCK_COLOUR_INDEX = 3
 """The index of the colour for locks, passed as the term of a `LeaderSpan`."""
 COLOURS = {"prepare": "#1c7ed6", "vote": "#2f9e44", "outcome": "#e8590c", "question": "#c2255c"}
 
@@ -96,7 +96,7 @@ class _Scenario:
         """Schedule the transaction, the crash and the reads, and run to the end."""
         world = self.world
         world.at(BEGINS_MS * MILLISECOND_NS, self.begin)
-        crashes_ms = BEGINS_MS + 1 + self.stream.unit() * CRASHES_WITHIN_MS
+        crashes_ms = BEGINS_MS + 1 + self.stream.unit() * CRASH_WINDOW_MS
         world.at(int(crashes_ms * MILLISECOND_NS), self._crash)
         world.at(int((crashes_ms + DOWNTIME_MS) * MILLISECOND_NS), self._restart)
         for asked in self.other_reads:
@@ -155,7 +155,7 @@ class _Scenario:
 
     def lock(self, node: int) -> None:
         """Lock the key of participant `node`."""
-        self.locks.append(LeaderSpan(node, LOCK_COLOUR, self.world.now_ns, -1, "key locked"))
+        self.locks.append(LeaderSpan(node, LOCK_COLOUR_INDEX, self.world.now_ns, -1, "key locked"))
 
     def unlock(self, node: int) -> None:
         for lock in self.locks:

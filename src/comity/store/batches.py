@@ -84,7 +84,7 @@ FROZEN: list[bytes] = []
 LOCKED: list[bytes] = []
 """The `Answer.replies` of a batch that was rejected because of a locked key. Compare it by identity."""
 
-PLAIN_SET = frozenset({b"SET", b"set", b"Set"})
+SET_SPELLINGS = frozenset({b"SET", b"set", b"Set"})
 """Spellings of SET that take the fast path when the command has only a key and a value."""
 
 MIN_COMPACT_COMMANDS = 4
@@ -128,7 +128,7 @@ def encode_batch(
     last = (refusals,) if refusals else ()
     if len(commands) >= MIN_COMPACT_COMMANDS and set(map(len, commands)) == {3}:
         names, keys, values = zip(*commands, strict=True)
-        if PLAIN_SET.issuperset(names):
+        if SET_SPELLINGS.issuperset(names):
             return _encode((*head, (), keys, values, *last))
     return _encode((*head, commands, (), (), *last) if last else (*head, commands))
 

@@ -11,7 +11,7 @@ from comity.formats.versions import SUPPORTED, WITH_DATABASES
 from comity.store.client_sessions import SessionTable
 from comity.store.engines import Engine
 from comity.store.errors import CommandError
-from comity.store.expiry import READ_AHEAD, ExpiryIndex
+from comity.store.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
 from comity.store.layout import ABSENT, FAMILY_FIELDS, Cell
 from comity.store.limits import MAX_STRING_BYTES
 from comity.store.ordered_index import OrderedIndex
@@ -441,7 +441,9 @@ class CommandContext(WriteBackCache):
         if self.txns:
             return self._reclaim_until_locked(limit)
         count = 0
-        while count < limit and (due := self.expiry.take_due(self.now_ms, min(limit - count, READ_AHEAD))):
+        while count < limit and (
+            due := self.expiry.take_due(self.now_ms, min(limit - count, READ_AHEAD_ENTRIES))
+        ):
             self._delete_expired([key for _, key in due])
             count += len(due)
         return count

@@ -8,7 +8,7 @@ from operator import itemgetter
 from comity.formats.resp import OK
 from comity.formats.versions import WITH_DATABASES
 from comity.store import replies
-from comity.store.batches import PLAIN_SET
+from comity.store.batches import SET_SPELLINGS
 from comity.store.command import Apply, Command, node_only
 from comity.store.command_table import (
     INTERNAL,
@@ -103,7 +103,7 @@ def execute_batch(
     changes = ctx.changes
     for args in commands:
         count = len(args)
-        if count == 3 and args[0] in PLAIN_SET and not changes.enabled:
+        if count == 3 and args[0] in SET_SPELLINGS and not changes.enabled:
             ctx.put(args[1], args[2])
             append(OK)
             continue

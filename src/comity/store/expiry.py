@@ -17,7 +17,7 @@ from comity.store.engines import Engine
 Entry = tuple[int, bytes]
 """(expiry time in Unix milliseconds, key)."""
 
-READ_AHEAD = 256
+READ_AHEAD_ENTRIES = 256
 """The number of entries that one scan reads from the engine."""
 
 
@@ -144,11 +144,11 @@ class ExpiryIndex:
     def _read_ahead(self) -> None:
         past = self._read_ahead_entries[-1] if self._read_ahead_entries else None
         start = layout.expiry_key(self._family, *(past or self._read_ahead_start))
-        records = islice(self.engine.scan(start, layout.prefix_end(self._family)), READ_AHEAD)
+        records = islice(self.engine.scan(start, layout.prefix_end(self._family)), READ_AHEAD_ENTRIES)
         found = [layout.decode_expiry_key(self._family, engine_key) for engine_key, _ in records]
         self._read_ahead_entries = found[1:] if found[:1] == [past] else found
         self._read_ahead_position = 0
-        self._read_ahead_at_end = len(found) < READ_AHEAD
+        self._read_ahead_at_end = len(found) < READ_AHEAD_ENTRIES
 
     def _reset_read_ahead(self, floor: Entry) -> None:
         self._read_ahead_start = min(floor, self._read_ahead_start)

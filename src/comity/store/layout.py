@@ -57,7 +57,7 @@ _expires = Struct(">Q").pack
 _period = Struct(">I").pack
 HASH_BYTES = 8
 """The length of the hash that precedes a client key in its engine key."""
-ROW_BYTES = 12
+ROW_NUMBER_BYTES = 12
 """The length of a row (B-tree node) number: 8 bytes for the collection's ID, and 4 for the row within it."""
 
 
@@ -138,7 +138,7 @@ def cell_key(family: bytes, key: bytes) -> bytes:
 
 def row_key(family: bytes, number: int) -> bytes:
     """Return the engine key of one row (tree node) of a large collection."""
-    return family + number.to_bytes(ROW_BYTES, "big")
+    return family + number.to_bytes(ROW_NUMBER_BYTES, "big")
 
 
 def collection_rows_range(family: bytes, value: int) -> tuple[bytes, bytes]:

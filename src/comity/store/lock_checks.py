@@ -12,7 +12,7 @@ from comity.store.commands.migration import READ_KEYS
 from comity.store.commands.transactions import decode_exec
 from comity.store.commands.two_phase import VERSIONS
 from comity.store.scripts.effects import decode_effects as effects_of
-from comity.store.scripts.overlay import READS_UNDECLARED_KEYS
+from comity.store.scripts.overlay import COMMANDS_READING_UNDECLARED_KEYS
 from comity.store.txn_table import TxnTable
 
 INTERNAL_READS = frozenset({READ_KEYS, FETCH, VERSIONS})
@@ -58,5 +58,5 @@ def key_accesses(args: list[bytes]) -> Iterator[KeyAccess]:
     elif name in TABLE:
         found = find(name)
         if found is not None and arity_fits(found, len(args)) and "connection" not in found.flags:
-            named = found.first_key and name not in READS_UNDECLARED_KEYS
+            named = found.first_key and name not in COMMANDS_READING_UNDECLARED_KEYS
             yield keys_of(found, args) if named else None, "write" in found.flags

@@ -24,7 +24,7 @@ MAX_QUEUED_FLUSHES = 3
 memory.
 """
 
-MAX_BACKLOG = 1_000_000
+MAX_EXTRA_BACKLOG_KEYS = 1_000_000
 """The backlog of keys to recopy may exceed twice the group's key count by this much."""
 
 KeyCells = list[tuple[bytes, Cell | None]]
@@ -70,7 +70,7 @@ class MigrationCursor:
         for fresh in self._flushed_changes:
             self._queued_keys.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
         self._flushed_changes.clear()
-        if len(self._queued_keys) > MAX_BACKLOG + 2 * self.context.keys:
+        if len(self._queued_keys) > MAX_EXTRA_BACKLOG_KEYS + 2 * self.context.keys:
             self.invalidate()
 
     def invalidate(self) -> None:

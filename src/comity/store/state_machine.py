@@ -54,13 +54,13 @@ from comity.store.scripts.overlay import speculate
 from comity.store.snapshots import SnapshotChunkData, SnapshotReceiver, SnapshotSender
 from comity.store.txn_table import TxnTable
 
-PREFETCH_THRESHOLD = 8
+PREFETCH_THRESHOLD_MISSES = 8
 """After a batch with more cache misses than this, the next batch prefetches its keys."""
 
 UNBOUNDED = 1 << 62
 """A number that stands for no limit."""
 
-VALUE_BITS = 20
+VALUE_COUNTER_BITS = 20
 """A large collection's ID is the log index that created it, followed by a counter of this many bits."""
 
 _name_of = itemgetter(0)
@@ -219,7 +219,7 @@ class StateMachine:
     def _rewind(self, index: int, to_ms: int, short_ttl_ms: int) -> None:
         context = self._context
         context.index = index
-        context.rows.last_collection_id = index << VALUE_BITS
+        context.rows.last_collection_id = index << VALUE_COUNTER_BITS
         rewind(context, to_ms, short_ttl_ms)
         self.stamp_ms = context.now_ms
 
@@ -243,7 +243,7 @@ class StateMachine:
         context.index = index
         context.reset_work_counters()
         self.last_entry_command_count = 0
-        context.rows.last_collection_id = index << VALUE_BITS
+        context.rows.last_collection_id = index << VALUE_COUNTER_BITS
         if stamp_ms > context.now_ms:
             self.stamp_ms = context.now_ms = stamp_ms
         if context.expiry.count:
@@ -289,7 +289,7 @@ class StateMachine:
             self.last_entry_command_count += count
             if self.changes.enabled:
                 self.changes.entry_command_count += count
-            if self._last_batch_cache_misses > PREFETCH_THRESHOLD:
+            if self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES:
                 context.prefetch(keys or [args[1] for args in commands if len(args) > 1])
             replies = []
             if keys:
@@ -425,7 +425,7 @@ class StateMachine:
         context.reset_work_counters()
         context.random_counter = draw << 32
         context.reply_budget = self._replicated_limits.answer_bytes
-        many = self._last_batch_cache_misses > PREFETCH_THRESHOLD
+        many = self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES
         # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
         self._last_batch_cache_misses = -context.misses
         if many:

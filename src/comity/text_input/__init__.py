@@ -8,7 +8,7 @@ from comity.text_input.decoding import UnreadableText, utf8_stream
 from comity.text_input.files import (
     MAX_CASE_BYTES,
     MAX_KEY_BYTES,
-    MAX_LIST_BYTES,
+    MAX_LIST_FILE_BYTES,
     MAX_SETTINGS_BYTES,
     read_json,
     read_password,
@@ -23,7 +23,7 @@ __all__ = [
     "MAX_CASE_BYTES",
     "MAX_DEPTH",
     "MAX_KEY_BYTES",
-    "MAX_LIST_BYTES",
+    "MAX_LIST_FILE_BYTES",
     "MAX_SETTINGS_BYTES",
     "TOO_DEEP",
     "UnreadableText",

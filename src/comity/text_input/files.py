@@ -11,7 +11,7 @@ MAX_KEY_BYTES = 64 << 10
 """The size limit of a file with one key or password."""
 MAX_SETTINGS_BYTES = 4 << 20
 """The size limit of a configuration, a topology or a schedule."""
-MAX_LIST_BYTES = 16 << 20
+MAX_LIST_FILE_BYTES = 16 << 20
 """The size limit of a PEM file, and of a list of users, charters or issued certificates."""
 MAX_CASE_BYTES = 64 << 20
 """The size limit of a saved simulation case."""
@@ -75,7 +75,7 @@ def read_pem(path: FilePath) -> bytes:
     """Return the text of a PEM file. Reject UTF-16 and UTF-32, because OpenSSL may also open the
     file itself.
     """
-    data = _read_limited(path, MAX_LIST_BYTES)
+    data = _read_limited(path, MAX_LIST_FILE_BYTES)
     if (encoding := encoding_of(data)) != "utf-8":
         name = os.path.basename(path)
         reason = f"{name} is {encoding[:6].upper()} text, which OpenSSL cannot read; save the file as UTF-8"

@@ -43,7 +43,7 @@ POLL_INTERVAL_S = 1.0
 """Interval at which the workers' capacity is polled."""
 MAX_BATCH = 1_000
 """The default limit on the tasks in one call to a worker."""
-DURATION_WINDOW = 100
+DURATION_WINDOW_TASKS = 100
 """Number of recent task durations used to size the next batch."""
 
 Task = TypeVar("Task")
@@ -95,7 +95,7 @@ def spread_over(
     waiting = deque(range(len(tasks)))
     calls: dict[Future[list[tuple[Any, str, float]]], list[int]] = {}
     deaths: Counter[int] = Counter()
-    times: deque[float] = deque(maxlen=DURATION_WINDOW)
+    times: deque[float] = deque(maxlen=DURATION_WINDOW_TASKS)
     lost: dict[int, str] = {}
     run = partial(_run_batch, function, 2 * workers.batch_s)
     while waiting or calls:

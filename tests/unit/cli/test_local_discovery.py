@@ -10,7 +10,7 @@ from comity.cli import status
 from comity.cli.main import main
 from comity.ops.local.data_dir import register_supervisor
 from comity.ops.node_status import NodeStatus
-from comity.ops.redis_connection import DEFAULT_DATA, DEFAULT_NODES, resolve_url
+from comity.ops.redis_connection import DEFAULT_DATA_DIR, DEFAULT_NODES, resolve_url
 
 URL = "redis://127.0.0.1:8001,127.0.0.1:8002"
 
@@ -19,8 +19,8 @@ def test_the_default_is_the_cluster_running_in_this_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    DEFAULT_DATA.mkdir()
-    with register_supervisor(DEFAULT_DATA, URL):
+    DEFAULT_DATA_DIR.mkdir()
+    with register_supervisor(DEFAULT_DATA_DIR, URL):
         assert resolve_url("") == ["127.0.0.1:8001", "127.0.0.1:8002"]
         assert resolve_url("redis://a:1") == ["a:1"]
     assert resolve_url("") == list(DEFAULT_NODES)

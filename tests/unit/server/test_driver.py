@@ -197,7 +197,7 @@ def test_paused_client_input_is_held_until_resume() -> None:
 
 
 def test_full_disk_is_reported_and_write_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(driver_module, "RETRY_FULL_DISK_S", 0.001)
+    monkeypatch.setattr(driver_module, "FULL_DISK_RETRY_S", 0.001)
 
     async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
         host.turns = [write(7)]
@@ -213,7 +213,7 @@ def test_full_disk_is_reported_and_write_is_retried(monkeypatch: pytest.MonkeyPa
 def test_host_is_notified_of_low_space_and_of_recovery(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(driver_module, "RETRY_FULL_DISK_S", 0.001)
+    monkeypatch.setattr(driver_module, "FULL_DISK_RETRY_S", 0.001)
 
     async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
         driver.start()
@@ -422,7 +422,7 @@ def test_back_to_back_writes_do_not_starve_timer() -> None:
 def test_pending_write_is_dropped_after_close(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(driver_module, "RETRY_FULL_DISK_S", 0.001)
+    monkeypatch.setattr(driver_module, "FULL_DISK_RETRY_S", 0.001)
 
     async def main() -> None:
         disk = Disk(DiskFullError("no room"))

@@ -371,10 +371,10 @@ def test_idle_unauthenticated_connections_do_not_block_peers(monkeypatch: pytest
 
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
-        silent = [await RawPeer(one).dial() for _ in range(3 * peer_server.MAX_UNAUTHENTICATED)]
+        silent = [await RawPeer(one).dial() for _ in range(3 * peer_server.MAX_UNAUTHENTICATED_CONNECTIONS)]
         two.add_peers(one)
         await until(lambda: two.peers.up)
-        assert len(one.port.unauthenticated_connections) <= peer_server.MAX_UNAUTHENTICATED
+        assert len(one.port.unauthenticated_connections) <= peer_server.MAX_UNAUTHENTICATED_CONNECTIONS
         assert await silent[0].frame() == []
 
     run(body)

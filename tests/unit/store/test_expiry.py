@@ -8,7 +8,7 @@ from tests.support.state_machines import START_MS, Log, Replica, words
 
 from comity.store import layout
 from comity.store.engines.memory import MemoryEngine
-from comity.store.expiry import READ_AHEAD, ExpiryIndex
+from comity.store.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
 
 
 def test_key_expires_at_the_exact_millisecond() -> None:
@@ -136,7 +136,7 @@ def test_entry_added_at_or_before_read_cursor_is_found() -> None:
     engine = MemoryEngine()
     prefix = layout.generation_prefix(1, 2)
     family = layout.family_prefix(prefix, layout.FAMILY_EXPIRY)
-    count = 2 * READ_AHEAD
+    count = 2 * READ_AHEAD_ENTRIES
     engine.write((layout.expiry_key(family, number, b"k"), b"") for number in range(1, count + 1))
     index = ExpiryIndex(engine, prefix)
     for number in range(1, count + 1):

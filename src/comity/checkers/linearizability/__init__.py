@@ -36,7 +36,7 @@ NO_LOOKAHEAD_STATES = 2_000
 """The limit on cached search states for explaining a violation without lookahead pruning. Such a search
 pinpoints the first illegal response.
 """
-LARGE_WITNESS = 2_000
+LARGE_WITNESS_OPERATIONS = 2_000
 """The number of operations in a failing prefix above which a register violation is explained with the zone
 algorithm (see `zones`) instead of a search.
 """
@@ -208,7 +208,7 @@ def explain_violation(
 
         few = minimize_witness(data_type, operations if by_rules else witness, witness, fails_alone)
         core = few if len(few) < len(witness) else witness
-    if whole_problem is not None and len(witness) > LARGE_WITNESS:
+    if whole_problem is not None and len(witness) > LARGE_WITNESS_OPERATIONS:
         found, reason, stuck = _explain_by_zones(whole_problem, ends[high] - 1)
     else:
         found, reason = _longest_order(problem_of(data_type, core), limits, deadline_ns)

@@ -11,7 +11,7 @@ from comity.checkers.history import Operation, Outcome
 
 MAX_ORDER_TAIL_SHOWN = 6
 """The most operations printed from the end of the longest valid order, and of those that cannot come next."""
-MAX_SUBSET_SHOWN = 20
+MAX_SHOWN_WITNESS_OPERATIONS = 20
 """A minimized witness with more operations than this is counted but not listed."""
 
 
@@ -69,7 +69,7 @@ def explanation(
         breaking = max((o for o in witness if o.outcome is not Outcome.INFO), key=lambda o: o.completed or 0)
         lines.append(f"The history is linearizable until event {breaking.completed}, the response to:")
         lines.append(f"  {describe(data_type, breaking)}")
-    if MAX_SUBSET_SHOWN < len(core) < len(witness):
+    if MAX_SHOWN_WITNESS_OPERATIONS < len(core) < len(witness):
         lines.append(f"A subset of {len(core)} operations is enough to show the violation.")
     elif len(core) < len(witness):
         lines.append(f"These {len(core)} operations are enough to show the violation:")

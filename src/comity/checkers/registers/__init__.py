@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from comity.checkers.history import History, Operation
-from comity.checkers.models import OPT_IN_MODELS, SINGLE_OBJECT
+from comity.checkers.models import OPT_IN_MODELS, SINGLE_OBJECT_MODELS
 from comity.checkers.registers.describe import describe_operation, value_of
 from comity.checkers.registers.problem import INITIAL, RegisterHistory, applies, in_order
 from comity.checkers.registers.regular import wrong_read
@@ -40,12 +40,12 @@ from comity.checkers.registers.timeline import timelines
 from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Edge, Limits, Status, Verdict
 
-MODELS = SINGLE_OBJECT[1:]
+MODELS = SINGLE_OBJECT_MODELS[1:]
 """The models that apply to plain registers by default, except linearizability."""
-QUIESCENT = frozenset({"quiesce", "quiescent", "final"})
+QUIESCENCE_EVENTS = frozenset({"quiesce", "quiescent", "final"})
 """Names of nemesis events that mark quiescence: reads invoked after the last such event are final reads."""
 
-__all__ = ["MODELS", "QUIESCENT", "Staleness", "applies", "check", "measure_staleness"]
+__all__ = ["MODELS", "QUIESCENCE_EVENTS", "Staleness", "applies", "check", "measure_staleness"]
 
 
 def check(
@@ -175,7 +175,7 @@ class _Check:
         """Check that, for each key, the last reads of all processes agree. Only reads invoked after the last
         quiescence mark count, so a history without one passes.
         """
-        marks = [place for place, event in self.history.faults if event.f in QUIESCENT]
+        marks = [place for place, event in self.history.faults if event.f in QUIESCENCE_EVENTS]
         if not marks:
             return self.verdict("eventual", Status.VALID)
         final: dict[Any, dict[Any, int]] = {}

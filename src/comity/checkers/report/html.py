@@ -12,13 +12,13 @@ from comity.checkers import transactions
 from comity.checkers.analysis import Analysis
 from comity.checkers.datatypes import TRANSACTION_TYPES
 from comity.checkers.history import History, Operation, Outcome, Table, canonical, thaw
-from comity.checkers.models import SINGLE_OBJECT, TRANSACTIONAL, weaker_than
+from comity.checkers.models import SINGLE_OBJECT_MODELS, TRANSACTIONAL_MODELS, weaker_than
 from comity.checkers.report.descriptions import ANOMALY_MEANINGS, MODEL_MEANINGS, headline
 from comity.checkers.verdict import Status, Verdict
 
 MAX_OPERATIONS = 200_000
-"""Length of the window of operations drawn around the first finding of a longer history. Operations that a
-finding names are drawn in addition.
+"""The longest history, in operations, that is drawn in full. For a longer one, the report draws this many
+consecutive operations around the first finding, plus every operation that a finding refers to.
 """
 MAX_VALUE_CHARACTERS = 120
 MAX_ELEMENTS = 24
@@ -69,7 +69,7 @@ def page(name: str, history: History, analysis: Analysis) -> str:
 def page_data(name: str, history: History, analysis: Analysis) -> dict[str, Any]:
     """Return the JSON data for the page's script. Operations are stored by column; see `_columns`."""
     processes = history.all_processes()
-    names = [n for n in (*SINGLE_OBJECT, *TRANSACTIONAL) if n in analysis.models]
+    names = [n for n in (*SINGLE_OBJECT_MODELS, *TRANSACTIONAL_MODELS) if n in analysis.models]
     verdicts = _verdicts(analysis)
     shown = _shown_operations(history, verdicts)
     began_ns = _first_timestamp_ns(history)
@@ -245,7 +245,7 @@ def _precise_first(verdicts: Sequence[Verdict]) -> list[Verdict]:
 def _verdict(verdict: Verdict) -> dict[str, Any]:
     """Convert a verdict to the JSON data of one finding on the page."""
     broken: Sequence[str] = (verdict.model,)
-    if verdict.status is Status.VIOLATION and verdict.model in TRANSACTIONAL:
+    if verdict.status is Status.VIOLATION and verdict.model in TRANSACTIONAL_MODELS:
         broken = transactions.breaks(verdict)
     return {
         "status": verdict.status.value,

@@ -14,7 +14,7 @@ import msgspec
 from comity.checkers.datatypes.base import show
 from comity.checkers.errors import UnsuitableHistory
 from comity.checkers.history import History, Operation
-from comity.checkers.models import TRANSACTIONAL, violated_by, weaker_than
+from comity.checkers.models import TRANSACTIONAL_MODELS, violated_by, weaker_than
 from comity.checkers.semantics import Semantics
 from comity.checkers.transactions.append import append_facts
 from comity.checkers.transactions.cycles import Cycle, find_cycles, has_cycle, has_g_nonadjacent, has_g_single
@@ -147,11 +147,11 @@ class _Check:
         except (_TimeUp, OverflowError) as error:
             self.limit_reached = "time limit" if isinstance(error, _TimeUp) else str(error)
         for model in violated_by(self.violated_models):
-            if model in TRANSACTIONAL:
+            if model in TRANSACTIONAL_MODELS:
                 statuses[model] = Status.VIOLATION
         left = Status.UNKNOWN if self.limit_reached else Status.VALID
         return Findings(
-            models={model: statuses.get(model, left) for model in TRANSACTIONAL},
+            models={model: statuses.get(model, left) for model in TRANSACTIONAL_MODELS},
             anomalies=tuple(self.anomalies),
             statistics={
                 "transactions": len(facts.all),
@@ -235,7 +235,7 @@ class _Check:
         """Decide the models that the anomalies found so far do not rule out."""
         broken = _broken_models(facts, graph)
         self.violated_models.update(broken)
-        left = set(TRANSACTIONAL) - violated_by(self.violated_models)
+        left = set(TRANSACTIONAL_MODELS) - violated_by(self.violated_models)
         certain = not isinstance(facts, RegisterFacts) and all(
             len(t) < 2 for t in facts.unordered_versions.values()
         )

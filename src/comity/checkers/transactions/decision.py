@@ -14,7 +14,7 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import NamedTuple
 
-from comity.checkers.models import TRANSACTIONAL, violated_by, weaker_than
+from comity.checkers.models import TRANSACTIONAL_MODELS, violated_by, weaker_than
 from comity.checkers.transactions.facts import HistoryFacts, atomic_read_orders
 from comity.checkers.transactions.graph import PROCESS, REAL_TIME, RW, WR, WW, Graph
 from comity.checkers.transactions.orders import LimitReached, Step, VersionOrderSearch, with_updaters_only
@@ -77,7 +77,7 @@ def decide(
     violated: set[str] = set()
     cycles: dict[str, list[Step]] = {}
     limit = ""
-    for model in TRANSACTIONAL:
+    for model in TRANSACTIONAL_MODELS:
         if model not in left or model in valid or model in violated:
             continue
         try:

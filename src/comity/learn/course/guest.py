@@ -37,7 +37,7 @@ FORBIDDEN_AUDIT_EVENTS = (
     "builtins.input",
 )
 """Prefixes of the audit events that a solution may not trigger."""
-UNAUDITED = ("mkfifo", "mknod", "setsid", "setpgid", "setpgrp")
+UNAUDITED_OS_FUNCTIONS = ("mkfifo", "mknod", "setsid", "setpgid", "setpgrp")
 """Functions of `os` that create files or leave the process group, but raise no audit event."""
 CALL_SECONDS, PROCESS_CPU_SECONDS, MEMORY_BYTES, MAX_PRINTED_CHARS = 2, 30, 512 << 20, 200
 SOLUTION_MODULE_NAME = "solution"
@@ -98,7 +98,7 @@ def _confine(refused: tuple[str, ...]) -> None:
         if event.startswith(refused):
             raise PermissionError(f"a solution may use no files, sockets, threads or processes ({event})")
 
-    for name in UNAUDITED:
+    for name in UNAUDITED_OS_FUNCTIONS:
         delattr(os, name)
         delattr(posix, name)
     os.supports_dir_fd.clear()  # This set also refers to the deleted functions.

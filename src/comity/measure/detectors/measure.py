@@ -11,7 +11,7 @@ from comity.measure.detectors.links import Links
 from comity.measure.detectors.scenarios import (
     CONTENDERS,
     CRASH,
-    CRASH_FREE,
+    CRASH_FREE_SCENARIOS,
     MILLISECOND_NS,
     SECOND_NS,
     Contender,
@@ -109,7 +109,7 @@ def effort(contender: Contender, nodes: int) -> Effort:
     run_s = (
         300 if nodes <= 30 else 120 if nodes <= 100 or contender.all_to_all else 50 if nodes <= 300 else 30
     )
-    lengths = {each.name: max(run_s, 60 if each.slow else 0) * SECOND_NS for each in CRASH_FREE}
+    lengths = {each.name: max(run_s, 60 if each.slow else 0) * SECOND_NS for each in CRASH_FREE_SCENARIOS}
     return Effort(max(1, min(60, 400 // nodes)), max(1, min(8, 50 // nodes)), lengths)
 
 
@@ -144,7 +144,7 @@ def _measure_one(contender: Contender, nodes: int, seed: int) -> Row:
         size,
         {
             each.name: false_positives(contender, each, nodes, amount.runs, amount.run_ns[each.name], seed)
-            for each in CRASH_FREE
+            for each in CRASH_FREE_SCENARIOS
         },
     )
 

@@ -49,7 +49,7 @@ CRASH = Scenario(name="crash", crash_share=0.05)
 LOSS = Scenario(name="loss", loss=0.1, delay_ns=(200_000, 100 * MILLISECOND_NS))
 PAUSES = Scenario(name="pauses", pause_every_ns=60 * SECOND_NS, pause_ns=(SECOND_NS, 6 * SECOND_NS))
 SLOW = Scenario(name="slow", slow=True)
-CRASH_FREE = (LOSS, PAUSES, SLOW)
+CRASH_FREE_SCENARIOS = (LOSS, PAUSES, SLOW)
 """The scenarios without crashes, in which every declared death is a false positive."""
 
 Build = Callable[[int, Sequence[int], SeededRng], Detector]

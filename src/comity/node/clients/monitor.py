@@ -20,7 +20,7 @@ MONITOR_ARGUMENT_BYTES = 4096
 """The size to which MONITOR truncates each argument."""
 SECRET_COMMANDS = names_with_flag("secret")
 """The commands whose arguments may be passwords. CONFIG SET requirepass is handled separately."""
-_NODE_CLIENT_ID = b"node:"
+_NODE_CLIENT_ID_PREFIX = b"node:"
 """The prefix of the CLIENT ONCE client IDs that a node generates to deduplicate the writes that it
 proxies.
 """
@@ -121,7 +121,7 @@ def _as_client_sent(request: ClientRequest, words: list[bytes]) -> list[bytes]:
     """Return a command as MONITOR and SLOWLOG show it: without a CLIENT ONCE wrapper that a node added, and
     as just the client's command name if it is in an internal form.
     """
-    if len(words) > 4 and words[:2] == [b"CLIENT", b"ONCE"] and words[2].startswith(_NODE_CLIENT_ID):
+    if len(words) > 4 and words[:2] == [b"CLIENT", b"ONCE"] and words[2].startswith(_NODE_CLIENT_ID_PREFIX):
         words = words[4:]
     if words[0] in INTERNAL:
         return [request.info.command.name]

@@ -20,7 +20,7 @@ from comity.store.commands import migration, ranges
 _MIGRATING = b"TRYAGAIN the keys are migrating to another shard: nothing was done; try again"
 _REPLY_DROPPED = b"INDETERMINATE the command was executed once, but its reply is no longer stored"
 
-REWORDED: dict[bytes, bytes] = {
+REWORDED_ERRORS: dict[bytes, bytes] = {
     errors.MOVED: b"TRYAGAIN the keyspace has been reconfigured: nothing was done; try again",
     errors.HELD: _MIGRATING,
     errors.REPLICA_BEHIND: b"TRYAGAIN this node is catching up: nothing was done; use another node",
@@ -106,16 +106,17 @@ _LENGTH_PREFIXED_TYPES = b"$=!"
 
 
 def _pattern(frozen: bytes) -> re.Pattern[bytes]:
-    """Compile a key of `REWORDED` into a regular expression with one group for each placeholder."""
+    """Compile a key of `REWORDED_ERRORS` into a regular expression with one group for each placeholder."""
     text = re.escape(frozen.removeprefix(b"-").removesuffix(b"\r\n"))
     return re.compile(text.replace(b"%d", rb"(\d+)").replace(b"%b", rb"(.{0,4096}?)"))
 
 
 _RULES = [
-    (_pattern(frozen), _PLACEHOLDER.split(new), _PLACEHOLDER.findall(new)) for frozen, new in REWORDED.items()
+    (_pattern(frozen), _PLACEHOLDER.split(new), _PLACEHOLDER.findall(new))
+    for frozen, new in REWORDED_ERRORS.items()
 ]
-"""For each entry of `REWORDED`: its pattern, the literal parts of the new text, and the placeholders between
-them.
+"""For each entry of `REWORDED_ERRORS`: its pattern, the literal parts of the new text, and the placeholders
+between them.
 """
 
 

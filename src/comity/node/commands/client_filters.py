@@ -28,7 +28,7 @@ SUBSCRIBED_BY_TYPE = {b"NORMAL": False, b"PUBSUB": True, b"MASTER": None, b"REPL
 KNOWN_FLAGS = frozenset("OSMPxbtRBdcuAUreTIiEN")
 """The flags that Valkey defines. Those that comity never sets match no connection."""
 NEGATION = b"NOT-"
-NOT_NEGATABLE = (b"SKIPME", b"MAXAGE", b"IDLE")
+NON_NEGATABLE_FILTERS = (b"SKIPME", b"MAXAGE", b"IDLE")
 
 
 @dataclass(eq=False)
@@ -69,7 +69,7 @@ def parse_filter(words: list[bytes], *, skips_caller: bool) -> ClientFilter:
         option = rest.popleft().upper()
         name = option.removeprefix(NEGATION)
         negated = name != option
-        if not rest or (negated and name in NOT_NEGATABLE):
+        if not rest or (negated and name in NON_NEGATABLE_FILTERS):
             raise syntax_error()
         if name == b"ID":
             if negated:

@@ -60,7 +60,9 @@ class ConfigCommands(Commands):
 
     def _configure(self) -> None:
         for name in encodings.LIMITS:
-            encodings.LIMITS[name] = min(self.context.settings.number(name.decode()), encodings.MAX_LIMIT)
+            encodings.LIMITS[name] = min(
+                self.context.settings.number(name.decode()), encodings.MAX_ENCODING_LIMIT
+            )
 
     def _get(self, connection: Connection, args: list[bytes]) -> bytes:
         if len(args) > 2 + MAX_PATTERNS:
@@ -192,8 +194,10 @@ class ConfigCommands(Commands):
         return self._store_settings(connection, node, wanted, undoes)
 
     def _check_scope(self, name: str, node: int, text: str | None) -> None:
-        """Raise `SettingError` if the setting names an unknown keyspace or node, or is set for one node but
-        allows no per-node override, or would hide an existing database.
+        """Check that the setting `name` can be set to `text`, or reset if that is None, on `node`.
+
+        Raises `SettingError` if the keyspace or node is unknown, if `node` is a single node and the setting
+        has no per-node override, or if `databases` would become too low to include an existing database.
         """
         keyspace, colon, _ = name.rpartition(":")
         catalogue = self.updates.control.catalogue

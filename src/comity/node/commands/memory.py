@@ -59,7 +59,7 @@ HUMAN_FIELDS = frozenset({
 })  # fmt: skip
 """The sizes that INFO also reports with a unit."""
 
-NEARLY_FULL = 0.9
+NEARLY_FULL_FRACTION = 0.9
 """The fraction of `maxmemory`, or of the machine's memory, above which MEMORY DOCTOR warns."""
 LARGE_BYTES = 128 << 20
 """The size from which MEMORY DOCTOR mentions free heap memory or buffered input."""
@@ -178,12 +178,12 @@ class MemoryCommands(Commands):
         """Return the lines of the reply to MEMORY DOCTOR."""
         figures, found = self._figures(), []
         used, limit = figures["used_memory"], figures["maxmemory"]
-        if limit and used > NEARLY_FULL * limit:
+        if limit and used > NEARLY_FULL_FRACTION * limit:
             policy = self.context.settings.text("maxmemory-policy")
             effect = "writes are rejected" if policy == "noeviction" else "keys are evicted"
             found.append(f"The data takes {used / limit:.0%} of maxmemory. At the limit, {effect}.")
         resident, total = figures.get("used_memory_rss", 0), figures.get("total_system_memory")
-        if total and resident > NEARLY_FULL * total:
+        if total and resident > NEARLY_FULL_FRACTION * total:
             found.append(f"This process takes {resident / total:.0%} of the machine's memory.")
         if (free := figures.get("allocator_frag_bytes", 0)) > LARGE_BYTES:
             found.append(f"The heap has {human_size(free)} free. MEMORY PURGE releases its resident pages.")

@@ -9,7 +9,7 @@ from comity.node.clients.connection import Connection
 from comity.node.clients.traffic import TrafficMeter
 from comity.node.dispatch.local import Commands, Handler
 
-UNUSED_MECHANISMS = (
+ALWAYS_ZERO_COUNTERS = (
     "sync_full", "sync_partial_ok", "sync_partial_err", "latest_fork_usec", "total_forks",
     "migrate_cached_sockets", "slave_expires_tracked_keys", "active_defrag_hits", "active_defrag_misses",
     "active_defrag_key_hits", "active_defrag_key_misses", "total_active_defrag_time",
@@ -89,7 +89,7 @@ class Statistics(Commands):
             "instantaneous_ops_per_sec": int(commands),
             "instantaneous_input_kbps": f"{received / 1024:.2f}",
             "instantaneous_output_kbps": f"{sent / 1024:.2f}",
-            **dict.fromkeys(UNUSED_MECHANISMS, 0),
+            **dict.fromkeys(ALWAYS_ZERO_COUNTERS, 0),
         }
 
     def commandstats(self) -> dict[str, object]:

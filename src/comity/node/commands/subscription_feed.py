@@ -25,8 +25,10 @@ from comity.replica import NEVER
 REFRESH_INTERVAL_NS = SECOND_NS
 ACK_TIMEOUT_NS = 500 * MILLISECOND_NS
 """The longest delay of a confirmation. A peer that takes longer is not waited for until it answers again."""
-COUNTS_PER_UPDATE = 1000
-"""With names of the maximum length, an update of this many counts still fits into one frame."""
+SUBSCRIBER_COUNTS_PER_UPDATE = 1000
+"""The most subscriber counts, one per channel or pattern, in one update to a peer. This many fit into one
+frame even if every name has the maximum length.
+"""
 
 Subscription = tuple[str, bytes]
 """The kind and the name of a channel or pattern."""
@@ -97,13 +99,13 @@ class SubscriptionFeed:
             changed = [(kind, name) for kind, names in self.subscribers.items() for name in names]
             stream.last_replacement = stream.sent + 1
         counts = [(kind, name, len(self.subscribers[kind].get(name, ()))) for kind, name in changed]
-        for start in range(0, len(counts) or 1, COUNTS_PER_UPDATE):
+        for start in range(0, len(counts) or 1, SUBSCRIBER_COUNTS_PER_UPDATE):
             stream.sent += 1
             update = messages.SubscriberUpdate(
                 self.context.incarnation,
                 stream.sent,
                 replaces and not start,
-                counts[start : start + COUNTS_PER_UPDATE],
+                counts[start : start + SUBSCRIBER_COUNTS_PER_UPDATE],
             )
             self.context.send(peer, 0, messages.KIND_SUBSCRIBER_UPDATE, messages.encode(update))
         return stream

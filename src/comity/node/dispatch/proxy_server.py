@@ -28,7 +28,7 @@ from comity.node.runtime.spans import parse_traceparent
 from comity.replica import LINEARIZABLE
 from comity.store.commands.two_phase import REFUSED
 
-DUPLICATE_WINDOW = 4096
+DUPLICATE_WINDOW_REQUESTS = 4096
 """The number of request IDs remembered for each peer. Peer connections do not reorder messages that far."""
 
 REPLY_TOO_LARGE = (
@@ -202,6 +202,6 @@ class DuplicateFilter(msgspec.Struct, eq=False):
         ):
             return False
         self.request_ids[request] = None
-        if len(self.request_ids) > DUPLICATE_WINDOW:
+        if len(self.request_ids) > DUPLICATE_WINDOW_REQUESTS:
             self.max_evicted_id = max(self.max_evicted_id, self.request_ids.popitem(last=False)[0])
         return True

@@ -20,7 +20,7 @@ from comity.node.runtime.context import NodeContext
 from comity.store.change_feed import EXPIRED
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
 
-MAX_EVICTIONS = 1000
+MAX_EVICTED_KEYS = 1000
 """If more keys than this must be evicted at once, all caches are flushed instead."""
 CHANNEL = b"__redis__:invalidate"
 """The Pub/Sub channel on which a RESP2 connection receives redirected invalidations."""
@@ -111,7 +111,7 @@ class TrackingTable:
     def _enforce_limit(self) -> None:
         """Evict and invalidate the oldest keys until the table fits `tracking-table-max-keys`."""
         self._max_keys = self.context.settings.number("tracking-table-max-keys") or 1 << 62
-        if len(self.readers_by_key) > self._max_keys + MAX_EVICTIONS:
+        if len(self.readers_by_key) > self._max_keys + MAX_EVICTED_KEYS:
             self._invalidate_all()
         while len(self.readers_by_key) > self._max_keys:
             key, readers = self.readers_by_key.popitem(last=False)

@@ -10,7 +10,7 @@ from typing import Protocol
 
 import msgspec
 
-from comity.formats.versions import UNANNOUNCED, UNNUMBERED, Formats
+from comity.formats.versions import UNANNOUNCED_FORMATS, UNNUMBERED, Formats
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.router import KeyRouter
 from comity.node.groups.scheduler import GroupScheduler
@@ -163,7 +163,7 @@ class Peers:
         address: str,
         incarnation: int,
         directory: str = "",
-        formats: Formats = UNANNOUNCED,
+        formats: Formats = UNANNOUNCED_FORMATS,
         invitation: str = "",
     ) -> str:
         """Check and record a peer's handshake. Return the reason for rejecting it, or "" to accept it.
@@ -438,7 +438,7 @@ class Peers:
         if self.context.format >= number:
             return sorted(self.up)
         known = self.formats_by_node | self._link_formats
-        return [peer for peer in sorted(self.up) if known.get(peer, UNANNOUNCED).newest >= number]
+        return [peer for peer in sorted(self.up) if known.get(peer, UNANNOUNCED_FORMATS).newest >= number]
 
     def incarnation_of(self, peer: NodeId) -> int:
         """Return the incarnation in a peer's last handshake, or 0 if it has sent none."""

@@ -26,7 +26,7 @@ BUSY = 0.8
 """A node is CPU-saturated if it runs or waits for a CPU for more than this share of the time."""
 HOT_SHARD_SHARE = 0.5
 HOT_KEY_SHARE = 0.25
-RESENT_PER_S = 0.2
+MAX_RESENT_BATCHES_PER_S = 0.2
 """The rate of resent batches above which messages count as lost."""
 DAY_S = 86_400
 MAX_DIGITS = 15
@@ -194,7 +194,7 @@ def messages_lost(cluster: AlertInput) -> Findings:
         elapsed_s = cluster.elapsed_s.get(node, 0.0)
         if last is not None and last.incarnation == status.incarnation and elapsed_s > 0:
             rate = (status.resent - last.resent) / elapsed_s
-            if rate > RESENT_PER_S:
+            if rate > MAX_RESENT_BATCHES_PER_S:
                 found[f"node {node}"] = f"{60 * rate:.0f} batches per minute timed out and were resent"
     return found
 
@@ -355,7 +355,7 @@ RULES = (
         "messages-lost",
         "Command batches time out and are resent. The network is losing messages, or a node is overloaded.",
         "Look for a slow node on the dashboard, and check the network between the machines.",
-        f"rate(comity_resent_batches_total[1m]) > {RESENT_PER_S}",
+        f"rate(comity_resent_batches_total[1m]) > {MAX_RESENT_BATCHES_PER_S}",
         messages_lost,
         30,
     ),

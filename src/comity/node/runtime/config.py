@@ -14,7 +14,7 @@ from comity.replica import NEVER, Member
 
 MILLISECOND_NS = 1_000_000
 SECOND_NS = 1_000_000_000
-CLUSTER_NAME_BYTES = 255
+MAX_CLUSTER_NAME_BYTES = 255
 
 
 class ConfigError(ValueError):
@@ -152,8 +152,10 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if self.node < 1:
             raise ConfigError(f"node is {self.node}; node IDs start at 1")
-        if len(self.cluster.encode()) > CLUSTER_NAME_BYTES:
-            raise ConfigError(f"cluster is {self.cluster!r}; a name has at most {CLUSTER_NAME_BYTES} bytes")
+        if len(self.cluster.encode()) > MAX_CLUSTER_NAME_BYTES:
+            raise ConfigError(
+                f"cluster is {self.cluster!r}; a name has at most {MAX_CLUSTER_NAME_BYTES} bytes"
+            )
         names = [keyspace.name for keyspace in self.keyspaces]
         if "default" not in names:
             raise ConfigError(

@@ -9,7 +9,7 @@ import msgspec
 from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.errors import REPLY_NOT_STORED
 from comity.node.runtime.spans import ActiveSpan
-from comity.store.batches import PLAIN_SET
+from comity.store.batches import SET_SPELLINGS
 from comity.store.lock_checks import key_accesses
 from comity.store.scripts.effects import Read
 
@@ -37,7 +37,7 @@ class TxnParticipant(msgspec.Struct, eq=False):
         """
         named = {watch[0] for watch in self.watches}
         for args in self.commands:
-            if args[0] in PLAIN_SET:
+            if args[0] in SET_SPELLINGS:
                 named.add(args[1])
             else:
                 named.update([key for keys, _ in key_accesses(args) for key in keys or ()])

@@ -2,7 +2,7 @@
 
 The log cannot undo these commands, and a transaction may be aborted or retried. Those that a client queued
 after MULTI therefore run once, in order, after the transaction has committed, and their replies then take
-their places in the reply to EXEC. The exceptions are in `_RUN_BEFORE_COMMIT`.
+their places in the reply to EXEC. The exceptions are in `_COMMANDS_RUN_BEFORE_COMMIT`.
 """
 
 from __future__ import annotations
@@ -36,9 +36,11 @@ REPLIES_TOO_LARGE = (
     b"-ERR the command was not executed, because the transaction's replies exceed %d bytes\r\n"
 )
 
-_RUN_BEFORE_COMMIT = frozenset({b"PING", b"ECHO", b"TIME", b"UNWATCH", b"CLIENT|TRACKING", b"CLIENT|CACHING"})
+_COMMANDS_RUN_BEFORE_COMMIT = frozenset(
+    {b"PING", b"ECHO", b"TIME", b"UNWATCH", b"CLIENT|TRACKING", b"CLIENT|CACHING"}
+)
 """The commands that have no effect, or whose effect the transaction's own reads need."""
-_STREAMING = frozenset({b"MONITOR", b"SSUBSCRIBE"})
+_STREAMING_COMMANDS = frozenset({b"MONITOR", b"SSUBSCRIBE"})
 """The commands that Redis queues, but answers with an error in EXEC."""
 _LIBRARY_CHANGES = frozenset({b"FUNCTION|LOAD", b"FUNCTION|DELETE", b"FUNCTION|FLUSH", b"FUNCTION|RESTORE"})
 _EVAL_BY_EVALSHA = {"evalsha": b"EVAL", "evalsha_ro": b"EVAL_RO"}
@@ -90,7 +92,7 @@ def runs_after_commit(info: CommandInfo, args: list[bytes]) -> bool:
     if info.kind != LOCAL:
         return False
     name = _entry_of(info, args).name
-    return name not in _RUN_BEFORE_COMMIT and name != b"CLIENT|ONCE"
+    return name not in _COMMANDS_RUN_BEFORE_COMMIT and name != b"CLIENT|ONCE"
 
 
 def inline_loaded_scripts(commands: QueuedCommands, resolved: list[list[bytes] | bytes]) -> None:
@@ -125,7 +127,7 @@ class NestedNodeCommands(Commands):
         access = self.admission.access
         if connection.needs_acl_check and (denied := access.denial(connection, info, args)) is not None:
             return access.reject(connection, info, args, denied, "multi")
-        if info.command.name in _STREAMING:
+        if info.command.name in _STREAMING_COMMANDS:
             return NEEDS_OWN_REPLY_STREAM % info.command.name
         if connection.closed and info.name.endswith("subscribe"):
             return resp.OK  # Nothing would ever remove the subscription.

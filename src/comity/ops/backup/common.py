@@ -17,7 +17,7 @@ from comity.backup.format import PARTIAL, WHOLE, PackName
 from comity.backup.replay import ProgressCallback
 from comity.backup.targets import target_at
 from comity.node.clients.audit import ADMINISTRATION
-from comity.ops.local.data_dir import DISK_KEY
+from comity.ops.local.data_dir import DISK_KEY_FILE
 from comity.replica import NEVER
 from comity.security.chain import Line
 from comity.server.encryption import load_master_key
@@ -98,7 +98,7 @@ def disk_key(data: Path, given: str) -> str:
     """Return the source of the key for encryption at rest: `given`, or else the key that `comity up --secure`
     keeps in `data`, or "" if there is neither.
     """
-    return given or (f"file:{data / DISK_KEY}" if (data / DISK_KEY).exists() else "")
+    return given or (f"file:{data / DISK_KEY_FILE}" if (data / DISK_KEY_FILE).exists() else "")
 
 
 def audit_records(lines: Sequence[str]) -> list[Line]:

@@ -17,7 +17,7 @@ from comity.ops.local.preflight import bind_error
 from comity.server.datadir import durable_sequence_in, identity_of, lock_holder
 from comity.server.encryption import is_encrypted
 from comity.server.listener import descriptors_for, split_address
-from comity.server.replacement import DAMAGED_PREFIX, read_replacement
+from comity.server.replacement import DAMAGED_DIR_PREFIX, read_replacement
 
 MAX_FSYNC_SAMPLES = 50
 FSYNC_TEST_S = 1.0
@@ -122,7 +122,7 @@ def check_leftovers(directory: Path, rebuild: str, members: Collection[int]) -> 
         yield Finding(
             WARNING, "leftovers", text, "if the node was removed from this cluster, delete the directory"
         )
-    for aside in sorted([*directory.glob(f"{DAMAGED_PREFIX}*"), *directory.glob("before-recovery-*")]):
+    for aside in sorted([*directory.glob(f"{DAMAGED_DIR_PREFIX}*"), *directory.glob("before-recovery-*")]):
         size = sum(path.lstat().st_size for path in aside.rglob("*"))
         text = f"{aside} holds {size / 1e6:.0f} MB from before a rebuild or recovery"
         yield Finding(WARNING, "leftovers", text, "delete it unless you need it to investigate the damage")

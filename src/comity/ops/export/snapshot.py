@@ -30,7 +30,7 @@ STALL_TIMEOUT_S = 30.0
 """An export fails after this long without a complete recovery point and without new snapshot data."""
 CAPTURE_INTERVAL_S = 1.0
 """How often new log entries are fetched while snapshots are in progress."""
-QUICK_RETRIES_S = 5.0
+QUICK_RETRY_WINDOW_S = 5.0
 """After this long without progress, attempts slow down to `CAPTURE_INTERVAL_S`."""
 MAX_SNAPSHOT_ATTEMPTS = 10
 """An export fails if the snapshot of one replication group has to be started more often than this."""
@@ -96,7 +96,7 @@ def _capture(nodes: Nodes, seeds: Collection[str], archive: _ScratchArchive) -> 
             else:
                 nodes.sleep(COMMIT_POLL_PAUSE_S)
         # Each attempt pauses writes, and competes with the backup for the barrier.
-        is_stalled = nodes.now_s() > progress_s + QUICK_RETRIES_S
+        is_stalled = nodes.now_s() > progress_s + QUICK_RETRY_WINDOW_S
         nodes.sleep(max(0.0, began_s + (CAPTURE_INTERVAL_S if is_stalled else RETRY_S) - nodes.now_s()))
 
 

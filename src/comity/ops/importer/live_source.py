@@ -23,7 +23,7 @@ from comity.ops.importer.servers import Address, SourceServers
 from comity.ops.importer.target import Target
 
 BATCH_KEYS = 500
-RECONNECT_S = 30.0
+RECONNECT_TIMEOUT_S = 30.0
 """How long the import waits for a source that has failed, which leaves time for a failover."""
 RECONNECT_PAUSE_S = 0.5
 
@@ -65,8 +65,8 @@ class LiveImport:
             report.keys = self._ledger.count_without(rejection[:2] for rejection in report.rejections())
 
     def _pass_with_reconnection(self) -> int:
-        """Make a pass, starting again for up to `RECONNECT_S` if the source fails. Return the number of
-        changes.
+        """Make a pass, starting again for up to `RECONNECT_TIMEOUT_S` if the source fails. Return the number
+        of changes.
         """
         deadline = None
         while True:
@@ -74,7 +74,7 @@ class LiveImport:
                 # An interrupted pass may have copied changes, so the one that replaces it is not the last.
                 return max(self._pass(), deadline is not None)
             except (redis.ConnectionError, redis.TimeoutError):
-                deadline = deadline or time.monotonic() + RECONNECT_S
+                deadline = deadline or time.monotonic() + RECONNECT_TIMEOUT_S
                 if time.monotonic() > deadline:
                     raise
                 self._needs_scan = True

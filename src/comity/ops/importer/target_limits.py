@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.ops.importer.connection import BulkConnection, Command, is_error
 from comity.store.limits import MAX_STRING_BYTES
 
-VALUE_BYTES_BY_MODE = {"paxos": 16 << 20, "quorum": 16 << 20, "gossip": 4 << 20}
+MAX_VALUE_BYTES_BY_MODE = {"paxos": 16 << 20, "quorum": 16 << 20, "gossip": 4 << 20}
 """The size limit of a value, for the replication modes that have their own."""
 WRITES_BY_MODE = {
     "quorum": {b"SET", b"DEL"},
@@ -71,8 +71,10 @@ class TargetLimits:
         mode = self._modes.get(keyspace, "")
         if mode in WRITES_BY_MODE and command[0] not in WRITES_BY_MODE[mode]:
             return f"a {mode} keyspace cannot store {FEATURE_BY_COMMAND.get(command[0], 'streams')}"
-        if value_bytes > VALUE_BYTES_BY_MODE.get(mode, value_bytes):
-            return f"value too large: the limit in a {mode} keyspace is {VALUE_BYTES_BY_MODE[mode]:,} bytes"
+        if value_bytes > MAX_VALUE_BYTES_BY_MODE.get(mode, value_bytes):
+            return (
+                f"value too large: the limit in a {mode} keyspace is {MAX_VALUE_BYTES_BY_MODE[mode]:,} bytes"
+            )
         if value_bytes > self.argument_bytes and (size := max(map(len, command))) > self.argument_bytes:
             return f"value too large: {size:,} bytes (proto-max-bulk-len is {self.argument_bytes:,})"
         return ""

@@ -17,7 +17,7 @@ from comity.ops.local.data_dir import PORTS, current_node_id, node_directories, 
 from comity.ops.local.preflight import bind_error, wait_for_unused_nodes
 from comity.ops.login import Login, current
 from comity.ops.processes import ServerProcess
-from comity.ops.redis_connection import DEFAULT_DATA, DEFAULT_NODES
+from comity.ops.redis_connection import DEFAULT_DATA_DIR, DEFAULT_NODES
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0
@@ -320,7 +320,7 @@ class LocalCluster:
         if self.secrets is None:
             print_status(f"connect with: redis-cli -h {host.strip('[]')} -p {port}")
             print_status(f"dashboard: http://{admin}")
-            if address != DEFAULT_NODES[0] and self.data.resolve() != DEFAULT_DATA.resolve():
+            if address != DEFAULT_NODES[0] and self.data.resolve() != DEFAULT_DATA_DIR.resolve():
                 print_status(f"for other comity commands: export COMITY_URL=redis://{address}")
             return
         login = current()

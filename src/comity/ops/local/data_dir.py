@@ -22,7 +22,7 @@ from comity.text_input import read_password
 
 LOCK, URL, LOG = "up.lock", "up.url", "up.log"
 """The names of the lock file, the file with the cluster's URL, and the log file."""
-DISK_KEY = "secrets/disk.key"
+DISK_KEY_FILE = "secrets/disk.key"
 """The key for encryption at rest of a cluster that was created with --secure."""
 PORTS = (("Redis", 0), ("peer", 100), ("admin", 200))
 """Each port of a node, with its offset from that node's Redis port."""

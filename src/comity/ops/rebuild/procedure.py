@@ -26,7 +26,7 @@ from comity.ops.redis_connection import execute, resolve_url
 from comity.server import pki_dir
 from comity.server.datadir import identity_of, initial_redis_addresses, lock_holder
 from comity.server.errors import StartError
-from comity.server.replacement import DAMAGED_PREFIX, REPLACEMENT_FILE, Replacement, read_replacement
+from comity.server.replacement import DAMAGED_DIR_PREFIX, REPLACEMENT_FILE, Replacement, read_replacement
 
 ELECTION_TIMEOUT_S = 3.0
 """How long a rebuild waits at its start for the cluster to have a reachable leader."""
@@ -73,7 +73,7 @@ def rebuild_node(node: int, data: Path, url: str, *, force: bool, timeout_s: int
         raise CommandError(str(error), 2) from None
     _run_to_completion(url, successor, timeout_s, report)
     report(f"rebuilt: node {successor.node} has replaced node {node}")
-    for aside in sorted(directory.glob(f"{DAMAGED_PREFIX}*")):
+    for aside in sorted(directory.glob(f"{DAMAGED_DIR_PREFIX}*")):
         report(f"the damaged files are in {aside}; remove them when you no longer need them")
 
 

@@ -57,7 +57,7 @@ from comity.replica import (
     SnapshotRead,
 )
 
-RESEND_PERIOD = 8
+RESEND_PERIOD_INTERVALS = 8
 """A stalled replica resends its votes after 1, 2 and 4 retry intervals, and then at multiples of this number.
 It is also the maximum number of requests resent per interval.
 """
@@ -196,7 +196,7 @@ class ByzantineCore(Core):
         self._retries_since_vote += 1
         self._retries_at_height += 1
         self.block_store.flush_needed = True
-        again = stalls in (1, 2, 4) or (stalls and not stalls % RESEND_PERIOD)
+        again = stalls in (1, 2, 4) or (stalls and not stalls % RESEND_PERIOD_INTERVALS)
         if stalls or not self.height.latest_step_by_voter:
             self.broadcast(self.catch_up.status())
         if again:
@@ -206,7 +206,7 @@ class ByzantineCore(Core):
         own = self.mempool.queues.get(self.node, {})
         if again or not stalls:
             for digest in [digest for digest in own if digest in self._own_requests_at_last_retry][
-                :RESEND_PERIOD
+                :RESEND_PERIOD_INTERVALS
             ]:
                 self.broadcast(own[digest])
         self._own_requests_at_last_retry = set(own)

@@ -14,7 +14,7 @@ from comity.protocols.gossip.messages import Batch, Gossip
 from comity.protocols.gossip.messages import Cells as Part
 from comity.protocols.gossip.options import GossipOptions
 from comity.protocols.gossip.pending_acks import PendingAcks, UnsyncedTurn
-from comity.protocols.gossip.records import BOOKKEEPING, Bookkeeping, decode_bookkeeping, encode
+from comity.protocols.gossip.records import BOOKKEEPING_KEY, Bookkeeping, decode_bookkeeping, encode
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.transfer import IncomingState
@@ -73,7 +73,7 @@ class GossipCore(RegisterCore):
         self.random = context.stream("gossip")
         self.now_ns = 0
         fresh = Bookkeeping(origin=self.node)
-        metadata = self.metadata = self.disk.recovered(BOOKKEEPING, decode_bookkeeping, fresh)
+        metadata = self.metadata = self.disk.recovered(BOOKKEEPING_KEY, decode_bookkeeping, fresh)
         self.metadata_dirty = False
         self.vector = metadata.vector
         """Version vector of the writes delivered here. The same object as `metadata.vector`."""
@@ -168,7 +168,7 @@ class GossipCore(RegisterCore):
             self.send(peer, message)
         if self.metadata_dirty:
             self.metadata.stamp = self.clock.time.pack()
-            self.disk.put(BOOKKEEPING, encode(self.metadata))
+            self.disk.put(BOOKKEEPING_KEY, encode(self.metadata))
             self.metadata_dirty = False
         self.pending_acks.close_turn(self.vector)
         return super().take(now_ns)

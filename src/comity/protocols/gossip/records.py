@@ -7,9 +7,9 @@ import msgspec
 from comity.protocols.gossip.messages import Batch
 from comity.replica import NodeId, View
 
-BOOKKEEPING = b"m"
+BOOKKEEPING_KEY = b"m"
 """The storage key of the `Bookkeeping` record."""
-DELTAS = b"d"
+DELTA_KEY_PREFIX = b"d"
 """The prefix of the storage keys of logged batches."""
 
 
@@ -75,4 +75,4 @@ decode_logged = msgspec.msgpack.Decoder(Logged).decode
 
 def delta_key(origin: NodeId, last: int) -> bytes:
     """Return the storage key of the batch of `origin` that ends at counter `last`."""
-    return DELTAS + origin.to_bytes(8, "big") + last.to_bytes(8, "big")
+    return DELTA_KEY_PREFIX + origin.to_bytes(8, "big") + last.to_bytes(8, "big")

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from comity.replica.sim_profiles import DiagramStyle, SimProfile
 
-ONE_LEVEL = SimProfile(levels=("causal",))
+CAUSAL_PROFILE = SimProfile(levels=("causal",))
 """The base of the profiles whose clients all use the causal level."""
 
 TRIALS = (
     SimProfile(levels=("causal", "causal", "session", "eventual"), kin=("gossip", "raft")),
     SimProfile().but("sessions", levels=("causal", "causal", "session"), totals=True, moves=0.3),
-    ONE_LEVEL.but("causes", counters=False),
-    ONE_LEVEL.but("joins", counters=False, shared=16),
-    ONE_LEVEL.but("departures", removals=True, keys=150),
-    ONE_LEVEL.but("removals", removals=True, keys=30),
+    CAUSAL_PROFILE.but("causes", counters=False),
+    CAUSAL_PROFILE.but("joins", counters=False, shared=16),
+    CAUSAL_PROFILE.but("departures", removals=True, keys=150),
+    CAUSAL_PROFILE.but("removals", removals=True, keys=30),
 )
 """The configurations in which the simulator tests this protocol."""
 

@@ -14,7 +14,7 @@ import msgspec
 Counts = Mapping[int, int]
 """A version vector: the number of writes from each origin (the ID under which a replica writes)."""
 
-MAX_TOKEN_NODES = 4096
+MAX_TOKEN_ORIGINS = 4096
 """The maximum number of origins in a session token."""
 TOKEN_CACHE_SIZE = 256
 """A small cache suffices, because the replies of one turn share a token."""
@@ -64,7 +64,7 @@ def decode_token(token: bytes) -> Counts | None:
         found = _decoder.decode(token)
     except msgspec.DecodeError:
         return None
-    if len(found) > MAX_TOKEN_NODES or any(node < 1 or count < 0 for node, count in found):
+    if len(found) > MAX_TOKEN_ORIGINS or any(node < 1 or count < 0 for node, count in found):
         return None
     return dict(found)
 

@@ -14,7 +14,7 @@ from comity.protocols.paxos.timers import Timers
 from comity.replica import CoreContext, NodeId, View, within_reach
 from comity.replica.registers import DurabilityTracker, Report
 
-BALLOTS_PER_MS = 1000
+MAX_BALLOTS_PER_MS = 1000
 """An upper bound on the rate at which a replica uses ballots."""
 
 RESERVED_BALLOTS_KEY = b"b"
@@ -83,7 +83,7 @@ class SharedState:
         """
         own = self.counter.value
         if counter > own:
-            if not within_reach(counter, own, self.context.wall_ms(), BALLOTS_PER_MS):
+            if not within_reach(counter, own, self.context.wall_ms(), MAX_BALLOTS_PER_MS):
                 self.report.drop(sender, message, "a ballot ahead of time")
                 return False
             self.counter.advance_past(counter)

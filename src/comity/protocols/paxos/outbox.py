@@ -12,7 +12,7 @@ from comity.protocols.paxos.messages import Answer, Answers, Ask, Asks, Learn, s
 from comity.protocols.paxos.timers import Timed
 from comity.replica import Effects, NodeId, Send
 
-LEARN_BYTES = 16
+LEARN_ENTRY_BYTES = 16
 """The estimated size of each key's entry in a `Learn`, excluding the key itself."""
 
 RequestHandler = Callable[[NodeId, Any], Answer | None]
@@ -115,7 +115,7 @@ class Outbox:
                 self.broadcasts.append(Learn(keys, [learns[key] for key in keys]))
                 keys, room = [], self.options.max_message_bytes
             keys.append(key)
-            room -= len(key) + LEARN_BYTES
+            room -= len(key) + LEARN_ENTRY_BYTES
         if keys:
             self.broadcasts.append(Learn(keys, [learns[key] for key in keys]))
 

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from comity.replica.sim_profiles import DiagramStyle, SimProfile
 
-USUAL = SimProfile(converges=False, kin=("paxos", "raft", "chain", "primary-backup"))
+DEFAULT_PROFILE = SimProfile(converges=False, kin=("paxos", "raft", "chain", "primary-backup"))
 """The default profile, of which the others are variations."""
 
 TRIALS = (
-    USUAL,
-    USUAL.but(
+    DEFAULT_PROFILE,
+    DEFAULT_PROFILE.but(
         "one-key", registers=(("set", 34), ("get", 50), ("getset", 10), ("del", 6)), counters=False, keys=1
     ),
-    USUAL.but(
+    DEFAULT_PROFILE.but(
         "removals",
         registers=(("set", 24), ("get", 34), ("setnx", 6), ("getset", 6), ("del", 30)),
         counters=False,
         keys=1,
     ),
-    USUAL.but("sessions", levels=("session",)),
+    DEFAULT_PROFILE.but("sessions", levels=("session",)),
 )
 """The simulation profiles of this protocol."""
 

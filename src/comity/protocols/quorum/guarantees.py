@@ -7,7 +7,7 @@ from comity.protocols.quorum.options import QuorumOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
 from comity.replica.guarantees import QUORUM, STAND_INS, LevelGuarantees, RoundTrips, counted, spelled
 
-ATOMIC_ELSEWHERE = "raft, paxos, chain or primary-backup"
+ATOMIC_MODES_TEXT = "raft, paxos, chain or primary-backup"
 
 
 def promise(options: QuorumOptions, replicas: int) -> Guarantees:
@@ -147,9 +147,9 @@ def _refusals(options: QuorumOptions, quorums: Quorums, strongest: str) -> dict[
     """Return, for each unsupported consistency level, the reason and what to use instead."""
     by_key = "each key is replicated independently, so writes to different keys are not ordered"
     refusals = {
-        SEQUENTIAL: f"{by_key}. Use {ATOMIC_ELSEWHERE}"
+        SEQUENTIAL: f"{by_key}. Use {ATOMIC_MODES_TEXT}"
         + (", or request linearizable, which is stronger" if strongest == LINEARIZABLE else ""),
-        CAUSAL: f"{by_key}. Use gossip, {ATOMIC_ELSEWHERE}"
+        CAUSAL: f"{by_key}. Use gossip, {ATOMIC_MODES_TEXT}"
         + (", or request linearizable, which is stronger" if strongest == LINEARIZABLE else ""),
     }
     if strongest == EVENTUAL:
@@ -159,7 +159,7 @@ def _refusals(options: QuorumOptions, quorums: Quorums, strongest: str) -> dict[
             _why_only_eventual(options, quorums)
             if strongest == EVENTUAL
             else "conflicts=siblings keeps concurrent writes as multiple values. Set "
-            f"conflicts=last-writer-wins, or use {ATOMIC_ELSEWHERE}"
+            f"conflicts=last-writer-wins, or use {ATOMIC_MODES_TEXT}"
         )
     return refusals
 
@@ -175,7 +175,7 @@ def _why_only_eventual(options: QuorumOptions, quorums: Quorums) -> str:
         reasons.append(
             "sloppy quorums store writes on fallback nodes, which a read may not contact; set sloppy=false"
         )
-    return "; ".join([*reasons, f"or use {ATOMIC_ELSEWHERE}"])
+    return "; ".join([*reasons, f"or use {ATOMIC_MODES_TEXT}"])
 
 
 def _pacelc_reason(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:

@@ -11,7 +11,7 @@ from comity.protocols.quorum.versions import EMPTY_COPY, Copy, decode_copy, enco
 from comity.replica import NodeId
 
 HINT_KEY_PREFIX = b"h"
-MAX_EXPIRED_PER_PASS = 1000
+MAX_EXPIRED_HINTS_PER_PASS = 1000
 """Limit on the hints that one pass expires for each target, and among those found at startup."""
 
 
@@ -130,12 +130,14 @@ class Hints:
         """
         now_ms = self.copies.stamps.wall_ms()
         for target in list(self.by_target):
-            for key, (expires_ms, _) in list(islice(self.by_target[target].items(), MAX_EXPIRED_PER_PASS)):
+            for key, (expires_ms, _) in list(
+                islice(self.by_target[target].items(), MAX_EXPIRED_HINTS_PER_PASS)
+            ):
                 if expires_ms > now_ms:
                     break  # The rest arrived later, or were recovered at startup.
                 self.drop(target, key)
                 self.report.count("hints_expired")
-        for _ in range(MAX_EXPIRED_PER_PASS):
+        for _ in range(MAX_EXPIRED_HINTS_PER_PASS):
             if not self._recovered_by_expiry or self._recovered_by_expiry[-1][0] > now_ms:
                 break
             _, target, key = self._recovered_by_expiry.pop()

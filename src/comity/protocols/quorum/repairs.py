@@ -12,7 +12,7 @@ from comity.protocols.quorum.phases import Phase
 from comity.protocols.quorum.versions import Copy
 from comity.replica import NodeId
 
-MAX_RETAINED_BYTES = 16 << 10
+MAX_RETAINED_COPY_BYTES = 16 << 10
 """A larger copy is not kept in memory for late responses. Anti-entropy repairs those replicas instead."""
 
 Repair = tuple[NodeId, bytes, Copy]
@@ -54,7 +54,7 @@ class Repairs:
             held = phase.answers[node]
             if held is None or held.entries != copy.entries:
                 yield node, key, copy
-        if waiting and copy.size_bytes <= MAX_RETAINED_BYTES:
+        if waiting and copy.size_bytes <= MAX_RETAINED_COPY_BYTES:
             if len(self.finished_reads) >= self.options.max_repairs:
                 self.finished_reads.popitem(last=False)
             self.finished_reads[phase.number] = FinishedRead(key, copy, waiting, responded)

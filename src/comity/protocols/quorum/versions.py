@@ -31,7 +31,7 @@ MAX_STAMP = 1 << 62
 """Upper bound on timestamps, which a correct clock reaches in 2116."""
 MAX_ENTRIES = 1024
 """Limit on the entries of a decoded copy, which has at most one per coordinating node."""
-MAX_SIBLING_BYTES = 32 << 20
+MAX_TOTAL_SIBLING_BYTES = 32 << 20
 """Limit on a key's total sibling size, because a copy is sent whole. The newest sibling is always kept."""
 
 _DIGEST = struct.Struct(">QQB")
@@ -183,7 +183,7 @@ class Siblings(Resolver):
         return self.drop_excess_siblings(Copy(mine.sync(VersionSet(theirs.entries)).entries))
 
     def drop_excess_siblings(self, copy: Copy) -> Copy:
-        """Drop the oldest siblings that exceed the limit on their number or `MAX_SIBLING_BYTES`.
+        """Drop the oldest siblings that exceed the limit on their number or `MAX_TOTAL_SIBLING_BYTES`.
 
         Their tags stay in the causal context, so other replicas drop them too.
         """
@@ -191,7 +191,7 @@ class Siblings(Resolver):
         size = sum(length for _, _, length in tags)
         dropped: set[Tag] = set()
         for stamp, node, length in tags[:-1]:
-            if len(tags) - len(dropped) <= self.limit and size <= MAX_SIBLING_BYTES:
+            if len(tags) - len(dropped) <= self.limit and size <= MAX_TOTAL_SIBLING_BYTES:
                 break
             dropped.add((stamp, node))
             size -= length

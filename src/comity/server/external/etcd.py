@@ -30,7 +30,7 @@ from comity.protocols.engine.contract import (
     Space,
     Unavailable,
 )
-from comity.text_input import MAX_LIST_BYTES, read_utf8
+from comity.text_input import MAX_LIST_FILE_BYTES, read_utf8
 
 ADDRESS = r"(?:[\w.-]+|\[[0-9a-fA-F:]+\])(?::\d{1,5})?"
 URL = re.compile(rf"etcd(s?)://(?:([\w.-]+)@)?({ADDRESS}(?:,{ADDRESS}){{0,8}})(?:/([\w./-]{{0,100}}))?")
@@ -52,7 +52,7 @@ NOT_EXECUTED_ERRORS = (
     "no leader",
     "too many requests",
 )
-STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
+STALE_TOKEN_ERRORS = ("invalid auth token", "revision of auth store is old")
 REJECTED_ERRORS = (
     "permission denied",
     "user name is",
@@ -60,8 +60,8 @@ REJECTED_ERRORS = (
     "request is too",
     "too many operations",
 )
-"""`NOT_EXECUTED_ERRORS`, `STALE_TOKEN` and this tuple hold the message prefixes of errors that guarantee that
-the request was not executed.
+"""`NOT_EXECUTED_ERRORS`, `STALE_TOKEN_ERRORS` and this tuple hold the message prefixes of errors that
+guarantee that the request was not executed.
 """
 MIN_BATCH_ROWS, MAX_BATCH_ROWS, MAX_BATCH_SIZES = 3, 256, 10_000
 """The range of rows per read request, and the most batch sizes that are remembered."""
@@ -81,7 +81,7 @@ class Member:
         if secure:
             paths = [os.environ.get(f"ETCDCTL_{name}") for name in ("CACERT", "KEY", "CERT")]
             trust = grpc.ssl_channel_credentials(
-                *[read_utf8(path, MAX_LIST_BYTES, allow_binary=True) if path else None for path in paths]
+                *[read_utf8(path, MAX_LIST_FILE_BYTES, allow_binary=True) if path else None for path in paths]
             )
             self.channel = grpc.secure_channel(self.address, trust, GRPC_CHANNEL_OPTIONS)
         else:
@@ -159,7 +159,7 @@ class Etcd:
             raise ResponseTooLarge(message)
         if details.startswith(REJECTED_ERRORS):
             raise Rejected(message)
-        if details.startswith(STALE_TOKEN):
+        if details.startswith(STALE_TOKEN_ERRORS):
             self._token = ""
         else:
             self._member = self.members[(self.members.index(member) + 1) % len(self.members)]

@@ -10,7 +10,7 @@ from itertools import accumulate, pairwise
 import msgspec
 
 from comity.simulator.diagrams.recording import Frame, Recording
-from comity.simulator.simulation import FINAL_READER
+from comity.simulator.simulation import FINAL_READER_ID
 
 MILLISECOND_NS = 1_000_000
 MAX_LABELLED_OPERATIONS = 24
@@ -47,7 +47,7 @@ def window_of(recording: Recording, length_ms: int = 1_000) -> Window:
         start_ms = max(0.0, (start_ns - recording.began_ns) / MILLISECOND_NS - 1)
         return Window(start_ms, max(start_ms, (end_ns - recording.began_ns) / MILLISECOND_NS) + 1)
 
-    asked = [each for each in recording.operations if each.client != FINAL_READER]
+    asked = [each for each in recording.operations if each.client != FINAL_READER_ID]
     starts = [each.start_ns for each in asked]
     starts += [recording.began_ns + round(fault.at_ms * MILLISECOND_NS) for fault in case.faults]
     small, length_ns = 0 < len(starts) <= MAX_LABELLED_OPERATIONS, length_ms * MILLISECOND_NS

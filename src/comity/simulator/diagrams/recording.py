@@ -43,7 +43,7 @@ several messages gets the first style that matches any.
 COLOURS = ("#1098ad", "#ae3ec9", "#74b816", "#f59f00", "#4263eb", "#d6336c", "#868e96")
 """Colours for messages that match no style."""
 
-MAX_RECORDED = 500_000
+MAX_RECORDED_EVENTS = 500_000
 """Maximum number of frames recorded, and of status changes."""
 TERM_FIELDS = ("term", "view", "ballot", "epoch")
 """The names that protocols use in their status for a leader's term."""
@@ -223,7 +223,7 @@ class _Recorder:
             host = self.cluster.processes[node].host
             if host is None or number not in host.router.replicas:
                 self._end_leadership(node, number)  # The replica is gone, as after a migration.
-        if len(self.frames) >= MAX_RECORDED or not (
+        if len(self.frames) >= MAX_RECORDED_EVENTS or not (
             messages := decode_messages(self.cluster.codecs, envelopes)
         ):
             return
@@ -271,7 +271,7 @@ class _Recorder:
             nonlocal last
             effects = take(now_ns)
             status = {name: value for name, value in status_of(core).items() if isinstance(value, int | str)}
-            if status != last and len(self.statuses) < MAX_RECORDED:
+            if status != last and len(self.statuses) < MAX_RECORDED_EVENTS:
                 last = status
                 self.statuses.append((self.cluster.world.now_ns, node, status))
                 self._update_leadership(node, group.number, status)

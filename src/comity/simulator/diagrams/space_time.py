@@ -18,7 +18,7 @@ from comity.simulator.diagrams.layout import (
 from comity.simulator.diagrams.recording import Frame, LeaderSpan, RecordedOperation, Recording
 from comity.simulator.runtime.message_names import shortened
 from comity.simulator.schedule_text import describe_case
-from comity.simulator.simulation import FINAL_READER
+from comity.simulator.simulation import FINAL_READER_ID
 from comity.svg import Markup, circle, document, element, path, rect, text
 
 __all__ = ["OUTCOME_LABELS", "STYLE", "Drawing", "Window", "client_name", "draw"]
@@ -32,7 +32,7 @@ RIGHT = 28
 TOP = 92
 """The y coordinate at which the schedule's lines start, below the title."""
 NODE_GAP = 108
-NODE_GAP_MANY = 84
+NARROW_NODE_GAP = 84
 """Replaces `NODE_GAP` with more than three nodes."""
 CLIENT_LANE_HEIGHT = 28
 LINE_HEIGHT = 16
@@ -78,7 +78,7 @@ def draw(recording: Recording, window: Window | None = None, title: str = "") ->
 
 def client_name(client: int) -> str:
     """Return the label of a client in diagrams."""
-    return "final reader" if client == FINAL_READER else f"client {client}"
+    return "final reader" if client == FINAL_READER_ID else f"client {client}"
 
 
 class Drawing:
@@ -97,7 +97,7 @@ class Drawing:
         self.start_ns = recording.began_ns + int(shown.start_ms * MILLISECOND_NS)
         self.end_ns = recording.began_ns + int(shown.end_ms * MILLISECOND_NS)
         self.nodes = case.nodes
-        self.node_gap = NODE_GAP if self.nodes <= 3 else NODE_GAP_MANY
+        self.node_gap = NODE_GAP if self.nodes <= 3 else NARROW_NODE_GAP
         self.down_spans = _spans(recording, CRASH_EVENTS, ("boot",))
         self.paused_spans = _spans(recording, ("pause",), ("resume", "boot", *CRASH_EVENTS))
         asked = [
@@ -398,7 +398,7 @@ class Drawing:
     def _clients(self) -> Iterable[Markup]:
         for position, client in enumerate(self.client_lanes):
             y = self.lanes_y + position * CLIENT_LANE_HEIGHT
-            yield text(20 if client == FINAL_READER else 24, y + 4, client_name(client))
+            yield text(20 if client == FINAL_READER_ID else 24, y + 4, client_name(client))
             yield path(f"M{LEFT} {y}H{self.width - RIGHT}", stroke="#f1f3f5")
             own = [
                 (each, self._element_id("o", at))

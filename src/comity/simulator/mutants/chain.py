@@ -14,7 +14,15 @@ from comity.replica import NodeId, SeededRng, View
 from comity.replica.logged import LONG_AGO_NS, Progress
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
-from comity.simulator.mutants.plans import EXPULSIONS, LONG_LEASE, MS, FaultSeries, World, quick, world
+from comity.simulator.mutants.plans import (
+    EXPULSIONS,
+    LONG_LEASE_OPTIONS,
+    MS,
+    FaultSeries,
+    World,
+    quick,
+    world,
+)
 from comity.simulator.mutants.raft import TruncatingLog
 from comity.simulator.settings import Fault, Settings
 
@@ -73,7 +81,7 @@ def _delay_lease_grants(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[F
 
 
 delayed_lease_grants = world(
-    Settings(latency_us=1500, jitter_us=100, fsync_us=(150, 500), options=LONG_LEASE),
+    Settings(latency_us=1500, jitter_us=100, fsync_us=(150, 500), options=LONG_LEASE_OPTIONS),
     FaultSeries(3000, 3600, _delay_lease_grants),
 )
 """A scenario in which a partitioned replica keeps receiving lease grants that were sent long before."""
@@ -89,7 +97,7 @@ def _restart_grantors(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fau
 
 
 grantor_restarts = world(
-    quick(options={**LONG_LEASE, "lease_ns": 3000 * MS}), FaultSeries(3000, 3600, _restart_grantors)
+    quick(options={**LONG_LEASE_OPTIONS, "lease_ns": 3000 * MS}), FaultSeries(3000, 3600, _restart_grantors)
 )
 """A scenario in which one replica is partitioned while the others crash and restart at once."""
 

@@ -89,7 +89,7 @@ reordered_reports = world(
 )
 """A scenario in which version vectors overtake the writes that they report."""
 
-TINY_LOGS = {
+TINY_LOG_OPTIONS = {
     "max_message_bytes": 300,
     "max_buffer_bytes": 2000,
     "max_log_bytes": 400,
@@ -97,7 +97,7 @@ TINY_LOGS = {
     "collect_keys": 3,
 }
 
-absences = world(Settings(loss=0.05, options=TINY_LOGS), often("isolate crash split", 300, 300, 900))
+absences = world(Settings(loss=0.05, options=TINY_LOG_OPTIONS), often("isolate crash split", 300, 300, 900))
 """A scenario in which nodes are away for longer than the delta logs reach back."""
 
 
@@ -112,7 +112,7 @@ departures = world(Settings(options={"round_ns": 30 * MS}), FaultSeries(1800, 18
 """A scenario in which members leave and rejoin, with no other faults."""
 
 moves = world(
-    Settings(jitter_us=1500, loss=0.1, options=TINY_LOGS),
+    Settings(jitter_us=1500, loss=0.1, options=TINY_LOG_OPTIONS),
     often("isolate crash slow-link", 400, 50, 300),
     FaultSeries(900, 1800, _leave_and_return),
 )

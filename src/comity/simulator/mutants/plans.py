@@ -119,15 +119,17 @@ left.
 EXPULSIONS = often("banish banish depose", 900, 1200, 1800)
 """A fault series that partitions one node at a time and removes it from the view at once."""
 
-LONG_LEASE = {"reads": "lease", "lease_ns": 1800 * MS}
+LONG_LEASE_OPTIONS = {"reads": "lease", "lease_ns": 1800 * MS}
 """Protocol options for lease reads with a lease of 1.8 seconds."""
 
-leases = world(quick(options=LONG_LEASE), EXPULSIONS)
+leases = world(quick(options=LONG_LEASE_OPTIONS), EXPULSIONS)
 """A scenario with long read leases, in which nodes are partitioned and removed from the view one at
 a time.
 """
 
-bad_clocks = world(quick(drift_ppm=150_000, options={**LONG_LEASE, "clock_drift_ppm": 160_000}), EXPULSIONS)
+bad_clocks = world(
+    quick(drift_ppm=150_000, options={**LONG_LEASE_OPTIONS, "clock_drift_ppm": 160_000}), EXPULSIONS
+)
 """A scenario with leases, and clock rates that differ widely but within the declared bound."""
 
 # -- leaderless protocols, which are stressed by contention, late messages and membership changes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.formats.versions import UNANNOUNCED
+from comity.formats.versions import UNANNOUNCED_FORMATS
 from comity.keyspaces.catalogue import Catalogue, with_format
 from comity.node import Host
 from comity.node.control.cluster_version import ClusterVersion
@@ -32,7 +32,8 @@ def finalize_by_majority(self: ClusterVersion, catalogue: Catalogue) -> Catalogu
     """Activate a format as soon as a majority supports it."""
     members = self.metadata.members.everyone()
     reading = sum(
-        self.peers.formats_by_node.get(node, UNANNOUNCED).include(self.newest_format) for node in members
+        self.peers.formats_by_node.get(node, UNANNOUNCED_FORMATS).include(self.newest_format)
+        for node in members
     )
     return with_format(catalogue, self.newest_format) if 2 * reading > len(members) else catalogue
 

@@ -40,10 +40,10 @@ PUBLISHED_ROUND_TRIPS_MS = (
 )
 """Round trip in milliseconds from the row's region to the column's."""
 
-IN_ZONE_MS = 0.11
+IN_ZONE_ROUND_TRIP_MS = 0.11
 """Round trip between two machines of one zone (Dallas, zones dal12 to dal14)."""
 
-BETWEEN_ZONES_MS = 1.54
+BETWEEN_ZONES_ROUND_TRIP_MS = 1.54
 """Round trip between two zones of a region: the median of Dallas' six pairs (0.62 to 1.94)."""
 
 
@@ -145,7 +145,7 @@ def _published_topology(name: str, nodes: Sequence[str]) -> Topology:
     return Topology(
         name=name,
         nodes=tuple(nodes),
-        inside_us=round(BETWEEN_ZONES_MS * MICROSECONDS_PER_MS / 2),
+        inside_us=round(BETWEEN_ZONES_ROUND_TRIP_MS * MICROSECONDS_PER_MS / 2),
         between_us=between,
         source=SOURCE,
     )
@@ -156,13 +156,13 @@ TOPOLOGIES: Mapping[str, Topology] = MappingProxyType(
         "lan": Topology(
             name="lan",
             nodes=("zone",) * 3,
-            inside_us=round(IN_ZONE_MS * MICROSECONDS_PER_MS / 2),
+            inside_us=round(IN_ZONE_ROUND_TRIP_MS * MICROSECONDS_PER_MS / 2),
             source=SOURCE,
         ),
         "two-zones": Topology(
             name="two-zones",
             nodes=("a", "a", "a", "b", "b"),
-            inside_us=round(IN_ZONE_MS * MICROSECONDS_PER_MS / 2),
+            inside_us=round(IN_ZONE_ROUND_TRIP_MS * MICROSECONDS_PER_MS / 2),
             between_us={"a": {"b": 10_000}, "b": {"a": 10_000}},
             source="two zones with a 20 ms round trip between them; latency within a zone as published "
             "by IBM Cloud",

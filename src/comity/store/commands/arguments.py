@@ -13,13 +13,13 @@ SYNTAX_ERROR_TEXT = b"ERR syntax error"
 NO_SUCH_KEY = b"ERR no such key"
 WRONG_DATABASE = b"ERR DB index is out of range"
 
-_INTEGER_DIGITS = 20
+_MAX_INTEGER_CHARACTERS = 20
 """The length of the longest 64-bit integer, including its sign."""
 
 
 def integer(text: bytes) -> int:
     """Parse a signed 64-bit integer in canonical form: no plus sign, leading zeros or spaces."""
-    if len(text) <= _INTEGER_DIGITS:
+    if len(text) <= _MAX_INTEGER_CHARACTERS:
         try:
             number = int(text)
         except ValueError:

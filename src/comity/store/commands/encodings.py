@@ -23,7 +23,7 @@ LIMITS = {
 }
 """Redis settings (CONFIG SET) that affect only the reported encoding names."""
 
-MAX_LIMIT = 1 << 17
+MAX_ENCODING_LIMIT = 1 << 17
 """The upper bound on these settings, which limits the elements scanned to name an encoding."""
 
 IGNORED_SETTINGS = {

@@ -10,7 +10,7 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
 
-MAX_PAIRS = 4 << 20
+MAX_BYTE_PAIRS = 4 << 20
 """The limit on the product of the two lengths, since every pair of bytes is compared."""
 
 PAIRS_PER_VISIT = 8
@@ -73,7 +73,7 @@ def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
     if wants_length and wants_places:
         raise CommandError(b"ERR If you want both the length and indexes, please just use IDX.")
     pairs = (len(left) + 1) * (len(right) + 1)
-    if pairs > MAX_PAIRS:
+    if pairs > MAX_BYTE_PAIRS:
         raise CommandError(b"ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
     ctx.charge_visits(pairs // PAIRS_PER_VISIT)
     rows = _lcs_length_table(left, right)

@@ -38,7 +38,7 @@ BLOCK_CACHE_BYTES = 128 << 20
 MEMORY_TABLE_FLUSH_BYTES = 64 << 20
 """The memtable is flushed after the write that brings it to this size."""
 
-OPEN_TABLES = 512
+OPEN_TABLE_FILES = 512
 """The number of SST files kept open. Others are opened on demand."""
 
 MEMORY_TABLE_BYTES = 2 << 30
@@ -59,7 +59,7 @@ FLUSH_AT_ONCE_SLICE_BYTES = 1 << 20
 its memory.
 """
 
-LEVEL_ZERO_FILES = 40
+MAX_LEVEL_ZERO_FILES = 40
 """With more level-0 files than this, reads get slow, so writes wait for compaction to catch up."""
 COMPACTION_POLL_SECONDS = 0.005
 MAX_COMPACTION_POLLS = 2000
@@ -75,8 +75,8 @@ BASE_LEVEL_TABLES, TABLES_PER_COMPACTION, HEADROOM_TABLES = 4, 8, 16
 """As multiples of the SST file size: the size of the first sorted level, the input of one compaction, and the
 most free space that is kept for compactions.
 """
-SMALL_DISK_LEVEL_ZERO_FILES = 6
-"""Replaces `LEVEL_ZERO_FILES` on a disk that is too small for SST files of `TABLE_BYTES`."""
+SMALL_DISK_MAX_LEVEL_ZERO_FILES = 6
+"""Replaces `MAX_LEVEL_ZERO_FILES` on a disk that is too small for SST files of `TABLE_BYTES`."""
 
 MAX_OPENING_BYTES = 8 << 20
 """The most disk space that opening a database needs, apart from the replayed writes."""
@@ -138,7 +138,7 @@ class RocksEngine:
         path: str,
         block_cache_bytes: int = BLOCK_CACHE_BYTES,
         flush_bytes: int = MEMORY_TABLE_FLUSH_BYTES,
-        open_tables: int = OPEN_TABLES,
+        open_tables: int = OPEN_TABLE_FILES,
     ) -> None:
         self.path = path
         self._block_cache_bytes = block_cache_bytes
@@ -242,7 +242,9 @@ class RocksEngine:
 
     def _wait_for_compaction(self) -> None:
         database = self._require_database()
-        max_files = LEVEL_ZERO_FILES if self._table_bytes == TABLE_BYTES else SMALL_DISK_LEVEL_ZERO_FILES
+        max_files = (
+            MAX_LEVEL_ZERO_FILES if self._table_bytes == TABLE_BYTES else SMALL_DISK_MAX_LEVEL_ZERO_FILES
+        )
         errors = self._background_errors()
         for _ in range(MAX_COMPACTION_POLLS):
             if self._background_errors() > errors:

@@ -11,7 +11,7 @@ from comity.store.command_table import SINGLE_KEY_COMMANDS, TABLE
 from comity.store.errors import CommandError
 from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR
 from comity.store.scripts.lua import Call
-from comity.store.scripts.overlay import NONDETERMINISTIC, READS_UNDECLARED_KEYS, Overlay
+from comity.store.scripts.overlay import COMMANDS_READING_UNDECLARED_KEYS, NONDETERMINISTIC_COMMANDS, Overlay
 
 _ORDINARY_FLAGS = frozenset(
     {"write", "readonly", "fast", "denyoom", "elements", "removes", "basic", "per_key"}
@@ -23,7 +23,7 @@ def _is_ordinary(command: Command) -> bool:
     """Return whether a command only needs its handler called. A slow read also has its work counted."""
     return (
         command.name in SINGLE_KEY_COMMANDS
-        and command.name not in {b"MOVE", *NONDETERMINISTIC, *READS_UNDECLARED_KEYS}
+        and command.name not in {b"MOVE", *NONDETERMINISTIC_COMMANDS, *COMMANDS_READING_UNDECLARED_KEYS}
         and command.flags <= _ORDINARY_FLAGS
         and not command.flags.isdisjoint({"write", "fast"})
         and abs(command.arity) > 1

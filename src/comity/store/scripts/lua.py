@@ -60,7 +60,7 @@ FLAGS = frozenset({"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow
 TOO_LARGE = b"ERR the script exceeded its memory limit and was aborted: nothing was done"
 MAX_RESULT_BYTES = 128 << 20
 """The size limit of a script's own reply."""
-COMPILED_BYTES = 4 << 20
+MAX_CACHED_SOURCE_BYTES = 4 << 20
 """The limit on the total source size of cached compiled scripts."""
 MAX_VARARGS = 100
 """Up to this many keys and arguments are passed as Lua varargs. More go in tables, to spare the Lua stack."""
@@ -259,7 +259,7 @@ class Lua:
                 raise ScriptError(b"ERR Error compiling script (new function): %b" % found[1])
             self._scripts[sha] = found
             self._compiled_bytes += len(text)
-            if self._compiled_bytes > COMPILED_BYTES:
+            if self._compiled_bytes > MAX_CACHED_SOURCE_BYTES:
                 self._scripts = {sha: found}
                 self._compiled_bytes = len(text)
 

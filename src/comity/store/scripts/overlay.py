@@ -15,7 +15,7 @@ from xxhash import xxh3_64_digest
 
 from comity.formats.resp import OK
 from comity.formats.versions import WITH_DATABASES
-from comity.store.batches import PLAIN_SET
+from comity.store.batches import SET_SPELLINGS
 from comity.store.command import Command
 from comity.store.command_table import INTERNAL, arity_fits, find, keys_of
 from comity.store.context import CommandContext
@@ -36,7 +36,7 @@ EPOCH = -2
 changed.
 """
 
-READS_UNDECLARED_KEYS = frozenset({b"SORT", b"SORT_RO"})
+COMMANDS_READING_UNDECLARED_KEYS = frozenset({b"SORT", b"SORT_RO"})
 """Commands that may read keys that they do not name."""
 
 STALE = b"-TRYAGAIN a key that the script had read has changed\r\n"
@@ -220,7 +220,7 @@ class Overlay(CommandContext):
     def _execute_and_record(self, args: list[bytes], command: Command) -> bytes:
         if not (self.underlying.has_all_keys or command.first_key):
             return _CROSSSLOT_ERROR
-        keys = () if command.name in READS_UNDECLARED_KEYS else keys_of(command, args)
+        keys = () if command.name in COMMANDS_READING_UNDECLARED_KEYS else keys_of(command, args)
         if self.revalidates and (self.abort_reason or not self.are_reads_current(keys or self.reads)):
             self.abort_reason = self.abort_reason or STALE
             return self.abort_reason
@@ -229,7 +229,7 @@ class Overlay(CommandContext):
         reply = execute_guarded(self, args, command.apply if writes else None)
         self.touched_keys.update(keys or (*self.reads, *self.dirty))
         if writes and reply[:1] != b"-":
-            if command.name in NONDETERMINISTIC:
+            if command.name in NONDETERMINISTIC_COMMANDS:
                 self.effects += _deterministic_form(command.name, args, reply)
             else:
                 self.effects.append(args)
@@ -255,7 +255,7 @@ def speculate(
     Raise `CommandError` if the current log entry has used up its scan limit.
     """
     below.charge_visits(0)
-    plain = [given for given in commands if given[0] in PLAIN_SET and len(given) == 3]
+    plain = [given for given in commands if given[0] in SET_SPELLINGS and len(given) == 3]
     if len(plain) == len(commands):  # Plain SETs do not depend on the current state.
         effects = cast("list[list[bytes]]", plain)
         return SpeculativeResult([OK] * len(effects), set(), {args[1] for args in effects}, effects)
@@ -273,7 +273,7 @@ def speculate(
     return SpeculativeResult(replies, overlay.reads.keys() - writes, writes, overlay.effects)
 
 
-NONDETERMINISTIC = frozenset({b"SPOP", b"XADD"})
+NONDETERMINISTIC_COMMANDS = frozenset({b"SPOP", b"XADD"})
 """Commands that may have a different effect when they are executed again."""
 
 

@@ -24,7 +24,7 @@ HASH_BYTES = 8
 LOOKUPS_PER_VISIT = 8
 """This many membership lookups count as scanning one element, towards a log entry's work limit."""
 
-MAX_MATCHED_BYTES = 1 << 18
+MAX_PATTERN_SCAN_BYTES = 1 << 18
 """An HSCAN, SSCAN or ZSCAN call with a pattern returns after scanning about this many bytes of elements."""
 
 SMALL_COLLECTION_ELEMENTS = 512
@@ -40,14 +40,14 @@ MAX_RANDOM_COUNT = 100_000
 MAX_ELEMENTS = 200_000
 """The number of elements that one command may hold in memory to sort, combine or list them."""
 
-MAX_ELEMENT_BYTES = 64 << 20
+MAX_TOTAL_ELEMENT_BYTES = 64 << 20
 """The limit on the total size of a list of elements that one command holds in memory; see `check_bytes`."""
 
 TOO_MANY_ELEMENTS = b"ERR more than %d elements at once; ask for fewer at a time" % MAX_ELEMENTS
 TOO_LONG = b"ERR the answer would have more than %d bytes; ask for less at a time"
 
 
-BULK_BYTES = 5
+MIN_BULK_FRAMING_BYTES = 5
 """A lower bound on the framing bytes of a bulk string in a reply."""
 MAX_OVERHEAD_BYTES = 64
 """An upper bound on the reply overhead of an element, including its score or ID."""
@@ -76,10 +76,10 @@ def charge_combination(sizes: list[int], ctx: CommandContext) -> None:
 
 def check_bytes(places: list[bytes]) -> list[bytes]:
     """Return the tree keys `places`, or raise `CommandError` if their total size exceeds
-    `MAX_ELEMENT_BYTES`.
+    `MAX_TOTAL_ELEMENT_BYTES`.
     """
-    if sum(map(len, places)) > MAX_ELEMENT_BYTES:
-        raise CommandError(TOO_LONG % MAX_ELEMENT_BYTES)
+    if sum(map(len, places)) > MAX_TOTAL_ELEMENT_BYTES:
+        raise CommandError(TOO_LONG % MAX_TOTAL_ELEMENT_BYTES)
     return places
 
 
@@ -92,7 +92,7 @@ def strings_reply(
     room = ctx.limits.answer_bytes
     encoded = [b"%b%d\r\n" % (head, count)]
     for part in parts:
-        room -= sum(map(len, part)) + BULK_BYTES * len(part)
+        room -= sum(map(len, part)) + MIN_BULK_FRAMING_BYTES * len(part)
         if room < 0:
             raise CommandError(TOO_LONG % ctx.limits.answer_bytes)
         encoded.append(b"".join([bulk(each) for each in part]))
@@ -177,7 +177,7 @@ def scan_elements(
     found: list[tuple[bytes, object]] = []
     last, left, seen = -1, ctx.limits.answer_bytes, 0
     if pattern != b"*":
-        left = min(left, MAX_MATCHED_BYTES)  # Pattern matching can be slow.
+        left = min(left, MAX_PATTERN_SCAN_BYTES)  # Pattern matching can be slow.
     for keys, values in tree.spans(start):
         for at, key in enumerate(keys):
             position = int.from_bytes(key[:HASH_BYTES], "big")

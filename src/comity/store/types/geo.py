@@ -26,9 +26,9 @@ from comity.store.types.sorted_sets.reads import store
 from comity.store.values.tree import Tree
 
 BITS_PER_COORDINATE = 26
-LONGITUDE = (-180.0, 180.0)
+LONGITUDE_RANGE = (-180.0, 180.0)
 """The range of valid longitudes, in degrees."""
-LATITUDE = (-85.05112878, 85.05112878)
+LATITUDE_RANGE = (-85.05112878, 85.05112878)
 """The latitude range of the Web Mercator projection."""
 EARTH_RADIUS_M = 6372797.560856
 """The Earth's radius in metres, as Redis defines it."""
@@ -66,11 +66,11 @@ def _quantize(value: float, limits: tuple[float, float], steps: int) -> int:
     return int((value - low) / (high - low) * (1 << steps))
 
 
-def encode_position(longitude: float, latitude: float, limits: tuple[float, float] = LATITUDE) -> int:
+def encode_position(longitude: float, latitude: float, limits: tuple[float, float] = LATITUDE_RANGE) -> int:
     """Return the 52-bit geohash score of a position."""
     return (
         _spread_bits(_quantize(latitude, limits, BITS_PER_COORDINATE))
-        | _spread_bits(_quantize(longitude, LONGITUDE, BITS_PER_COORDINATE)) << 1
+        | _spread_bits(_quantize(longitude, LONGITUDE_RANGE, BITS_PER_COORDINATE)) << 1
     )
 
 
@@ -78,7 +78,10 @@ def decode_position(score: float) -> tuple[float, float]:
     """Return the (longitude, latitude) at the centre of a score's geohash cell."""
     bits = int(score)
     found = []
-    for part, (low, high) in ((_compact_bits(bits >> 1), LONGITUDE), (_compact_bits(bits), LATITUDE)):
+    for part, (low, high) in (
+        (_compact_bits(bits >> 1), LONGITUDE_RANGE),
+        (_compact_bits(bits), LATITUDE_RANGE),
+    ):
         size = high - low
         lower = low + part / (1 << BITS_PER_COORDINATE) * size
         upper = low + (part + 1) / (1 << BITS_PER_COORDINATE) * size
@@ -98,7 +101,10 @@ def distance(one: tuple[float, float], other: tuple[float, float]) -> float:
 
 def _parse_position(longitude: bytes, latitude: bytes) -> tuple[float, float]:
     place = parse_double(longitude), parse_double(latitude)
-    if not (LONGITUDE[0] <= place[0] <= LONGITUDE[1] and LATITUDE[0] <= place[1] <= LATITUDE[1]):
+    if not (
+        LONGITUDE_RANGE[0] <= place[0] <= LONGITUDE_RANGE[1]
+        and LATITUDE_RANGE[0] <= place[1] <= LATITUDE_RANGE[1]
+    ):
         raise CommandError(b"ERR invalid longitude,latitude pair %.6f,%.6f" % place)
     return place
 
@@ -224,17 +230,17 @@ class _Match(NamedTuple):
 def _covering_score_ranges(area: _Area) -> list[tuple[int, int]]:
     """Return the score ranges of the geohash cells that cover an area."""
     north_south = math.degrees(area.radius / EARTH_RADIUS_M)
-    low = max(LATITUDE[0], area.middle[1] - north_south)
-    high = min(LATITUDE[1], area.middle[1] + north_south)
+    low = max(LATITUDE_RANGE[0], area.middle[1] - north_south)
+    high = min(LATITUDE_RANGE[1], area.middle[1] + north_south)
     shrinks = math.cos(math.radians(max(abs(low), abs(high))))
     east_west = 180.0 if shrinks * 180 <= north_south else north_south / shrinks
     steps = BITS_PER_COORDINATE
-    size = 360.0 / (1 << steps), (LATITUDE[1] - LATITUDE[0]) / (1 << steps)
+    size = 360.0 / (1 << steps), (LATITUDE_RANGE[1] - LATITUDE_RANGE[0]) / (1 << steps)
     while steps > 1 and (size[0] < 2 * east_west or size[1] < 2 * north_south):
         steps -= 1
         size = size[0] * 2, size[1] * 2
-    first = _quantize(low, LATITUDE, steps)
-    last = min(_quantize(high, LATITUDE, steps), (1 << steps) - 1)
+    first = _quantize(low, LATITUDE_RANGE, steps)
+    last = min(_quantize(high, LATITUDE_RANGE, steps), (1 << steps) - 1)
     west = math.floor((area.middle[0] - east_west + 180) / size[0])
     east = math.floor((area.middle[0] + east_west + 180) / size[0])
     columns = dict.fromkeys(column % (1 << steps) for column in range(west, east + 1))

@@ -35,7 +35,7 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import LIST, Value
 
 SLOW_ON_LONG_LIST = "the element is far from both ends of a long list"
-SCAN_STEP = 128
+SCAN_STEP_ELEMENTS = 128
 """A search reads this many elements at a time."""
 SIDES = (b"LEFT", b"RIGHT")
 OUT_OF_RANGE = b"ERR index out of range"
@@ -214,8 +214,8 @@ def ltrim(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _matches(tree: Tree, element: bytes, backwards: bool, length: int) -> Iterator[int]:
     """Yield the positions of an element among the first or last `length` ones, from that end inwards."""
-    for done in range(0, length, SCAN_STEP):
-        step = min(SCAN_STEP, length - done)
+    for done in range(0, length, SCAN_STEP_ELEMENTS):
+        step = min(SCAN_STEP_ELEMENTS, length - done)
         start = len(tree) - done - step if backwards else done
         values = tree.span_values(start, start + step)
         if element in values:

@@ -35,7 +35,7 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import SET, new_value
 
 SLOW_ON_LARGE_SET = "the set is large"
-REBUILD_THRESHOLD = 1000
+REBUILD_THRESHOLD_MEMBERS = 1000
 """An SPOP of more members than this rebuilds the set from the remaining ones."""
 
 
@@ -137,7 +137,7 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
         if count >= len(tree)
         else sorted(random_positions(ctx, tree, check_count(count)))
     )
-    if len(places) > REBUILD_THRESHOLD:
+    if len(places) > REBUILD_THRESHOLD_MEMBERS:
         return _pop_by_rebuilding(ctx, args[1], tree, places)
     members = [tree.at(place)[0] for place in places]
     charge_returned_elements(ctx, members)

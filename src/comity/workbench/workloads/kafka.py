@@ -29,7 +29,7 @@ from comity.workbench.workloads.base import (
     succeeded,
 )
 
-SENDS_PER_KEY = 32
+SENDS_PER_NEW_KEY = 32
 """The number of sends, to all keys together, after which a new key is added."""
 ACTIVE_KEYS = 3
 """The number of newest keys that a client picks up at the start of each batch of requests."""
@@ -58,11 +58,11 @@ class Kafka(Workload):
                     yield Request({"type": "commit_offsets", "offsets": reached}, value=reached)
 
     def _send(self, key: str) -> Request:
-        """Return a request that sends a new message to `key`. Every `SENDS_PER_KEY`th call also
+        """Return a request that sends a new message to `key`. Every `SENDS_PER_NEW_KEY`th call also
         adds a key.
         """
         number = next(self.numbers)
-        if number % SENDS_PER_KEY == 0:
+        if number % SENDS_PER_NEW_KEY == 0:
             self.keys.append(str(len(self.keys)))
         return Request({"type": "send", "key": key, "msg": number}, key, number, field("offset", Offset))
 

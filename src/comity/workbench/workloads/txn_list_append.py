@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from comity.checkers import History
-from comity.checkers.models import TRANSACTIONAL
+from comity.checkers.models import TRANSACTIONAL_MODELS
 from comity.replica import SeededRng
 from comity.workbench.messages import Body
 from comity.workbench.workloads.base import (
@@ -29,7 +29,7 @@ Step = tuple[str, int, Any]
 class ListAppend(Workload):
     name = "txn-list-append"
     promise = "Transactions on lists are strictly serializable."
-    models = TRANSACTIONAL
+    models = TRANSACTIONAL_MODELS
     data_type, write = "list-append", "append"
     """The checker's name for the data type, and the function name of a writing step."""
     read_shape: Any = list[int] | None

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.checkers.transactions.stores import LevelStore
 
 from comity.checkers import Limits, Status, transactions
-from comity.checkers.models import IMPLIES, TRANSACTIONAL, weaker_than
+from comity.checkers.models import IMPLIES, TRANSACTIONAL_MODELS, weaker_than
 
 TRANSACTIONS = 10_000
 BOTH = ("list-append", "rw-register")
@@ -130,7 +130,7 @@ def check_valid_then_violated(model: str, data_type: str, count: int, seed: int)
     found = transactions.check(store.history(), data_type, Limits())
     for weaker in weaker_than(model):
         assert found.models[weaker] is Status.VALID, (weaker, found.statistics)
-    for stronger in TRANSACTIONAL:
+    for stronger in TRANSACTIONAL_MODELS:
         # Without predicate reads, repeatable read is equivalent to serializability.
         if model in IMPLIES[stronger] and model != "repeatable-read":
             assert found.models[stronger] is Status.VIOLATION, stronger
@@ -147,7 +147,7 @@ def check_valid_then_violated(model: str, data_type: str, count: int, seed: int)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("model", "data_type"), [(model, BOTH[place % 2]) for place, model in enumerate(TRANSACTIONAL)]
+    ("model", "data_type"), [(model, BOTH[place % 2]) for place, model in enumerate(TRANSACTIONAL_MODELS)]
 )
 def test_store_satisfies_exactly_its_level_and_injected_anomaly_is_located(
     model: str, data_type: str
@@ -156,7 +156,7 @@ def test_store_satisfies_exactly_its_level_and_injected_anomaly_is_located(
 
 
 @pytest.mark.parametrize(
-    ("model", "data_type"), [(model, BOTH[1 - place % 2]) for place, model in enumerate(TRANSACTIONAL)]
+    ("model", "data_type"), [(model, BOTH[1 - place % 2]) for place, model in enumerate(TRANSACTIONAL_MODELS)]
 )
 def test_store_verdicts_hold_on_smaller_history_of_other_data_type(model: str, data_type: str) -> None:
     check_valid_then_violated(model, data_type, TRANSACTIONS // 20, 2)
@@ -165,7 +165,7 @@ def test_store_verdicts_hold_on_smaller_history_of_other_data_type(model: str, d
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(3, 8))
 @pytest.mark.parametrize("data_type", BOTH)
-@pytest.mark.parametrize("model", TRANSACTIONAL)
+@pytest.mark.parametrize("model", TRANSACTIONAL_MODELS)
 def test_store_verdicts_hold_for_more_seeds_and_both_data_types(
     model: str, data_type: str, seed: int
 ) -> None:

@@ -10,13 +10,13 @@ from tests.unit.checkers.transactions.brute_force import holds
 from tests.unit.checkers.transactions.random_transactions import random_history
 
 from comity.checkers import Event, EventType, History, Limits, Status, transactions
-from comity.checkers.models import TRANSACTIONAL, weaker_than
+from comity.checkers.models import TRANSACTIONAL_MODELS, weaker_than
 
 
 def agree(seed: int, data_type: str) -> None:
     history = random_history(random.Random(seed), data_type)
     found = transactions.check(history, data_type, Limits())
-    for model in TRANSACTIONAL:
+    for model in TRANSACTIONAL_MODELS:
         expected = Status.VALID if holds(model, history, data_type) else Status.VIOLATION
         explanations = [verdict.explanation for verdict in found.anomalies]
         assert found.models[model] is expected, (seed, model, explanations)

@@ -7,7 +7,7 @@ import re
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node.clients.wording import REWORDED, reworded, reworded_within
+from comity.node.clients.wording import REWORDED_ERRORS, reworded, reworded_within
 from comity.node.dispatch import proxy_server
 from comity.node.runtime import errors
 from comity.store.command_table import INTERNAL
@@ -16,7 +16,7 @@ OK = b"+OK\r\n"
 GROUP_NAME = re.compile(rb"\bh:\d+")
 
 
-@pytest.mark.parametrize("frozen", REWORDED)
+@pytest.mark.parametrize("frozen", REWORDED_ERRORS)
 def test_rewording_keeps_the_error_code_and_fills_every_placeholder(frozen: bytes) -> None:
     text = frozen.removeprefix(b"-").removesuffix(b"\r\n").replace(b"%d", b"7").replace(b"%b", b"orders")
     old = b"-%b\r\n" % text

@@ -71,7 +71,7 @@ def test_single_element_edits_build_the_same_nodes_as_general_ones(inline_limit,
 
 @pytest.mark.parametrize("seed", range(10))
 def test_due_entries_are_taken_in_order_from_memory_flush_and_engine(seed, monkeypatch):
-    monkeypatch.setattr(expiry, "READ_AHEAD", 5)
+    monkeypatch.setattr(expiry, "READ_AHEAD_ENTRIES", 5)
     chooser, engine, prefix = random.Random(seed), MemoryEngine(), layout.generation_prefix(1, 2)
     family = layout.family_prefix(prefix, layout.FAMILY_EXPIRY)
     index = expiry.ExpiryIndex(engine, prefix)

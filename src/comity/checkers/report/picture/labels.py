@@ -13,14 +13,14 @@ CHARACTER_WIDTH = 7.85
 PADDING = 12.0
 LINE_CHARACTERS = 26
 """The length at which a transaction's label wraps."""
-NARROW_CHARACTERS = 16
+NARROW_LINE_CHARACTERS = 16
 """Replaces `LINE_CHARACTERS` as the line length of a transaction's label in a picture that is too wide."""
 MAX_LINES = 3
 VALUE_CHARACTERS = 20
 NAME_CHARACTERS = 16
 READS = frozenset({"read", "get", "r", "GET"})
 
-_SHOWS_NIL_RESULT = READS | {"dequeue", "pop", "poll"}
+_OPERATIONS_SHOWING_NIL = READS | {"dequeue", "pop", "poll"}
 """Operations for which a nil result is meaningful and so is shown."""
 _NARROW_GLYPHS = frozenset("ijl.,:;'|!()[]- ftr")
 _WIDE_GLYPHS = frozenset("mwMW@→")
@@ -34,7 +34,7 @@ def label_of(o: Operation, narrow: bool) -> list[str]:
         return _lines([_step(step, ok) for step in steps] or ["txn"], narrow)
     first = shortened(o.f, NAME_CHARACTERS) + ("" if o.key is None else f" {_value(o.key)}")
     parts = [] if o.value is None else [_value(o.value)]
-    shows_result = o.f in _SHOWS_NIL_RESULT if o.result is None else o.result != o.value
+    shows_result = o.f in _OPERATIONS_SHOWING_NIL if o.result is None else o.result != o.value
     if ok and shows_result:
         parts.append(f"→ {_value(o.result)}")
     joined = " ".join(parts)
@@ -84,7 +84,7 @@ def _step(step: Any, ok: bool) -> str:
 
 def _lines(pieces: list[str], narrow: bool) -> list[str]:
     """Wrap `pieces` into at most `MAX_LINES` lines, ending with an ellipsis if some do not fit."""
-    max_characters = NARROW_CHARACTERS if narrow else LINE_CHARACTERS
+    max_characters = NARROW_LINE_CHARACTERS if narrow else LINE_CHARACTERS
     lines: list[str] = []
     for piece in pieces:
         if lines and _columns_of(lines[-1]) + 2 + _columns_of(piece) <= max_characters:

@@ -11,7 +11,7 @@ from comity.checkers.analysis import Analysis
 from comity.checkers.datatypes import TRANSACTION_TYPES, data_type_named
 from comity.checkers.errors import CheckerError
 from comity.checkers.history import Event, History, Operation, Outcome
-from comity.checkers.models import MODELS, SINGLE_OBJECT, weaker_than
+from comity.checkers.models import MODELS, SINGLE_OBJECT_MODELS, weaker_than
 from comity.checkers.report.picture.labels import READS
 from comity.checkers.report.picture.order import order_of
 from comity.checkers.semantics import Semantics
@@ -21,7 +21,7 @@ MAX_OPERATIONS = 36
 """Maximum operations in a picture. For a longer history, the witness and its neighbours are drawn."""
 NEIGHBOURS = 8
 """Number of nearby operations drawn with the witness of a long history."""
-WITNESS_TAIL = 10
+WITNESS_TAIL_OPERATIONS = 10
 """Number of operations drawn from the end of a long witness."""
 MAX_FAULTS = 6
 
@@ -89,14 +89,14 @@ class Selection:
         """Return the indices of the operations to mark as impossible to order.
 
         If a violation names none and has no cycle, they are guessed from its witness. For a model in
-        `SINGLE_OBJECT`, that is the last ok read. For any other model, it is the ok operations, provided that
-        the witness also has failed or indeterminate ones.
+        `SINGLE_OBJECT_MODELS`, that is the last ok read. For any other model, it is the ok operations,
+        provided that the witness also has failed or indeterminate ones.
         """
         verdict = self.verdict
         if verdict is None or not self.violation or self.cycle or verdict.stuck:
             return {o.index for o in verdict.stuck} if verdict is not None else set()
         answered = [o for o in verdict.witness if o.outcome is Outcome.OK]
-        if verdict.model in SINGLE_OBJECT:
+        if verdict.model in SINGLE_OBJECT_MODELS:
             reads = [o for o in answered if o.f in READS]
             return {max(reads, key=lambda o: o.invoked).index} if reads else set()
         aborted = len(answered) < len(verdict.witness)
@@ -116,8 +116,8 @@ class Selection:
             stuck = [whole[index] for index in self.stuck]
             wanted = {(o.key, o.result) for o in stuck if o.f in READS}
             writes = (o.index for o in verdict.witness if o.f not in READS and (o.key, o.value) in wanted)
-            last = [o.index for o in verdict.witness[-WITNESS_TAIL:]]
-            about = [*self.stuck, *itertools.islice(writes, WITNESS_TAIL), *last]
+            last = [o.index for o in verdict.witness[-WITNESS_TAIL_OPERATIONS:]]
+            about = [*self.stuck, *itertools.islice(writes, WITNESS_TAIL_OPERATIONS), *last]
         return [whole[index] for index in list(dict.fromkeys(about))[:MAX_OPERATIONS]]
 
     def _choose_operations(self) -> list[Operation]:

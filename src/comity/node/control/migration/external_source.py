@@ -65,7 +65,9 @@ class ExternalSource(MigrationSource):
         the rows that mark changed keys.
         """
         self._marker_scan_epoch = -1
-        """The confirmed fencing epoch when the last scan for changed keys began; -1 before the first."""
+        """The value of `_fenced_epoch` when the latest scan for changed keys began, or -1 if none has begun.
+        If it equals `_freeze_version`, writes were already fenced off, so that scan misses no change.
+        """
         self._keys_to_read: dict[bytes, None] = {}
         self._markers_to_delete: list[Row] = []
         self._ready_copies: KeyCopies = []

@@ -14,7 +14,7 @@ LATENCY_DIVISOR = 4
 `MIN_LINGER_NS` and at most `MAX_LINGER_NS`.
 """
 MIN_LINGER_NS, MAX_LINGER_NS = MILLISECOND_NS // 10, 5 * MILLISECOND_NS
-MAX_BACKOFF = 64
+MAX_BACKOFF_BATCHES = 64
 """The maximum number of batches for which lingering is skipped after it has timed out."""
 
 
@@ -76,4 +76,6 @@ class BatchLinger:
             self.until_ns, self._backoff_batches = NEVER, 0
         elif now_ns >= self.until_ns:
             self.until_ns = NEVER
-            self._batches_to_skip = self._backoff_batches = min(2 * self._backoff_batches + 1, MAX_BACKOFF)
+            self._batches_to_skip = self._backoff_batches = min(
+                2 * self._backoff_batches + 1, MAX_BACKOFF_BATCHES
+            )

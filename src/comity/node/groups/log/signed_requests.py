@@ -24,7 +24,7 @@ REPLY_CACHE_BYTES, CACHE_ENTRY_OVERHEAD_BYTES = 64 << 20, 1024
 """The size limit of the reply cache, and the overhead that is counted for each entry. The same limit applies
 to the requests that wait for verification.
 """
-MAX_UNVERIFIED = 4 * MAX_BLOCK_REQUESTS
+MAX_UNVERIFIED_REQUESTS = 4 * MAX_BLOCK_REQUESTS
 """The limit on the number of requests that wait for verification."""
 INVALID_SIGNATURE_REPLY = (
     b"-NOPERM this order is not signed by a client of the charter in force: see comity charter show\r\n"
@@ -70,7 +70,7 @@ class SignedRequests:
     def submit(self, run: ClientRequest, request: Request) -> None:
         """Queue a client's signed request for verification, or reject it if the queue is full."""
         size = sum([len(each.payload) for _, each in self.unverified_requests])
-        if len(self.unverified_requests) >= MAX_UNVERIFIED or size > REPLY_CACHE_BYTES:
+        if len(self.unverified_requests) >= MAX_UNVERIFIED_REQUESTS or size > REPLY_CACHE_BYTES:
             self.clients.deliver_error([run], OVERLOADED)
             return
         self.unverified_requests.append((run, request))

@@ -16,9 +16,9 @@ from comity.store.scripts.libraries import decode_dump
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, Program, sha_of
 
 SCRIPT_TIMEOUT_MS = 300_000
-WITHOUT_EFFECT = frozenset({b"PING", b"PUBLISH", b"SPUBLISH", b"REPLCONF", b"XCFGSET"})
+COMMANDS_WITHOUT_EFFECT = frozenset({b"PING", b"PUBLISH", b"SPUBLISH", b"REPLCONF", b"XCFGSET"})
 """Commands that change nothing that comity stores."""
-STORE_IN_LAST_KEY = frozenset({b"SORT", b"GEORADIUS", b"GEORADIUSBYMEMBER", b"COPY"})
+COMMANDS_WRITING_LATER_KEYS = frozenset({b"SORT", b"GEORADIUS", b"GEORADIUSBYMEMBER", b"COPY"})
 """Commands that only read their first key, and write any later one."""
 UNSUPPORTED = b"-ERR the command is not supported\r\n"
 
@@ -61,7 +61,7 @@ class Replay:
                 self.store.database(self._selected_database), args, start_ms
             ),
             b"RESTORE-ASKING": lambda args: self._run([b"RESTORE", *args[1:]]),
-            **dict.fromkeys(WITHOUT_EFFECT, lambda _: OK),
+            **dict.fromkeys(COMMANDS_WITHOUT_EFFECT, lambda _: OK),
         }
         """The commands that need other treatment than plain execution in the selected database."""
 
@@ -94,7 +94,7 @@ class Replay:
         if "write" not in entry.flags or not arity_fits(entry, len(args)):
             return []
         keys = keys_of(entry, args)
-        if args[0] in STORE_IN_LAST_KEY:
+        if args[0] in COMMANDS_WRITING_LATER_KEYS:
             return keys[1:]
         return keys[:1] if args[0].endswith((b"STORE", b"BITOP", b"PFMERGE")) else keys
 

@@ -10,7 +10,7 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
 from comity.store.types.elements import (
-    MAX_ELEMENT_BYTES,
+    MAX_TOTAL_ELEMENT_BYTES,
     TOO_LONG,
     array_reply,
     charge_returned_element,
@@ -106,8 +106,8 @@ def pop_one(ctx: CommandContext, key: bytes, value: Value, lowest: bool) -> Scor
     members, order = value.trees
     place = order.outermost_key(lowest)
     member = place[SCORE_BYTES:]
-    if len(place) > MAX_ELEMENT_BYTES:
-        raise CommandError(TOO_LONG % MAX_ELEMENT_BYTES)
+    if len(place) > MAX_TOTAL_ELEMENT_BYTES:
+        raise CommandError(TOO_LONG % MAX_TOTAL_ELEMENT_BYTES)
     charge_returned_element(ctx, member)
     if len(order) == 1:
         ctx.delete(key)

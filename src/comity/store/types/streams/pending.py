@@ -29,7 +29,7 @@ from comity.store.types.streams.state import (
 )
 from comity.store.values.value import STREAM, Value
 
-MAX_CLAIMED = 10_000
+MAX_CLAIMED_ENTRIES = 10_000
 """The most entries that one XAUTOCLAIM claims. Its cursor lets the client continue."""
 SCAN_FACTOR = 10
 """XAUTOCLAIM scans at most this many times COUNT entries."""
@@ -194,7 +194,7 @@ def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
             count = integer_at_least(args[at], b"ERR COUNT must be > 0", minimum=1)
             if count > MAX_COUNT:
                 raise CommandError(b"ERR COUNT must be > 0")
-            count = min(count, MAX_CLAIMED)
+            count = min(count, MAX_CLAIMED_ENTRIES)
         else:
             raise syntax_error()
         at += 1

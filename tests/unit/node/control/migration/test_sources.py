@@ -62,7 +62,7 @@ def test_stalled_migration_buffers_only_the_names_of_written_keys(
         assert len(cursor._flushed_changes) <= migration_cursor.MAX_QUEUED_FLUSHES
     found = {key for key, _ in cursor.next(512)} | {key for key, _ in cursor.next(512)}
     assert found == {b"k:%d" % number for number in range(20)}
-    monkeypatch.setattr(migration_cursor, "MAX_BACKLOG", -100)
+    monkeypatch.setattr(migration_cursor, "MAX_EXTRA_BACKLOG_KEYS", -100)
     for _ in range(4):
         cursor.on_flush()
     assert cursor.tracking_lost
