@@ -54,7 +54,9 @@ class TopologyRefresher:
         self._polls_latency = loads
         self._lock = threading.Lock()
         self._closed = threading.Event()
-        """Set to stop the current thread, and while no thread is running."""
+        """The refresh thread's stop signal. It stays set while no thread is running; `start` creates a new
+        event for each thread.
+        """
         self._closed.set()
 
     def start(self) -> None:

@@ -16,7 +16,7 @@ _TLS = "`comity init` and the setting secrets"
 _USERS = "`comity user add`"
 _LOGS = "not needed, because the log goes to standard error"
 _SUPERVISOR = "use a service manager"
-_EQUIVALENTS = {
+_ADVICE_BY_REDIS_DIRECTIVE = {
     "dir": 'data = "{}"',
     "maxclients": "bounds.connections = {}",
     "loglevel": "the setting log_level",
@@ -87,7 +87,7 @@ def _redis_equivalents(text: str) -> list[str]:
     """Return what replaces the directives of a redis.conf, or nothing if `text` is not one."""
     found = {name.lower(): value.strip().strip("\"'")[:200] for name, value in re.findall(_DIRECTIVE, text)}
     has_assignments = re.search(r"(?m)^[ \t]*[\w.-]+[ \t]*=", text)
-    if has_assignments or found.keys().isdisjoint({*_EQUIVALENTS, *_OTHER_DIRECTIVES}):
+    if has_assignments or found.keys().isdisjoint({*_ADVICE_BY_REDIS_DIRECTIVE, *_OTHER_DIRECTIVES}):
         return []
     directives: dict[str, list[str]] = {}
     if listening := [name for name in ("bind", "port") if name in found]:
@@ -95,9 +95,9 @@ def _redis_equivalents(text: str) -> list[str]:
         host = f"[{host}]" if ":" in host else host
         directives[f'redis = "{host}:{found.pop("port", "6379")}"'] = listening
     for name, value in found.items():
-        if name in _EQUIVALENTS:
-            directives.setdefault(_EQUIVALENTS[name].format(value or '""'), []).append(name)
-    if others := [name for name in found if name not in _EQUIVALENTS]:
+        if name in _ADVICE_BY_REDIS_DIRECTIVE:
+            directives.setdefault(_ADVICE_BY_REDIS_DIRECTIVE[name].format(value or '""'), []).append(name)
+    if others := [name for name in found if name not in _ADVICE_BY_REDIS_DIRECTIVE]:
         more = len(others) - MAX_LISTED_DIRECTIVES
         listed = others[:MAX_LISTED_DIRECTIVES] + ([f"{more} more"] if more > 0 else [])
         directives["see docs/reference/configuration.md"] = listed

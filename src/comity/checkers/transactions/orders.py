@@ -47,8 +47,9 @@ class LimitReached(Exception):
 
 
 class _Pair(NamedTuple):
-    """Two writers of one key, with `first`'s version ordered before `second`'s. `ROOT`, the writer of the
-    last version of known order, is always first.
+    """Two transactions that wrote the same key, with `first`'s write ordered before `second`'s. `first` may
+    be `ROOT`, a placeholder for the writer of the version that precedes all the key's unordered versions;
+    `second` never is.
     """
 
     group: int

@@ -158,7 +158,9 @@ class NestedNodeCommands(Commands):
 
 
 class _AfterCommit:
-    """The node commands that one transaction still has to run, and the replies of its commands."""
+    """Runs a transaction's node-local commands (such as PUBLISH or CONFIG SET) after it commits, and inserts
+    their replies into the reply to EXEC.
+    """
 
     def __init__(
         self,

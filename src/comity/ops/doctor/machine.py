@@ -22,7 +22,7 @@ from comity.server.replacement import DAMAGED_DIR_PREFIX, read_replacement
 MAX_FSYNC_SAMPLES = 50
 FSYNC_TEST_S = 1.0
 SLOW_SYNC_MS = 10.0
-LARGE_LOG_BYTES = 100_000_000
+LOG_FILE_WARNING_BYTES = 100_000_000
 VOLATILE_FILE_SYSTEMS = ("tmpfs", "ramfs", "overlay")
 """File systems that lose their data when the machine or container stops."""
 
@@ -131,5 +131,5 @@ def check_leftovers(directory: Path, rebuild: str, members: Collection[int]) -> 
 def check_log_sizes(data: Path) -> Iterator[Finding]:
     """Report large log files, which `comity up` never rotates."""
     for path in sorted(data.glob("*.log")):
-        if (size := path.stat().st_size) > LARGE_LOG_BYTES:
+        if (size := path.stat().st_size) > LOG_FILE_WARNING_BYTES:
             yield Finding(WARNING, "leftovers", f"{path} has {size / 1e6:.0f} MB", f"truncate -s 0 {path}")

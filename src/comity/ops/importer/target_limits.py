@@ -6,7 +6,7 @@ from comity.ops.importer.connection import BulkConnection, Command, is_error
 from comity.store.limits import MAX_STRING_BYTES
 
 MAX_VALUE_BYTES_BY_MODE = {"paxos": 16 << 20, "quorum": 16 << 20, "gossip": 4 << 20}
-"""The size limit of a value, for the replication modes that have their own."""
+"""The fixed value size limits of the paxos, quorum and gossip modes."""
 WRITES_BY_MODE = {
     "quorum": {b"SET", b"DEL"},
     "gossip": {b"SET", b"DEL", b"HSET", b"SADD", b"ZADD", b"PEXPIREAT"},

@@ -418,7 +418,9 @@ class ChainCore(LoggedCore):
 
     @property
     def caught_up(self) -> tuple[NodeId, ...]:
-        """The joining nodes that hold every committed entry and are required for further commits."""
+        """The joining nodes that have every committed entry, and whose acknowledgement every further commit
+        waits for.
+        """
         return self.reported_caught_up
 
     # -- reads, at any replica (CRAQ 2.3)

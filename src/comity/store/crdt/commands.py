@@ -28,7 +28,7 @@ from comity.store.values.value import Kind, Value
 Write = Callable[[Change, bytes | None, bytes, int], None]
 """Applies a handler's `put` to a CRDT, given (change, old string, new string, new expiry time)."""
 
-_SECOND_KEY_ERROR = b"ERR a gossip keyspace executes multi-key commands one key at a time"
+_MULTIPLE_KEYS_ERROR = b"ERR a gossip keyspace executes multi-key commands one key at a time"
 _NOT_A_READ_ERROR = b"ERR '%b' is not a read"
 
 
@@ -293,7 +293,7 @@ class CrdtContext:
         if self._key is None:
             self._key = key
         elif key != self._key:
-            raise CommandError(_SECOND_KEY_ERROR)
+            raise CommandError(_MULTIPLE_KEYS_ERROR)
         if self._cached_visible_value is None:
             self._cached_visible_value = (visible(self.changes.current_cells(), self.now_ms),)
         seen = self._cached_visible_value[0]

@@ -127,7 +127,9 @@ class FetchedKeys(CommandContext):
         return ABSENT
 
     def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
-        """Yield nothing, because the full key set of several groups is not known here."""
+        """Yield nothing: this view holds only the keys fetched for the script, so it cannot list the
+        database.
+        """
         return iter(())
 
 
