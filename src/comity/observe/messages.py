@@ -125,6 +125,9 @@ MESSAGES = {
     "traces failed to be sent": "Could not export traces",
     "transaction left undecided": "Resolving an in-doubt transaction",
     "user cannot be read, and may do nothing": "Invalid ACL rules; denying all commands to this user",
+    "users file is not stored until the upgrade is finalized": (
+        "The users file needs a newer cluster format; until then it applies only on nodes that have it"
+    ),
     "view": "Changing the replica configuration",
 }
 

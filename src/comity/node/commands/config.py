@@ -23,6 +23,8 @@ from comity.node.runtime.dynamic_config import (
     SETTINGS,
     SettingError,
     parse_setting,
+    required_format,
+    resolve_aliases,
     setting_of,
 )
 from comity.node.runtime.errors import FORMAT_TOO_OLD
@@ -102,13 +104,12 @@ class ConfigCommands(Commands):
 
     def _describe(self) -> bytes:
         catalogue, found = self.updates.control.catalogue, {}
-        for name in sorted({*SETTINGS, *catalogue.settings}):
+        stored = resolve_aliases(catalogue.settings)
+        for name in sorted({*SETTINGS, *stored}):
             setting = SETTINGS.get(name.rpartition(":")[2])
-            if setting is not None and (
-                name.encode() not in encodings.IGNORED_SETTINGS or name in catalogue.settings
-            ):
+            if setting is not None and (name.encode() not in encodings.IGNORED_SETTINGS or name in stored):
                 found[name] = {
-                    "value": catalogue.settings.get(name, setting.default),
+                    "value": stored.get(name, setting.default),
                     "default": setting.default,
                     "exceptions": {
                         node: values[name]
@@ -171,6 +172,9 @@ class ConfigCommands(Commands):
         """
         wanted: dict[str, str | None] = {}
         for word, value in pairs:
+            if undoes and (alias := word.decode()) in SETTING_ALIASES:
+                wanted[alias] = None if value is None else value.decode()  # As an older release stored it.
+                continue
             try:
                 name, text = parse_setting(word.decode(), None if value is None else value.decode())
                 if name in wanted:
@@ -191,6 +195,8 @@ class ConfigCommands(Commands):
                 return resp.error(
                     f"ERR CONFIG SET failed (possibly related to argument '{printable(word)}') - {reason}"
                 )
+        if not undoes:
+            wanted |= {alias: None for alias, name in SETTING_ALIASES.items() if name in wanted}
         return self._store_settings(connection, node, wanted, undoes)
 
     def _check_scope(self, name: str, node: int, text: str | None) -> None:
@@ -241,5 +247,5 @@ class ConfigCommands(Commands):
             lambda catalogue: with_revision(catalogue, revision, unrecorded),
             "the configuration change",
             lambda catalogue: not differing_settings(catalogue, node, wanted),
-            since=max([min_format, *(setting_of(name).since for name in wanted)]),
+            since=max([min_format, *(required_format(name, text) for name, text in wanted.items())]),
         )

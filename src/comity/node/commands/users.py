@@ -19,6 +19,7 @@ from comity.node.control.join_tokens import hash_token
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.security import tokens, users
 from comity.security.rights import COMMAND, DATABASE, Denial
+from comity.security.rule_formats import rule_needing_format_9
 from comity.security.users import DEFAULT_USER, RuleError, Selector, User
 from comity.store import replies
 from comity.store.categories import CATEGORIES
@@ -181,8 +182,6 @@ class UserCommands(Commands):
             return replies.error(f"ERR {error}".encode("utf-8", "replace"))
         if len(found) > MAX_USERS or sum(map(len, found.values())) > MAX_TOTAL_RULE_BYTES:
             return resp.error(f"ERR the limit is {MAX_USERS} users and {MAX_TOTAL_RULE_BYTES} bytes of rules")
-        if self.context.format < WITH_DATABASES and users.restricts_databases(users.read(found[name])):
-            return resp.error(f"ERR a rule on databases {REQUIRES_FINALIZE}")
         if not _has_admin(found):
             return NO_ADMIN_LEFT
         return self._change_users(
@@ -229,6 +228,12 @@ class UserCommands(Commands):
 
         That requires the users in `present` to have the given rules, and those in `deleted` to be gone.
         """
+        if self.context.format < WITH_DATABASES:
+            # The first change also stores the users of the startup configuration.
+            current = self.updates.control.catalogue
+            changed = [rules for name, rules in wanted(current).items() if current.users.get(name) != rules]
+            if rule := rule_needing_format_9(changed):
+                return resp.error(f"ERR {rule} {REQUIRES_FINALIZE}")
 
         def edit(catalogue: Catalogue) -> Catalogue:
             try:

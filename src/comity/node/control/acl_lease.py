@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from comity.formats.versions import FIRST, WITH_DATABASES
 from comity.keyspaces.catalogue import with_users
 from comity.node.auth.acl import AccessControl
 from comity.node.control.metadata_group import MetadataGroup
@@ -18,6 +19,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Outcome, ReadAt
+from comity.security.rule_formats import rule_needing_format_9
 
 LEASE_NS = 2500 * MILLISECOND_NS
 LEASE_EXPIRY_WAIT_NS = 3000 * MILLISECOND_NS
@@ -38,6 +40,7 @@ class AclLease:
     def __post_init__(self) -> None:
         self.deadline_ns = NEVER
         """The time of the next renewal attempt, or of the next proposal of the initial users."""
+        self._has_reported_withheld_users = False
         self._request_id = 0
         self._requested_ns = 0
         """When the latest renewal was requested. Its lease counts from then."""
@@ -85,13 +88,20 @@ class AclLease:
 
     def _propose_initial_users(self) -> None:
         """Propose the configured users as the cluster's initial users, if this node is the metadata
-        leader.
+        leader. Users that an older release cannot parse wait until the upgrade is finalized.
         """
         self.deadline_ns = self.context.now_ns + REQUEST_TIMEOUT_NS
-        if self.metadata.ready and self.metadata.is_leader:
-            self.metadata.propose(
-                with_users(self.metadata.catalogue, self.metadata.initial_users), lambda _: None
-            )
+        if not (self.metadata.ready and self.metadata.is_leader):
+            return
+        initial_users = self.metadata.initial_users
+        if self.context.format >= WITH_DATABASES or not (
+            rule := rule_needing_format_9(initial_users.values())
+        ):
+            self.metadata.propose(with_users(self.metadata.catalogue, initial_users), lambda _: None)
+        elif self.context.format > FIRST and not self._has_reported_withheld_users:
+            # A new cluster has the first format only until it has chosen one.
+            self._has_reported_withheld_users = True
+            self.context.log_event("users file is not stored until the upgrade is finalized", reason=rule)
 
     def _on_read_index(self, outcome: Outcome) -> None:
         if isinstance(outcome, ReadAt):

@@ -23,6 +23,7 @@ from comity.values.scalars import InvalidValueError, parse_boolean, parse_size
 
 MAX_VALUE_LENGTH = 256
 MAX_DATABASES = 1000
+MAX_SCRIPT_MS_BEFORE_FORMAT_9 = 60_000
 MAX_MEMORY_BYTES = 10**18 << 30
 ALL_EVENT_CLASSES = "g$lshzxetd"
 """The keyspace event classes that `A` stands for in `notify-keyspace-events`."""
@@ -385,6 +386,20 @@ SETTING_ALIASES = {"lua-time-limit": "busy-reply-threshold"}
 """The current name of each setting that Redis has renamed."""
 
 
+def resolve_aliases(stored: Mapping[str, str]) -> dict[str, str]:
+    """Return stored settings under their current names, which take precedence over the aliases.
+
+    Older releases stored any text under either name, so an invalid value is left out.
+    """
+    resolved = dict(stored)
+    for alias, name in SETTING_ALIASES.items():
+        for text in (resolved.pop(alias, None), resolved.pop(name, None)):
+            if text is not None:
+                with suppress(SettingError):
+                    resolved[name] = SETTINGS[name].parse(text)
+    return resolved
+
+
 class DynamicConfig:
     """The current values of the run-time settings on one node."""
 
@@ -400,6 +415,7 @@ class DynamicConfig:
 
     def update(self, given: Mapping[str, str]) -> bool:
         """Replace the explicitly set values. If they differ, notify the watchers and return True."""
+        given = resolve_aliases(given)
         if given == self.overrides:
             return False
         self.overrides = given
@@ -420,8 +436,15 @@ class DynamicConfig:
 
 
 def setting_of(name: str) -> Setting:
-    """Return the definition for a canonical setting name, which may have a keyspace prefix."""
-    return SETTINGS[name.rpartition(":")[2]]
+    """Return the definition for a stored setting name, which may have a keyspace prefix."""
+    return SETTINGS[SETTING_ALIASES.get(name, name).rpartition(":")[2]]
+
+
+def required_format(name: str, text: str | None) -> int:
+    """Return the cluster format version that is needed to store a canonical value, or None, in a setting."""
+    if name == "comity-script-milliseconds" and int(text or 0) > MAX_SCRIPT_MS_BEFORE_FORMAT_9:
+        return WITH_DATABASES
+    return setting_of(name).since
 
 
 def parse_setting(name: str, text: str | None) -> tuple[str, str | None]:
