@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
+from comity.formats.versions import WITH_DATABASES
 from comity.store.command import Command
 from comity.store.commands import (
     access,
@@ -47,6 +48,7 @@ from comity.store.types import (
     streams,
     strings,
 )
+from comity.store.types.streams.read_options import streams_position
 
 __all__ = [
     "INTERNAL",
@@ -167,8 +169,10 @@ def nested_command(args: list[bytes]) -> list[bytes]:
     return []
 
 
-def keys_of(entry: Command, args: list[bytes]) -> list[bytes]:
-    """Return the keys among a command's arguments."""
+def keys_of(entry: Command, args: list[bytes], cluster_format: int = WITH_DATABASES) -> list[bytes]:
+    """Return the keys among a command's arguments. Pass a log entry's format if its outcome depends on them:
+    before format 9, a consumer or group named `streams` was taken for the keyword.
+    """
     if entry.name in SINGLE_KEY_COMMANDS:
         return args[1:2]
     if not entry.first_key:
@@ -181,7 +185,9 @@ def keys_of(entry: Command, args: list[bytes]) -> list[bytes]:
             *args[counted + 1 : counted + 1 + count * entry.step : entry.step],
         ]
     if "streams" in entry.flags:
-        at = next((at for at, word in enumerate(args) if word.upper() == b"STREAMS"), len(args)) + 1
+        at = streams_position(args) + 1
+        if cluster_format < WITH_DATABASES:
+            at = next((at for at, word in enumerate(args) if word.upper() == b"STREAMS"), len(args)) + 1
         return args[at : at + (len(args) - at) // 2]
     if "stores" in entry.flags:
         return [args[entry.first_key], *_store_destination(args)]

@@ -89,6 +89,7 @@ class CommandContext(WriteBackCache):
         "has_fixed_format",
         "index",
         "inside_client_once",
+        "inside_effects",
         "keys",
         "keys_in",
         "last_deletion_by_bucket",
@@ -143,6 +144,8 @@ class CommandContext(WriteBackCache):
         self.generated_bytes = 0
         self.scanned_count = 0
         self.read_counters: Counters = (0, 0, 0)
+        self.inside_effects = False
+        """Whether the commands have already succeeded in a speculative run, possibly in an older format."""
         self.inside_client_once = False
         self.ordered_index: OrderedIndex | None = None
         """The keys in byte order. Maintained only in range-partitioned keyspaces."""
@@ -156,7 +159,7 @@ class CommandContext(WriteBackCache):
         self.null = b"$-1\r\n"
         self.null_array = b"*-1\r\n"
         self.execute: Callable[[CommandContext, list[bytes]], bytes]
-        self.keys_in: Callable[[list[bytes]], list[bytes]]
+        self.keys_in: Callable[[list[bytes], int], list[bytes]]
         """Returns the keys of a command."""
         self.flush_all: Callable[[], None]
         self.speculate: Callable[[CommandContext, Sequence[list[bytes] | bytes], int, int], Any]

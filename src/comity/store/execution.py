@@ -223,10 +223,10 @@ def execute_nested(ctx: CommandContext, args: list[bytes]) -> bytes:
     return answer
 
 
-def keys_in(args: list[bytes]) -> list[bytes]:
-    """Return the keys of a command. An unknown or malformed command has none."""
+def keys_in(args: list[bytes], cluster_format: int) -> list[bytes]:
+    """Return the keys of a logged command. An unknown or malformed command has none."""
     entry = find(args[0])
-    return keys_of(entry, args) if entry is not None and arity_fits(entry, len(args)) else []
+    return keys_of(entry, args, cluster_format) if entry is not None and arity_fits(entry, len(args)) else []
 
 
 def _wrong_arity(args: list[bytes]) -> bytes:

@@ -280,7 +280,7 @@ class StateMachine:
             replies = FROZEN
         elif batch.refusals < row.rejected_batches:
             replies = LOCKED
-        elif context.txns.votes and touches_locked(context.txns, batch):
+        elif context.txns.votes and touches_locked(context.txns, batch, context.format):
             row.rejected_batches += 1
             replies = LOCKED
         else:

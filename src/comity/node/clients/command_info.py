@@ -6,6 +6,7 @@ from comity.formats.versions import FIRST, REQUIRES_FINALIZE
 from comity.store.command import RANGE_SCAN_TIP
 from comity.store.command_table import TABLE, Command
 from comity.store.commands.objects import NODE_MEMORY_SUBCOMMANDS
+from comity.store.types.streams.read_options import option_value
 
 LOCAL = 0
 LOG = 1
@@ -106,7 +107,7 @@ class CommandInfo:
         """Return whether a command with the `blocking` flag may block with these arguments. XREAD, for
         example, blocks only with BLOCK.
         """
-        return self.command.timeout_at != 0 or any(word.upper() == b"BLOCK" for word in args[1:8])
+        return self.command.timeout_at != 0 or option_value(args, b"BLOCK") is not None
 
     def is_node_subcommand(self, args: list[bytes]) -> bool:
         """Return whether the arguments name one of `node_subcommands`."""

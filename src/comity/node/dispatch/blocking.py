@@ -17,7 +17,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from heapq import heappop, heappush
-from itertools import takewhile
 
 import msgspec
 
@@ -37,6 +36,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
 from comity.store.command_table import keys_of
 from comity.store.types.blocking import timeout_ms
+from comity.store.types.streams.read_options import option_value, streams_position
 
 NULL_REPLIES = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 """The null replies with which a blocking command reports that it found nothing."""
@@ -387,8 +387,7 @@ def _wait_class(info: CommandInfo, args: list[bytes]) -> bytes:
 
 def _claims_idle_entries(waiter: Waiter) -> bool:
     """Return whether this is an XREADGROUP with CLAIM, which can succeed through the passing of time."""
-    options = takewhile(b"STREAMS".__ne__, (word.upper() for word in waiter.args[4:]))
-    return waiter.request.info.name == "xreadgroup" and b"CLAIM" in options
+    return waiter.request.info.name == "xreadgroup" and option_value(waiter.args, b"CLAIM") is not None
 
 
 def _last_ids_command(args: list[bytes]) -> list[bytes]:
@@ -403,6 +402,5 @@ def _last_ids_command(args: list[bytes]) -> list[bytes]:
 
 def _first_stream_id_position(args: list[bytes]) -> int:
     """Return the position of the first stream ID in the arguments of XREAD."""
-    words = [word.upper() for word in args]
-    start = words.index(b"STREAMS") + 1 if b"STREAMS" in words else len(args)
+    start = min(streams_position(args) + 1, len(args))
     return start + (len(args) - start) // 2

@@ -37,7 +37,7 @@ from comity.store.commands import excerpts, migration, two_phase
 from comity.store.commands.databases import names_database
 from comity.store.commands.transfers import DEPART
 from comity.store.scripts.database_overlay import DatabaseOverlay, parse_transfer
-from comity.store.scripts.effects import Read
+from comity.store.scripts.effects import Read, with_format_check
 from comity.store.scripts.fetched_keys import FetchedDatabases, Outcome
 from comity.store.scripts.overlay import OUTGROWN
 
@@ -446,6 +446,9 @@ class CrossShardExecutor(Commands):
             part.commands += commands
             if commands and commands[0][0] not in (b"DEL", DEPART):
                 growing.append(group)
+        for part in parts.values():
+            if part.commands:
+                part.watches = with_format_check(part.watches, overlay.format)
         published = [args for args in overlay.effects if args[0].upper() in PUBLISH_COMMANDS]
 
         def join(_: list[bytes]) -> bytes:

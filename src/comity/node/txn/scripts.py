@@ -49,7 +49,7 @@ from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.commands.arguments import integer
 from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.errors import CommandError
-from comity.store.scripts.effects import Read, encode_effects, ignoring_deletions
+from comity.store.scripts.effects import Read, encode_effects, ignoring_deletions, with_format_check
 from comity.store.scripts.fast_calls import with_fast_path
 from comity.store.scripts.lua import (
     LONG_SCRIPT_LIMITS,
@@ -669,7 +669,10 @@ class ScriptExecutor(Commands):
             for words in conflict_set.effects[position]:
                 publishes = words[0].upper() in PUBLISH_COMMANDS
                 (conflict_set.publications if publishes else data).append(words)
-        command = encode_effects(self._read_set(overlay, conflict_set), data, overlay.now_ms)
+        reads = self._read_set(overlay, conflict_set)
+        command = encode_effects(
+            with_format_check(reads, overlay.format) if data else reads, data, overlay.now_ms
+        )
         self._expect_commit(overlay, len(data), len(command[2]))
         submit(group, [command], partial(self._on_applied, group, self.context.wall_ms, conflict_set))
 

@@ -86,7 +86,7 @@ def client(ctx: CommandContext, args: list[bytes]) -> bytes:
     # A leader that has not yet heard of the upgrade still logs format 7, also for a client with receipts.
     with_digest = ctx.format >= WITH_ENTRY_FORMATS or ctx.clients.receipts(client_id) is not None
     if with_digest:
-        scope, digest = scope_of(ctx.keys_in(once)), digest_of([once[0].upper(), *once[1:]])
+        scope, digest = scope_of(ctx.keys_in(once, ctx.format)), digest_of([once[0].upper(), *once[1:]])
         kept = ctx.clients.find_request(client_id, sequence, scope, digest, ctx.now_ms)
     else:
         kept = ctx.clients.find(client_id, sequence, ctx.now_ms)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.formats.resp import OK, bulk
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
 from comity.store.command import command
 from comity.store.commands.arguments import integer
 from comity.store.commands.migration import MOVED
@@ -18,7 +18,7 @@ from comity.store.commands.once_parts import earlier_replies, record_replies
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import translate_nulls
-from comity.store.scripts.effects import Read, execute_as_of
+from comity.store.scripts.effects import NEEDS_FORMAT_9, Read, execute_as_of
 from comity.store.txn_table import WHOLE_GROUP, PreparedTxn, TxnId
 
 PREPARE = b"COMITY.PREPARE"
@@ -30,6 +30,10 @@ retried transaction is deduplicated. From cluster format 8 on, a `OncePart` foll
 """
 KEEP = b"COMITY.KEEP"
 """The command that stores the replies of a committed exactly-once transaction."""
+RUN_FORMAT = b"COMITY.FORMAT"
+"""A pseudo-command that precedes a vote's effects from format 9 on, and names the format of their run. A new
+leader that has not yet learned of the upgrade may log the decision in an older format.
+"""
 MALFORMED = b"ERR malformed transaction"
 
 CHANGED = b"-CHANGED\r\n"
@@ -147,6 +151,8 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(MALFORMED) from None
     name, participants = _decode_txn_and_participants(args)
     txns = ctx.txns
+    if ctx.format >= WITH_DATABASES:
+        watches = [watch for watch in watches if watch[2] != NEEDS_FORMAT_9]
     once: list[bytes] = []
     if commands and isinstance(commands[0], list) and commands[0][0] == ONCE:
         once, commands = commands[0][1:], commands[1:]
@@ -154,9 +160,9 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     if vote is not None:  # A duplicate prepare. The keys are locked, so a rerun gives the same replies.
         if once and (known := _stored_replies(ctx, once)):
             return known
-        again = ctx.speculate(ctx, commands, vote.tried_ms, vote.tried_index)
-        crowded = next((reply for reply in again.replies if reply[:9] == WORK_LIMIT_PREFIX), b"")
-        return crowded or bulk(_encode(again.replies))  # The coordinator retries if a work limit was hit.
+        again = _speculate_again(ctx, commands, vote)
+        crowded = next((reply for reply in again if reply[:9] == WORK_LIMIT_PREFIX), b"")
+        return crowded or bulk(_encode(again))  # The coordinator retries if a work limit was hit.
     outcome = txns.outcomes.get(name)
     if outcome is not None:
         return COMMITTED if outcome.committed else REFUSED
@@ -196,6 +202,8 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     reads, writes, effects = sorted(reads), sorted(tried.writes), tried.effects
     if once:
         effects = [*effects, [KEEP, once[0], b"%d" % ctx.protocol, _encode(tried.replies), *once[1:]]]
+    if ctx.format >= WITH_DATABASES:
+        effects = [[RUN_FORMAT, b"%d" % ctx.format], *effects]
     txns.prepare(name, PreparedTxn(participants, reads, writes, effects, ctx.now_ms, ctx.index))
     if ctx.changes.enabled:
         if flushes:
@@ -203,6 +211,25 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         else:
             ctx.changes.locked_keys += writes
     return bulk(_encode(tried.replies))
+
+
+def _format_and_effects(vote: PreparedTxn) -> tuple[int, list[list[bytes]]]:
+    """Return the format in which a vote was prepared (0 before format 9), and its write commands."""
+    if vote.effects and vote.effects[0][0] == RUN_FORMAT:
+        return int(vote.effects[0][1]), vote.effects[1:]
+    return 0, vote.effects
+
+
+def _speculate_again(
+    ctx: CommandContext, commands: Sequence[list[bytes] | bytes], vote: PreparedTxn
+) -> list[bytes]:
+    """Return the replies of a prepared transaction, by repeating its run in the format that it had."""
+    entry_format = ctx.format
+    ctx.format = _format_and_effects(vote)[0] or min(entry_format, WITH_ENTRY_FORMATS)
+    try:
+        return list(ctx.speculate(ctx, commands, vote.tried_ms, vote.tried_index).replies)
+    finally:
+        ctx.format = entry_format
 
 
 def _whole_group_commands(commands: Sequence[list[bytes] | bytes]) -> frozenset[bytes]:
@@ -265,7 +292,8 @@ def decide(ctx: CommandContext, args: list[bytes]) -> bytes:
     committed, floor = args[2] == b"1", integer(args[3])
     vote = ctx.txns.record_outcome(name, committed, participants, ctx.now_ms)
     if vote is not None and committed:
-        execute_as_of(ctx, vote.effects, vote.tried_ms)
+        run_format, effects = _format_and_effects(vote)
+        execute_as_of(ctx, effects, vote.tried_ms, run_format)
     if floor:
         ctx.txns.forget((name[0], name[1], floor), exactly=False)
     return OK

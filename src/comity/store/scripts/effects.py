@@ -28,6 +28,11 @@ ANY_DELETION = -1
 Since cluster format 9.
 """
 
+NEEDS_FORMAT_9 = -2
+"""In place of a `Read`'s last deletion: a read that is current in exactly the log entries of format 9 or
+later. No log index is negative, so the validation of older formats fails.
+"""
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode_reads = msgspec.msgpack.Decoder(list[Read]).decode
 _decode_commands = msgspec.msgpack.Decoder(list[list[bytes]]).decode
@@ -53,11 +58,20 @@ def ignoring_deletions(read: Read) -> Read:
     return read if read[1] else (read[0], 0, ANY_DELETION)
 
 
+def with_format_check(reads: list[Read], cluster_format: int) -> list[Read]:
+    """Return the reads of a run in `cluster_format`, extended so that they fail validation in an older log
+    entry. A leader that has not yet learned of the upgrade would apply the run's writes differently.
+    """
+    if cluster_format < WITH_DATABASES:
+        return reads
+    return [*reads, (reads[0][0] if reads else b"", 0, NEEDS_FORMAT_9)]  # A further key would be locked too.
+
+
 def is_current(ctx: CommandContext, read: Read, tried_ms: int) -> bool:
     """Return whether a key is still as a speculative run at the log time `tried_ms` saw it."""
     key, version, deleted = read
     if deleted != ANY_DELETION:
-        return ctx.unchanged(key, version, deleted)
+        return deleted == NEEDS_FORMAT_9 or ctx.unchanged(key, version, deleted)
     cell = ctx.dirty.get(key) or ctx.load(key)
     return cell[0] is None or 0 < cell[2] <= tried_ms
 
@@ -83,13 +97,18 @@ def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
     return OK
 
 
-def execute_as_of(ctx: CommandContext, commands: Sequence[list[bytes]], tried_ms: int) -> None:
-    """Execute commands as of the time of their speculative run, so that they give the same result."""
+def execute_as_of(
+    ctx: CommandContext, commands: Sequence[list[bytes]], tried_ms: int, min_format: int = 0
+) -> None:
+    """Execute commands as of the time of their speculative run, so that they give the same result.
+    `min_format` is the format of that run, if it can be newer than the current log entry's.
+    """
     # They were within the work limits when they ran, so the rest of this entry must not count against them.
     made, visited, left, now_ms = ctx.generated_bytes, ctx.scanned_count, ctx.reply_budget, ctx.now_ms
     ctx.generated_bytes = ctx.scanned_count = 0
     ctx.now_ms = tried_ms  # Keys that were unexpired in the speculative run must be unexpired here.
-    limits = ctx.limits
+    limits, entry_format = ctx.limits, ctx.format
+    ctx.format, ctx.inside_effects = max(entry_format, min_format), True
     if ctx.format >= WITH_DATABASES:
         ctx.limits = limits.for_checked_writes()
     try:
@@ -98,7 +117,7 @@ def execute_as_of(ctx: CommandContext, commands: Sequence[list[bytes]], tried_ms
             ctx.reply_budget = 1
             ctx.execute(ctx, each)
     finally:
-        ctx.limits = limits
+        ctx.limits, ctx.format, ctx.inside_effects = limits, entry_format, False
     ctx.generated_bytes, ctx.scanned_count, ctx.reply_budget = (
         max(made, ctx.generated_bytes),
         max(visited, ctx.scanned_count),

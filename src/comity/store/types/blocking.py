@@ -19,6 +19,7 @@ from comity.store.types import lists
 from comity.store.types.elements import parse_double
 from comity.store.types.sorted_sets import changes
 from comity.store.types.sorted_sets.order import score_reply, sorted_set
+from comity.store.types.streams.read_options import option_value
 
 INVALID_TIMEOUT = b"ERR timeout is not a float or out of range"
 _HEXADECIMAL = re.compile(rb"[+-]?0x[0-9a-f]{1,64}", re.IGNORECASE)
@@ -53,12 +54,8 @@ def timeout_ms(entry: Command, args: list[bytes]) -> float | None:
     """
     if "streams" not in entry.flags:
         return 1000 * _parse_timeout_seconds(args[entry.timeout_at]) if entry.timeout_at else None
-    for at, word in enumerate(args[1:-1], start=1):
-        if word.upper() == b"STREAMS":
-            return None
-        if word.upper() == b"BLOCK" and not (at < 4 and args[1].upper() == b"GROUP"):
-            return parse_timeout_ms(args[at + 1])
-    return None
+    text = option_value(args, b"BLOCK")
+    return None if text is None else parse_timeout_ms(text)
 
 
 def _pop(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:

@@ -163,16 +163,20 @@ def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
     )
 
 
-def number_in_field(data: bytes | None, cluster_format: int) -> bytes:
-    """Return the text that an increment starts from. Before format 9, an empty value counted as 0."""
-    return b"0" if data is None or (not data and cluster_format < WITH_DATABASES) else data
+def number_in_field(ctx: CommandContext, data: bytes | None) -> bytes:
+    """Return the text that an increment starts from. Before format 9, an empty value counted as 0, and it
+    still does when the writes of a speculative run are committed.
+    """
+    if data is None or (not data and (ctx.format < WITH_DATABASES or ctx.inside_effects)):
+        return b"0"
+    return data
 
 
 def hincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HINCRBY: increment the integer in a hash field."""
     amount = integer(args[3])
     try:
-        total = integer(number_in_field(_field_value(ctx, args), ctx.format)) + amount
+        total = integer(number_in_field(ctx, _field_value(ctx, args))) + amount
     except CommandError as error:
         raise (
             error
@@ -189,7 +193,7 @@ def hincrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HINCRBYFLOAT: increment the floating-point number in a hash field."""
     check_finite(args[3])
     text = add_decimals(
-        number_in_field(_field_value(ctx, args), ctx.format), args[3], b"ERR hash value is not a float"
+        number_in_field(ctx, _field_value(ctx, args)), args[3], b"ERR hash value is not a float"
     )
     hset(ctx, [*args[:3], text], keep_ttl=True)
     return bulk(text)
