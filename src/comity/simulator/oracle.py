@@ -35,7 +35,7 @@ class Oracle:
         name = group.name if not group.number else f"{group.name} ({group.number})"
 
         def taken(now_ns: int) -> Effects:
-            """Take the core's effects as usual, and check them before they are carried out."""
+            """Take the core's effects as usual, and check them before the host executes them."""
             effects: Effects = take(now_ns)
             if effects.apply:
                 self._check_applied(node, name, effects)

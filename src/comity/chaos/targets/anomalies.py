@@ -1,6 +1,6 @@
 """Classifies and counts the linearizability anomalies in a history.
 
-Only the workload's write-once keys (`ledger:N`) are examined, because on them a lost write can be told from a
+Only the workload's write-once keys (`ledger:N`) are examined, because on them a lost write differs from a
 stale read without a search. Other keys are ignored, so every count is a lower bound.
 """
 

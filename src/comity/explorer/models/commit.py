@@ -13,7 +13,7 @@ class Party(NamedTuple):
     stage: str
     """"working" or "prepared" on a participant, "collecting" on the coordinator, or the outcome."""
     prepared: frozenset[Node] = frozenset()
-    """The participants that have told the coordinator that they are prepared."""
+    """The participants whose prepared vote has reached the coordinator."""
 
 
 class Commit(Model[Party]):

@@ -53,7 +53,7 @@ class Databases(Commands):
     _creating: set[int] = field(default_factory=set)
     """The databases whose creation this node has requested and that await the reply."""
     _creation_errors: dict[int, bytes] = field(default_factory=dict)
-    """Why the last attempt to create each database failed, until a client has been told."""
+    """Why the last attempt to create each database failed, until a client receives that error."""
 
     def parse_index(self, connection: Connection, word: bytes) -> int | bytes:
         """Return the database that an argument names, or the error reply if the client cannot use it."""

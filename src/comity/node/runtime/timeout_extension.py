@@ -52,7 +52,7 @@ class TimeoutExtension:
         """Extend the timeouts of all nodes for a request with this many arguments and bytes, and return True.
         Return False if the request is small or the current extension covers it.
 
-        The peers are told at the end of this turn, if the cluster's format version has that message.
+        The node notifies its peers at the end of this turn, if the cluster format has that message.
         """
         needed_ns = min(arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE, MAX_EXTENSION_NS)
         if needed_ns < MIN_EXTENSION_NS or self._until_ns - self._now_ns() >= needed_ns * 3 // 4:

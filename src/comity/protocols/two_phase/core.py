@@ -19,8 +19,8 @@ RETRY_NS = 20 * MILLISECOND_NS
 """
 MAX_RETRY_NS = 500 * MILLISECOND_NS
 FLOOR_INTERVAL_NS = 500 * MILLISECOND_NS
-"""The interval at which participants are told which transactions have finished, if no request has
-told them.
+"""The interval at which the coordinator reports finished transactions to participants, if no request has
+carried that report.
 """
 
 
@@ -81,7 +81,7 @@ class CommitProtocol:
         to date.
         """
         self._floor_deadline_ns = NEVER
-        """The time at which participants are next told up to which number all transactions have finished."""
+        """The time of the next report to participants of the number up to which all transactions finished."""
         self._retry_deadline_ns = NEVER
         """A lower bound on the time of the next retry."""
 

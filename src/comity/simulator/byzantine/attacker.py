@@ -199,7 +199,7 @@ class ProtocolAttacker(FaultyNode):
         self._original_receive(now_ns, sender, message)
 
     def _echo_vote(self, peer: NodeId, vote: Vote) -> None:
-        """Note an honest peer's lock, and carry out the "desert" and "flatter" attacks on its vote."""
+        """Record an honest peer's lock, and run the "desert" and "flatter" attacks on its vote."""
         if vote.step == PRECOMMIT and vote.block:
             locks = self._locks[1] if self._locks[0] == vote.height else {}
             self._locks = vote.height, {**locks, peer: vote.block}
