@@ -43,20 +43,28 @@ class Exporter:
         self._worker: Worker | None = None
         self._failing = False
         """Whether the last export failed. Only the first of consecutive failures is logged."""
+        self._scheduled = False
+        """Whether the next export is scheduled. Without a collector, no timer runs."""
 
     def start(self) -> None:
-        """Start the periodic export."""
+        """Export periodically whenever a collector is configured."""
         self.driver.host.context.settings.watch(self._configure)
-        self.driver.loop.call_later(EXPORT_INTERVAL_S, self._export_spans)
 
     def _configure(self) -> None:
         self._collector_url = self.driver.host.context.settings.text("comity-traces-to").rstrip("/")
         self.driver.host.context.tracer.set_export(wanted=bool(self._collector_url))
+        self._schedule_export()
+
+    def _schedule_export(self) -> None:
+        if self._collector_url and not self._scheduled:
+            self._scheduled = True
+            self.driver.loop.call_later(EXPORT_INTERVAL_S, self._export_spans)
 
     def _export_spans(self) -> None:
+        self._scheduled = False
         if self.driver.ended.is_set():
             return
-        self.driver.loop.call_later(EXPORT_INTERVAL_S, self._export_spans)
+        self._schedule_export()
         spans = self.driver.host.context.tracer.drain()
         if not spans:
             return
