@@ -41,6 +41,15 @@ def watch(
     stop_with_parent: Annotated[
         int, typer.Option(metavar="PID", help="Stop when this parent process exits; 0 disables the check.")
     ] = 0,
+    idle_rate: Annotated[
+        float | None,
+        typer.Option(
+            min=0.1,
+            max=1000,
+            help="Operations per second while the cluster is healthy and no client is active.",
+            show_default="--rate",
+        ),
+    ] = None,
 ) -> None:
     """Continuously check that a running cluster meets its consistency guarantees.
 
@@ -54,10 +63,14 @@ def watch(
     """
     from comity.ops.probe.runner import ProbeRunner
 
+    if idle_rate is not None and not idle_rate <= rate:
+        fail("probe", f"--idle-rate {idle_rate:g} must not exceed --rate {rate:g}", 2)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         reject_connection_options(url)
-        runner = ProbeRunner(url, rate, keyspace or [], keep, lambda probe: _print_violation(probe, as_json))
+        runner = ProbeRunner(
+            url, rate, keyspace or [], keep, lambda probe: _print_violation(probe, as_json), idle_rate
+        )
     except ValueError as error:
         fail("probe", str(error), 2)
     except NoNodeReachableError as error:
@@ -65,7 +78,10 @@ def watch(
     runner.refresh()
     if missing := set(keyspace or ()) - runner.probes.keys():
         fail("probe", f"keyspace {min(missing)!r} does not exist; see `comity keyspace list`", 2)
-    typer.echo(f"comity probe: {rate:g} operations per second on {len(runner.nodes)} nodes", err=True)
+    when_idle = f", {idle_rate:g} while the cluster is idle" if idle_rate else ""
+    typer.echo(
+        f"comity probe: {rate:g} operations per second on {len(runner.nodes)} nodes{when_idle}", err=True
+    )
     ended_s = time.monotonic() + seconds if seconds else float("inf")
     parent = Parent(stop_with_parent)
     try:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
+
 from comity.formats.versions import FIRST, REQUIRES_FINALIZE
 from comity.store.command import RANGE_SCAN_TIP
 from comity.store.command_table import TABLE, Command
@@ -131,6 +133,10 @@ class CommandIndex:
         }
         self.by_spelling = self.by_name | {name.lower(): info for name, info in self.by_name.items()}
         """The commands by upper-case and lower-case name, so that most lookups need no case conversion."""
+
+    def total_calls(self) -> int:
+        """Return how many commands clients have sent since the statistics were reset, without the probe's."""
+        return sum(map(attrgetter("calls"), self.by_name.values()))
 
     def unsupported_reason(self, name: bytes) -> str:
         """Return the error for a command that needs a newer cluster format, otherwise an empty string."""

@@ -41,7 +41,7 @@ class TrafficMeter:
         """Return the current totals, without the traffic of the probe."""
         metrics, connections = self.context.metrics, self.clients.listed_connections()
         return Totals(
-            sum(map(attrgetter("calls"), self.clients.command_index.by_name.values())),
+            self.clients.command_index.total_calls(),
             metrics.received_bytes + sum(map(attrgetter("received_bytes"), connections)),
             metrics.sent_bytes + sum(map(attrgetter("sent_bytes"), connections)),
         )

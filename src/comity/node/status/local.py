@@ -109,6 +109,7 @@ class LocalStatus:
                 "settings": self.reconciler.static_keyspaces.status(),
             },
             "connections": len(self.clients.connections),
+            "commands": self.clients.command_index.total_calls(),
             "disk": self.disk.write_rejection_reason or "ok",
             "journal": {
                 "segments": wal.segment_count,

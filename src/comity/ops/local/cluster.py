@@ -22,6 +22,8 @@ from comity.ops.redis_connection import DEFAULT_DATA_DIR, DEFAULT_NODES
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0
 PROBE_STOP_TIMEOUT_S = 2.0
+PROBE_IDLE_RATE = 0.5
+"""The probe's operations per second while the cluster is idle."""
 KEYSPACES_TIMEOUT_S = 15.0
 SLOW_START_S = 3.0
 """The time after which to warn about members without a data directory, even if the nodes are not
@@ -344,7 +346,7 @@ class LocalCluster:
         if login.ca:
             environment["COMITY_CA"] = login.ca
         command = [sys.executable, "-m", "comity", "probe", "--keep", str(self.data / "broken")]
-        command += ["--stop-with-parent", str(os.getpid())]
+        command += ["--stop-with-parent", str(os.getpid()), "--idle-rate", str(PROBE_IDLE_RATE)]
         self.probe = ServerProcess(
             "probe", command, self.data / "watch.log", environment=environment, log_command=False
         )

@@ -76,6 +76,8 @@ class KeyspaceProbe:
         """The longest time by which a read began after the acknowledgement of a write that it missed."""
         self.last_error = ""
         """The error message of the last failed operation."""
+        self.failures = 0
+        """The number of operations that failed or have an unknown outcome."""
         self._prefix = f"{key_prefix(name).decode()}{time.time_ns():x}"
         self._keys: list[str] = []
         """The keys of the current history."""
@@ -216,6 +218,8 @@ class KeyspaceProbe:
             end = recorder.fail if isinstance(error, DefiniteFailureError) else recorder.info
             end(process, time_ns=time.monotonic_ns())
             self.last_error = f"node {session.node}: {error}"
+            with self._count_lock:
+                self.failures += 1
             return None
         recorder.ok(process, result, time_ns=time.monotonic_ns())
         self._latencies.append(time.monotonic() - began_s)

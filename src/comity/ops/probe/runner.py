@@ -1,7 +1,8 @@
-"""Schedules the probes of all keyspaces at a fixed rate, and reports their verdicts to the nodes."""
+"""Schedules the probes of all keyspaces at a given rate, and reports their verdicts to the nodes."""
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +12,7 @@ import msgspec
 
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, keyspaces_by_database, query_members
+from comity.ops.probe.activity import ActivityMonitor
 from comity.ops.probe.keyspace import KeyspaceProbe
 from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, Session, connect_as_probe
 
@@ -18,6 +20,12 @@ REFRESH_INTERVAL_S = 5.0
 """The interval between queries for the cluster's nodes and keyspaces."""
 REPORT_INTERVAL_S = 2.0
 """The minimum interval between two reports of a keyspace's verdict to the nodes."""
+MAX_IDLE_ROUND_S = 30.0
+"""The idle rate never stretches a round over all keyspaces beyond this time. The dashboard marks a verdict as
+old after a minute.
+"""
+MAX_SLEEP_S = 1.0
+"""The longest sleep in one call of `ProbeRunner.step`, so that the caller can stop in time."""
 
 
 def _sessions(seen: Sequence[NodeStatus], known: Sequence[Session]) -> list[Session]:
@@ -31,8 +39,8 @@ class ProbeRunner:
     """Probes the keyspaces in round-robin order, at about `rate` operations per second.
 
     `only` names the keyspaces to probe, or is empty for all. Histories with a violation are saved in the
-    directory `keep`. The constructor raises `ValueError` for an invalid URL, and `NoNodeReachableError` if no
-    node responds.
+    directory `keep`. A lower `idle_rate` replaces `rate` while the cluster is idle (see `ActivityMonitor`).
+    The constructor raises `ValueError` for an invalid URL, and `NoNodeReachableError` if no node responds.
     """
 
     def __init__(
@@ -42,13 +50,17 @@ class ProbeRunner:
         only: Sequence[str],
         keep: Path,
         on_violation: Callable[[KeyspaceProbe], None],
+        idle_rate: float | None = None,
     ) -> None:
         self.url = url
         self.rate = rate
+        self.idle_rate = idle_rate or rate
         self.only_keyspaces = only
         self.history_directory = keep
         self.on_violation = on_violation
-        self.nodes = _sessions(query_members(url, connect_as_probe), [])
+        self._members = query_members(url, connect_as_probe)
+        """The statuses from the latest query, or an empty list if no node responded."""
+        self.nodes = _sessions(self._members, [])
         """A session with each member, in database 0."""
         self.violations = 0
         self.probes: dict[str, KeyspaceProbe] = {}
@@ -60,6 +72,10 @@ class ProbeRunner:
         self._reported_s: dict[str, float] = {}
         self._remaining_probes: list[KeyspaceProbe] = []
         """The probes that have not had their turn in the current round."""
+        self._activity = ActivityMonitor()
+        self._burst_began_s = float("-inf")
+        self._burst_operations = 0
+        """The cost of the latest burst, which determines the pause after it."""
 
     def close(self) -> None:
         """Close all connections."""
@@ -68,25 +84,42 @@ class ProbeRunner:
             session.close()
 
     def step(self) -> None:
-        """Run a burst of operations on the next keyspace and check its history, then sleep to maintain the
-        rate.
+        """Run a burst of operations on the next keyspace and check its history, if the rate allows that. Then
+        sleep until the next burst is due, but at most for `MAX_SLEEP_S`.
         """
-        began_s = time.monotonic()
-        if began_s - self._refreshed_s > REFRESH_INTERVAL_S:
+        now_s = time.monotonic()
+        if now_s - self._refreshed_s > REFRESH_INTERVAL_S:
             self.refresh()
+        if now_s >= self._next_burst_s:
+            self._burst_began_s, self._burst_operations = now_s, self._probe_next_keyspace()
+        time.sleep(min(max(0.0, self._next_burst_s - time.monotonic()), MAX_SLEEP_S))
+
+    @property
+    def _next_burst_s(self) -> float:
+        """The time at which the next burst is due. It becomes earlier when the cluster stops being idle."""
+        pause_s = self._burst_operations / self.rate
+        if self._activity.idle:
+            longest_s = MAX_IDLE_ROUND_S / max(1, len(self.probes))
+            pause_s = max(pause_s, min(self._burst_operations / self.idle_rate, longest_s))
+        return self._burst_began_s + pause_s
+
+    def _probe_next_keyspace(self) -> int:
+        """Run and check one burst, report the verdict, and return the cost in operations."""
         if not self._remaining_probes:
             self._remaining_probes = list(self.probes.values())
-        operations = 1
-        if self._remaining_probes:
-            probe = self._remaining_probes.pop(0)
-            operations = probe.burst(
-                self._sessions_in(self._database_by_keyspace.get(probe.name, 0)), self._pool
-            )
-            if not probe.check():
-                self.violations += 1
-                self.on_violation(probe)
-            self._report(probe)
-        time.sleep(max(0.0, operations / self.rate - (time.monotonic() - began_s)))
+        if not self._remaining_probes:
+            return 1
+        probe = self._remaining_probes.pop(0)
+        failures = probe.failures
+        operations = probe.burst(self._sessions_in(self._database_by_keyspace.get(probe.name, 0)), self._pool)
+        holds = probe.check()
+        if not holds:
+            self.violations += 1
+            self.on_violation(probe)
+        if not holds or probe.failures != failures:
+            self._activity.record_activity(time.monotonic())
+        self._report(probe)
+        return operations
 
     def _sessions_in(self, database: int) -> list[Session]:
         """Return one session per node, each of which uses the given database."""
@@ -99,8 +132,12 @@ class ProbeRunner:
         """Update the lists of nodes and keyspaces. Keep the previous lists if no node responds."""
         self._refreshed_s = time.monotonic()
         try:
-            members = query_members(self.url, connect_as_probe)
+            members = self._query_known_members() or query_members(self.url, connect_as_probe)
         except NoNodeReachableError:
+            members = []
+        self._members = members
+        self._activity.observe(members, self._refreshed_s)
+        if not members:
             return
         self.nodes = _sessions(members, self.nodes)
         numbers = {name: number for number, name in keyspaces_by_database(members).items()}
@@ -121,6 +158,27 @@ class ProbeRunner:
                 self.probes[name] = KeyspaceProbe(name, level, self.history_directory)
         for name in self.probes.keys() - levels.keys():
             del self.probes[name]
+
+    def _query_known_members(self) -> list[NodeStatus]:
+        """Query the members over the open sessions, which is much cheaper than `query_members`.
+
+        Return an empty list if the membership has changed, or if a member fails to respond now or did so last
+        time. These queries are sequential, so they must not wait for the same node again and again.
+        """
+        if len(self._members) != len(self.nodes) or any(each.status is None for each in self._members):
+            return []
+        members = []
+        for before, session in zip(self._members, self.nodes, strict=True):
+            try:
+                status = json.loads(session.execute("COMITY.STATUS"))
+            except (DefiniteFailureError, IndeterminateError):
+                return []
+            member = NodeStatus(before.node, before.redis, status)
+            known = member.addresses == before.addresses and len(member.addresses) == len(self.nodes)
+            if status["node"] != before.node or not known:
+                return []
+            members.append(member)
+        return members
 
     def _keyspace_levels(self) -> dict[str, str]:
         """Return the consistency level of each keyspace to probe, or the previous levels if no node

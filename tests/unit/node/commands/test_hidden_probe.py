@@ -1,5 +1,7 @@
 """Clients see neither the keys nor the traffic of the consistency probe."""
 
+import json
+
 import pytest
 from tests.support.info import info, replies, started_cluster
 
@@ -113,3 +115,11 @@ def test_client_that_names_itself_as_the_probe_appears_when_it_reads_another_key
     assert b'"GET" "mine"' in cluster.received(1, monitor)
     assert b"name=comity-probe" in replies(cluster, 1, ("CLIENT", "LIST"))[0]
     assert info(cluster, 1)["cmdstat_get"].startswith("calls=1,")
+
+
+def test_status_counts_the_commands_of_clients_but_not_those_of_the_probe(cluster):
+    probe, status = cluster.connect(1), ("COMITY.STATUS",)
+    before = json.loads(replies(cluster, 1, GREETING, status, connection=probe)[-1])["commands"]
+    replies(cluster, 1, ("SET", PROBE_KEY, "1", "EX", 600), ("KEYSPACE", "LIST"), connection=probe)
+    replies(cluster, 1, ("SET", "mine", "1"), ("GET", "mine"))
+    assert json.loads(replies(cluster, 1, status, connection=probe)[-1])["commands"] == before + 2
