@@ -263,7 +263,7 @@ class Components:
             seed,
             self.admission,
             hooks.cpu_time_ns,
-            self.scripts.requeue_pending,
+            self.scripts.committer.requeue_pending,
         )
         self.database_creator = DatabaseCreator(
             control,

@@ -361,7 +361,7 @@ class MultiExec(Commands):
         replies, group = [], self.router.multi_group_placeholder
         for database, command in zip(databases, commands, strict=True):
             overlay.command_database = database
-            replies.append(self.scripts.run_queued_command(group, connection, overlay, command))
+            replies.append(self.scripts.runner.run_queued_command(group, connection, overlay, command))
         return resp.array(replies)
 
     def _requeue_exec(

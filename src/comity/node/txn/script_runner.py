@@ -1,0 +1,260 @@
+"""Executes scripts, functions and the commands of transactions on an overlay (a private write buffer).
+
+Nothing here is replicated. `script_committer` and `cross_shard` commit the writes that the overlay records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from comity.formats import resp
+from comity.formats.versions import WITH_DATABASES
+from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.connection import Connection
+from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.local import Commands
+from comity.node.dispatch.tracking import keys_read
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.peers import Peers
+from comity.node.txn.cross_shard import PUBLISH_COMMANDS
+from comity.node.txn.functions import FunctionLibraries
+from comity.node.txn.long_scripts import LongScripts, new_interpreter
+from comity.node.txn.publisher import ScriptPublisher
+from comity.node.txn.script_cache import ScriptCache
+from comity.node.txn.script_databases import (
+    DATABASE_COMMANDS,
+    call_on_one_group,
+    flush_on_one_group,
+)
+from comity.store import replies
+from comity.store.command_table import arity_fits, find, keys_of
+from comity.store.commands.arguments import integer
+from comity.store.commands.two_phase import FLUSH_COMMANDS
+from comity.store.errors import CommandError
+from comity.store.scripts.fast_calls import with_fast_path
+from comity.store.scripts.lua import (
+    LONG_SCRIPT_LIMITS,
+    SHORT_SCRIPT_LIMITS,
+    Call,
+    Program,
+    ScriptError,
+)
+from comity.store.scripts.overlay import OUTGROWN, Overlay
+
+NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
+KEY_OUTSIDE_SHARD = (
+    b"-CROSSSLOT the script accessed an undeclared key outside its shard of keyspace '%b': pass the "
+    b"key in KEYS\r\n"
+)
+
+WAIT_REPLIES = {b"WAIT": b":0\r\n", b"WAITAOF": b"*2\r\n:0\r\n:0\r\n"}
+"""The replies to WAIT and WAITAOF inside a script, whose writes have not reached any replica yet."""
+
+UNKNOWN_COMMAND = b"-ERR Unknown command called from script\r\n"
+WRONG_ARITY = b"-ERR Wrong number of args calling command from script\r\n"
+WRITES_TOO_MUCH = b"-ERR a script can write at most %d bytes; split the work into several calls\r\n"
+QUEUED_COMMAND_WORK = 2000
+"""The work of one command of a transaction, apart from that of its script."""
+
+
+class ScriptCall(NamedTuple):
+    """A parsed EVAL, EVALSHA or FCALL command."""
+
+    program: Program
+    keys: list[bytes]
+    args: list[bytes]
+    read_only: bool
+
+
+@dataclass(eq=False)
+class ScriptRunner(Commands):
+    """A node's Lua interpreter, with its cached scripts and function libraries."""
+
+    peers: Peers
+    run_local: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
+    """Runs a command that the node answers itself, such as PING."""
+    databases: Databases
+    publisher: ScriptPublisher
+    library_sources: Callable[[], Mapping[str, bytes]]
+    """Returns the source code of the cluster's function libraries, by name."""
+    long_scripts: LongScripts
+    work: int = 0
+    """The total work of all scripts so far; see `LuaLimits.slice_work`."""
+
+    def __post_init__(self) -> None:
+        self.lua = new_interpreter(self.context)
+        self.cache = ScriptCache(self.context, self.peers, self.lua)
+        self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)
+        self.context.settings.watch(self._configure)
+
+    def _configure(self) -> None:
+        self.lua.timeout_ms = self.context.settings.number("comity-script-milliseconds")
+
+    def parse_call(self, args: list[bytes]) -> ScriptCall:
+        """Parse a script command and look up its script or function. Raises `ScriptError`."""
+        name = args[0].upper()
+        function = self.functions.find(args[1]) if name.startswith(b"FCALL") else None
+        if function is None and name.startswith(b"FCALL"):
+            raise ScriptError(b"ERR Function not found")
+        try:
+            count = integer(args[2])
+        except CommandError as error:
+            raise ScriptError(b"ERR Bad number of keys provided" if function else error.text) from None
+        if count < 0:
+            raise ScriptError(b"ERR Number of keys can't be negative")
+        if count > len(args) - 3:
+            raise ScriptError(b"ERR Number of keys can't be greater than number of args")
+        read_only = name.endswith(b"_RO")
+        if function is not None:
+            program = function
+            if read_only and "no-writes" not in function.flags:
+                raise ScriptError(b"ERR Can not execute a script with write flag using *_ro command.")
+        else:
+            sha = args[1].lower() if name.startswith(b"EVALSHA") else self.cache.register(args[1])
+            if sha not in self.cache.programs:
+                raise ScriptError(NO_SCRIPT[1:-2])
+            program = self.cache.programs[sha]
+        read_only = read_only or "no-writes" in program.flags
+        return ScriptCall(program, args[3 : 3 + count], args[3 + count :], read_only)
+
+    def evaluate(
+        self, group: GroupHandle, connection: Connection, script_call: ScriptCall, overlay: Overlay
+    ) -> bytes:
+        """Run a script or function on an overlay, which buffers its writes, and return its reply."""
+        program, keys, words, read_only = script_call
+        limit = self.context.request_limits.transaction_bytes
+        oom_error = None if "allow-oom" in program.flags else group.oom_rejection()
+
+        database, on_one_group = self.router.database_of(group.number), overlay.underlying.has_all_keys
+        table = self.router.tables[database]
+        only, access = table.sole_owner, self.admission.access
+        guarded = connection.permissions is not None and not connection.permissions.unrestricted
+
+        def call(words: list[bytes]) -> bytes:
+            """Execute one `redis.call` of the script on the overlay, and return the encoded reply."""
+            if self.clients.monitor.monitors:
+                self.clients.monitor.broadcast_command(overlay.selected_database(database), "lua", words)
+            command = find(words[0])
+            if command is None:
+                return UNKNOWN_COMMAND
+            if not arity_fits(command, len(words)):
+                return WRONG_ARITY
+            if (
+                guarded
+                and (
+                    denial := access.script_rejection(
+                        connection, command, words, overlay.selected_database(database)
+                    )
+                )
+                is not None
+            ):
+                return denial
+            name = command.name
+            if "in_script" in command.flags:
+                return (
+                    self.run_local(connection, self.admission.command_index.by_name[name], words) or resp.OK
+                )
+            if name in WAIT_REPLIES:
+                return WAIT_REPLIES[name]
+            if "write" in command.flags or name in PUBLISH_COMMANDS:
+                overlay.written_bytes += sum(map(len, words))
+                if overlay.written_bytes > limit:
+                    return WRITES_TOO_MUCH % limit
+                if name in PUBLISH_COMMANDS:
+                    overlay.effects.append(words)  # The message is sent after the commit.
+                    return resp.integer(self.publisher.count_receivers(connection, words))
+                if read_only:
+                    return b"-ERR Write commands are not allowed from read-only scripts.\r\n"
+                if oom_error is not None and "denyoom" in command.flags:
+                    return oom_error
+            if connection.tracking is not None:
+                connection.tracking.script_reads.update(keys_read(words))
+            if name in DATABASE_COMMANDS and on_one_group:
+                reply = call_on_one_group(self.databases, connection, database, overlay, words)
+                if reply is not None:
+                    return reply
+            if name in FLUSH_COMMANDS:
+                overlay.script_flushed_all |= name == b"FLUSHALL" and self.context.format >= WITH_DATABASES
+                if on_one_group and (reply := flush_on_one_group(self.databases, group, overlay, name)):
+                    return reply
+            if only is None and on_one_group:
+                of_key = table.route_key
+                if any(of_key(key) is not group for key in keys_of(command, words)):
+                    return KEY_OUTSIDE_SHARD % group.keyspace_name.encode()
+            return overlay.call(words, command)
+
+        def is_permitted(words: list[bytes]) -> bool | None:
+            """Return whether the client's ACLs allow a command, or None if it is unknown or has the wrong
+            arity.
+            """
+            command = find(words[0])
+            if command is None or not arity_fits(command, len(words)):
+                return None
+            return (
+                not guarded
+                or connection.permissions is None
+                or connection.permissions.denial(command, words, overlay.selected_database(database)) is None
+            )
+
+        overlay.set_protocol(2)
+        long_script = self.long_scripts.current
+        lua = self.lua if long_script is None or long_script.lua is None else long_script.lua
+        lua.is_permitted = is_permitted
+        end_slice = (lambda: OUTGROWN) if long_script is None else long_script.end_slice
+        run_command: Call = call
+        observed = guarded or connection.tracking is not None or self.clients.monitor.monitors
+        if on_one_group and not observed:
+            owns_key = None if only is not None else lambda key: table.route_key(key) is group
+            run_command = with_fast_path(call, overlay, 0 if read_only or oom_error else limit, owns_key)
+        reply = lua.run(
+            program, keys, words, run_command, overlay.set_protocol, connection.protocol, end_slice
+        )
+        self.work += lua.work
+        if lua.exceeded_size_limit and long_script is None:
+            overlay.abort_reason = OUTGROWN
+        elif lua.aborted:
+            overlay.abort_reason = overlay.abort_reason or reply
+        return reply
+
+    def run_transaction(
+        self,
+        group: GroupHandle,
+        connection: Connection,
+        commands: list[list[bytes] | bytes],
+        overlay: Overlay,
+    ) -> bytes:
+        """Run a MULTI/EXEC transaction on an overlay, and return the reply to EXEC."""
+        long_script, results = self.long_scripts.current, []
+        slice_work = (SHORT_SCRIPT_LIMITS if long_script is None else LONG_SCRIPT_LIMITS).slice_work
+        max_work = self.work + slice_work
+        for given in commands:
+            if self.work > max_work and not overlay.abort_reason:  # Many short scripts add up.
+                overlay.abort_reason = OUTGROWN if long_script is None else long_script.end_slice()
+                max_work = self.work + slice_work
+            results.append(self.run_queued_command(group, connection, overlay, given))
+            self.work += QUEUED_COMMAND_WORK
+        return resp.array(results)
+
+    def run_queued_command(
+        self, group: GroupHandle, connection: Connection, overlay: Overlay, given: list[bytes] | bytes
+    ) -> bytes:
+        """Run one command of a MULTI/EXEC transaction on the overlay that buffers its writes, and return the
+        reply. If `given` is already a reply, return it.
+        """
+        if isinstance(given, bytes):
+            return given
+        if overlay.abort_reason:
+            return overlay.abort_reason
+        overlay.begin_command()
+        if not self.admission.command_index.by_name[given[0].upper()].runs_script:
+            overlay.set_protocol(connection.protocol)
+            if connection.tracking is not None:
+                connection.tracking.script_reads.update(keys_read(given))
+            return overlay.execute_in_transaction(given)
+        try:
+            script_call = self.parse_call(given)
+        except ScriptError as error:
+            return replies.error(error.text)
+        return self.evaluate(group, connection, script_call, overlay)
