@@ -186,7 +186,7 @@ class CommandContext(WriteBackCache):
         expired.
         """
         cell = self.dirty.get(key) or self.load(key)
-        if cell[0] is None or 0 < cell[2] <= self.now_ms:
+        if cell[0] is None or (cell[2] and cell[2] <= self.now_ms):
             return None
         return cell
 
@@ -195,7 +195,7 @@ class CommandContext(WriteBackCache):
         Raise WRONGTYPE for other types.
         """
         cell = self.dirty.get(key) or self.load(key)
-        if cell[0] is None or 0 < cell[2] <= self.now_ms:
+        if cell[0] is None or (cell[2] and cell[2] <= self.now_ms):
             return None
         if cell[0].__class__ is not bytes:
             raise CommandError(WRONG_TYPE)
@@ -215,12 +215,12 @@ class CommandContext(WriteBackCache):
         """Return the collection at a key for reading, or None if it is missing. Raise WRONGTYPE for another
         kind.
         """
-        cell = self.dirty.get(key) or self.load(key)
-        if cell[0] is None or 0 < cell[2] <= self.now_ms:
+        value: Value | None
+        value, _, expires_ms = self.dirty.get(key) or self.load(key)
+        if value is None or (expires_ms and expires_ms <= self.now_ms):
             return None
-        if cell[0].__class__ is not Value or cell[0].kind is not kind:
+        if value.__class__ is not Value or value.kind is not kind:
             raise CommandError(WRONG_TYPE)
-        value: Value = cell[0]
         return value
 
     def walk_unexpired(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
@@ -284,28 +284,28 @@ class CommandContext(WriteBackCache):
         """Store a string or collection that expires at `expires_ms` (0 for never). A past time deletes the
         key.
         """
-        if 0 < expires_ms <= self.now_ms:
+        if expires_ms and expires_ms <= self.now_ms:
             old = self._remove(key)
             if data.__class__ is not bytes and data is not old[0]:
                 self.discard(data)
             self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
             return
-        old = self.store(key, (data, self.index, expires_ms))
-        if self.ordered_index is not None and (old[0] is None or old[2] != expires_ms):
+        before, _, old_expires_ms = self.store(key, (data, self.index, expires_ms))
+        if self.ordered_index is not None and (before is None or old_expires_ms != expires_ms):
             self.ordered_index.put(key, expires_ms)
-        if old[0] is None:
+        if before is None:
             self.keys += 1
-        elif old[0].__class__ is not bytes and old[0] is not data:
-            self._free_value(key, old[0])
-            if old[0].kind.may_be_empty:
+        elif before.__class__ is not bytes and before is not data:
+            self._free_value(key, before)
+            if before.kind.may_be_empty:
                 self.signal_ready(key)  # Wake clients blocked on the stream that was replaced.
-        if data.__class__ is not bytes and old[0] is not data:
+        if data.__class__ is not bytes and before is not data:
             if data.kind is HASH and data.metadata:
                 self.field_expiry.add(data.metadata, key)
             self.signal_ready(key)
-        if old[2] != expires_ms:
-            if old[2]:
-                self.expiry.remove(old[2], key)
+        if old_expires_ms != expires_ms:
+            if old_expires_ms:
+                self.expiry.remove(old_expires_ms, key)
             if expires_ms:
                 self.expiry.add(expires_ms, key)
 
@@ -354,7 +354,7 @@ class CommandContext(WriteBackCache):
         """Store a collection obtained from `for_update`. An empty collection is deleted, unless it is a
         stream.
         """
-        old = self.dirty.get(key) or self.load(key)
+        before, index, expires_ms = old = self.dirty.get(key) or self.load(key)
         root = value.trees[0].root
         if not (root.values or root.keys or value.kind.may_be_empty):
             self._free_value(key, value)
@@ -363,15 +363,17 @@ class CommandContext(WriteBackCache):
             return
         if value.kind is HASH and len(value.trees) > 1:
             self._update_field_expiry_index(key, value, first_expiry_ms(value))
-        if old[0] is value and old[1] == self.index:
+        if before is not value:
+            self.store(key, (value, self.index, expires_ms))
+        elif index == self.index:
             if self.changes.enabled:
                 self.changes.touch(key, old, old)
             return  # Already saved by this entry. A later entry updates its weight.
-        if old[0] is value and key in self.dirty and not self.changes.enabled:
-            self.dirty[key] = (value, self.index, old[2])
+        elif key in self.dirty and not self.changes.enabled:
+            self.dirty[key] = (value, self.index, expires_ms)
         else:
-            self.store(key, (value, self.index, old[2]))
-        if old[0] is None:
+            self.store(key, (value, self.index, expires_ms))
+        if before is None:
             self.keys += 1
             if self.ordered_index is not None:
                 self.ordered_index.put(key, 0)
@@ -413,14 +415,16 @@ class CommandContext(WriteBackCache):
         collection's B-tree nodes are not freed.
         """
         old = self.dirty.get(key) or self.load(key)
-        if old[0] is not None:
-            if forgets and old[0].__class__ is not bytes:
-                self._free_value(key, old[0])
+        data = old[0]
+        if data is not None:
+            if data.__class__ is not bytes:
+                if forgets:
+                    self._free_value(key, data)
+                if data.kind.may_be_empty:
+                    self.signal_ready(key)  # Wake clients blocked on the deleted stream.
             self.keys -= 1
             if self.ordered_index is not None:
                 self.ordered_index.remove(key)
-            if old[0].__class__ is not bytes and old[0].kind.may_be_empty:
-                self.signal_ready(key)  # Wake clients blocked on the deleted stream.
             if old[2]:
                 self.expiry.remove(old[2], key)
             self.store(key, ABSENT)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from operator import itemgetter
 
 from comity.formats.resp import OK
 from comity.formats.versions import WITH_DATABASES
 from comity.store import replies
-from comity.store.batches import SET_SPELLINGS
 from comity.store.command import Apply, Command, node_only
 from comity.store.command_table import (
     INTERNAL,
@@ -27,7 +27,7 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError, StoreError
 from comity.store.layout import ABSENT
 from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY
-from comity.store.types.strings import get
+from comity.store.types.strings import get, set_
 
 _EMPTY_COMMAND = b"-ERR empty command\r\n"
 _CANNOT_NEST = b"-ERR '%b' cannot be inside another command\r\n"
@@ -98,26 +98,26 @@ def execute_batch(
     """Execute the commands of a batch and append their replies to `answers`. Once the batch has reached its
     limit on reply bytes, reads get an error instead of running.
     """
-    append = answers.append
-    entry_of = LOG_DISPATCH.get
-    changes = ctx.changes
+    is_watched = ctx.changes.enabled
     for args in commands:
-        count = len(args)
-        if count == 3 and args[0] in SET_SPELLINGS and not changes.enabled:
-            ctx.put(args[1], args[2])
-            append(OK)
-            continue
-        apply, min_args, max_args, writes = entry_of(args[0], _UNKNOWN) if count else _UNKNOWN
         try:
-            answer = apply(ctx, args) if writes and min_args <= count <= max_args else execute(ctx, args)
+            apply = _HANDLERS_BY_LENGTH[args[0]][len(args)]
+        except LookupError:
+            apply = execute
+        if apply is set_ and len(args) == 3 and not is_watched:
+            ctx.put(args[1], args[2])
+            answers.append(OK)
+            continue
+        try:
+            answer = apply(ctx, args)
         except CommandError as error:
             answer = replies.error(error.text)
         except Exception as error:  # noqa: BLE001 - an entry that stopped one replica would stop all
             answer = failed(args, error)
         ctx.reply_budget -= len(answer)
-        append(answer)
-        if changes.enabled:
-            changes.end_command(args)
+        answers.append(answer)
+        if is_watched:
+            ctx.changes.end_command(args)
 
 
 def read_all(
@@ -202,6 +202,23 @@ def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
     return answer
 
 
+@cache
+def _handlers_by_length(apply: Apply, min_args: int, max_args: int, writes: bool) -> tuple[Apply, ...]:
+    return tuple(
+        [
+            apply if writes and min_args <= count <= max_args else execute
+            for count in range(_TABULATED_LENGTHS)
+        ]
+    )
+
+
+_TABULATED_LENGTHS = 24
+_HANDLERS_BY_LENGTH = {name: _handlers_by_length(*entry) for name, entry in LOG_DISPATCH.items()}
+"""The function that executes a logged command, by its name and then by its number of arguments. A well-formed
+write goes straight to its handler. `execute` takes all other commands, and those that the table lacks.
+"""
+
+
 def _call_handler(ctx: CommandContext, apply: Apply, args: list[bytes]) -> bytes:
     try:
         return apply(ctx, args)
@@ -213,7 +230,10 @@ def execute_nested(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Execute a command nested in another. Reject EXEC, CLIENT and most internal commands."""
     entry = _NESTABLE_WRITES.get(args[0]) if args else None
     if entry is not None and entry[1] <= len(args) <= entry[2]:
-        answer = _call_handler(ctx, entry[0], args)
+        try:
+            answer = entry[0](ctx, args)
+        except CommandError as error:
+            answer = replies.error(error.text)
     elif args and args[0].upper() in _NON_NESTABLE_COMMANDS:
         return _CANNOT_NEST % args[0].lower()
     else:

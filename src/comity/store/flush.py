@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain, repeat
 
 from comity.store import layout
 from comity.store.client_sessions import ClientRecord, encode_record
@@ -100,33 +101,31 @@ class FlushJob:
         The engine encodes and writes in slices so that other threads can run, but the data and its log
         position are still one atomic write.
         """
-        self._engine.write(self._puts(), self.ranges_to_clear)
+        self._engine.write(chain.from_iterable(self._puts_by_family()), self.ranges_to_clear)
         self.sender.close_idle(self.stamp_ms)
         self.written = True
 
-    def _puts(self) -> Iterator[tuple[bytes, bytes | None]]:
-        family = layout.family_prefix(self.prefix, layout.FAMILY_CELLS)
-        cell_key = layout.cell_key
+    def _puts_by_family(self) -> Iterator[Iterable[tuple[bytes, bytes | None]]]:
+        """Yield the engine writes of each kind of record. They are encoded only as they are consumed."""
         encode = encode_cell if self.version > 1 else encode_cell_of_format_1
-        for key, cell in self.cells.items():
-            yield cell_key(family, key), None if cell[0] is None else encode(cell)
-        yield from rows.engine_writes(layout.family_prefix(self.prefix, layout.FAMILY_ROWS), *self.rows)
+        keys = layout.cell_keys(layout.family_prefix(self.prefix, layout.FAMILY_CELLS), self.cells)
+        records = (None if cell[0] is None else encode(cell) for cell in self.cells.values())
+        yield zip(keys, records, strict=True)
+        yield rows.engine_writes(layout.family_prefix(self.prefix, layout.FAMILY_ROWS), *self.rows)
         if self.ordered_index_record is not None:
-            yield layout.family_prefix(self.prefix, layout.FAMILY_ORDER), self.ordered_index_record
-        family = layout.family_prefix(self.prefix, layout.FAMILY_EXPIRY)
-        for entry in self.removed_expiries:
-            yield layout.expiry_key(family, *entry), None
-        for entry in self.added_expiries:
-            yield layout.expiry_key(family, *entry), b""
-        family = layout.family_prefix(self.prefix, layout.FAMILY_FIELDS)
-        added, removed = self.field_expiry_changes
-        yield from ((layout.expiry_key(family, *entry), None) for entry in removed)
-        yield from ((layout.expiry_key(family, *entry), b"") for entry in added)
+            yield [(layout.family_prefix(self.prefix, layout.FAMILY_ORDER), self.ordered_index_record)]
+        for number, (added, removed) in (
+            (layout.FAMILY_EXPIRY, (self.added_expiries, self.removed_expiries)),
+            (layout.FAMILY_FIELDS, self.field_expiry_changes),
+        ):
+            family = layout.family_prefix(self.prefix, number)
+            yield zip(layout.expiry_keys(family, removed), repeat(None))
+            yield zip(layout.expiry_keys(family, added), repeat(b""))
         family = layout.family_prefix(self.prefix, layout.FAMILY_CLIENTS)
-        for client, record in self.clients:
-            yield family + client, None if record is None else encode_record(record)
-        for origin, row in self.origins:
-            yield layout.origin_key(self.prefix, origin), row
-        for trace in self.session_tombstone_keys:
-            yield trace, b""
-        yield self.meta_key, self.meta
+        yield (
+            (family + client, None if record is None else encode_record(record))
+            for client, record in self.clients
+        )
+        yield ((layout.origin_key(self.prefix, origin), row) for origin, row in self.origins)
+        yield zip(self.session_tombstone_keys, repeat(b""))
+        yield [(self.meta_key, self.meta)]

@@ -15,6 +15,9 @@ second one may be arriving as a snapshot, others are leftovers to be cleared.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
+from itertools import repeat
+from operator import itemgetter
 from struct import Struct
 from typing import Any
 
@@ -136,6 +139,11 @@ def cell_key(family: bytes, key: bytes) -> bytes:
     return family + xxh3_64_digest(key) + key
 
 
+def cell_keys(family: bytes, keys: Collection[bytes]) -> Iterator[bytes]:
+    """Yield the `cell_key` of each key."""
+    return map(b"".join, zip(repeat(family), map(xxh3_64_digest, keys), keys))
+
+
 def row_key(family: bytes, number: int) -> bytes:
     """Return the engine key of one row (tree node) of a large collection."""
     return family + number.to_bytes(ROW_NUMBER_BYTES, "big")
@@ -149,6 +157,12 @@ def collection_rows_range(family: bytes, value: int) -> tuple[bytes, bytes]:
 def expiry_key(family: bytes, expires_ms: int, key: bytes) -> bytes:
     """Return the engine key of an entry of the expiry index."""
     return family + _expires(expires_ms) + key
+
+
+def expiry_keys(family: bytes, entries: Collection[tuple[int, bytes]]) -> Iterator[bytes]:
+    """Yield the `expiry_key` of each (expires_ms, key) entry."""
+    times = map(_expires, map(itemgetter(0), entries))
+    return map(b"".join, zip(repeat(family), times, map(itemgetter(1), entries)))
 
 
 def decode_expiry_key(family: bytes, engine_key: bytes) -> tuple[int, bytes]:

@@ -9,6 +9,7 @@ stale copy in hot or cold, so a write updates only one dict.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import filterfalse, islice, repeat
@@ -38,15 +39,12 @@ class CreatedKeys:
     __slots__ = ("_buckets",)
 
     def __init__(self) -> None:
-        self._buckets: dict[int, list[bytes]] = {}
+        self._buckets: defaultdict[int, list[bytes]] = defaultdict(list)
 
     def add(self, key: bytes) -> None:
         """Record a newly created key. Duplicates are allowed."""
         place = xxh3_64_digest(key) + key
-        part = self._buckets.get(place[0])
-        if part is None:
-            part = self._buckets[place[0]] = []
-        part.append(place)
+        self._buckets[place[0]].append(place)
 
     def hashed_keys_from(self, start: bytes) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key in order from `start`, possibly with duplicates."""
@@ -136,36 +134,43 @@ class WriteBackCache:
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
         """Load the records of the uncached `keys` with a single engine call, if there are at least two."""
-        hot, cold, dirty, flushing = self.hot, self.cold, self.dirty, self.flushing
-        wanted = [
-            key
-            for key in dict.fromkeys(keys)
-            if key not in hot and key not in cold and key not in dirty and key not in flushing
-        ]
+        wanted = list(filterfalse(self.dirty.__contains__, dict.fromkeys(keys)))
+        for cache in (self.hot, self.cold, self.flushing):
+            wanted = list(filterfalse(cache.__contains__, wanted))
         if len(wanted) < 2:
             return
         self.misses += len(wanted)
-        family = self.family
-        found = self.engine.get_many([layout.cell_key(family, key) for key in wanted])
+        found = self.engine.get_many(list(layout.cell_keys(self.family, wanted)))
+        size = sum(map(len, wanted)) + KEY_OVERHEAD_BYTES * len(wanted)
+        if not any(found) and 2 * (self.hot_bytes + size) <= self.cache_bytes:  # All keys are new.
+            self.hot.update(dict.fromkeys(wanted, ABSENT))
+            self.hot_bytes += size
+            return
         for key, value in zip(wanted, found, strict=True):
             self._add_to_hot_cache(key, ABSENT if value is None else decode_cell(value, self.rows))
 
     def store(self, key: bytes, cell: Cell) -> Cell:
         """Write a key's (value, log index, expiry time) record, and return the previous one."""
-        data = cell[0] or b""
-        old = self.dirty.get(key)
-        if old is None:
-            old = self.flushing.get(key) or self.hot.get(key) or self._read_through(key)
-            self.dirty_bytes += len(key) + len(data)
-        else:
-            self.dirty_bytes += len(data) - len(old[0] or b"")
+        dirty = self.dirty.get(key)
+        old = dirty or self.flushing.get(key) or self.hot.get(key) or self._read_through(key)
+        data = cell[0]
         before = old[0]
-        if before is None:
-            self.created_keys.add(key)
-        if data.__class__ is bytes and before.__class__ is bytes and cell[0] is not None:
-            self.weight += len(data) - len(before)
+        # The sizes are those of the records. The weights are those of `weight_of`, less the key's own.
+        if data.__class__ is bytes:
+            size = weight = len(data)
+        elif data is None:
+            size, weight = 0, -KEY_OVERHEAD_BYTES - len(key)
         else:
-            self.weight += weight_of(key, cell[0]) - weight_of(key, before)
+            size, weight = data.size, data.charged_weight
+        if before.__class__ is bytes:
+            old_size = old_weight = len(before)
+        elif before is None:
+            old_size, old_weight = 0, -KEY_OVERHEAD_BYTES - len(key)
+            self.created_keys.add(key)
+        else:
+            old_size, old_weight = before.size, before.charged_weight
+        self.dirty_bytes += size - old_size if dirty else size + len(key)
+        self.weight += weight - old_weight
         self.dirty[key] = cell
         if self.changes.enabled:
             self.changes.touch(key, old, cell)

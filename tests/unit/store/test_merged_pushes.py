@@ -18,7 +18,9 @@ from comity.store.values.tree import Tree
 
 def contents(rows, tree):
     nodes = {0: tree.root, **rows.dirty}
-    packed = {number: node and (pack_node(node), node.size, len(node)) for number, node in nodes.items()}
+    packed = {
+        number: node and (pack_node(node), node.size, node.entry_count) for number, node in nodes.items()
+    }
     return packed, rows.dirty_bytes, tree.nodes.content_bytes
 
 

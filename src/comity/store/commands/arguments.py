@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from comity.store.errors import CommandError
 
 INTEGER_MIN = -(1 << 63)
@@ -28,6 +30,10 @@ def integer(text: bytes) -> int:
             if INTEGER_MIN <= number <= INTEGER_MAX and b"%d" % number == text:
                 return number
     raise CommandError(NOT_AN_INTEGER)
+
+
+recurring_integer = lru_cache(maxsize=256)(integer)
+"""Does what `integer` does, faster for an argument that seldom varies, such as a TTL, a count or a limit."""
 
 
 def integer_at_least(text: bytes, error_text: bytes, minimum: int = 0) -> int:

@@ -41,13 +41,16 @@ FIRST_SCAN_COUNT = 128
 
 def delete(ctx: CommandContext, args: list[bytes]) -> bytes:
     """DEL and UNLINK: delete keys, and return how many existed."""
-    if len(args) > 2:
-        ctx.prefetch(args[1:])
-    return number(sum(ctx.delete(key) for key in args[1:]))
+    if len(args) == 2:
+        return ONE if ctx.delete(args[1]) else ZERO
+    ctx.prefetch(args[1:])
+    return number(sum(map(ctx.delete, args[1:])))
 
 
 def exists(ctx: CommandContext, args: list[bytes]) -> bytes:
     """EXISTS and TOUCH: count the keys that exist, including repetitions."""
+    if len(args) == 2:
+        return ZERO if ctx.cell(args[1]) is None else ONE
     ctx.prefetch(args[1:])
     return number(sum(ctx.cell(key) is not None for key in args[1:]))
 

@@ -17,7 +17,7 @@ import os
 import shutil
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 
 import msgspec
 from rocksdict import (
@@ -408,24 +408,22 @@ class RocksEngine:
 
 def _append_write_batches(batches: list[WriteBatch], clear: Ranges, puts: Puts) -> int:
     """Append write batches for one slice, splitting it if it is large, and return its size in bytes."""
+    size = sum(map(len, filter(None, chain.from_iterable(puts))))
+    if size > SLICE_BYTES and len(puts) > 1:
+        middle = len(puts) // 2
+        _append_write_batches(batches, clear, puts[:middle])
+        _append_write_batches(batches, (), puts[middle:])
+        return size
     batch = WriteBatch(raw_mode=True)
     for start, end in clear:
         batch.delete_range(start, end)
-    total = size = 0
     for key, value in puts:
         if value is None:
             batch.delete(key)
-            size += len(key)
         else:
             batch.put(key, value)
-            size += len(key) + len(value)
-        if size > SLICE_BYTES:
-            batches.append(batch)
-            batch = WriteBatch(raw_mode=True)
-            total += size
-            size = 0
     batches.append(batch)
-    return total + size
+    return size
 
 
 def _check_free_space(path: str, size: int) -> None:

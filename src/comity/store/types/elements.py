@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from math import isinf
+from operator import add
 
 from xxhash import xxh3_64_digest
 
@@ -58,6 +59,11 @@ def member_key(member: bytes) -> bytes:
     return xxh3_64_digest(member) + member
 
 
+def member_keys(members: list[bytes]) -> list[bytes]:
+    """Return the `member_key` of each member."""
+    return list(map(add, map(xxh3_64_digest, members), members))
+
+
 def check_count(count: int) -> int:
     """Return `count`, or raise `CommandError` if it exceeds `MAX_ELEMENTS`."""
     if count > MAX_ELEMENTS:
@@ -95,7 +101,7 @@ def strings_reply(
         room -= sum(map(len, part)) + MIN_BULK_FRAMING_BYTES * len(part)
         if room < 0:
             raise CommandError(TOO_LONG % ctx.limits.answer_bytes)
-        encoded.append(b"".join([bulk(each) for each in part]))
+        encoded.append(b"".join(map(bulk, part)))
     return b"".join(encoded)
 
 
@@ -227,17 +233,13 @@ def random_positions(ctx: CommandContext, tree: Tree | UnexpiredFields, count: i
 _NUMBER = re.compile(rb"[+-]?(?:(?:\d+\.?\d*|\.\d+)(?:e[+-]?\d+)?|inf(?:inity)?)", re.IGNORECASE)
 MAX_DIGITS = 4096
 """The length of the longest text that is parsed as a double."""
-EXACT_DIGITS = 16
-"""Digit strings shorter than this skip the regular expression and are exact as doubles."""
 
 
 def parse_double(text: bytes, error_text: bytes = b"ERR value is not a valid float") -> float:
     """Parse a decimal number or an infinity as a double, or raise `CommandError` with `error_text`. Unlike
     C's strtod, this rejects NaN, hexadecimal numbers and leading spaces.
     """
-    if text.isdigit() and len(text) < EXACT_DIGITS:
-        return float(text)
-    if len(text) > MAX_DIGITS or _NUMBER.fullmatch(text) is None:
+    if len(text) > MAX_DIGITS or not (text.isdigit() or _NUMBER.fullmatch(text)):
         raise CommandError(error_text)
     return float(text)
 

@@ -15,7 +15,14 @@ from comity.store.command import (
     READ_UPDATE_ACCESS,
     command,
 )
-from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, arity_error, integer, syntax_error
+from comity.store.commands.arguments import (
+    INTEGER_MAX,
+    INTEGER_MIN,
+    arity_error,
+    integer,
+    recurring_integer,
+    syntax_error,
+)
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ONE, ZERO, bulk
@@ -23,6 +30,7 @@ from comity.store.types.elements import (
     HASH_BYTES,
     array_reply,
     member_key,
+    member_keys,
     random_positions,
     scan_elements,
     strings_reply,
@@ -38,8 +46,10 @@ SLOW_ON_LARGE_HASH = "the hash is large"
 def unexpired_field_tree(ctx: CommandContext, key: bytes) -> Tree | UnexpiredFields | None:
     """Return the fields of a hash for reading, or None if it has none that are unexpired."""
     value = ctx.value(key, HASH)
-    if value is None or not 0 < (value.metadata or 0) <= ctx.now_ms:
-        return None if value is None else value.trees[0]
+    if value is None:
+        return None
+    if not value.metadata or value.metadata > ctx.now_ms:
+        return value.trees[0]
     seen = unexpired_fields(value, ctx.now_ms)
     return seen if len(seen) else None
 
@@ -52,22 +62,27 @@ def _field_value(ctx: CommandContext, args: list[bytes]) -> bytes | None:
 
 def hset(ctx: CommandContext, args: list[bytes], keep_ttl: bool = False) -> bytes:
     """HSET: set fields and return how many are new. This clears their TTLs unless `keep_ttl` is set."""
+    if len(args) == 4:
+        value = ctx.for_update(args[1], HASH)
+        place = member_key(args[2])
+        old = value.trees[0].put(place, args[3])
+        if value.metadata and not keep_ttl:
+            set_deadline(value, place, 0)
+        ctx.save(args[1], value)
+        return ONE if old is None else ZERO
     if len(args) % 2:
         raise arity_error(args[0])
     value = ctx.for_update(args[1], HASH)
-    if len(args) == 4 and not value.metadata:
-        old = value.trees[0].put(member_key(args[2]), args[3])
-        ctx.save(args[1], value)
-        return ONE if old is None else ZERO
-    put = value.trees[0].put
-    added = 0
-    for at in range(2, len(args), 2):
-        place = member_key(args[at])
-        added += put(place, args[at + 1]) is None
-        if value.metadata and not keep_ttl:
+    tree, places = value.trees[0], member_keys(args[2::2])
+    if keep_ttl or not value.metadata:
+        added = tree.put_all(places, args[3::2])
+    else:
+        added = 0
+        for place, data in zip(places, args[3::2], strict=True):
+            added += tree.put(place, data) is None
             set_deadline(value, place, 0)
     ctx.save(args[1], value)
-    return number(added)
+    return b":%d\r\n" % added
 
 
 def hmset(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -86,14 +101,15 @@ def hsetnx(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HGET: return the value of a field."""
-    found = _field_value(ctx, args)
+    tree = unexpired_field_tree(ctx, args[1])
+    found = None if tree is None else tree.get(member_key(args[2]))
     return ctx.null if found is None else bulk(found)
 
 
 def hmget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HMGET: return the values of several fields."""
     tree = unexpired_field_tree(ctx, args[1])
-    found = (None if tree is None else tree.get(member_key(field)) for field in args[2:])
+    found = [None] * (len(args) - 2) if tree is None else map(tree.get, member_keys(args[2:]))
     return array_reply(ctx, len(args) - 2, (ctx.null if each is None else bulk(each) for each in found))
 
 
@@ -174,19 +190,22 @@ def number_in_field(ctx: CommandContext, data: bytes | None) -> bytes:
 
 def hincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HINCRBY: increment the integer in a hash field."""
-    amount = integer(args[3])
-    try:
-        total = integer(number_in_field(ctx, _field_value(ctx, args))) + amount
-    except CommandError as error:
-        raise (
-            error
-            if error.text.startswith(b"WRONGTYPE")
-            else CommandError(b"ERR hash value is not an integer")
-        ) from None
-    if not INTEGER_MIN <= total <= INTEGER_MAX:
-        raise CommandError(OVERFLOW)
-    hset(ctx, [*args[:3], b"%d" % total], keep_ttl=True)
-    return number(total)
+    _, key, field, amount = args
+    total = recurring_integer(amount)
+    tree, place = unexpired_field_tree(ctx, key), member_key(field)
+    data = None if tree is None else tree.get(place)
+    if data is not None:
+        try:
+            total += integer(data or number_in_field(ctx, data))
+        except CommandError:
+            raise CommandError(b"ERR hash value is not an integer") from None
+        if not INTEGER_MIN <= total <= INTEGER_MAX:
+            raise CommandError(OVERFLOW)
+    text = b"%d" % total
+    value = ctx.for_update(key, HASH)
+    value.trees[0].put(place, text)
+    ctx.save(key, value)
+    return b":%b\r\n" % text
 
 
 def hincrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
-from itertools import islice
+from itertools import compress, islice, repeat
+from operator import eq
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
@@ -18,7 +18,13 @@ from comity.store.command import (
     UPDATE_ACCESS,
     command,
 )
-from comity.store.commands.arguments import NO_SUCH_KEY, integer, integer_at_least, syntax_error
+from comity.store.commands.arguments import (
+    NO_SUCH_KEY,
+    integer,
+    integer_at_least,
+    recurring_integer,
+    syntax_error,
+)
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ZERO, bulk
@@ -100,8 +106,9 @@ def rpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _pop_one(ctx: CommandContext, key: bytes, value: Value, left: bool) -> bytes:
     """Remove and return the first or last element of the list `value`, which is stored at `key`."""
-    value = value.writable()
-    element: bytes = value.trees[0].pop(left, partial(charge_returned_element, ctx))
+    if value.epoch != ctx.rows.epoch:
+        value = value.writable()
+    element: bytes = value.trees[0].pop(left, charge_returned_element, ctx)
     ctx.save(key, value)
     return element
 
@@ -124,10 +131,7 @@ def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
     return found if left else found[::-1]
 
 
-def _pop_command(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
-    if len(args) == 2:
-        value = ctx.value(args[1], LIST)
-        return ctx.null if value is None else bulk(_pop_one(ctx, args[1], value, left))
+def _pop_with_count(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
     if len(args) > 3:
         raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())
     count = integer_at_least(args[2], NOT_POSITIVE)
@@ -139,12 +143,18 @@ def _pop_command(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
 
 def lpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LPOP: remove and return the first elements of a list."""
-    return _pop_command(ctx, args, left=True)
+    if len(args) > 2:
+        return _pop_with_count(ctx, args, left=True)
+    value = ctx.value(args[1], LIST)
+    return ctx.null if value is None else bulk(_pop_one(ctx, args[1], value, left=True))
 
 
 def rpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """RPOP: remove and return the last elements of a list."""
-    return _pop_command(ctx, args, left=False)
+    if len(args) > 2:
+        return _pop_with_count(ctx, args, left=False)
+    value = ctx.value(args[1], LIST)
+    return ctx.null if value is None else bulk(_pop_one(ctx, args[1], value, left=False))
 
 
 def llen(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -214,12 +224,13 @@ def ltrim(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _matches(tree: Tree, element: bytes, backwards: bool, length: int) -> Iterator[int]:
     """Yield the positions of an element among the first or last `length` ones, from that end inwards."""
+    size = len(tree)
     for done in range(0, length, SCAN_STEP_ELEMENTS):
         step = min(SCAN_STEP_ELEMENTS, length - done)
-        start = len(tree) - done - step if backwards else done
+        start = size - done - step if backwards else done
         values = tree.span_values(start, start + step)
         if element in values:
-            found = [start + at for at, each in enumerate(values) if each == element]
+            found = list(compress(range(start, size), map(eq, values, repeat(element))))
             yield from reversed(found) if backwards else found
 
 
@@ -263,7 +274,7 @@ def _all_positions_before_format_8(tree: Tree, element: bytes, backwards: bool) 
 
 def lrem(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LREM: remove the elements that equal a value."""
-    count = integer(args[2])
+    count = recurring_integer(args[2])
     tree = list_tree(ctx, args[1])
     if tree is None:
         return ZERO
@@ -334,10 +345,11 @@ def _parse_is_left(word: bytes) -> bool:
 
 
 def _move(ctx: CommandContext, source: bytes, target: bytes, taken_left: bool, put_left: bool) -> bytes:
-    if ctx.value(source, LIST) is None:
+    value = ctx.value(source, LIST)
+    if value is None:
         return ctx.null
     ctx.value(target, LIST)  # Raise WRONGTYPE before anything is popped.
-    element = _pop_one(ctx, source, ctx.for_update(source, LIST), taken_left)
+    element = _pop_one(ctx, source, value, taken_left)
     _push(ctx, target, element, put_left)
     return bulk(element)
 

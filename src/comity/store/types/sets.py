@@ -24,6 +24,7 @@ from comity.store.types.elements import (
     charge_returned_elements,
     check_count,
     member_key,
+    member_keys,
     random_positions,
     scan_elements,
     split_numkeys,
@@ -52,11 +53,19 @@ def _tree(ctx: CommandContext, key: bytes) -> Tree | None:
 
 def sadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SADD: add members to a set."""
+    if len(args) == 3:
+        value, place = ctx.value(args[1], SET), member_key(args[2])
+        if value is None or value.epoch != ctx.rows.epoch:
+            # Adding a known member to an unchanged set must not copy or rewrite its nodes.
+            if value is not None and place in value.trees[0]:
+                return ZERO
+            value = ctx.for_update(args[1], SET)
+        if value.trees[0].put(place):
+            return ZERO
+        ctx.save(args[1], value)
+        return ONE
     value = ctx.for_update(args[1], SET)
-    added = 0
-    for member in args[2:]:
-        if value.trees[0].put(member_key(member)) is None:
-            added += 1
+    added = list(map(value.trees[0].put, member_keys(args[2:]))).count(None)
     if not added:
         return ZERO
     ctx.save(args[1], value)

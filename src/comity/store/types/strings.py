@@ -28,6 +28,7 @@ from comity.store.commands.arguments import (
     arity_error,
     expiry_error,
     integer,
+    recurring_integer,
     syntax_error,
 )
 from comity.store.context import CommandContext, check_length
@@ -114,7 +115,7 @@ def compare(ctx: CommandContext, name: bytes, argument: bytes, data: bytes | Non
 
 def expiry_time(ctx: CommandContext, name: bytes, option: bytes, text: bytes) -> int:
     """Convert an EX, PX, EXAT or PXAT option and its argument to an expiry time in Unix milliseconds."""
-    time = integer(text)
+    time = recurring_integer(text)
     if time <= 0:
         raise expiry_error(name)
     if option == b"EX":

@@ -15,6 +15,8 @@ class Node:
 
     In an inner node, `values` are the children's row numbers, `counts` their entry counts, and `keys` their
     lower bounds, the first of which is empty. Lists have no keys, and the leaves of sets have no values.
+
+    The class defines neither `__len__` nor `__bool__`, so that `cache.get(number) or ...` calls no method.
     """
 
     __slots__ = ("counts", "epoch", "keys", "size", "subtree_entry_count", "values")
@@ -31,15 +33,13 @@ class Node:
         """The number of flushes that had begun when the node was created or made writable. It may be modified
         in place until the next flush begins.
         """
-        self.size = size if size >= 0 else size_of(keys) + size_of(values)
+        self.size = size if size >= 0 else sum(map(len, keys)) + size_of(values)
         """The approximate bytes of this node's own keys and values."""
 
-    def __len__(self) -> int:
-        """Return the number of entries in this subtree."""
+    @property
+    def entry_count(self) -> int:
+        """The number of entries in this subtree."""
         return self.subtree_entry_count if self.counts is not None else len(self.keys) or len(self.values)
-
-    def __bool__(self) -> bool:
-        return True
 
     @property
     def own_entry_count(self) -> int:
@@ -105,4 +105,9 @@ class Node:
 
 def size_of(items: list[Any]) -> int:
     """Return the total size of keys or values, counting each non-bytes item as 8 bytes."""
+    types = set(map(type, items))
+    if bytes not in types:
+        return 8 * len(items)
+    if len(types) == 1:
+        return sum(map(len, items))
     return sum([len(each) if each.__class__ is bytes else 8 for each in items])

@@ -33,9 +33,12 @@ _pack_long, _unpack_long, _LONG_BYTES = _long.pack, _long.unpack_from, _long.siz
 def encode_cell(cell: Cell) -> bytes:
     """Encode the record of an existing key from its (value, log index, expiry time)."""
     held, version, expires_ms = cell
-    kind, data = (STRING, held) if held.__class__ is bytes else (held.kind.number, held.record())
+    if held.__class__ is bytes:
+        kind, data = STRING, held
+    else:
+        kind, data = held.kind.number, held.record()
     head = _pack_long(kind + EXPIRES, version, expires_ms) if expires_ms else _pack_short(kind, version)
-    return b"".join((head, data))
+    return head + data
 
 
 def encode_cell_of_format_1(cell: Cell) -> bytes:

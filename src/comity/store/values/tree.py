@@ -7,16 +7,16 @@ The root is stored in the key's record, so a small collection is a single inline
 it is split into separate rows (`Rows`), which merge back as it shrinks. A node that a flush may be writing is
 copied before it is changed (see `Node.epoch`).
 
-`add`, `drop` and `push` know beforehand how the counts will change, so they adjust them on the way down and
-record no path. They walk down a second time only if the leaf must be split or merged.
+`add`, `drop`, `move` and `push` know beforehand how the counts will change, so they adjust them on the way
+down and record no path. They walk down a second time only if the leaf must be split or merged.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise
-from typing import Any
+from itertools import chain, pairwise
+from typing import Any, TypeVar
 
 from comity.store.values.journal import Action
 from comity.store.values.node import ENTRY_BYTES, Node
@@ -27,6 +27,8 @@ MAX_LEAF_BYTES = 8 << 10
 
 Path = list[tuple[Node, int]]
 """The (inner node, child index) pairs from the root down to a leaf."""
+
+Context = TypeVar("Context")
 
 
 class Tree:
@@ -49,21 +51,24 @@ class Tree:
     # -- by key
 
     def _leaf_of(self, key: bytes) -> Node:
-        node, load = self.root, self.nodes.rows.load
+        node, rows = self.root, self.nodes.rows
         while node.counts is not None:
-            node = load(node.values[bisect_right(node.keys, key) - 1])
+            number = node.values[bisect_right(node.keys, key) - 1]
+            node = rows.dirty.get(number) or rows.load(number)
         return node
 
     def __contains__(self, key: bytes) -> bool:
         keys = self._leaf_of(key).keys
-        at = bisect_left(keys, key)
-        return at < len(keys) and keys[at] == key
+        at = bisect_right(keys, key)
+        return at > 0 and keys[at - 1] == key
 
     def get(self, key: bytes) -> Any:
         """Return the value of a key, or None."""
-        leaf = self._leaf_of(key)
-        at = bisect_left(leaf.keys, key)
-        return leaf.values[at] if at < len(leaf.keys) and leaf.keys[at] == key else None
+        leaf = self.root
+        if leaf.counts is not None:
+            leaf = self._leaf_of(key)
+        at = bisect_right(leaf.keys, key) - 1
+        return leaf.values[at] if at >= 0 and leaf.keys[at] == key else None
 
     def rank(self, key: bytes) -> int:
         """Return the number of keys that sort before `key`."""
@@ -77,43 +82,139 @@ class Tree:
     def put(self, key: bytes, value: Any = None) -> Any:
         """Insert or update a key. Return None if it is new, and otherwise its old value (True in a set)."""
         path: Path = []
-        leaf, rows = self.root, self.nodes.rows
+        leaf = self.root
+        rows = self.nodes.rows
         if leaf.epoch != rows.epoch:
             leaf = self._writable_root()
         while leaf.counts is not None:
             at = bisect_right(leaf.keys, key) - 1
             path.append((leaf, at))
-            child = rows.dirty.get(leaf.values[at])
-            leaf = rows.load_for_update(leaf.values[at]) if child is None else child
+            leaf = rows.dirty.get(leaf.values[at]) or rows.load_for_update(leaf.values[at])
         keys = leaf.keys
-        at = bisect_right(keys, key)
-        if at and keys[at - 1] == key:
-            return self._replace(path, leaf, at - 1, value) if self.has_values else True
-        keys.insert(at, key)
-        self._finish_insert(path, leaf, at, len(key), value)
-        return None
+        at = bisect_right(keys, key) - 1
+        if at < 0 or keys[at] != key:
+            keys.insert(at + 1, key)
+            self._finish_insert(path, leaf, at + 1, len(key), value)
+            return None
+        if not self.has_values:
+            return True
+        old = leaf.values[at]
+        if rows.journals or (value.__class__ is bytes and len(value) != len(old)):
+            return self._replace(path, leaf, at, value)
+        leaf.values[at] = value
+        return old
+
+    def put_all(self, keys: list[bytes], values: list[bytes]) -> int:
+        """Insert or update the keys of a map, in order, and return how many are new."""
+        rows = self.nodes.rows
+        if not self.root.keys and len(keys) <= rows.max_inline_entries and not rows.journals:
+            entries = dict(zip(keys, values, strict=True))
+            size = sum(map(len, keys + values))
+            if size <= MAX_LEAF_BYTES and len(entries) == len(keys):  # No insertion would split the root.
+                ordered = sorted(keys)
+                self.root = Node(ordered, list(map(entries.get, ordered)), None, rows.epoch, size)
+                self.nodes.content_bytes += size
+                return len(keys)
+        return list(map(self.put, keys, values)).count(None)
+
+    def append(self, key: bytes, value: bytes) -> None:
+        """Do what `put` does, but without a search if the key is higher than all others."""
+        ancestors = []
+        leaf = self.root
+        rows = self.nodes.rows
+        if rows.journals or leaf.epoch != rows.epoch:
+            self.put(key, value)
+            return
+        while leaf.counts is not None:
+            ancestors.append(leaf)
+            leaf = rows.dirty.get(leaf.values[-1]) or rows.load_for_update(leaf.values[-1])
+        keys = leaf.keys
+        if not keys or key <= keys[-1]:
+            self.put(key, value)
+            return
+        keys.append(key)
+        leaf.values.append(value)
+        size = len(key) + len(value)
+        leaf.size += size
+        self.nodes.content_bytes += size
+        if ancestors:
+            rows.dirty_bytes += ENTRY_BYTES + size
+            for node in ancestors:
+                node.counts[-1] += 1  # type: ignore[index]
+                node.subtree_entry_count += 1
+        if leaf.size > MAX_LEAF_BYTES or len(keys) > (
+            rows.leaf_entries if ancestors else rows.max_inline_entries
+        ):
+            self._split(_path_along_edge(ancestors, left=False), leaf, len(keys) - 1)
 
     def add(self, key: bytes) -> None:
         """Insert a key that is known to be new into a set."""
-        node, rows = self.root, self.nodes.rows
+        node = self.root
+        rows = self.nodes.rows
         if rows.journals or node.epoch != rows.epoch:
             self.put(key)
             return
-        size, limit = len(key), rows.max_inline_entries
-        if node.counts is not None:
-            rows.dirty_bytes += ENTRY_BYTES + size
+        size = len(key)
+        if node.counts is None:
+            limit = rows.max_inline_entries
+        else:
             limit = rows.leaf_entries
+            rows.dirty_bytes += ENTRY_BYTES + size
         while node.counts is not None:
             at = bisect_right(node.keys, key) - 1
             node.counts[at] += 1
             node.subtree_entry_count += 1
-            child = rows.dirty.get(node.values[at])
-            node = rows.load_for_update(node.values[at]) if child is None else child
+            node = rows.dirty.get(node.values[at]) or rows.load_for_update(node.values[at])
         insort(node.keys, key)
         node.size += size
         self.nodes.content_bytes += size
         if node.size > MAX_LEAF_BYTES or len(node.keys) > limit:
             self._split(*self._writable_leaf_for_key(key), bisect_left(node.keys, key))
+
+    def move(self, old: bytes, new: bytes) -> None:
+        """Replace the key `old` of a set with `new`, which has the same length and is known to be new.
+
+        The nodes end up as after `drop` and `add`, but the changes that would cancel out are not made.
+        """
+        root = self.root
+        rows = self.nodes.rows
+        if root.counts is None or rows.journals or root.epoch != rows.epoch:
+            self.drop(old)
+            self.add(new)
+            return
+        size = len(old)
+        dirty = rows.dirty
+        at = bisect_right(root.keys, old) - 1
+        root.counts[at] -= 1
+        node = dirty.get(root.values[at]) or rows.load_for_update(root.values[at])
+        while node.counts is not None:
+            at = bisect_right(node.keys, old) - 1
+            node.counts[at] -= 1
+            node.subtree_entry_count -= 1
+            node = dirty.get(node.values[at]) or rows.load_for_update(node.values[at])
+        keys = node.keys
+        del keys[bisect_left(keys, old)]
+        node.size -= size
+        if len(keys) < rows.min_leaf_entries:  # Rebalancing may replace the root, so complete the removal.
+            root.subtree_entry_count -= 1
+            self.nodes.content_bytes -= size
+            self._rebalance(*self._writable_leaf_for_key(old))
+            self.add(new)
+            return
+        at = bisect_right(root.keys, new) - 1
+        root.counts[at] += 1
+        node = dirty.get(root.values[at]) or rows.load_for_update(root.values[at])
+        while node.counts is not None:
+            at = bisect_right(node.keys, new) - 1
+            node.counts[at] += 1
+            node.subtree_entry_count += 1
+            node = dirty.get(node.values[at]) or rows.load_for_update(node.values[at])
+        keys = node.keys
+        insort(keys, new)
+        node.size += size
+        rows.dirty_bytes += ENTRY_BYTES + size
+        if node.size > MAX_LEAF_BYTES or len(keys) > rows.leaf_entries:
+            self._split(*self._writable_leaf_for_key(new), bisect_left(keys, new))
 
     def remove(self, key: bytes) -> bool:
         """Remove a key, and return True if it existed."""
@@ -134,8 +235,7 @@ class Tree:
             at = bisect_right(node.keys, key) - 1
             node.counts[at] -= 1
             node.subtree_entry_count -= 1
-            child = rows.dirty.get(node.values[at])
-            node = rows.load_for_update(node.values[at]) if child is None else child
+            node = rows.dirty.get(node.values[at]) or rows.load_for_update(node.values[at])
         at = bisect_left(node.keys, key)
         size = len(node.keys.pop(at))
         if node.values:
@@ -158,9 +258,9 @@ class Tree:
 
     def outermost_key(self, lowest: bool) -> bytes:
         """Return the lowest or the highest key of a tree that is not empty."""
-        node, end = self.root, 0 if lowest else -1
+        node, rows, end = self.root, self.nodes.rows, 0 if lowest else -1
         while node.counts is not None:
-            node = self.nodes.rows.load(node.values[end])
+            node = rows.dirty.get(node.values[end]) or rows.load(node.values[end])
         last = node.own_entry_count - 1  # This raises for a leaf that was not fetched from another shard.
         return node.keys[0 if lowest else last]
 
@@ -186,10 +286,12 @@ class Tree:
         while node.counts is not None:
             node.counts[end] += 1
             node.subtree_entry_count += 1
-            child = rows.dirty.get(node.values[end])
-            node = rows.load_for_update(node.values[end]) if child is None else child
+            node = rows.dirty.get(node.values[end]) or rows.load_for_update(node.values[end])
         values = node.values
-        values.insert(0 if left else len(values), value)
+        if left:
+            values.insert(0, value)
+        else:
+            values.append(value)
         node.size += size
         self.nodes.content_bytes += size
         if node is root:
@@ -221,33 +323,33 @@ class Tree:
             self._finish_insert(path, leaf, len(leaf.values), 0, values[stop])  # This one may split the leaf.
             start = stop + 1
 
-    def pop(self, left: bool, check: Callable[[Any], None]) -> Any:
-        """Remove and return the first or last value of a sequence. `check` sees it first, and may raise to
-        cancel.
+    def pop(self, left: bool, check: Callable[[Context, Any], None], context: Context) -> Any:
+        """Remove and return the first or last value of a sequence. `check` is first called with `context`
+        and the value, and may raise to cancel.
         """
-        path: Path = []
-        leaf, rows = self.root, self.nodes.rows
+        ancestors = []
+        leaf = self.root
+        rows = self.nodes.rows
         if leaf.epoch != rows.epoch:
             leaf = self._writable_root()
+        end = 0 if left else -1
         while leaf.counts is not None:
-            at = 0 if left else len(leaf.counts) - 1
-            path.append((leaf, at))
-            child = rows.dirty.get(leaf.values[at])
-            leaf = rows.load_for_update(leaf.values[at]) if child is None else child
+            ancestors.append(leaf)
+            leaf = rows.dirty.get(leaf.values[end]) or rows.load_for_update(leaf.values[end])
         values = leaf.values
-        at = 0 if left else len(values) - 1
-        value = values[at]
-        check(value)
+        value = values[end]
+        check(context, value)
         if rows.journals:
-            self._journal_edit(Action.CUT, path, leaf, at, 1)
-        del values[at]
-        leaf.size -= len(value)
-        self.nodes.content_bytes -= len(value)
-        for node, at in path:
-            node.counts[at] -= 1  # type: ignore[index]
+            self._journal_edit(Action.CUT, _path_along_edge(ancestors, left), leaf, end % len(values), 1)
+        del values[end]
+        size = len(value)
+        leaf.size -= size
+        self.nodes.content_bytes -= size
+        for node in ancestors:
+            node.counts[end] -= 1  # type: ignore[index]
             node.subtree_entry_count -= 1
-        if path and len(values) < rows.min_leaf_entries:
-            self._rebalance(path, leaf)
+        if ancestors and len(values) < rows.min_leaf_entries:
+            self._rebalance(_path_along_edge(ancestors, left), leaf)
         return value
 
     def cut(self, start: int, stop: int) -> None:
@@ -279,11 +381,15 @@ class Tree:
 
     def span_keys(self, start: int = 0, stop: int | None = None) -> list[bytes]:
         """Return the keys at positions [start, stop)."""
-        return [key for keys, _ in self.spans(start, stop) for key in keys]
+        if self.root.counts is None:
+            return self.root.keys[start:stop]
+        return list(chain.from_iterable([keys for keys, _ in self.spans(start, stop)]))
 
     def span_values(self, start: int = 0, stop: int | None = None) -> list[Any]:
         """Return the values at positions [start, stop)."""
-        return [value for _, values in self.spans(start, stop) for value in values]
+        if self.root.counts is None:
+            return self.root.values[start:stop]
+        return list(chain.from_iterable([values for _, values in self.spans(start, stop)]))
 
     # -- bulk loading
 
@@ -318,7 +424,7 @@ class Tree:
                 Node(
                     [b"", *below[1:]] if keys else [],
                     [self.nodes.add(node) for node in children],
-                    [len(node) for node in children],
+                    [node.entry_count for node in children],
                     rows.epoch,
                 )
                 for below, children in groups
@@ -339,7 +445,7 @@ class Tree:
         while node.counts is not None:
             at = bisect_right(node.keys, key) - 1
             path.append((node, at))
-            node = rows.load_for_update(node.values[at])
+            node = rows.dirty.get(node.values[at]) or rows.load_for_update(node.values[at])
         return path, node
 
     def _writable_leaf_at(self, position: int) -> tuple[Path, Node, int]:
@@ -348,7 +454,7 @@ class Tree:
         while node.counts is not None:
             at, position = node.child_at(position)
             path.append((node, at))
-            node = rows.load_for_update(node.values[at])
+            node = rows.dirty.get(node.values[at]) or rows.load_for_update(node.values[at])
         return path, node, position
 
     def _journal_edit(self, action: Action, path: Path, leaf: Node, at: int, value: Any) -> None:
@@ -421,7 +527,7 @@ class Tree:
             full = rows.inner_entries if inner else rows.leaf_entries
             if not path:
                 below = self.nodes.add(node)
-                self.root = Node([b""] if node.keys else [], [below], [len(node)], rows.epoch)
+                self.root = Node([b""] if node.keys else [], [below], [node.entry_count], rows.epoch)
                 path.append((self.root, 0))
             parent, place = path.pop()
             assert parent.counts is not None
@@ -435,8 +541,9 @@ class Tree:
                         right.size -= len(separator)
                         right.keys[0] = b""
                 parent.values.insert(place + 1, self.nodes.add(right))
-                parent.counts[place] -= len(right)
-                parent.counts.insert(place + 1, len(right))
+                moved = right.entry_count
+                parent.counts[place] -= moved
+                parent.counts.insert(place + 1, moved)
                 parent.size += len(separator) + 8
             node, at, limit = parent, place + 1, rows.inner_entries
 
@@ -508,6 +615,11 @@ class Tree:
         return True
 
 
+def _path_along_edge(ancestors: list[Node], left: bool) -> Path:
+    """Return the path to the first or the last leaf, given the inner nodes above it."""
+    return [(node, 0 if left else len(node.values) - 1) for node in ancestors]
+
+
 def split_points(count: int, at: int, full: int) -> Sequence[int]:
     """Return the indexes at which to split a node of `count` entries that grew at index `at`.
 
@@ -533,7 +645,7 @@ def _split_by_size(leaf: Node) -> Iterator[Node]:
 
 def separator_key(left: bytes, right: bytes) -> bytes:
     """Return the shortest key that is greater than `left` and not greater than `right`."""
-    for place, byte in enumerate(left):
-        if right[place] != byte:
-            return right[: place + 1]
-    return right[: len(left) + 1]
+    length = min(len(left), len(right))
+    differing_bits = (int.from_bytes(left[:length]) ^ int.from_bytes(right[:length])).bit_length()
+    common = length - (differing_bits + 7) // 8
+    return right[: common + 1]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import msgspec
@@ -55,6 +56,7 @@ class _Record(msgspec.Struct, array_like=True):
 
 
 _decode = msgspec.msgpack.Decoder(_Record).decode
+_root_of = attrgetter("root")
 
 
 class Value:
@@ -65,7 +67,14 @@ class Value:
     __slots__ = ("charged_weight", "epoch", "kind", "metadata", "rows", "size", "trees", "weight")
 
     def __init__(
-        self, kind: Kind, rows: ValueRows, trees: tuple[Tree, ...], metadata: Any, epoch: int
+        self,
+        kind: Kind,
+        rows: ValueRows,
+        trees: tuple[Tree, ...],
+        metadata: Any,
+        epoch: int,
+        *,
+        is_empty: bool = False,
     ) -> None:
         self.kind = kind
         self.rows = rows
@@ -74,9 +83,9 @@ class Value:
         """Type-specific metadata. It is replaced, never mutated, because a flush may be encoding it."""
         self.epoch = epoch
         """The flush epoch in which this object may be modified in place; see `Node.epoch`."""
-        self.weight = 0
+        self.weight = OVERHEAD_BYTES
         """The approximate memory size of the whole collection, as last computed."""
-        self.size = self.recompute_sizes()
+        self.size = OVERHEAD_BYTES if is_empty else self.recompute_sizes()
         """The size of the record, as charged to the cache when the value was last saved."""
         self.charged_weight = self.weight
         """The memory size that was added to the group's total when the collection was last saved."""
@@ -148,7 +157,7 @@ class Value:
 
     def record(self) -> bytes:
         """Encode the value's part of its key's record. Safe to call on any thread."""
-        roots = [pack_node(tree.root) for tree in self.trees]
+        roots = list(map(pack_node, map(_root_of, self.trees)))
         return encode(
             (self.rows.collection_id, self.rows.last_row, roots, self.metadata, self.rows.content_bytes)
         )
@@ -175,13 +184,10 @@ def new_value(kind: Kind, rows: Rows) -> Value:
     """Create an empty collection of the given kind."""
     rows.format = WITH_COLLECTIONS
     held, epoch = ValueRows(rows), rows.epoch
-    trees = tuple(
-        [
-            Tree(held, Node([], [], None, epoch, 0), valued, at)
-            for at, valued in enumerate(kind.valued[: kind.first])
-        ]
-    )
-    return Value(kind, held, trees, None, epoch)
+    trees: tuple[Tree, ...] = ()
+    for valued in kind.valued[: kind.first]:
+        trees += (Tree(held, Node([], [], None, epoch, 0), valued, len(trees)),)
+    return Value(kind, held, trees, None, epoch, is_empty=True)
 
 
 def decode_collection(number: int, record: bytes | memoryview, rows: Rows) -> Value:

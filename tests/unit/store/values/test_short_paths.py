@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import combinations, product
 
 import pytest
 
@@ -35,7 +36,7 @@ class Collection:
 
     def state(self) -> tuple:
         nodes = [self.set.root, self.map.root, self.sequence.root, *filter(None, self.rows.dirty.values())]
-        packed = [(pack_node(node), node.size, len(node)) for node in nodes]
+        packed = [(pack_node(node), node.size, node.entry_count) for node in nodes]
         return packed, [*self.rows.dirty], self.nodes.content_bytes, self.rows.dirty_bytes
 
 
@@ -61,12 +62,57 @@ def test_single_element_edits_build_the_same_nodes_as_general_ones(inline_limit,
                 each.set.drop(key)
                 each.map.drop(key)
             at = 0 if left else len(keys)
-            assert short.sequence.pop(left, lambda _: None) == general.sequence.at(at)[1]
+            assert short.sequence.pop(left, lambda *_: None, None) == general.sequence.at(at)[1]
             general.sequence.cut(at, at + 1)
         assert short.state() == general.state()
         if chooser.random() < 0.05:
             short.flush()
             general.flush()
+
+
+@pytest.mark.parametrize("inline_limit", [0, 4, 32])
+def test_moves_and_appends_build_the_same_nodes_as_general_edits(inline_limit, monkeypatch):
+    monkeypatch.setattr(trees, "MAX_LEAF_BYTES", 300)
+    chooser = random.Random(inline_limit)
+    short, general = Collection(inline_limit, is_general=False), Collection(inline_limit, is_general=True)
+    keys = [chooser.randbytes(chooser.choice([6, 6, 6, 120])) for _ in range(150)]
+    for key in keys:
+        short.set.add(key)
+        general.set.add(key)
+    for step in range(600):
+        at = chooser.randrange(len(keys))
+        # The keys drift upwards, so that leaves are emptied as well as split.
+        old, keys[at] = keys[at], bytes([step // 3]) + chooser.randbytes(len(keys[at]) - 1)
+        appended = (step if chooser.random() < 0.9 else chooser.randint(0, step)).to_bytes(4)
+        for each in (short, general):
+            each.set.move(old, keys[at])
+            each.map.append(appended, old)
+        assert short.state() == general.state()
+        if chooser.random() < 0.05:
+            short.flush()
+            general.flush()
+    assert short.set.span_keys() == sorted(keys)
+
+
+@pytest.mark.parametrize("inline_limit", [0, 4, 32])
+def test_putting_several_entries_builds_the_same_nodes_as_single_insertions(inline_limit, monkeypatch):
+    monkeypatch.setattr(trees, "MAX_LEAF_BYTES", 300)
+    chooser = random.Random(inline_limit)
+    for _ in range(100):
+        short, general = Collection(inline_limit, is_general=False), Collection(inline_limit, is_general=True)
+        for _ in range(2):
+            keys = [b"%d" % chooser.randrange(30) for _ in range(chooser.randint(1, 7))]
+            values = [chooser.randbytes(chooser.choice([0, 5, 5, 140])) for _ in keys]
+            added = [general.map.put(key, value) for key, value in zip(keys, values, strict=True)].count(None)
+            assert short.map.put_all(keys, values) == added
+            assert short.state() == general.state()
+
+
+def test_separator_is_the_shortest_prefix_of_the_right_key_above_the_left_one():
+    keys = sorted({bytes(key) for length in range(4) for key in product([0, 1, 128, 255], repeat=length)})
+    for left, right in combinations(keys, 2):
+        prefixes = (right[:length] for length in range(len(right) + 1))
+        assert trees.separator_key(left, right) == next(prefix for prefix in prefixes if prefix > left)
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -133,7 +133,7 @@ def reached(tree: Tree, node: Node) -> list[int]:
         return []
     assert not node.keys or node.keys[0] == b""
     children = [tree.nodes.rows.load(number) for number in node.values]
-    assert node.counts == [len(child) for child in children]
+    assert node.counts == [child.entry_count for child in children]
     return [*node.values, *(number for child in children for number in reached(tree, child))]
 
 

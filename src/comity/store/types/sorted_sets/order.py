@@ -73,8 +73,7 @@ def put(value: Value, member: bytes, score: float) -> float | None:
     if old is None:
         order.add(sortable_score(score) + member)
     elif old != score:
-        order.drop(sortable_score(old) + member)
-        order.add(sortable_score(score) + member)
+        order.move(sortable_score(old) + member, sortable_score(score) + member)
     return old
 
 
@@ -150,19 +149,17 @@ def decode_scored_members(places: list[bytes]) -> list[Scored]:
 
 def score_range_to_ranks(order: Tree, low: bytes, high: bytes) -> tuple[int, int]:
     """Return the ranks [start, stop) of a score range such as `(1` to `+inf`."""
-    ends = []
-    for text, outside in ((low, 1), (high, 0)):
-        excluded = text[:1] == b"("
-        score = parse_double(text[1:] if excluded else text, NOT_A_RANGE)
-        ends.append(sortable_score(score, after=outside if excluded else 1 - outside))
-    start, stop = (order.rank(end) for end in ends)
+    low_score = parse_double(low.removeprefix(b"("), NOT_A_RANGE)
+    high_score = parse_double(high.removeprefix(b"("), NOT_A_RANGE)
+    start = order.rank(sortable_score(low_score, after=low[:1] == b"("))
+    stop = order.rank(sortable_score(high_score, after=high[:1] != b"("))
     return start, max(start, stop)
 
 
 def check_score_bounds(low: bytes, high: bytes) -> None:
     """Raise `CommandError` unless both arguments are valid score bounds."""
-    for text in (low, high):
-        parse_double(text.removeprefix(b"("), NOT_A_RANGE)
+    parse_double(low.removeprefix(b"("), NOT_A_RANGE)
+    parse_double(high.removeprefix(b"("), NOT_A_RANGE)
 
 
 def check_lex_bounds(low: bytes, high: bytes) -> None:
@@ -203,6 +200,8 @@ def score_reply(ctx: CommandContext, score: float) -> bytes:
 
 def places_reply(ctx: CommandContext, places: list[bytes], with_scores: bool) -> bytes:
     """Encode keys of the score-ordered tree as `members_reply` does, decoding scores only on request."""
+    if not places:
+        return b"*0\r\n"
     if with_scores:
         return members_reply(ctx, decode_scored_members(places), with_scores)
     chunks = (

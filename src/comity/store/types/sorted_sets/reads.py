@@ -7,7 +7,7 @@ from collections.abc import Callable
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.command import METADATA_ACCESS, ONE_KEY, READ_ACCESS, TWO_KEYS, command
-from comity.store.commands.arguments import integer, syntax_error
+from comity.store.commands.arguments import integer, recurring_integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ZERO, bulk
@@ -126,7 +126,7 @@ def query_range(
             low, high = next(remaining, None), next(remaining, None)
             if low is None or high is None:
                 raise syntax_error()
-            offset, count, limited = integer(low), integer(high), True
+            offset, count, limited = recurring_integer(low), recurring_integer(high), True
         elif name == b"REV":
             reverse = True
         elif name == b"WITHSCORES":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 from comity.formats.resp import OK, array
@@ -24,20 +25,22 @@ from comity.store.types.elements import TOO_LONG
 from comity.store.types.streams.references import ACKED, DELREF, POLICIES, trim_with_policy
 from comity.store.types.streams.state import (
     LAST_ID,
+    MAX_ID_PART,
     ZERO_ID,
     StreamMetadata,
     entries_between,
     entries_reply,
     format_id,
-    make_id,
     metadata_of,
     next_id,
     pack,
     parse_id,
+    parse_id_number,
     parse_id_part,
     parse_id_range,
     stream,
 )
+from comity.store.values.tree import Tree
 from comity.store.values.value import STREAM, Value
 
 NODE_ENTRIES = 100
@@ -45,6 +48,10 @@ NODE_ENTRIES = 100
 
 UNBALANCED = b"ERR Unbalanced '%b' list of streams: for each stream key an ID or %b must be specified."
 ID_TOO_SMALL = b"ERR The ID specified in XADD is equal or smaller than the target stream top item"
+IDS_EXHAUSTED = b"ERR The stream has exhausted the last possible ID, unable to add more items"
+
+_make_metadata = partial(tuple.__new__, StreamMetadata)
+"""Builds a `StreamMetadata` from a tuple of all its fields, without its constructor, which is Python code."""
 
 
 class _Trim(NamedTuple):
@@ -92,53 +99,68 @@ def _parse_trim_options(args: list[bytes], at: int) -> tuple[_Trim, int]:
     return trim, at
 
 
+@lru_cache(maxsize=64)
+def _approximate_trim(length: bytes) -> _Trim:
+    """Parse the usual trimming options, `MAXLEN ~ length`. An application repeats a few lengths."""
+    return _parse_trim_options([b"MAXLEN", b"~", length], 0)[0]
+
+
 def _is_policy(ctx: CommandContext, word: bytes) -> bool:
     return word.upper() in POLICIES and ctx.format >= WITH_DATABASES
+
+
+def _excess_entries(tree: Tree, trim: _Trim, added: int, *, whole_nodes: bool = True) -> int:
+    """Return how many entries to trim from a stream that has had `added` entries in total."""
+    max_length, min_id, approximate, limit = trim
+    length = len(tree)
+    gone = length - max_length if max_length >= 0 else tree.rank(min_id)
+    if limit >= 0:
+        gone = min(gone, limit)
+    if approximate and whole_nodes and 0 < gone < length:
+        gone -= (added - length + gone) % NODE_ENTRIES  # Redis removes only whole nodes.
+    return gone if gone > 0 else 0  # noqa: FURB136 - `max` is slower
 
 
 def _trim_entries(ctx: CommandContext, value: Value, trim: _Trim, policy: bytes, added: int) -> int:
     """Trim a stream that has had `added` entries in total, and return the number removed."""
     tree = value.trees[0]
-    length = len(tree)
-    gone = max(0, length - trim.length if trim.length >= 0 else tree.rank(trim.min_id))
-    if trim.limit >= 0:
-        gone = min(gone, trim.limit)
-    if policy in (DELREF, ACKED):
-        end = length if trim.length >= 0 else tree.rank(trim.min_id)
+    if policy and policy in (DELREF, ACKED):
+        gone = _excess_entries(tree, trim, added, whole_nodes=False)
+        end = len(tree) if trim.length >= 0 else tree.rank(trim.min_id)
         gone, examined = trim_with_policy(value, policy, gone, end)
         ctx.scanned_count += examined  # The caller has checked the limit before changing anything.
         return gone
-    if trim.approximate and gone < length:
-        # Redis removes only whole nodes.
-        gone = max(0, gone - (added - length + gone) % NODE_ENTRIES)
+    gone = _excess_entries(tree, trim, added)
     if gone:
         tree.cut(0, gone)
     return gone
 
 
-def _new_id(ctx: CommandContext, text: bytes, last: bytes) -> bytes:
-    """Return the ID for a new entry from XADD's ID argument. It must be greater than `last`."""
-    if text == b"*":
-        place = make_id(ctx.now_ms, 0)
-        if place <= last != LAST_ID:
-            return next_id(last)
-    elif text.endswith(b"-*"):
-        place = make_id(parse_id_part(text[:-2]), 0)
-        if place[:8] == last[:8]:
-            place = next_id(last) if last[8:] != b"\xff" * 8 else last
-    else:
-        place = parse_id(text)
-    if place <= last:
-        if last == LAST_ID:
-            raise CommandError(b"ERR The stream has exhausted the last possible ID, unable to add more items")
-        raise CommandError(ID_TOO_SMALL)
-    return place
+def _requested_id(text: bytes) -> int | None:
+    """Parse XADD's ID argument as one number. Return None for `milliseconds-*`, which is parsed later."""
+    if text.endswith(b"-*"):
+        return None
+    number = parse_id_number(text)
+    if not number:
+        raise CommandError(b"ERR The ID specified in XADD must be greater than 0-0")
+    return number
+
+
+def _next_id_in_millisecond(text: bytes, last: int) -> int:
+    """Return the ID that `milliseconds-*` asks for, or one that is not above `last` if there is none."""
+    milliseconds = parse_id_part(text[:-2])
+    if milliseconds != last >> 64:
+        return milliseconds << 64
+    return min(last + 1, last | MAX_ID_PART)
 
 
 def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XADD: add an entry to a stream."""
     if args[2] == b"*" and len(args) % 2:
-        return _add_entry(ctx, args[1], b"*", args[3:])
+        return _add_entry(ctx, args[1], b"*", args[3:], _NO_TRIM)
+    if args[3] == b"~" and args[2] == b"MAXLEN" and len(args) > 6 and not len(args) % 2 and args[5] < b"A":
+        # The last test accepts `*` and IDs, but no further option.
+        return _add_entry(ctx, args[1], args[5], args[6:], _approximate_trim(args[4]))
     at, creates, trim, policy = 2, True, _NO_TRIM, b""
     while at < len(args) and args[at] != b"*":
         option = args[at].upper()
@@ -156,39 +178,63 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     fields = args[at + 1 :]
     if not fields or len(fields) % 2:
         raise arity_error(args[0])
-    if args[at] != b"*" and not args[at].endswith(b"-*") and parse_id(args[at]) == ZERO_ID:
-        raise CommandError(b"ERR The ID specified in XADD must be greater than 0-0")
-    if not creates and ctx.value(args[1], STREAM) is None:
-        return ctx.null
-    return _add_entry(ctx, args[1], args[at], fields, trim=trim, policy=policy)
+    if not creates:
+        if args[at] != b"*":
+            _requested_id(args[at])  # An invalid ID is an error even if the stream is missing.
+        if ctx.value(args[1], STREAM) is None:
+            return ctx.null
+    return _add_entry(ctx, args[1], args[at], fields, trim, policy=policy)
 
 
 def _add_entry(
-    ctx: CommandContext,
-    key: bytes,
-    id_text: bytes,
-    fields: list[bytes],
-    *,
-    trim: _Trim = _NO_TRIM,
-    policy: bytes = b"",
+    ctx: CommandContext, key: bytes, id_text: bytes, fields: list[bytes], trim: _Trim, *, policy: bytes = b""
 ) -> bytes:
     """Append an entry with the ID that `id_text` asks for, trim the stream, and return XADD's reply."""
+    number = None if id_text == b"*" else _requested_id(id_text)
     value = ctx.for_update(key, STREAM)
-    last, deleted, added, groups, numbers = metadata_of(value)
-    place = _new_id(ctx, id_text, last)
-    value.trees[0].put(place, pack(fields))
-    value.metadata = StreamMetadata(place, deleted, added + 1, groups, numbers)
+    last_place, deleted, added, groups, numbers = metadata_of(value)
+    last = int.from_bytes(last_place)
+    if id_text == b"*":
+        number = ctx.now_ms << 64
+        if number <= last and last_place != LAST_ID:
+            number = last + 1
+    elif number is None:
+        number = _next_id_in_millisecond(id_text, last)
+    if number <= last:
+        raise CommandError(IDS_EXHAUSTED if last_place == LAST_ID else ID_TOO_SMALL)
+    place = number.to_bytes(16)
+    value.trees[0].append(place, pack(fields))
+    value.metadata = _make_metadata((place, deleted, added + 1, groups, numbers))
     if trim is not _NO_TRIM:
         _trim_entries(ctx, value, trim, policy, added + 1)
     ctx.save(key, value)
     if ctx.blocked_keys:
         ctx.signal_ready(key)
-    text = format_id(place)
+    text = b"%d-%d" % (number >> 64, number & MAX_ID_PART)
     return b"$%d\r\n%b\r\n" % (len(text), text)
 
 
 def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XTRIM: remove the oldest entries of a stream."""
+    if len(args) == 5 and args[2] == b"MAXLEN" and args[3] == b"~":
+        trim, policy = _approximate_trim(args[4]), b""
+    else:
+        trim, policy = _parse_xtrim_options(ctx, args)
+    value = ctx.value(args[1], STREAM)
+    if value is None:
+        return ZERO
+    added = metadata_of(value).added
+    if not policy and not _excess_entries(value.trees[0], trim, added):
+        return ZERO
+    value = value.writable()
+    gone = _trim_entries(ctx, value, trim, policy, added)
+    if gone:
+        ctx.save(args[1], value)
+    return count_of(gone)
+
+
+def _parse_xtrim_options(ctx: CommandContext, args: list[bytes]) -> tuple[_Trim, bytes]:
+    """Return XTRIM's trimming options, and its policy for references (empty if it names none)."""
     policy, at = (args[2].upper(), 3) if _is_policy(ctx, args[2]) else (b"", 2)
     if args[at].upper() not in (b"MAXLEN", b"MINID"):
         raise syntax_error()
@@ -199,13 +245,7 @@ def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
         ctx.charge_visits(0)
     if at < len(args):
         raise syntax_error()
-    if ctx.value(args[1], STREAM) is None:
-        return ZERO
-    value = ctx.for_update(args[1], STREAM)
-    gone = _trim_entries(ctx, value, trim, policy, metadata_of(value).added)
-    if gone:
-        ctx.save(args[1], value)
-    return count_of(gone)
+    return trim, policy
 
 
 def xdel(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -111,10 +111,17 @@ def parse_id_part(text: bytes) -> int:
     return int(text)
 
 
-def parse_id(text: bytes, sequence: int = 0) -> bytes:
-    """Parse a stream ID, using `sequence` if the text has only the milliseconds."""
+def parse_id_number(text: bytes, sequence: int = 0) -> int:
+    """Parse a stream ID as one 128-bit number, using `sequence` if the text has only the milliseconds."""
     milliseconds, dash, rest = text.partition(b"-")
-    return make_id(parse_id_part(milliseconds), parse_id_part(rest) if dash else sequence)
+    if len(text) <= 20 and milliseconds.isdigit() and rest.isdigit():  # Neither part is too large.
+        return int(milliseconds) << 64 | int(rest)
+    return parse_id_part(milliseconds) << 64 | (parse_id_part(rest) if dash else sequence)
+
+
+def parse_id(text: bytes, sequence: int = 0) -> bytes:
+    """Parse and encode a stream ID, using `sequence` if the text has only the milliseconds."""
+    return parse_id_number(text, sequence).to_bytes(16, "big")
 
 
 def next_id(place: bytes) -> bytes:
