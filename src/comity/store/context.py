@@ -353,6 +353,9 @@ class CommandContext(WriteBackCache):
     def save(self, key: bytes, value: Value) -> None:
         """Store a collection obtained from `for_update`. An empty collection is deleted, unless it is a
         stream.
+
+        Saving it again in the same log entry matters only if it has become empty, has field TTLs, or changes
+        are being reported.
         """
         before, index, expires_ms = old = self.dirty.get(key) or self.load(key)
         root = value.trees[0].root

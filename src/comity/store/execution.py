@@ -27,6 +27,7 @@ from comity.store.context import CommandContext
 from comity.store.errors import CommandError, StoreError
 from comity.store.layout import ABSENT
 from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY
+from comity.store.runs import MIN_RUN_COMMANDS, run_handler
 from comity.store.types.strings import get, set_
 
 _EMPTY_COMMAND = b"-ERR empty command\r\n"
@@ -99,6 +100,8 @@ def execute_batch(
     limit on reply bytes, reads get an error instead of running.
     """
     is_watched = ctx.changes.enabled
+    if len(commands) >= MIN_RUN_COMMANDS and not is_watched:
+        commands = _execute_run(ctx, commands, answers, failed)
     for args in commands:
         try:
             apply = _HANDLERS_BY_LENGTH[args[0]][len(args)]
@@ -118,6 +121,25 @@ def execute_batch(
         answers.append(answer)
         if is_watched:
             ctx.changes.end_command(args)
+
+
+def _execute_run(
+    ctx: CommandContext, commands: Sequence[list[bytes]], answers: list[bytes], failed: FailureHandler
+) -> Sequence[list[bytes]]:
+    """Execute the commands that a run handler takes (see `comity.store.runs`), and return the rest."""
+    handler = run_handler(commands)
+    if handler is None:
+        return commands
+    done: list[bytes] = []
+    try:
+        done += handler(ctx, commands[0][1], commands)  # An exception leaves the earlier replies in the list.
+    except CommandError as error:
+        done.append(replies.error(error.text))
+    except Exception as error:  # noqa: BLE001 - an entry that stopped one replica would stop all
+        done.append(failed(commands[len(done)], error))
+    ctx.reply_budget -= sum(map(len, done))
+    answers += done
+    return commands[len(done) :]
 
 
 def read_all(

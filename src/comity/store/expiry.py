@@ -145,7 +145,7 @@ class ExpiryIndex:
         past = self._read_ahead_entries[-1] if self._read_ahead_entries else None
         start = layout.expiry_key(self._family, *(past or self._read_ahead_start))
         records = islice(self.engine.scan(start, layout.prefix_end(self._family)), READ_AHEAD_ENTRIES)
-        found = [layout.decode_expiry_key(self._family, engine_key) for engine_key, _ in records]
+        found = layout.decode_expiry_keys(self._family, dict(records))
         self._read_ahead_entries = found[1:] if found[:1] == [past] else found
         self._read_ahead_position = 0
         self._read_ahead_at_end = len(found) < READ_AHEAD_ENTRIES

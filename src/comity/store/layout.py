@@ -165,10 +165,11 @@ def expiry_keys(family: bytes, entries: Collection[tuple[int, bytes]]) -> Iterat
     return map(b"".join, zip(repeat(family), times, map(itemgetter(1), entries)))
 
 
-def decode_expiry_key(family: bytes, engine_key: bytes) -> tuple[int, bytes]:
-    """Decode an engine key of the expiry index into (expires_ms, key)."""
-    start = len(family)
-    return int.from_bytes(engine_key[start : start + 8], "big"), engine_key[start + 8 :]
+def decode_expiry_keys(family: bytes, engine_keys: Collection[bytes]) -> list[tuple[int, bytes]]:
+    """Decode engine keys of the expiry index into (expires_ms, key) entries."""
+    end = len(family) + 8
+    times = map(int.from_bytes, map(itemgetter(slice(len(family), end)), engine_keys))
+    return list(zip(times, map(itemgetter(slice(end, None)), engine_keys), strict=True))
 
 
 def tombstone_period_prefix(number: int) -> bytes:

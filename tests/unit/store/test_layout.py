@@ -40,7 +40,7 @@ def test_the_expiry_index_sorts_by_time_then_key(
     family = layout.family_prefix(layout.generation_prefix(1, 2), layout.FAMILY_EXPIRY)
     keys = [layout.expiry_key(family, left_ms, left), layout.expiry_key(family, right_ms, right)]
     assert (keys[0] < keys[1]) == ((left_ms, left) < (right_ms, right))
-    assert layout.decode_expiry_key(family, keys[0]) == (left_ms, left)
+    assert layout.decode_expiry_keys(family, keys[:1]) == [(left_ms, left)]
 
 
 @pytest.mark.parametrize("number", [1, 2])

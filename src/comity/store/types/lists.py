@@ -70,11 +70,7 @@ def _push_several(ctx: CommandContext, key: bytes, elements: list[bytes], left: 
     """
     value = ctx.for_update(key, LIST)
     tree = value.trees[0]
-    if left:
-        for element in elements:
-            tree.push(element, left)
-    else:
-        tree.extend(elements)
+    tree.extend(elements, left=left)
     ctx.save(key, value)
     ctx.signal_ready(key)
     return len(tree)

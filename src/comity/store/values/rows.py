@@ -108,10 +108,7 @@ class Rows:
 
     def load(self, number: int) -> Node:
         """Return the B-tree node stored in row `number`. The caller must not modify it."""
-        node = self.dirty.get(number)
-        if node is not None:
-            return node
-        node = self.flushing.get(number) or self.hot.get(number)
+        node = self.dirty.get(number) or self.flushing.get(number) or self.hot.get(number)
         if node is None:
             node = self.cold.get(number)
             if node is None:

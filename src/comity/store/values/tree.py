@@ -15,7 +15,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
-from itertools import chain, pairwise
+from itertools import accumulate, chain, pairwise
+from operator import add
 from typing import Any, TypeVar
 
 from comity.store.values.journal import Action
@@ -146,6 +147,20 @@ class Tree:
             rows.leaf_entries if ancestors else rows.max_inline_entries
         ):
             self._split(_path_along_edge(ancestors, left=False), leaf, len(keys) - 1)
+
+    def append_all(self, keys: list[bytes], values: list[bytes]) -> None:
+        """Do what `append` does for each entry, one leaf at a time. The keys must be in ascending order."""
+        sizes = list(map(add, map(len, keys), map(len, values)))
+        start = 0
+        while start < len(keys):
+            self.append(keys[start], values[start])  # This one may split the leaf.
+            start += 1
+            path, leaf = self._writable_edge(left=False)
+            if leaf.keys[-1] == keys[start - 1]:
+                stop = start + self._reserve(path, leaf, sizes, start)
+                leaf.keys += keys[start:stop]
+                leaf.values += values[start:stop]
+                start = stop
 
     def add(self, key: bytes) -> None:
         """Insert a key that is known to be new into a set."""
@@ -303,25 +318,39 @@ class Tree:
             self._split(*self._writable_leaf_at(0 if left else length - 1))
         return length
 
-    def extend(self, values: Sequence[bytes]) -> None:
-        """Append values to a sequence, one leaf at a time. The nodes end up as after single insertions."""
-        rows, start, last = self.nodes.rows, 0, len(values) - 1
-        while start <= last:
-            path, leaf, _ = self._writable_leaf_at(max(0, len(self) - 1))
-            room = (rows.leaf_entries if path else rows.max_inline_entries) - len(leaf.values)
-            stop, end, size = start, start if rows.journals else min(last, start + room), leaf.size
-            while stop < end and size + len(values[stop]) <= MAX_LEAF_BYTES:
-                size += len(values[stop])
-                stop += 1
-            if stop > start:
+    def extend(self, values: Sequence[bytes], *, left: bool = False) -> None:
+        """Do what `push` does for each value, one leaf at a time."""
+        sizes = list(map(len, values))
+        start = 0
+        while start < len(values):
+            path, leaf = self._writable_edge(left)
+            stop = start + self._reserve(path, leaf, sizes, start)
+            if left:
+                leaf.values[:0] = values[start:stop][::-1]
+            else:
                 leaf.values += values[start:stop]
-                self.nodes.content_bytes += size - leaf.size
-                if path:
-                    rows.dirty_bytes += ENTRY_BYTES * (stop - start) + size - leaf.size
-                    self._adjust_counts(path, stop - start)
-                leaf.size = size
-            self._finish_insert(path, leaf, len(leaf.values), 0, values[stop])  # This one may split the leaf.
+            if stop < len(values):  # This one may split the leaf.
+                self._finish_insert(path, leaf, 0 if left else len(leaf.values), 0, values[stop])
             start = stop + 1
+
+    def _reserve(self, path: Path, leaf: Node, sizes: list[int], start: int) -> int:
+        """Return how many entries with the sizes `sizes[start:]` fit into a writable leaf, and add them to
+        all counts and sizes. The caller must then insert them.
+        """
+        rows = self.nodes.rows
+        room = (rows.leaf_entries if path else rows.max_inline_entries) - len(leaf.values)
+        if room <= 0 or rows.journals:
+            return 0
+        totals = list(accumulate(sizes[start : start + room]))
+        count = bisect_right(totals, MAX_LEAF_BYTES - leaf.size)
+        if count:
+            size = totals[count - 1]
+            leaf.size += size
+            self.nodes.content_bytes += size
+            if path:
+                rows.dirty_bytes += ENTRY_BYTES * count + size
+                self._adjust_counts(path, count)
+        return count
 
     def pop(self, left: bool, check: Callable[[Context, Any], None], context: Context) -> Any:
         """Remove and return the first or last value of a sequence. `check` is first called with `context`
@@ -456,6 +485,16 @@ class Tree:
             path.append((node, at))
             node = rows.dirty.get(node.values[at]) or rows.load_for_update(node.values[at])
         return path, node, position
+
+    def _writable_edge(self, left: bool) -> tuple[Path, Node]:
+        """Return the first or the last leaf, and the path to it."""
+        path: Path = []
+        node, rows = self._writable_root(), self.nodes.rows
+        while node.counts is not None:
+            at = 0 if left else len(node.values) - 1
+            path.append((node, at))
+            node = rows.dirty.get(node.values[at]) or rows.load_for_update(node.values[at])
+        return path, node
 
     def _journal_edit(self, action: Action, path: Path, leaf: Node, at: int, value: Any) -> None:
         """Report an edit to the collection's journal, which exists while it is being copied to another group.

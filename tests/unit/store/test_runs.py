@@ -1,0 +1,111 @@
+"""A run has the same replies and leaves the same state as its commands executed one by one."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from comity.store import execution, runs
+from comity.store.batches import encode_batch, encode_proposal
+from comity.store.engines.memory import MemoryEngine
+from comity.store.limits import ReplicatedLimits, StoreLimits
+from comity.store.state_machine import StateMachine
+
+RUNS = {
+    "list": ["LPUSH k value", "RPUSH k value", "LPOP k", "RPOP k"],
+    "hash": ["HSET k member value"],
+    "set": ["SADD k member"],
+    "zset": ["ZADD k score member"],
+    "stream": ["XADD k * member value", "XADD k * member value member value", "XADD k score member value"],
+}
+OTHERS = {
+    "list": ["LTRIM k 0 3"],
+    "hash": ["HPEXPIRE k 3 FIELDS 1 member"],
+    "set": ["SPOP k 5"],
+    "zset": ["ZPOPMIN k 5"],
+    "stream": ["XTRIM k MAXLEN 7", "XSETID k 99999-18446744073709551610"],
+}
+ANY_TYPE = ["DEL k", "PEXPIRE k 3", "PERSIST k", "SET k value PX 2"]
+
+
+class Replica:
+    def __init__(self, **limits: int) -> None:
+        self.engine = MemoryEngine()
+        self.machine = StateMachine(1, self.engine, StoreLimits(replicated=ReplicatedLimits(**limits)))
+        self.machine.blocked_keys.add(b"k")
+        self.sequence = 0
+
+    def apply(self, *batches: list[list[bytes]]) -> list:
+        encoded = [encode_batch(1, 1, self.sequence + at, 0, 2, each) for at, each in enumerate(batches, 1)]
+        self.sequence += len(batches)
+        index = self.machine.applied + 1
+        return [answer.replies for answer in self.machine.apply(index, 1, encode_proposal(index, encoded))]
+
+    def flush(self) -> list[tuple[bytes, bytes]]:
+        job = self.machine.begin_flush()
+        job.run()
+        self.machine.end_flush(job)
+        return list(self.engine.scan(b"", b"\xff"))
+
+
+def fill_in(template: str, chooser: random.Random) -> list[bytes]:
+    words = {
+        "value": b"v" * chooser.choice([0, 1, 1, 3000]),
+        "member": b"%d" % chooser.randrange(40),
+        "score": chooser.choice([b"1", b"2", b"-0.5"] * 20 + [b"NX", b"nan"]),
+    }
+    return [words.get(word, word.encode()) for word in template.split()]
+
+
+@pytest.mark.parametrize("limits", [{"node_entries": 16}, {"node_entries": 0, "visited_per_entry": 4}])
+@pytest.mark.parametrize("kind", RUNS)
+def test_run_has_the_replies_and_stored_bytes_of_single_commands(kind, limits, monkeypatch):
+    chooser = random.Random(kind)
+    fast, single = Replica(**limits), Replica(**limits)
+    for _ in range(150):
+        template = chooser.choice(RUNS[kind])
+        batches = [[fill_in(template, chooser) for _ in range(chooser.randint(runs.MIN_RUN_COMMANDS, 25))]]
+        assert runs.run_handler(batches[0]) is not None
+        if chooser.random() < 0.2:
+            batches.insert(0, [fill_in(chooser.choice(OTHERS[kind] * 3 + ANY_TYPE), chooser)])
+        with monkeypatch.context() as patch:
+            patch.setattr(execution, "run_handler", lambda _: None)
+            expected = single.apply(*batches)
+        assert fast.apply(*batches) == expected
+        assert fast.machine.drain_ready_keys() == single.machine.drain_ready_keys()
+        if chooser.random() < 0.3:
+            assert fast.flush() == single.flush()
+    assert fast.machine.digest() == single.machine.digest()
+    assert fast.machine.command_exception_count == 0
+
+
+def test_run_copies_a_flushed_value_after_the_same_entry_changed_only_the_ttl():
+    replica = Replica()
+    replica.apply([[b"ZADD", b"k", b"1", b"0"]])
+    replica.flush()
+    flushed = replica.machine.context.cell(b"k")[0]
+    replica.apply([[b"EXPIRE", b"k", b"9"]], [[b"ZADD", b"k", b"1", b"%d" % member] for member in range(6)])
+    assert replica.apply([[b"ZCARD", b"k"]]) == [[b":6\r\n"]]
+    assert len(flushed.trees[0]) == 1  # A flush that is still running would be encoding this object.
+
+
+@pytest.mark.parametrize(
+    "odd", [[], [b"LPUSH"], [b"LPUSH", b"other", b"v"], [b"RPUSH", b"k", b"v"], [b"LPUSH", b"k", b"v", b"w"]]
+)
+@pytest.mark.parametrize("at", [0, 2, 5])
+def test_batch_with_one_different_command_is_not_a_run(odd, at):
+    commands = [[b"LPUSH", b"k", b"v"]] * 5
+    commands.insert(at, odd)
+    assert runs.run_handler(commands) is None
+
+
+def test_adding_a_known_member_to_a_flushed_set_rewrites_no_node():
+    replica = Replica(node_entries=8)
+    replica.apply([[b"SADD", b"k", *(b"%d" % member for member in range(50))]])
+    replica.flush()
+    assert replica.apply([[b"SADD", b"k", b"7"]], [[b"SADD", b"k", b"8"]] * 5) == [
+        [b":0\r\n"],
+        [b":0\r\n"] * 5,
+    ]
+    assert not replica.machine.context.rows.dirty
