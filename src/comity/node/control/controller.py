@@ -42,8 +42,10 @@ from comity.node.runtime.messages import NodeReport, Position
 from comity.node.runtime.timers import TimerId
 from comity.placement import UNLABELLED
 from comity.replica import NEVER, Members, SeededRng, View
+from comity.replica.logged import next_aligned_ns
 
 TICK_NS = 100 * MILLISECOND_NS
+"""The interval between runs. They are aligned with the heartbeats, so that the node wakes once for both."""
 IDLE_TICK_NS = 10 * TICK_NS
 """The interval between runs while the catalogue has nothing to manage, but node reports are stored. Without
 any, the controller sleeps. A catalogue change, or a report with news, still makes it run at once.
@@ -186,13 +188,13 @@ class Controller:
             return
         if not self.metadata.is_leader:
             self.detector = None
-            self.deadline_ns = now_ns + 5 * TICK_NS
+            self.deadline_ns = next_aligned_ns(now_ns, 5 * TICK_NS)
             return
         if self.detector is None:
             self._activate(now_ns)
         self._detect_failures(now_ns)
         idle = not self.metadata.needs_controller and now_ns >= self._grace_until_ns
-        self.deadline_ns = now_ns + (IDLE_TICK_NS if idle else TICK_NS)
+        self.deadline_ns = next_aligned_ns(now_ns, IDLE_TICK_NS if idle else TICK_NS)
         if now_ns < self._proposal_deadline_ns:
             return
         after = self._next_change(self.metadata.catalogue)

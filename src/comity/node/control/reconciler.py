@@ -45,8 +45,10 @@ from comity.node.runtime.timers import TimerId
 from comity.node.storage.health import DiskHealth
 from comity.placement import UNLABELLED, Shards
 from comity.replica import NEVER, AddMember, Members, Operation, Outcome, ReadAt, RemoveMember, ReplaceMembers
+from comity.replica.logged import next_aligned_ns
 
 REPORT_INTERVAL_NS = 200 * MILLISECOND_NS
+"""Periodic reports are aligned with the heartbeats, so that both share one wake-up and one frame."""
 FULL_CHECK_INTERVAL_NS = 5000 * MILLISECOND_NS
 """How often all locally led groups are compared with their views, even without a catalogue change."""
 READ_RETRY_NS = 100 * MILLISECOND_NS
@@ -565,11 +567,10 @@ class CatalogueReconciler:
         """Send this node's report to the metadata leader, and schedule the next one."""
         catalogue = self.metadata.catalogue
         known = catalogue.machines.get(self.context.node, UNLABELLED) == self.config.machine
-        self._next_report_ns = (
-            self.context.now_ns + REPORT_INTERVAL_NS if self.metadata.needs_controller or not known else NEVER
-        )
-        self._report_sequence += 1
         now = self.context.now_ns
+        periodic = self.metadata.needs_controller or not known
+        self._next_report_ns = next_aligned_ns(now, REPORT_INTERVAL_NS) if periodic else NEVER
+        self._report_sequence += 1
         report = messages.NodeReport(
             self.confirmed_version,
             self._replica_positions(),

@@ -9,6 +9,7 @@ import msgspec
 from tests.support.memory_cluster import Cluster as SmallCluster
 
 from comity.keyspaces.catalogue import GroupSpec
+from comity.node.control.heartbeats import HEARTBEAT_INTERVAL_NS
 from comity.node.runtime.messages import NodeReport, Position
 from comity.replica import TransferLeadership
 from comity.simulator.runtime.cluster import Cluster
@@ -105,3 +106,14 @@ def test_view_does_not_shrink_to_a_replica_that_may_be_dead_too() -> None:
     cluster.start(first)
     cluster.run(3000)
     assert cluster.call(outsider, ("GET", "k:a"), within_ms=5000) == b"$1\r\n1\r\n"
+
+
+def test_reports_and_controller_runs_fall_on_heartbeat_times() -> None:
+    cluster = SmallCluster(3)
+    cluster.run(1037)
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "k"), within_ms=5000) == b"+OK\r\n"
+    cluster.run(2000)
+    for host in cluster.hosts.values():
+        for deadline_ns in (host.reconciler._next_report_ns, host.reconciler.controller.deadline_ns):
+            assert deadline_ns - host.context.now_ns <= SECOND_NS // 2
+            assert deadline_ns % HEARTBEAT_INTERVAL_NS == 0
