@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -10,7 +12,7 @@ import pytest
 from tests.support.waiting import until
 
 from comity.ops.local import child as children
-from comity.ops.local.child import Child
+from comity.ops.local.child import Child, interruptible_sleep
 
 
 def child_that(does: str, log: Path) -> Child:
@@ -59,3 +61,12 @@ def test_restart_delay_backs_off_exponentially_and_resets(
     assert [child.schedule_restart() for _ in range(7)] == [1, 2, 4, 8, 16, 30, 30]
     monkeypatch.setattr(children, "BACKOFF_RESET_S", 0.0)
     assert child.schedule_restart() == 1
+
+
+def test_exit_of_a_child_ends_the_sleep_and_the_handlers_are_restored() -> None:
+    handler = signal.getsignal(signal.SIGCHLD)
+    with interruptible_sleep() as sleep, subprocess.Popen(["true"]):
+        sleep(3600)  # Without the signal, the test times out.
+        sleep(0)
+    assert signal.getsignal(signal.SIGCHLD) == handler
+    assert signal.set_wakeup_fd(-1) == -1

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import select
+import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from comity.ops.processes import ServerProcess
@@ -48,6 +50,29 @@ class Child(ServerProcess):
     def restart_due(self) -> bool:
         """Whether the scheduled restart time has passed."""
         return self.restart_at_s is not None and time.monotonic() >= self.restart_at_s
+
+
+@contextmanager
+def interruptible_sleep() -> Iterator[Callable[[float], None]]:
+    """Yield a function that sleeps for some seconds, but returns as soon as a child process exits or another
+    handled signal arrives. An event between two calls ends the next sleep. Use it only in the main thread.
+    """
+    reader, writer = os.pipe()
+    signals = select.poll()
+    signals.register(reader, select.POLLIN)
+
+    def sleep(seconds: float) -> None:
+        if signals.poll(1000 * seconds):
+            os.read(reader, 4096)
+
+    with ExitStack() as stack:
+        stack.callback(os.close, reader)
+        stack.callback(os.close, writer)
+        os.set_blocking(writer, False)
+        stack.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(writer, warn_on_full_buffer=False))
+        # Only a signal that has a handler is written to the pipe.
+        stack.callback(signal.signal, signal.SIGCHLD, signal.signal(signal.SIGCHLD, lambda *_: None))
+        yield sleep
 
 
 class Parent:

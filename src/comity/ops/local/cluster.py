@@ -6,13 +6,13 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 from comity.ops.admin_http import ask, post_json
-from comity.ops.local.child import Child, Parent
+from comity.ops.local.child import Child, Parent, interruptible_sleep
 from comity.ops.local.data_dir import PORTS, current_node_id, node_directories, register_supervisor
 from comity.ops.local.preflight import bind_error, wait_for_unused_nodes
 from comity.ops.login import Login, current
@@ -30,6 +30,7 @@ SLOW_START_S = 3.0
 ready yet.
 """
 SUPERVISION_INTERVAL_S = 0.25
+"""The interval between checks for what no signal announces: a node that becomes ready, or a lost parent."""
 REPLACEMENT_CHECK_S = 1.0
 """The interval between scans of the data directory for rebuilt nodes, while all nodes are running."""
 MEMBERSHIP_CHECK_S = 5.0
@@ -140,7 +141,7 @@ class LocalCluster:
             self._print_ready(self._wait_keyspaces())
             if self.probe_enabled:
                 self._start_probe()
-            return self._supervise()
+            return self._supervise(stack.enter_context(interruptible_sleep()))
 
     def _start(self, node: int) -> None:
         members = ",".join(
@@ -352,7 +353,7 @@ class LocalCluster:
         )
         self.probe.start()
 
-    def _supervise(self) -> int:
+    def _supervise(self, sleep: Callable[[float], None]) -> int:
         next_check_s = time.monotonic() + MEMBERSHIP_CHECK_S
         next_scan_s = 0.0
         while not self.stopping:
@@ -367,7 +368,12 @@ class LocalCluster:
             away = [child for child in self.children.values() if child.exit_code is not None]
             if len(away) == len(self.children) and not any(map(self._should_restart, away)):
                 break
-            time.sleep(0.1 if away else SUPERVISION_INTERVAL_S)
+            if away:
+                sleep(0.1)
+            elif self.parent.pid or not all(child.ready for child in self.children.values()):
+                sleep(SUPERVISION_INTERVAL_S)
+            else:
+                sleep(REPLACEMENT_CHECK_S)
         return 1 if any(child.exit_code is not None for child in self.children.values()) else 0
 
     def _start_replacements(self) -> None:
