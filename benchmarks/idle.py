@@ -114,11 +114,14 @@ def _usage(launcher: int) -> tuple[Counter[str], Counter[str]]:
     return cpu_ms, wakeups
 
 
-def compare_up(before: Path | None, seconds: float) -> None:
-    """Run idle clusters at the same time, and print the CPU time and the wake-ups per second of each."""
+def compare_up(before: Path | None, seconds: float, options: Sequence[str] = ()) -> None:
+    """Run idle clusters at the same time, and print the CPU time and the wake-ups per second of each.
+
+    Every `comity up` gets `options`.
+    """
     here = Path(__file__).parents[1]
-    setups = {"before": (before, [])} if before else {}
-    setups |= {"this checkout": (here, []), "--no-probe": (here, ["--no-probe"])}
+    setups = {"before": (before, options)} if before else {}
+    setups |= {"this checkout": (here, options), "--no-probe": (here, [*options, "--no-probe"])}
     with contextlib.ExitStack() as stack:
         launchers = {name: stack.enter_context(_comity_up(*setup)) for name, setup in setups.items()}
         time.sleep(UP_SETTLE_S)
@@ -142,12 +145,13 @@ def main() -> None:
     )
     parser.add_argument("--before", type=Path, metavar="DIRECTORY", help="also measure this other checkout")
     parser.add_argument("--seconds", type=float, default=60.0, help="duration of the measurement")
+    parser.add_argument("options", nargs="*", help="options for `comity up`, after --")
     chosen = parser.parse_args()
     if chosen.before and not (chosen.before / "src" / "comity").is_dir():
         parser.error(f"{chosen.before} is not a checkout of comity")
     if chosen.seconds < 1:
         parser.error("--seconds must be at least 1")
-    compare_up(chosen.before, chosen.seconds)
+    compare_up(chosen.before, chosen.seconds, chosen.options)
 
 
 if __name__ == "__main__":
