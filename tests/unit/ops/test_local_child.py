@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -66,7 +67,9 @@ def test_restart_delay_backs_off_exponentially_and_resets(
 def test_exit_of_a_child_ends_the_sleep_and_the_handlers_are_restored() -> None:
     handler = signal.getsignal(signal.SIGCHLD)
     with interruptible_sleep() as sleep, subprocess.Popen(["true"]):
-        sleep(3600)  # Without the signal, the test times out.
+        deadline_s = time.monotonic() + 30
+        sleep(30)
+        assert time.monotonic() < deadline_s, "the sleep timed out"
         sleep(0)
     assert signal.getsignal(signal.SIGCHLD) == handler
     assert signal.set_wakeup_fd(-1) == -1
