@@ -32,7 +32,7 @@ help:
 	@echo "make docs-generate  regenerate the manual's tables and pictures"
 	@echo "make evidence       simulate every replication mode and mutant, and update the test evidence page (an hour)"
 	@echo "make targets        run chaos tests on etcd and PostgreSQL, and update their page (25 minutes, as root)"
-	@echo "make bench          compare throughput and latency with etcd, Redis and PySyncObj"
+	@echo "make bench          compare throughput and latency with etcd, Valkey, Kvrocks and the previous release"
 	@echo "make soak           run the long tests: thousands of seeds, mutants, chaos on real processes"
 	@echo "make dist           build the wheel and source archive; make release VERSION=... also checks and tags"
 
@@ -119,7 +119,7 @@ targets: setup
 	$(BIN)/python tools/docs/external_systems.py
 
 bench: setup
-	$(BIN)/python -m benchmarks
+	$(BIN)/python -m benchmarks $(BENCH)
 
 soak: setup
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check \

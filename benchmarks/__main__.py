@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import argparse
 import json
+import shlex
 import shutil
+import signal
 import sys
 import time
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,7 @@ from benchmarks import (
     migrations,
     observability,
     replication_modes,
+    report,
     scalability,
     security,
     startup,
@@ -40,8 +42,10 @@ from benchmarks import (
     transfers,
 )
 from benchmarks.load import KEYS, VALUE_BYTES
+from benchmarks.programs import NotInstalled, resolve_commit
+from benchmarks.rows import GROUPS, MAIN_ROWS, ROWS, select
 from benchmarks.systems import Before
-from benchmarks.throughput import ROWS, SYSTEMS, Throughput
+from benchmarks.throughput import SYSTEMS, Throughput
 
 TITLES = {row.name: row.title for row in ROWS} | replication_modes.TITLES | security.TITLES
 PARTS = (
@@ -70,14 +74,14 @@ PARTS = (
 
 def options() -> argparse.Namespace:
     """Parse the command line."""
-    names = [row.name for row in ROWS]
+    names = list(dict.fromkeys([*GROUPS, *(row.name for row in ROWS), *PARTS]))
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
-        description="comity (3 nodes, fsync on, RocksDB) against etcd, Redis and PySyncObj on this machine.",
-        epilog=f"parts: {', '.join([*names, *PARTS])}",
+        description="comity (3 nodes, fsync on, RocksDB) against other systems and its previous release.",
+        epilog=f"parts: {', '.join(names)}",
     )
-    parser.add_argument("--only", nargs="+", metavar="PART", choices=[*names, *PARTS], help="run only these")
-    parser.add_argument("--systems", nargs="+", choices=list(SYSTEMS), default=list(SYSTEMS))
+    parser.add_argument("--only", nargs="+", metavar="PART", choices=names, help="run only these")
+    parser.add_argument("--systems", nargs="+", choices=list(SYSTEMS), help="default: those of each part")
     parser.add_argument("--before", metavar="COMMIT", help="also measure another commit of this repository")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each workload per round")
@@ -86,9 +90,14 @@ def options() -> argparse.Namespace:
     parser.add_argument("--quick", action="store_true", help="2 rounds of 1 s, 5 failovers, 100,000 keys")
     parser.add_argument("--output", type=Path, default=Path("results"))
     chosen = parser.parse_args()
+    if chosen.rounds < 1 or not 0 < chosen.seconds < float("inf"):
+        parser.error("--rounds and --seconds must be positive")
     if chosen.before:
+        try:
+            resolve_commit(chosen.before)
+        except NotInstalled as missing:
+            parser.error(f"--before: {missing}")
         SYSTEMS["before"] = partial(Before, chosen.before)
-        chosen.systems.append("before")
     if chosen.quick:
         chosen.rounds, chosen.seconds, chosen.failovers, chosen.keys = 2, 1.0, 5, 100_000
     return chosen
@@ -100,25 +109,24 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
     def log(text: str) -> None:
         console.print(text, highlight=False, markup=False)
 
-    wanted = set(chosen.only or [*(row.name for row in ROWS), *PARTS])
+    wanted = set(chosen.only or PARTS)
     began = time.time()
     document: dict[str, Any] = {
         "when": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
+        "command": shlex.join([".venv/bin/python", "-m", "benchmarks", *sys.argv[1:]]),
         "machine": machine.facts(),
         "value_bytes": VALUE_BYTES,
         "keys": KEYS,
         "rounds": chosen.rounds,
         "seconds_per_row": chosen.seconds,
     }
-    rows = [row for row in ROWS if row.name in wanted]
-    if chosen.before:
-        rows = [replace(row, systems=(*row.systems, "before")) for row in rows]
+    rows = select(chosen.only, chosen.systems, before=bool(chosen.before))
     if rows:
         throughput = Throughput(chosen.rounds, chosen.seconds, log)
-        throughput.run(rows, chosen.systems)
+        throughput.run(rows, list(SYSTEMS))
         document["versions"] = throughput.versions
         document["skipped"] = throughput.skipped
-        document["throughput"] = throughput.summaries(rows)
+        document["throughput"] = {row: cells for row, cells in throughput.summaries(rows).items() if cells}
     if "dial" in wanted:
         log("throughput by replication mode")
         document.setdefault("versions", {})
@@ -196,35 +204,25 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
 def print_results(document: dict[str, Any], console: Console) -> None:
     """Print the throughput table and the table of targets."""
     if document.get("throughput"):
-        table = Table(
-            "row", "system", "per second", "p50 ms", "p99 ms", "CPU s per 100,000", "comity / system"
-        )
-        for row, systems in document["throughput"].items():
-            ours = systems.get("comity", {}).get("per_second")
-            for system, cell in systems.items():
-                cpu = cell["cpu_s_per_100k"]
-                times = f"{ours / cell['per_second']:.2f}x" if ours and system != "comity" else ""
-                table.add_row(
-                    TITLES[row] if system == next(iter(systems)) else "",
-                    system,
-                    f"{cell['per_second']:,.0f}",
-                    f"{cell['p50_ms']:.3f}",
-                    f"{cell['p99_ms']:.3f}",
-                    f"{cpu:.2f}" if cpu is not None else "-",
-                    times,
-                )
+        heading, *lines = report.details(TITLES, document["throughput"])
+        table = Table(*heading)
+        for line in lines:
+            table.add_row(*line)
         console.print(table)
     for name, why in document.get("skipped", {}).items():
         console.print(f"skipped: {name}: not installed: {why}", highlight=False, markup=False)
     table = Table("target", "goal", "measured", "reached")
     for judged in document["targets"]:
         table.add_row(judged["what"], judged["wanted"], judged["text"], judged["verdict"])
-    console.print(table)
+    if table.row_count:
+        console.print(table)
 
 
 def main() -> int:
     """Run the benchmarks and write the results. A missed target does not change the exit code."""
     chosen = options()
+    # The servers run in their own sessions, so only this process can stop them.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     console = Console(width=None if sys.stdout.isatty() else 130)
     document = measure(chosen, console)
     words = {True: "reached", False: "NOT reached", None: "-"}
@@ -242,15 +240,17 @@ def main() -> int:
     ]
     print_results(document, console)
     chosen.output.mkdir(parents=True, exist_ok=True)
-    written = [chosen.output / "benchmarks.json"]
+    written = [chosen.output / "benchmarks.json", chosen.output / "benchmarks.md"]
     written[0].write_text(json.dumps(document, indent=2) + "\n")
-    known = document["machine"]
-    where = f"{known['processor']}, {known['cores']} cores, Linux {known['kernel']}, Python {known['python']}"
+    written[1].write_text(report.markdown(TITLES, document))
+    where = report.hardware(document)
     run = f"{VALUE_BYTES}-byte values, {KEYS:,} keys, {document['rounds']} rounds; local load"
     if document.get("throughput"):
         facts = [", ".join(document["versions"].values()), f"{where}; {run}"]
         written.append(chosen.output / "benchmarks.svg")
-        written[-1].write_text(chart.draw(TITLES, document["throughput"], facts))
+        # A chart of all rows would be too long for a page.
+        main_rows = {row: cells for row, cells in document["throughput"].items() if row in MAIN_ROWS}
+        written[-1].write_text(chart.draw(TITLES, main_rows or document["throughput"], facts))
     if "growth" in document:
         written.append(chosen.output / "growth.svg")
         written[-1].write_text(chart.draw_growth(document["growth"]["cpu_s_per_100k"], [f"{where}; {run}"]))

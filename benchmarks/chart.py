@@ -8,7 +8,16 @@ from typing import Any
 
 from comity.svg import Markup, circle, document, rect, text
 
-OURS, PEERS = "#1c7ed6", {"etcd": "#e8590c", "redis": "#c2255c", "pysyncobj": "#868e96"}
+OURS = "#1c7ed6"
+PEERS = {
+    "etcd": "#e8590c",
+    "floor": "#2f9e44",
+    "release": "#74c0fc",
+    "valkey": "#7048e8",
+    "kvrocks": "#f08c00",
+    "redis": "#c2255c",
+    "pysyncobj": "#868e96",
+}
 LEFT, BARS_X, BARS_WIDTH, FIGURES_X, WIDTH = 24, 170, 520, 776, 800
 TOP, BAR = 60, 22
 

@@ -6,14 +6,8 @@ from collections.abc import Callable
 from statistics import median
 from typing import Any
 
-from benchmarks.load import (
-    KEYS,
-    VALUE_BYTES,
-    NotInstalled,
-    etcdload,
-    etcdload_program,
-    redis_benchmark_command,
-)
+from benchmarks.load import KEYS, VALUE_BYTES, etcdload, redis_benchmark_command
+from benchmarks.programs import NotInstalled, etcdload_program
 from comity.chaos.cluster import Cluster
 from comity.chaos.targets.etcd import Etcd
 

@@ -1,30 +1,28 @@
-"""Load generators: redis-benchmark for comity and Redis, etcd's own Go client for etcd."""
+"""Load generators: redis-benchmark and BullMQ for the Redis protocol, and etcd's own Go client for etcd."""
 
 from __future__ import annotations
 
 import csv
 import io
-import os
+import json
 import re
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.programs import bullmq_folder, conda_program, etcdload_program
+
 VALUE_BYTES = 256
 KEYS = 10_000
-CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "comity-benchmarks"
-ETCDLOAD_SOURCE = Path(__file__).parent / "etcdload" / "main.go"
-DEBIAN_GO_LIBRARIES = Path("/usr/share/gocode")
+TIMEOUT_S = 300
+
+Address = tuple[str, int]
 
 
 class LoadFailed(RuntimeError):
     """A load generator failed. The message includes its output."""
-
-
-class NotInstalled(RuntimeError):
-    """A required program is not installed. The message says how to install it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,9 +34,16 @@ class Load:
     p50_ms: float
     p99_ms: float
 
+    @classmethod
+    def from_latencies(cls, latencies_ms: Iterable[float], seconds: float) -> Load:
+        """Summarize a run, given the latency of each operation."""
+        ordered = sorted(latencies_ms)
+        count = len(ordered)
+        return cls(count, count / seconds, ordered[count // 2], ordered[count * 99 // 100])
+
 
 def redis_benchmark(
-    address: tuple[str, int],
+    address: Address,
     test: str,
     operations: int,
     clients: int = 64,
@@ -53,7 +58,7 @@ def redis_benchmark(
 
 
 def redis_benchmark_command(
-    address: tuple[str, int],
+    address: Address,
     words: list[str],
     operations: int,
     clients: int = 64,
@@ -68,20 +73,19 @@ def redis_benchmark_command(
 
 
 def _redis_benchmark(
-    address: tuple[str, int],
+    address: Address,
     options: list[str],
     words: list[str],
     operations: int,
     clients: int,
     pipeline: int,
 ) -> Load:
-    if shutil.which("redis-benchmark") is None:
-        raise NotInstalled("redis-benchmark (Debian: redis-tools)")
+    program = conda_program("redis-benchmark", "redis-server")
     host, port = address
-    command = ["redis-benchmark", "-h", host, "-p", str(port), *options, "-n", str(operations)]
+    command = [program, "-h", host, "-p", str(port), *options, "-n", str(operations)]
     command += ["-c", str(clients), "-P", str(pipeline), "-d", str(VALUE_BYTES), "--csv"]
     command += words
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=300)
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TIMEOUT_S)
     rows = [line for line in done.stdout.splitlines() if line.startswith('"')]
     if done.returncode or len(rows) < 2:
         output = (done.stderr + done.stdout).strip()[-500:]
@@ -95,41 +99,38 @@ def _redis_benchmark(
     )
 
 
-def etcdload_program() -> Path:
-    """Return the path of the cached etcd load generator, building it if it is missing or outdated."""
-    program = CACHE / "etcdload" / "etcdload"
-    if program.exists() and program.stat().st_mtime > ETCDLOAD_SOURCE.stat().st_mtime:
-        return program
-    if shutil.which("go") is None:
-        raise NotInstalled("go, to build etcd's load generator (Debian: golang-go)")
-    if not (DEBIAN_GO_LIBRARIES / "src/go.etcd.io/etcd/clientv3").is_dir():
-        raise NotInstalled("etcd's Go client (Debian: golang-etcd-server-dev)")
-    source = program.parent / "src" / "etcdload"
-    source.mkdir(parents=True, exist_ok=True)
-    shutil.copy(ETCDLOAD_SOURCE, source / "main.go")
-    environment = os.environ | {"GO111MODULE": "off", "GOPATH": f"{program.parent}:{DEBIAN_GO_LIBRARIES}"}
-    built = subprocess.run(
-        ["go", "build", "-o", str(program), "etcdload"],
-        env=environment,
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=600,
-    )
-    if built.returncode:
-        raise NotInstalled(f"etcd's load generator did not build: {built.stderr.strip()[-500:]}")
-    return program
+def bullmq(address: Address, jobs: int) -> Load:
+    """Add and process jobs with BullMQ. A job's latency lasts from its `add` call until it has completed."""
+    program = shutil.copy(Path(__file__).parent / "bullmq.mjs", bullmq_folder())
+    command = ["node", program, address[0], str(address[1]), str(jobs)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TIMEOUT_S)
+    if done.returncode:
+        raise LoadFailed(f"BullMQ: exit code {done.returncode}: {done.stderr.strip()[:1000]}")
+    return Load.from_latencies(**json.loads(done.stdout))
 
 
-def etcdload(endpoints: list[str], mode: str, operations: int, clients: int = 64) -> Load:
-    """Generate load with etcd's Go client, over at most 16 connections. `mode` is put, get (linearizable) or
-    sget.
+def etcdload(
+    endpoints: list[str],
+    mode: str,
+    operations: int,
+    clients: int = 64,
+    *,
+    keys: int = KEYS,
+    value_bytes: int = VALUE_BYTES,
+    trace: Iterable[tuple[bool, int]] = (),
+) -> Load:
+    """Generate load with etcd's Go client, over at most 16 connections.
+
+    etcdload/main.go lists the modes. `trace` has, for that mode, whether each operation writes, and its key.
     """
     connections = min(16, clients)
     command = [str(etcdload_program()), "-eps", ",".join(endpoints), "-mode", mode, "-clients", str(clients)]
-    command += ["-conns", str(connections), "-n", str(operations), "-size", str(VALUE_BYTES)]
-    command += ["-keys", str(KEYS)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=300)
+    command += ["-conns", str(connections), "-n", str(operations), "-size", str(value_bytes)]
+    command += ["-keys", str(keys)]
+    lines = "".join(f"{'put' if writes else 'get'} {key}\n" for writes, key in trace)
+    done = subprocess.run(
+        command, input=lines, capture_output=True, text=True, check=False, timeout=TIMEOUT_S
+    )
     found = re.search(r"ops=(\d+) ops/s=(\d+) p50=(\S+) p99=(\S+)", done.stdout)
     if done.returncode or found is None:
         raise LoadFailed(

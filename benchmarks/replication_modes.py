@@ -15,8 +15,9 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from benchmarks.load import KEYS, VALUE_BYTES, Load, NotInstalled, redis_benchmark_command
+from benchmarks.load import KEYS, VALUE_BYTES, Load, redis_benchmark_command
 from benchmarks.machine import cpu_seconds
+from benchmarks.programs import NotInstalled
 from benchmarks.systems import Comity, Etcd, System
 from benchmarks.throughput import Cell
 from comity.simulator.sim_profiles import TRIALS

@@ -12,8 +12,9 @@ from dataclasses import replace
 from typing import Any
 
 from benchmarks.load import Load
+from benchmarks.rows import Row
 from benchmarks.systems import Comity, System
-from benchmarks.throughput import Row, Throughput
+from benchmarks.throughput import Throughput
 
 KEY = "BENCHMARK_DISK_KEY"
 TITLES = {

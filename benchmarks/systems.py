@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import abc
-import hashlib
 import importlib.metadata
+import itertools
 import json
 import selectors
 import shutil
@@ -19,24 +19,20 @@ from typing import ClassVar, Self
 
 import redis
 
-from benchmarks.load import (
-    CACHE,
-    Load,
-    LoadFailed,
-    NotInstalled,
-    etcdload,
-    etcdload_program,
-    redis_benchmark,
-    redis_benchmark_command,
-)
+from benchmarks import programs, workloads, ycsb
+from benchmarks.load import KEYS, TIMEOUT_S, Address, Load, LoadFailed, etcdload
 from benchmarks.machine import first_line_of
-from comity.chaos.cluster import Cluster, connect
+from benchmarks.programs import NotInstalled
+from comity.chaos.cluster import Cluster, Node
 from comity.chaos.network import Loopback, Network, free_ports
 from comity.chaos.targets import etcd
 from comity.ops.processes import ServerProcess, wait_until
+from comity.simulator.sim_profiles import TRIALS
 
 PYSYNCOBJ = "pysyncobj==0.3.17"
 NODES = 3
+RELEASE = "0da88543"
+"""The commit of the previous release."""
 
 
 class System(abc.ABC):
@@ -47,6 +43,8 @@ class System(abc.ABC):
     def __init__(self) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix=f"comity-bench-{self.name.split()[0]}-"))
         self.processes: list[ServerProcess] = []
+        self.seeds = itertools.count()
+        """The seed of each run of a workload."""
 
     @abc.abstractmethod
     def version(self) -> str:
@@ -55,6 +53,18 @@ class System(abc.ABC):
     @abc.abstractmethod
     def start(self) -> None:
         """Start all processes and wait until they are ready. Raise `NotInstalled` if a program is missing."""
+
+    def limit_caches(self) -> None:
+        """Reduce the caches to `ycsb.CACHE_BYTES` in total, if they have a size. Call this before `start`."""
+
+    def fill(self) -> None:
+        """Write every key that the GET workloads read."""
+
+    def fill_records(self) -> None:
+        """Write YCSB's records."""
+
+    def prepare(self, row: str, operations: int) -> None:
+        """Do the work that must precede a run of a row, and that must not be measured."""
 
     @abc.abstractmethod
     def run(self, row: str, operations: int) -> Load | None:
@@ -79,53 +89,38 @@ class System(abc.ABC):
         self.close()
 
 
-REDIS_ROWS = {
-    "set64": ("set", 64, 1),
-    "get64": ("get", 64, 1),
-    "set64p16": ("set", 64, 16),
-    "set1": ("set", 1, 1),
-    "get1": ("get", 1, 1),
-    "incr64": ("incr", 64, 1),
-    "mset64": ("mset", 64, 1),
-    "lpush64": ("lpush", 64, 1),
-    "rpop64": ("rpop", 64, 1),
-    "sadd64": ("sadd", 64, 1),
-    "hset64": ("hset", 64, 1),
-    "zadd64": ("zadd", 64, 1),
-}
-"""The redis-benchmark test, client count and pipeline depth of each row."""
+class RespSystem(System):
+    """A system that speaks the Redis protocol."""
+
+    login: Sequence[str] = ()
+    """The authentication options for redis-benchmark."""
+
+    @abc.abstractmethod
+    def address(self, row: str = "") -> Address:
+        """Return the address that receives a row's load."""
+
+    def client(self, row: str = "") -> redis.Redis:
+        """Return a client of that address."""
+        return workloads.connect(self.address(row))
+
+    def fill(self) -> None:
+        with self.client() as client:
+            workloads.fill_strings(client)
+
+    def fill_records(self) -> None:
+        with self.client() as client:
+            workloads.send_all(client, (("SET", *record) for record in ycsb.records()))
+
+    def prepare(self, row: str, operations: int) -> None:
+        with self.client(row) as client:
+            workloads.prepare(client, row, operations)
+
+    def run(self, row: str, operations: int) -> Load | None:
+        workload = row if row in workloads.MODE_ROWS else row.partition("-")[0]
+        return workloads.run(self.address(row), workload, operations, self.login, next(self.seeds))
 
 
-LIMITER = (
-    "local n = redis.call('INCR', KEYS[1]) "
-    "if n == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end return n"
-)
-"""A Lua script for a fixed-window rate limiter."""
-LIMITER_SHA = hashlib.sha1(LIMITER.encode(), usedforsecurity=False).hexdigest()
-
-OWN_ROWS = {
-    "xadd64": ["XADD", "mystream", "*", "field", "value"],
-    "limiter64": ["EVALSHA", LIMITER_SHA, "1", "limit", "60000"],
-    "limiters64": ["EVALSHA", LIMITER_SHA, "1", "limit:__rand_int__", "60000"],
-}
-"""Commands that redis-benchmark has no test for."""
-
-
-def _redis_load(
-    address: tuple[str, int], row: str, operations: int, login: Sequence[str] = ()
-) -> Load | None:
-    if row in OWN_ROWS:
-        if LIMITER_SHA in OWN_ROWS[row]:
-            with redis.Redis(*address) as client:
-                client.script_load(LIMITER)
-        return redis_benchmark_command(address, OWN_ROWS[row], operations)
-    if row not in REDIS_ROWS:
-        return None
-    test, clients, pipeline = REDIS_ROWS[row]
-    return redis_benchmark(address, test, operations, clients, pipeline, login)
-
-
-class Comity(System):
+class Comity(RespSystem):
     """Three nodes as a user runs them: RocksDB engine, fsync on. The load goes to the leader."""
 
     name = "comity"
@@ -149,9 +144,8 @@ class Comity(System):
             secure=secure,
             options=options,
         )
-        self.login: list[str] = []
-        """The authentication options for redis-benchmark."""
         self.processes = list(self.cluster.nodes)
+        self.filled_modes: set[str] = set()
 
     def version(self) -> str:
         return f"comity {importlib.metadata.version('comity')}"
@@ -159,15 +153,47 @@ class Comity(System):
     def start(self) -> None:
         self.cluster.start()
 
-    def run(self, row: str, operations: int) -> Load | None:
-        """Run a row's workload on the leader, or on a follower if the row's name ends in -follower."""
+    def limit_caches(self) -> None:
+        settings, half = self.directory / "comity.toml", ycsb.CACHE_BYTES // 2
+        settings.write_text(f"cache_bytes = {half}\nblock_cache_bytes = {half}\n")
+        for node in self.cluster.nodes:
+            node.command += ["--config", str(settings)]
+
+    def fill_records(self) -> None:
+        """Write the records, and restart the nodes so that no record remains in a write buffer."""
+        super().fill_records()
+        if errors := self.cluster.stop():
+            raise LoadFailed("\n".join(errors))
+        self.cluster.start()
+
+    def _node(self, row: str) -> Node:
+        """Return the leader of the row's keyspace, or a follower if the row's name ends in -follower.
+
+        A leaderless keyspace receives its load at the first node.
+        """
+        if mode := workloads.MODE_ROWS.get(row):
+            return self.cluster.leader(mode) or self.cluster.node(1)
         leader = self.cluster.wait_leader()
-        row, _, where = row.partition("-")
-        target = leader
-        if where == "follower":
-            target = next(node for node in self.cluster.nodes if node is not leader)
-        endpoint = target.endpoint
-        return _redis_load((endpoint.host, endpoint.redis_port), row, operations, self.login)
+        if row.endswith("-follower"):
+            return next(node for node in self.cluster.nodes if node is not leader)
+        return leader
+
+    def address(self, row: str = "") -> Address:
+        endpoint = self._node(row).endpoint
+        return endpoint.host, endpoint.redis_port
+
+    def client(self, row: str = "") -> redis.Redis:
+        return self._node(row).client(TIMEOUT_S)
+
+    def prepare(self, row: str, operations: int) -> None:
+        """Also create and fill the keyspace of a replication mode, when a row first needs it."""
+        mode = workloads.MODE_ROWS.get(row)
+        if mode and mode not in self.filled_modes:
+            with self.client() as client:
+                client.execute_command(*TRIALS[mode].create_command(mode))
+                workloads.fill_strings(client, mode, workloads.MODE_KEYS)
+            self.filled_modes.add(mode)
+        super().prepare(row, operations)
 
 
 class Sources(Loopback):
@@ -188,74 +214,130 @@ class Before(Comity):
     name = "before"
 
     def __init__(self, commit: str) -> None:
-        self.commit = commit
-        self.sources = Path(tempfile.mkdtemp(prefix="comity-before-"))
-        super().__init__(network=Sources(range(1, NODES + 1), self.sources))
+        self.commit = programs.resolve_commit(commit)
+        super().__init__(network=Sources(range(1, NODES + 1), programs.commit_folder(commit)))
 
     def version(self) -> str:
-        return f"comity {first_line_of('git', 'log', '-1', '--format=%h', self.commit)}"
+        return f"comity {self.commit[:8]}"
+
+
+class Release(Before):
+    """A cluster that runs the previous release."""
+
+    name = "release"
+
+    def __init__(self) -> None:
+        super().__init__(RELEASE)
+
+
+class SinglePort(RespSystem):
+    """A system whose clients all connect to one port."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.port = 0
+
+    @abc.abstractmethod
+    def commands(self) -> list[list[str]]:
+        """Choose `port`, and return the command line of each process."""
+
+    def address(self, row: str = "") -> Address:
+        return "127.0.0.1", self.port
 
     def start(self) -> None:
-        """Extract the commit's sources, install its dependencies, and start the nodes."""
-        archive = ["git", "archive", self.commit, "src", "requirements.lock"]
-        files = subprocess.run(archive, capture_output=True, check=True).stdout
-        subprocess.run(["tar", "-x", "-C", str(self.sources)], input=files, check=True)
-        install = [
-            sys.executable,
-            *["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"],
+        self.processes = self.processes or [
+            ServerProcess(self.name, command, self.directory / f"{number}.log", self.directory)
+            for number, command in enumerate(self.commands(), 1)
         ]
-        needed = ["--target", str(self.sources / "packages"), "-r", str(self.sources / "requirements.lock")]
-        subprocess.run([*install, *needed], check=True)
-        super().start()
+        for process in self.processes:
+            process.start()
+        wait_until(self._answers, 30, f"{self.name} to answer")
 
-    def close(self) -> None:
-        """Stop the nodes and remove the extracted sources."""
-        super().close()
-        shutil.rmtree(self.sources, ignore_errors=True)
+    def _answers(self) -> bool:
+        for process in self.processes:
+            process.expect_running()
+        try:
+            with self.client() as client:
+                client.get("ready")
+        except redis.RedisError:
+            return False
+        return True
 
 
-class Redis(System):
+class Redis(SinglePort):
     """One unreplicated Redis server that fsyncs every write, as a baseline rather than a competitor."""
 
     name = "redis"
+    program = "redis-server"
 
     def version(self) -> str:
-        found = first_line_of("redis-server", "--version").split()
-        return f"Redis {found[2].removeprefix('v=')}" if len(found) > 2 else "Redis"
+        found = first_line_of(self.processes[0].command[0], "--version").partition("v=")[2]
+        return f"{self.name.title()} {found.partition(' ')[0]}"
 
-    def start(self) -> None:
-        """Start Redis with `appendfsync always` and without snapshots."""
-        if shutil.which("redis-server") is None:
-            raise NotInstalled("redis-server (Debian: redis-server)")
+    def commands(self) -> list[list[str]]:
+        program = programs.conda_program(self.program, self.program)
         self.port = free_ports(1)[0]
-        command = [
-            "redis-server",
-            "--port",
-            str(self.port),
-            "--bind",
-            "127.0.0.1",
-            "--dir",
-            str(self.directory),
-        ]
-        command += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-        self.processes = [ServerProcess("redis-server", command, self.directory / "log")]
-        self.processes[0].start()
-        wait_until(self._answers, 15, "redis-server to answer")
+        command = [program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(self.directory)]
+        return [[*command, "--appendonly", "yes", "--appendfsync", "always", "--save", ""]]
 
-    def _answers(self) -> bool:
-        self.processes[0].expect_running()
-        try:
-            with connect("127.0.0.1", self.port, 1.0) as client:
-                return bool(client.ping())
-        except OSError:
-            return False
-        except Exception as error:
-            if type(error).__module__.startswith("redis."):
-                return False
-            raise
 
-    def run(self, row: str, operations: int) -> Load | None:
-        return _redis_load(("127.0.0.1", self.port), row, operations)
+class Valkey(Redis):
+    """One unreplicated Valkey server that fsyncs every write."""
+
+    name = "valkey"
+    program = "valkey-server"
+
+
+class Kvrocks(SinglePort):
+    """One unreplicated Kvrocks server that fsyncs every write. Like comity, it keeps its data in RocksDB."""
+
+    name = "kvrocks"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.options = ["--rocksdb.write_options.sync", "yes"]
+
+    def version(self) -> str:
+        found = first_line_of(self.processes[0].command[0], "--version").partition("version ")[2]
+        return f"Kvrocks {found.partition(' ')[0]}"
+
+    def limit_caches(self) -> None:
+        self.options += ["--rocksdb.block_cache_size", str(ycsb.CACHE_BYTES >> 20)]
+
+    def commands(self) -> list[list[str]]:
+        program = programs.conda_program("kvrocks", "kvrocks")
+        self.port = free_ports(1)[0]
+        command = [program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(self.directory)]
+        return [[*command, *self.options]]
+
+    def fill_records(self) -> None:
+        """Write the records, and restart the server so that no record remains in a write buffer."""
+        words = itertools.chain.from_iterable(ycsb.records())
+        with self.client() as client:
+            # Kvrocks would sync once for each command of a pipeline.
+            while batch := list(itertools.islice(words, 2 * workloads.FILL_BATCH)):
+                client.execute_command("MSET", *batch)
+        self.processes[0].stop()
+        self.start()
+
+    def fill(self) -> None:
+        with self.client() as client:
+            client.mset(dict.fromkeys(workloads.key_names("key", KEYS), workloads.VALUE))
+
+
+class Floor(SinglePort):
+    """The three processes of floor.py, loaded at their leader."""
+
+    name = "floor"
+
+    def version(self) -> str:
+        return "floor.py"
+
+    def commands(self) -> list[list[str]]:
+        ports = free_ports(NODES)
+        self.port = ports[0]
+        program = [sys.executable, str(Path(__file__).parent / "floor.py")]
+        return [[*program, str(node), str(self.directory), *map(str, ports)] for node in range(1, NODES + 1)]
 
 
 class Etcd(System):
@@ -267,6 +349,9 @@ class Etcd(System):
         "get64": ("get", 64),
         "set1": ("put", 1),
         "get1": ("get", 1),
+        # gRPC has no pipelines. The equivalent is the same number of requests in flight.
+        "set64p16": ("put", 64 * 16),
+        "get64p16": ("get", 64 * 16),
     }
 
     def version(self) -> str:
@@ -276,7 +361,7 @@ class Etcd(System):
         """Start three members and wait until they have elected a leader."""
         if missing := etcd.Etcd.missing_dependency():
             raise NotInstalled(missing)
-        etcdload_program()
+        programs.etcdload_program()
         self.cluster = etcd.Etcd(NODES)
         self.directory.rmdir()
         self.directory, self.processes = self.cluster.directory, list(self.cluster.nodes)
@@ -284,23 +369,29 @@ class Etcd(System):
         self.cluster.start()
         self.cluster.wait_ready()
 
-    def leader(self) -> int | None:
-        """Return the leader's index in `endpoints`, or None."""
+    def _leader(self) -> list[str]:
+        """Return a list with only the leader's endpoint."""
         leader = self.cluster.leader()
-        return leader.number - 1 if leader else None
+        if leader is None:
+            raise LoadFailed("etcd has no leader")
+        return [self.endpoints[leader.number - 1]]
+
+    def fill(self) -> None:
+        etcdload(self._leader(), "fill", 0, 4)
+
+    def fill_records(self) -> None:
+        etcdload(self._leader(), "fill", 0, 4, keys=ycsb.RECORDS, value_bytes=ycsb.RECORD_BYTES)
 
     def run(self, row: str, operations: int) -> Load | None:
         """Run a row's workload on the leader, or on all members if the row's name ends in -spread."""
         row, _, where = row.partition("-")
+        endpoints = self.endpoints if where == "spread" else self._leader()
+        if row in ycsb.UPDATE_FRACTIONS:
+            trace = ycsb.operations(row, operations, next(self.seeds))
+            return etcdload(endpoints, "trace", operations, value_bytes=ycsb.RECORD_BYTES, trace=trace)
         if row not in self.rows:
             return None
         mode, clients = self.rows[row]
-        endpoints = self.endpoints
-        if where != "spread":
-            leader = self.leader()
-            if leader is None:
-                raise LoadFailed("etcd has no leader")
-            endpoints = [endpoints[leader]]
         return etcdload(endpoints, mode, operations, clients)
 
 
@@ -319,13 +410,7 @@ class PySyncObj(System):
 
     def start(self) -> None:
         """Install the package if it is not cached. The processes are started for each row."""
-        self.packages = CACHE / PYSYNCOBJ.replace("==", "-")
-        if not (self.packages / "pysyncobj").is_dir():
-            command = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-            command += ["--no-deps", "--target", str(self.packages), PYSYNCOBJ]
-            done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=300)
-            if done.returncode:
-                raise NotInstalled(f"{PYSYNCOBJ} (PyPI): {done.stderr.strip()[-200:]}")
+        self.packages = programs.python_package(PYSYNCOBJ)
 
     def run(self, row: str, operations: int) -> Load | None:
         """Run a row's workload inside the leader's process, with (clients x pipeline depth) calls

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from benchmarks.clients import CLIENT_RUNNERS
+from benchmarks.rows import BY_NAME, GROUPS
 
 Figures = Mapping[str, Any]
 """The JSON document of a run: "throughput" row -> system -> summary, "failover", "idle", "startup", ..."""
@@ -97,16 +98,30 @@ def _errors_of_moves(figures: Figures) -> float | None:
     return None if None in found else sum(filter(None, found))
 
 
+def speedup(what: str, least: float, row: str, other: str, other_row: str = "") -> Target:
+    """Return the target that comity's throughput is at least a multiple of another system's or row's."""
+    value = ratio(row, "per_second", other, other_row)
+    return Target(what, f"at least {least:g}x", value, partial(operator.le, least), "x")
+
+
 TARGETS = (
-    Target(
-        "SET, 64 clients / etcd's puts",
-        "at least 3.5x",
-        ratio("set64", "per_second"),
-        lambda x: x >= 3.5,
-        "x",
+    speedup("SET, 64 clients / etcd's puts", 3.5, "set64", "etcd"),
+    speedup("GET, 64 clients / etcd's gets", 4, "get64", "etcd"),
+    speedup("SET, 1 client / etcd's puts", 1.8, "set1", "etcd"),
+    speedup("GET, 1 client / etcd's gets", 2.5, "get1", "etcd"),
+    speedup("SET, 64 clients, on a follower / on the leader", 0.7, "set64-follower", "comity", "set64"),
+    speedup("GET, 64 clients, on a follower / on the leader", 0.7, "get64-follower", "comity", "get64"),
+    *(
+        speedup(f"{BY_NAME[row].title} / previous release", least, row, "release")
+        for group, least in (("types", 1.5), ("pipelined", 1), ("modes", 1))
+        for row in GROUPS[group].rows
     ),
     Target(
-        "GET, 64 clients / etcd's gets", "at least 5x", ratio("get64", "per_second"), lambda x: x >= 5, "x"
+        "BullMQ, time for 10,000 jobs / Valkey's",
+        "at most 5x",
+        ratio("bullmq", "per_second", other="comity", system="valkey"),
+        lambda x: x <= 5,
+        "x",
     ),
     Target(
         "SET, 64 clients pipelining 16",

@@ -10,52 +10,20 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
-from benchmarks.load import KEYS, Load, LoadFailed, NotInstalled
+from benchmarks.load import Load, LoadFailed
 from benchmarks.machine import cpu_seconds
-from benchmarks.systems import Comity, Etcd, PySyncObj, Redis, System
-
-
-@dataclass(frozen=True, slots=True)
-class Row:
-    """One workload, which is a row of the results table."""
-
-    name: str
-    """The name that --only accepts."""
-    title: str
-    systems: tuple[str, ...]
-    """The systems that support this workload."""
-
-
-ROWS = (
-    Row("set64", "SET, 64 clients", ("comity", "etcd", "redis", "pysyncobj")),
-    Row("get64", "GET (linearizable), 64 clients", ("comity", "etcd", "redis")),
-    Row("set64p16", "SET, 64 clients pipelining 16", ("comity", "redis", "pysyncobj")),
-    Row("set1", "SET, 1 client", ("comity", "etcd", "redis", "pysyncobj")),
-    Row("get1", "GET (linearizable), 1 client", ("comity", "etcd", "redis")),
-    Row("incr64", "INCR, 64 clients", ("comity", "redis")),
-    Row("mset64", "MSET of 10, 64 clients", ("comity", "redis")),
-    Row("lpush64", "LPUSH to one list, 64 clients", ("comity", "redis")),
-    Row("rpop64", "RPOP from it, 64 clients", ("comity", "redis")),
-    Row("sadd64", "SADD to one set, 64 clients", ("comity", "redis")),
-    Row("hset64", "HSET of one hash, 64 clients", ("comity", "redis")),
-    Row("zadd64", "ZADD to one sorted set, 64 clients", ("comity", "redis")),
-    Row("xadd64", "XADD to one stream, 64 clients", ("comity", "redis")),
-    Row("limiter64", "A script on one key, 64 clients", ("comity", "redis")),
-    Row("limiters64", "A script on many keys, 64 clients", ("comity", "redis")),
-    Row("set64-follower", "SET, 64 clients, on a follower", ("comity",)),
-    Row("get64-follower", "GET (linearizable), 64 clients, on a follower", ("comity",)),
-)
+from benchmarks.programs import NotInstalled
+from benchmarks.rows import Row
+from benchmarks.systems import Comity, Etcd, Floor, Kvrocks, PySyncObj, Redis, Release, System, Valkey
 
 SYSTEMS: dict[str, Callable[[], System]] = {
-    "comity": Comity,
-    "etcd": Etcd,
-    "redis": Redis,
-    "pysyncobj": PySyncObj,
+    system.name: system for system in (Comity, Etcd, Floor, Release, Valkey, Kvrocks, Redis, PySyncObj)
 }
 
-GUESSED_PER_SECOND = {"etcd": 1000, "redis": 10_000, "pysyncobj": 100}
-DEFAULT_RATE_GUESS = 2000
-"""The assumed rate that sizes a row's one-second warm-up run. Later runs use the previous run's rate."""
+WARM_UP_S = 0.25
+"""The warm-up repeats a workload with more operations until one run lasts this long."""
+MAX_GROWTH = 16
+"""The largest factor between the sizes of two warm-up runs, because a very short run has no accurate rate."""
 
 
 @dataclass(slots=True)
@@ -99,19 +67,17 @@ class Throughput:
         self._rates: dict[tuple[str, str], float] = {}
 
     def run(self, rows: Sequence[Row], names: Sequence[str]) -> None:
-        """Run a warm-up and all rounds of the given rows on the named systems."""
-        with ExitStack() as running:
-            systems = self._start(running, [n for n in names if any(n in row.systems for row in rows)])
-            for number in range(self._rounds + 1):
-                if number:
-                    self._log(f"round {number} of {self._rounds}")
-                else:
-                    self._log("warming up and calibrating the number of operations")
-                for row in rows:
-                    turn = number % max(len(systems), 1)
-                    for system in [*systems[turn:], *systems[:turn]]:
-                        if system.name in row.systems:
-                            self._one(system, row, measured=number > 0)
+        """Run a warm-up and all rounds of the given rows on the named systems.
+
+        The systems start once for all rows with default settings, and once more for those with small caches.
+        """
+        for small_caches in (False, True):
+            chosen = [row for row in rows if row.small_caches == small_caches]
+            needed = [name for name in names if any(name in row.systems for row in chosen)]
+            with ExitStack() as running:
+                systems = self._start(running, needed, small_caches)
+                for stage in sorted({row.stage for row in chosen}):
+                    self._run_stage([row for row in chosen if row.stage == stage], systems)
 
     def summaries(self, rows: Sequence[Row]) -> dict[str, dict[str, Any]]:
         """Return the summaries by row and system."""
@@ -124,44 +90,81 @@ class Throughput:
             for row in rows
         }
 
-    def _start(self, running: ExitStack, names: Sequence[str]) -> list[System]:
+    def _start(self, running: ExitStack, names: Sequence[str], small_caches: bool) -> list[System]:
         systems = []
         for name in names:
-            system = running.enter_context(self._systems[name]())
+            self._log(f"starting {name}{' for YCSB' if small_caches else ''}")
             try:
+                system = running.enter_context(self._systems[name]())
+                if small_caches:
+                    system.limit_caches()
                 system.start()
             except NotInstalled as missing:
-                self.skipped[name] = str(missing)
-                self._log(f"skipped: {name}: not installed: {missing}")
+                self._skip(name, missing)
                 continue
             self.versions[name] = system.version()
-            system.run("set64", 3 * KEYS if name != "pysyncobj" else 100)
+            if small_caches:
+                system.fill_records()
+            else:
+                system.fill()
             systems.append(system)
         return systems
 
-    def _one(self, system: System, row: Row, measured: bool) -> None:
+    def _skip(self, name: str, missing: NotInstalled) -> None:
+        self.skipped[name] = str(missing)
+        self._log(f"skipped: {name}: not installed: {missing}")
+
+    def _run_stage(self, rows: Sequence[Row], systems: Sequence[System]) -> None:
+        self._log("warming up and calibrating the number of operations")
+        turns = [(row, [system for system in systems if system.name in row.systems]) for row in rows]
+        for row, participants in turns:
+            try:
+                for system in participants:
+                    self._warm_up(system, row)
+            except NotInstalled as missing:
+                self._skip(row.name, missing)
+                participants.clear()
+        for number in range(self._rounds):
+            self._log(f"round {number + 1} of {self._rounds}")
+            for row, participants in turns:
+                first = number % max(len(participants), 1)
+                for system in [*participants[first:], *participants[:first]]:
+                    self._measure(system, row)
+
+    def _warm_up(self, system: System, row: Row) -> None:
+        operations = row.min_operations
+        while True:
+            load, _ = self._load(system, row, operations, "  (not counted)")
+            if operations / load.per_second >= min(WARM_UP_S, self._seconds):
+                return
+            operations = int(min(MAX_GROWTH * operations, 1.5 * WARM_UP_S * load.per_second))
+
+    def _measure(self, system: System, row: Row) -> None:
         place = (row.name, system.name)
-        rate = self._rates.get(place, GUESSED_PER_SECOND.get(system.name, DEFAULT_RATE_GUESS))
-        operations = max(64, int(rate * (self._seconds if measured else 1.0)))
+        operations = row.operations or max(row.min_operations, int(self._rates[place] * self._seconds))
+        load, cpu_s = self._load(system, row, operations)
+        cell = self.cells[place]
+        cell.loads.append(load)
+        if system.pids():
+            cell.cpu_s_per_100k.append(cpu_s * 100_000 / load.operations)
+
+    def _load(self, system: System, row: Row, operations: int, remark: str = "") -> tuple[Load, float]:
+        """Run a workload once, and return its result and the CPU time of the servers."""
+        system.prepare(row.name, operations)
         # Flush the previous system's dirty pages, so that they do not slow down this one's fsyncs.
         os.sync()
         pids = system.pids()
-        before = cpu_seconds(pids)
+        before = cpu_seconds(pids, with_children=True)
         try:
             load = system.run(row.name, operations)
         except LoadFailed as failure:
             self._log(f"{row.name} {system.name}: {failure}")
             raise
-        if load is None:
-            return
-        self._rates[place] = load.per_second
+        assert load is not None, f"{system.name} has no workload {row.name}"
+        cpu_s = cpu_seconds(pids, with_children=True) - before
+        self._rates[row.name, system.name] = load.per_second
         self._log(
-            f"  {row.name:16} {system.name:10} {load.per_second:>10,.0f}/s  p50 {load.p50_ms:8.3f} ms  "
-            f"p99 {load.p99_ms:8.3f} ms{'' if measured else '  (not counted)'}"
+            f"  {row.name:26} {system.name:10} {load.per_second:>10,.0f}/s  p50 {load.p50_ms:8.3f} ms  "
+            f"p99 {load.p99_ms:8.3f} ms{remark}"
         )
-        if measured:
-            cell = self.cells[place]
-            cell.loads.append(load)
-            if pids:
-                used = cpu_seconds(pids) - before
-                cell.cpu_s_per_100k.append(used * 100_000 / load.operations)
+        return load, cpu_s

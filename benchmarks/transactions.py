@@ -15,8 +15,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from benchmarks.load import CACHE, KEYS, VALUE_BYTES, Load, LoadFailed, NotInstalled, redis_benchmark_command
+from benchmarks.load import KEYS, VALUE_BYTES, Load, LoadFailed, redis_benchmark_command
 from benchmarks.machine import cpu_seconds, first_line_of
+from benchmarks.programs import CACHE, NotInstalled
 from benchmarks.systems import Comity, System
 from comity.chaos.network import free_ports
 from comity.chaos.targets.postgresql import find_bin_directory

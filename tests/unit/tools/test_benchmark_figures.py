@@ -16,7 +16,8 @@ sys.path.insert(0, str(ROOT))
 
 from benchmarks import chart, clients, machine, observability, security, targets  # noqa: E402
 from benchmarks.load import Load, go_duration_ms  # noqa: E402
-from benchmarks.throughput import ROWS, SYSTEMS, Cell  # noqa: E402
+from benchmarks.rows import ROWS  # noqa: E402
+from benchmarks.throughput import SYSTEMS, Cell  # noqa: E402
 
 
 @pytest.mark.parametrize(
