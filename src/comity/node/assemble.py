@@ -237,6 +237,7 @@ class Components:
             publisher,
             lambda: control.catalogue.libraries,
             self.long_scripts,
+            self.blocked_clients,
         )
         self.multi = MultiExec(
             *common,

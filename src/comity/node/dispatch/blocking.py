@@ -7,7 +7,7 @@ retried.
 
 A change wakes one client for each data type and consumer group that clients wait for, and each client that
 succeeds wakes two more. This serves many clients quickly with few wasted attempts. Reads consume nothing, so
-a change wakes all blocked readers.
+a change wakes all blocked readers. Nobody is woken for a list or sorted set that is already empty again.
 """
 
 from __future__ import annotations
@@ -82,6 +82,8 @@ class Waiter(msgspec.Struct, eq=False):
     """
     finished: bool = False
     """Whether the client has been answered, has disconnected, or has had its command requeued."""
+    on_attempt_answered: Callable[[], None] | None = None
+    """Called once, when the attempt in flight is answered."""
 
 
 @dataclass(eq=False)
@@ -94,6 +96,8 @@ class BlockedClients:
     admission: Admission
     waiters: dict[int, Waiter] = field(default_factory=dict)
     """The blocked clients by connection number."""
+    writes_in_flight: dict[int, Waiter] = field(default_factory=dict)
+    """The waiters whose attempt to consume data is submitted and not answered yet, by connection number."""
     _waiters_by_key: dict[WaitKey, dict[int, Waiter]] = field(default_factory=dict)
     """The waiters for each key, by connection number, in the order of their arrival."""
     _groups: dict[int, tuple[GroupHandle, int]] = field(default_factory=dict)
@@ -150,6 +154,8 @@ class BlockedClients:
             error = group.check_command(request, info, args)
         waiter.request, waiter.in_flight = request, True
         if error is None:
+            if info.kind != READ:
+                self.writes_in_flight[connection.number] = waiter
             group.submit(request)
         else:
             connection.add_outstanding(info.kind, group.number)
@@ -158,6 +164,10 @@ class BlockedClients:
     def _on_reply(self, waiter: Waiter, replies: list[bytes]) -> list[bytes] | None:
         """Handle the reply to an attempt. Return the reply for the client, or None if it stays blocked."""
         waiter.in_flight = False
+        self.writes_in_flight.pop(waiter.request.connection.number, None)
+        if (answered := waiter.on_attempt_answered) is not None:
+            waiter.on_attempt_answered = None
+            answered()
         reply = replies[0]
         nothing = reply in NULL_REPLIES
         if waiter.request.connection.closed:
@@ -339,13 +349,21 @@ class BlockedClients:
         """Retry, in order, the clients blocked on a key for one data type and consumer group (`wait_class`):
         every reader, but at most `count` clients that consume data.
         """
-        for waiter in list(self._waiters_by_key.get(wait_key, {}).values()):
+        waiters = self._waiters_by_key.get(wait_key)
+        if not waiters or (not wait_class.startswith(b"stream ") and self._is_missing(wait_key)):
+            return  # The write that creates the key wakes them. Only the deletion of a stream is an event.
+        for waiter in list(waiters.values()):
             if waiter.wait_class == wait_class and not waiter.in_flight:
                 if waiter.request.info.kind != READ:
                     if not count:
                         return
                     count -= 1
                 self._attempt(waiter)
+
+    def _is_missing(self, wait_key: WaitKey) -> bool:
+        """Return whether this node has a replica of a key's group, and the key does not exist there."""
+        group = self.router.serving_handle(wait_key[0])
+        return isinstance(group, LogReplicaBase) and group.machine.context.cell(wait_key[1]) is None
 
     def _retry(self, waiter: Waiter) -> None:
         """Make another attempt, unless one is in flight."""

@@ -18,6 +18,7 @@ from comity.formats import resp
 from comity.formats.versions import WITH_DATABASES
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, REROUTED, ClientRequest, Connection
+from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit
@@ -69,6 +70,7 @@ class ScriptCommitter(Commands):
     """Runs the scripts whose keys are in several groups."""
     publisher: ScriptPublisher
     long_scripts: LongScripts
+    blocked_clients: BlockedClients
     _pending_bytes: int = 0
     """The total size of the unanswered requests, for backpressure."""
     _queues: dict[int, SpeculationQueue] = field(default_factory=dict)
@@ -144,6 +146,8 @@ class ScriptCommitter(Commands):
             group = self.router.serving_handle(number)
             rejection = self.rejection(group) if isinstance(group, LocalReplica) else MOVED
             waits = rejection is None and (queue.long_request is not None or self._statuses.must_wait(number))
+            if self.blocked_clients.writes_in_flight and rejection is None and queue.incoming:
+                self._yield_to_blocking_commands(group, queue)
             while not waits and (items := queue.pop_runnable()):
                 if rejection is HELD:
                     self._requeue(items)
@@ -163,12 +167,34 @@ class ScriptCommitter(Commands):
             if not (queue.incoming or queue.in_flight or queue.long_request):
                 del self._queues[number]
 
+    def _yield_to_blocking_commands(self, group: GroupHandle, queue: SpeculationQueue) -> None:
+        """Make scripts wait for the blocking commands in flight that are about to pop from their keys.
+
+        A job queue's script wakes a worker, whose pop then precedes the next batch in the log. If that batch
+        ran now, it would read the key before the pop, and all of its work would be discarded.
+        """
+        if queue.has_yielded or not isinstance(group, LogReplicaBase):
+            return
+        cell = group.machine.context.cell
+        for waiter in self.blocked_clients.writes_in_flight.values():
+            keys: set[object] = {key for number, key in waiter.keys if number == group.number and cell(key)}
+            if keys and waiter.on_attempt_answered is None:
+                pop = ConflictSet(footprint=keys)
+                waiter.on_attempt_answered = partial(self._on_popped, group.number, queue, pop)
+                queue.on_proposed(pop)
+                queue.has_yielded = True
+
+    def _on_popped(self, number: int, queue: SpeculationQueue, pop: ConflictSet) -> None:
+        queue.on_completed(pop)
+        self._schedule(number)
+
     def _speculate(
         self, group: LogReplicaBase, queue: SpeculationQueue, items: list[SpeculativeRequest]
     ) -> None:
         """Execute requests in order on one overlay above the replica's state, and propose their writes with
         the versions of the keys that they read.
         """
+        queue.has_yielded &= bool(queue.deferred)
         if items[0].is_long:
             queue.incoming.extendleft(reversed(items[1:]))
             self._start_long_script(group, queue, items[0])

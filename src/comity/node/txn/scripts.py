@@ -12,6 +12,7 @@ from functools import partial
 
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import REROUTED, ClientRequest, Connection
+from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LocalReplica
@@ -49,6 +50,7 @@ class ScriptExecutor(Commands):
     library_sources: Callable[[], Mapping[str, bytes]]
     """Returns the source code of the cluster's function libraries, by name."""
     long_scripts: LongScripts
+    blocked_clients: BlockedClients
 
     def __post_init__(self) -> None:
         common = self.context, self.clients, self.router, self.admission
@@ -61,7 +63,9 @@ class ScriptExecutor(Commands):
             self.library_sources,
             self.long_scripts,
         )
-        self.committer = ScriptCommitter(*common, runner, self.cross_shard, self.publisher, self.long_scripts)
+        self.committer = ScriptCommitter(
+            *common, runner, self.cross_shard, self.publisher, self.long_scripts, self.blocked_clients
+        )
         self.lua, self.cache, self.functions = runner.lua, runner.cache, runner.functions
         self.handlers: dict[str, Handler] = {
             "script|load": self.cache.load,

@@ -120,6 +120,8 @@ class SpeculationQueue(msgspec.Struct, eq=False):
     """True while a deferred request may access any key, so that no later request may overtake it."""
     long_request: SpeculativeRequest | None = None
     """The long script that is running. All other requests wait for it."""
+    has_yielded: bool = False
+    """Whether the next batch has already waited for blocking commands, which it does only once."""
 
     @property
     def has_starving_request(self) -> bool:
