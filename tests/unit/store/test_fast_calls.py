@@ -1,29 +1,75 @@
-"""The fast path of `redis.call` gives the same replies, effects and read set as the general path."""
+"""The fast path of `redis.call` gives the same replies, replicated state and read set as the general path."""
 
 from __future__ import annotations
 
+import pytest
+
+from comity.formats.versions import WITH_DATABASES
 from comity.store.engines.memory import MemoryEngine
+from comity.store.execution import execute
+from comity.store.scripts.effects import effects, encode_effects
 from comity.store.scripts.fast_calls import with_fast_path
 from comity.store.scripts.overlay import Overlay
 from comity.store.state_machine import StateMachine
 
 COMMANDS = (
     "set s 1;INCRBY s 2;GET s;get;LPUSH s x;RPUSH l a b;SADD t a;LRANGE l 0 -1;HSET h f v;HGET h f;SPOP t;"
-    "XADD x * f v;DEL s h;EXPIRE l 10;SORT l ALPHA;ZADD z 1 a;ZSCORE z a;SET s 1 BAD;GET missing"
+    "XADD x * f v;XADD x * g w;EXISTS s;EXISTS s h;"
+    "DEL s h;EXPIRE l 10;SORT l ALPHA;ZADD z 1 a;ZSCORE z a;SET s 1 BAD;GET missing"
 )
 
 
-def test_fast_path_matches_the_general_path():
-    below = StateMachine(1, MemoryEngine()).context
-    general, fast = Overlay(below), Overlay(below)
-    call = with_fast_path(fast.call, fast, 1000, None)
-    for args in [command.encode().split() for command in COMMANDS.split(";")]:
+NO_OPS = (
+    "DEL none;UNLINK none;LREM l 0 none;SADD u a;SREM u none;XDEL x 1-1;XTRIM x MAXLEN 9;ZREM z none;"
+    "ZREMRANGEBYRANK z 5 6;ZREMRANGEBYSCORE z 5 6;LPOP none;RPOP none 2;ZPOPMIN none;ZPOPMAX none"
+)
+CHANGES = (
+    "LREM l 0 a;SADD u b c;SREM u a;XTRIM x MAXLEN 1;ZADD z 2 b 3 c 4 d 5 e 6 f 7 g;ZREM z a;"
+    "ZREMRANGEBYRANK z 0 0;ZREMRANGEBYSCORE z 3 3;LPOP l;ZPOPMIN z;ZPOPMAX z;SET d 1;DEL d;ZADD z 9 e"
+)
+STATE = "XRANGE x - +;LRANGE l 0 -1;SMEMBERS u;SMEMBERS t;ZRANGE z 0 -1 WITHSCORES;EXISTS d s h;PTTL l"
+
+
+def parse(commands):
+    return [command.encode().split() for command in commands.split(";")]
+
+
+def new_context(cluster_format):
+    context = StateMachine(1, MemoryEngine()).context
+    context.format, context.now_ms = cluster_format, 1000
+    return context
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("cluster_format", [WITH_DATABASES - 1, WITH_DATABASES])
+def test_fast_path_matches_the_general_path(cluster_format, protocol):
+    general, fast = Overlay(new_context(cluster_format)), Overlay(new_context(cluster_format))
+    call = with_fast_path(fast.call, fast, 10_000, None)
+    general.set_protocol(protocol)
+    fast.set_protocol(protocol)
+    for args in parse(f"{COMMANDS};SADD u a;{NO_OPS};{CHANGES}"):
         assert call(args) == general.call(args)
-        assert (fast.effects, fast.reads, fast.touched_keys) == (
-            general.effects,
-            general.reads,
-            general.touched_keys,
-        )
+        assert (fast.reads, fast.touched_keys) == (general.reads, general.touched_keys)
+    expected = [general.call(args) for args in parse(STATE)]
+    for overlay in (general, fast):
+        replica = new_context(cluster_format)
+        replica.index, replica.now_ms = 1, 2000  # The entry is logged later than the run.
+        assert effects(replica, encode_effects([], overlay.effects, overlay.now_ms)) == b"+OK\r\n"
+        replica.now_ms = overlay.now_ms
+        replica.set_protocol(protocol)
+        assert [execute(replica, args) for args in parse(STATE)] == expected
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_write_that_changes_nothing_is_validated_but_not_replicated(protocol):
+    overlay = Overlay(new_context(WITH_DATABASES))
+    overlay.set_protocol(protocol)
+    call = with_fast_path(overlay.call, overlay, 10_000, None)
+    setup = parse("RPUSH l a;SADD u a;XADD x * f v;ZADD z 1 a")
+    for args in setup + parse(NO_OPS):
+        call(args)
+    assert overlay.effects == setup
+    assert b"none" in overlay.reads.keys() & overlay.touched_keys
 
 
 def test_fast_path_passes_on_foreign_keys_excess_writes_and_all_commands_after_select():

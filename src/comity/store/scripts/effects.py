@@ -16,7 +16,7 @@ from comity.store.command import command
 from comity.store.commands.arguments import integer
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.scripts.merged_pushes import MIN_MERGED_COMMANDS, merge_pushes
+from comity.store.scripts.merged_pushes import MIN_MERGED_COMMANDS, has_pushes, merge_pushes
 
 Read = tuple[bytes, int, int]
 """A key that was read, for validation at commit: (key, version, log index of the last deletion in its hash
@@ -82,13 +82,14 @@ def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
     """
     try:
         reads, commands = _decode_reads(args[1]), _decode_commands(args[2])
-        tried_ms = min(integer(args[3]), ctx.now_ms)
+        run_ms = integer(args[3])
     except msgspec.MsgspecError:
         raise CommandError(b"ERR malformed effects") from None
+    tried_ms = min(run_ms, ctx.now_ms)
     ctx.prefetch([read[0] for read in reads])
     if ctx.format >= WITH_DATABASES:
         # A run that was ahead of the log's time may have seen keys expire too early.
-        current = integer(args[3]) <= ctx.now_ms and all(is_current(ctx, read, tried_ms) for read in reads)
+        current = run_ms <= ctx.now_ms and all(is_current(ctx, read, tried_ms) for read in reads)
     else:
         current = all(ctx.unchanged(*read) for read in reads)
     if not current:
@@ -112,7 +113,7 @@ def execute_as_of(
     if ctx.format >= WITH_DATABASES:
         ctx.limits = limits.for_checked_writes()
     try:
-        merges = len(commands) >= MIN_MERGED_COMMANDS and not ctx.changes.enabled
+        merges = len(commands) >= MIN_MERGED_COMMANDS and not ctx.changes.enabled and has_pushes(commands)
         for each in merge_pushes(commands) if merges else commands:
             ctx.reply_budget = 1
             ctx.execute(ctx, each)

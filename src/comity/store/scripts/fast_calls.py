@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
+from comity.formats.versions import WITH_DATABASES
 from comity.store import replies
 from comity.store.command import Apply, Command
 from comity.store.command_table import SINGLE_KEY_COMMANDS, TABLE
 from comity.store.errors import CommandError
-from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR
+from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR, execute
 from comity.store.scripts.lua import Call
 from comity.store.scripts.overlay import COMMANDS_READING_UNDECLARED_KEYS, NONDETERMINISTIC_COMMANDS, Overlay
 
@@ -19,29 +20,54 @@ _ORDINARY_FLAGS = frozenset(
 """The flags that need no special handling in a script."""
 
 
+_NO_OP_REPLIES: dict[bytes, tuple[bytes, ...]] = {
+    **dict.fromkeys(
+        b"DEL UNLINK LREM SADD SREM XDEL XTRIM ZREM ZREMRANGEBYRANK ZREMRANGEBYSCORE".split(), (replies.ZERO,)
+    ),
+    **dict.fromkeys((b"LPOP", b"RPOP"), (b"$-1\r\n", b"*-1\r\n", b"_\r\n")),
+    **dict.fromkeys((b"ZPOPMIN", b"ZPOPMAX"), (b"*0\r\n",)),
+}
+"""The replies with which a write says that it changed nothing. Such a write need not be replicated, because
+its key is validated at commit like any key that was read.
+"""
+
+_KEY_LISTS = frozenset({b"DEL", b"UNLINK", b"EXISTS"})
+"""Commands whose arguments are all keys. With one argument, they are commands on one key."""
+
+_Entry = tuple[Apply, int, int, bool, tuple[bytes, ...]]
+"""(handler, minimum argument count, maximum argument count, whether it writes, `_NO_OP_REPLIES`)."""
+
+
 def _is_ordinary(command: Command) -> bool:
-    """Return whether a command only needs its handler called. A slow read also has its work counted."""
+    """Return whether a command only needs its handler called."""
     return (
-        command.name in SINGLE_KEY_COMMANDS
-        and command.name not in {b"MOVE", *NONDETERMINISTIC_COMMANDS, *COMMANDS_READING_UNDECLARED_KEYS}
+        (command.name in SINGLE_KEY_COMMANDS or command.name in _KEY_LISTS)
+        and command.name not in {b"MOVE", *COMMANDS_READING_UNDECLARED_KEYS}
         and command.flags <= _ORDINARY_FLAGS
-        and not command.flags.isdisjoint({"write", "fast"})
         and abs(command.arity) > 1
     )
 
 
-_ORDINARY_COMMANDS: dict[bytes, tuple[Apply, int, int, bool]] = {
-    spelling: (
-        command.apply,
-        abs(command.arity),
-        command.arity if command.arity > 0 else sys.maxsize,
-        "write" in command.flags,
-    )
-    for name, command in TABLE.items()
-    if _is_ordinary(command)
-    for spelling in (name, name.lower())
-}
-"""(handler, minimum argument count, maximum argument count, whether the command writes), by spelling."""
+def _entry(command: Command) -> _Entry:
+    # A slow read goes through `execute`, which counts its work apart from that of the writes.
+    apply = execute if command.flags.isdisjoint({"write", "fast"}) else command.apply
+    max_args = 2 if command.name in _KEY_LISTS else command.arity if command.arity > 0 else sys.maxsize
+    return apply, abs(command.arity), max_args, "write" in command.flags, _NO_OP_REPLIES.get(command.name, ())
+
+
+def _ordinary_commands(excluded: Collection[bytes]) -> dict[bytes, _Entry]:
+    """Return the entries of the ordinary commands, by spelling."""
+    return {
+        spelling: _entry(command)
+        for name, command in TABLE.items()
+        if _is_ordinary(command) and name not in excluded
+        for spelling in (name, name.lower())
+    }
+
+
+_COMMANDS_BEFORE_FORMAT_9 = _ordinary_commands(NONDETERMINISTIC_COMMANDS)
+_COMMANDS = _ordinary_commands(NONDETERMINISTIC_COMMANDS - {b"XADD"})
+"""From format 9 on, replicas apply the writes as of the time of the run, so XADD generates the same ID."""
 
 
 def with_fast_path(
@@ -53,7 +79,9 @@ def with_fast_path(
     whether a key is in the overlay's group; None means that all are. A `max_written_bytes` of 0 leaves all
     writes to `call`.
     """
-    commands = _ORDINARY_COMMANDS if overlay.reply_bytes_left > 0 else {}
+    commands = _COMMANDS if overlay.format >= WITH_DATABASES else _COMMANDS_BEFORE_FORMAT_9
+    if overlay.reply_bytes_left <= 0:
+        commands = {}
     touch = overlay.touched_keys.add
 
     def fast_call(args: list[bytes]) -> bytes:
@@ -63,7 +91,7 @@ def with_fast_path(
             if args[0].upper() == b"SELECT":
                 commands = {}  # Later keys may be in another database.
             return call(args)
-        apply, min_args, max_args, writes = entry
+        apply, min_args, max_args, writes, no_op_replies = entry
         if (
             not min_args <= len(args) <= max_args
             or overlay.revalidates
@@ -87,7 +115,7 @@ def with_fast_path(
             raise
         except Exception:  # noqa: BLE001 - one command is no reason to stop
             return INTERNAL_ERROR
-        if writes and reply[0] != 45:  # b"-"
+        if writes and reply[0] != 45 and reply not in no_op_replies:  # 45 is b"-"
             overlay.effects.append(args)
         return reply
 

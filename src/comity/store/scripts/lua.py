@@ -64,6 +64,8 @@ MAX_CACHED_SOURCE_BYTES = 4 << 20
 """The limit on the total source size of cached compiled scripts."""
 MAX_VARARGS = 100
 """Up to this many keys and arguments are passed as Lua varargs. More go in tables, to spare the Lua stack."""
+MAX_UNPACKED_BYTES = 1024
+"""Up to this size, the elements of a flat array are passed to Lua on its stack, and Lua builds the table."""
 MAX_UNSLICED_ELEMENTS, ELEMENTS_PER_SLICE = 5000, 250
 """The longest array that is passed to a script in one step, and the size of the parts of a longer one."""
 RESULT_ELEMENTS_PER_SLICE = 10_000
@@ -81,6 +83,15 @@ _PRELUDE = pkgutil.get_data(__package__, "prelude.lua")
 _LINE = re.compile(rb"^(?:\[string \")?user_(?:script|function)(?:\"\])?:(\d+):")
 _NO_COMMAND = b"ERR Please specify at least one argument for this redis.call() call"
 _INTEGER_REPLY = ord(":")
+_COMMON_REPLIES: dict[bytes, Any] = {
+    replies.ZERO: 0,
+    replies.ONE: 1,
+    resp.OK: (b"OK", True),
+    b"$-1\r\n": False,
+    b"*0\r\n": (None, 0),
+}
+"""What `_command_callback` returns for the most frequent replies."""
+_COMMON_REPLY_BYTES = max(map(len, _COMMON_REPLIES))
 _REPLY_TOO_LONG = b"ERR this reply is too long for a script: it has more than %d bytes"
 _BAD_ARGUMENTS = b"ERR Command arguments must be strings or integers"
 
@@ -333,14 +344,17 @@ class Lua:
             script, place = self._load_program(program)
             self._end_slice = end_slice
             if len(keys) + len(arguments) <= MAX_VARARGS:
-                ok, found, work = self._run(script, place, self.timeout_ms, len(keys), *keys, *arguments)
+                ran = self._run(script, place, self.timeout_ms, len(keys), *keys, *arguments)
             else:
                 table = self._runtime.table_from
-                ok, found, work = self._run(script, place, self.timeout_ms, -1, table(keys), table(arguments))
+                ran = self._run(script, place, self.timeout_ms, -1, table(keys), table(arguments))
+            ok, found, work, is_encoded = ran
             self.work = int(work)
             if self._interruption:  # Even if the script has caught the error in a coroutine.
                 self.aborted = True
                 return self._interruption
+            if ok and is_encoded:
+                return bytes(found)
             if ok:
                 self._reply_bytes_left = MAX_RESULT_BYTES
                 return self._encode_result(found, protocol)
@@ -411,7 +425,8 @@ class Lua:
 
     def _command_callback(self) -> Callable[..., Any]:
         """Return the function behind `redis.call`. It returns a Lua value, or (text, True) for a status, or
-        (text, False) for an error. Like `_guarded_call`, it raises no exception.
+        (text, False) for an error, or (None, 0, *elements) for a short array. Like `_guarded_call`, it raises
+        no exception.
         """
         max_bytes = self._limits.reply_bytes
 
@@ -420,15 +435,17 @@ class Lua:
                 if not unpacked:  # Long argument lists arrive as a table.
                     words = tuple([words[0][at] for at in range(1, len(words[0]) + 1)])
                 args = [*words]
-                for word in words:
+                for at, word in enumerate(words):
                     if word.__class__ is not bytes:
-                        args = [each if each.__class__ is bytes else _format_number(each) for each in words]
-                        if None in args:
+                        text = b"%d" % word if word.__class__ is int else _format_number(word)
+                        if text is None:
                             return _BAD_ARGUMENTS, False
-                        break
+                        args[at] = text
                 if not args:
                     return _NO_COMMAND, False
                 reply = self._call(args)
+                if len(reply) <= _COMMON_REPLY_BYTES and reply in _COMMON_REPLIES:
+                    return _COMMON_REPLIES[reply]
                 if reply[0] == _INTEGER_REPLY:
                     return int(reply[1:-2])
                 if len(reply) > max_bytes:
@@ -444,6 +461,18 @@ class Lua:
         kind = reply[:1]
         if kind == b"$":
             return False if reply[1:2] == b"-" else reply[reply.index(b"\n") + 1 : -2]
+        if (
+            kind == b"*"
+            and self._protocol == 2
+            and len(reply) <= MAX_UNPACKED_BYTES
+            and reply.rfind(b"*") == 0
+        ):
+            self._reader.feed(reply)
+            if (elements := self._reader.gets()) is None:
+                return False
+            if None in elements:
+                elements = [False if each is None else each for each in elements]
+            return (None, 0, *elements)
         if kind in b"+-":
             return reply[1:-2], kind == b"+"
         if reply.count(b"\r\n") > self._limits.reply_lines:

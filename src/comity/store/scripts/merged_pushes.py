@@ -6,10 +6,19 @@ whose change feed has listeners needs each command, and reaches the same state w
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from operator import itemgetter
 
 MIN_MERGED_COMMANDS = 32
 """Shorter lists of commands are not worth the search."""
+
+
+_SPELLINGS = frozenset({b"RPUSH", b"rpush"})
+
+
+def has_pushes(commands: Sequence[list[bytes]]) -> bool:
+    """Return whether any command is an RPUSH, much faster than `merge_pushes` would find out."""
+    return not _SPELLINGS.isdisjoint(map(itemgetter(0), filter(None, commands)))
 
 
 def merge_pushes(commands: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
@@ -20,7 +29,7 @@ def merge_pushes(commands: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
     key: bytes | None = None
     elements: list[bytes] = []
     for args in commands:
-        pushed_key = args[1] if len(args) > 2 and args[0] in (b"RPUSH", b"rpush") else None
+        pushed_key = args[1] if len(args) > 2 and args[0] in _SPELLINGS else None
         if key is not None and pushed_key == key:
             elements += args[2:]
             continue

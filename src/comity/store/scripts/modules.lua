@@ -241,13 +241,18 @@ local function read_table(text, at, size, keyed, depth)
   return found, at
 end
 function unpack_value(text, at, depth)
-  local code
-  code, at = read_whole(text, at, 1)
+  local code = byte(text, at)
+  if not code then error("Missing bytes in input.", 0) end
+  at = at + 1
   if code < 0x80 then return code, at end
+  if code >= 0xA0 and code < 0xC0 then
+    local stop = at + code - 0xA1
+    if stop > #text then error("Missing bytes in input.", 0) end
+    return sub(text, at, stop), stop + 1
+  end
   if code >= 0xE0 then return code - 256, at end
   if code < 0x90 then return read_table(text, at, code - 0x80, true, depth) end
   if code < 0xA0 then return read_table(text, at, code - 0x90, false, depth) end
-  if code < 0xC0 then return read_string(text, at, code - 0xA0) end
   if code == 0xC0 then return nil, at end
   if code == 0xC2 or code == 0xC3 then return code == 0xC3, at end
   if sizes[code] then

@@ -178,7 +178,7 @@ end
 -- redis
 local function failure(text)
   local found = {err = text}
-  for level = 2, 6 do  -- Find the nearest script frame that is not a tail call.
+  for level = 2, 7 do  -- Find the nearest script frame that is not a tail call.
     local info = getinfo(level, "Sl")
     if info and (info.source == "@user_script" or info.source == "@user_function") and info.currentline > 0 then
       found.source, found.line = info.source, info.currentline
@@ -187,16 +187,27 @@ local function failure(text)
   end
   return found
 end
--- `command` returns a value, or the text of a status and true, or the text of an error and false.
+-- No argument is larger than the heap. While the heap is small, a few arguments therefore need no measuring.
+local FEW_ARGUMENTS = 16
+local SMALL_HEAP = math.min(2048, MOST_GIVEN / 1024 / FEW_ARGUMENTS)  -- In kilobytes.
+-- `command` returns one of: a value; the text of a status and true; the text of an error and false; or nil, 0 and
+-- the elements of an array.
 local function caller(raises)
-  return function(...)
-    local found, is_status
-    if cross(...) > 100 then found, is_status = command(nil, {...}) else found, is_status = command(true, ...) end
-    if is_status == nil then return found end
-    if is_status then return {ok = found} end
+  local function result(found, kind, ...)
+    if kind == nil then return found end
+    if kind == 0 then return {...} end
+    if kind then return {ok = found} end
     found = failure(found)
     if raises then error(found, 0) end
     return found
+  end
+  return function(...)
+    if calls % 8 ~= 7 and select("#", ...) <= FEW_ARGUMENTS and collectgarbage("count") < SMALL_HEAP and time() == second then
+      calls = calls + 1
+    elseif cross(...) > 100 then
+      return (result(command(nil, {...})))
+    end
+    return (result(command(true, ...)))
   end
 end
 local redis = {
@@ -337,6 +348,45 @@ local function plain(held, depth)
   end
 end
 
+-- Most results are small arrays of strings and numbers. Encoding those as RESP here spares Python from reading
+-- them element by element. Returns the number of pieces in `into`, or nil for any other table.
+local MAX_PIECES, MAX_PIECE_BYTES, MAX_ENCODED_DEPTH = 2000, 1024, 4
+local function headers(prefix)
+  return setmetatable({}, {__index = function(known, size)
+    known[size] = prefix .. size .. "\r\n"
+    return known[size]
+  end})
+end
+local ARRAY_HEADERS, BULK_HEADERS = headers("*"), headers("$")
+local function encode_array(held, into, last, depth)
+  local size = #held
+  if depth > MAX_ENCODED_DEPTH or last + 3 * size > MAX_PIECES then return nil end
+  local others = -size
+  for _ in next, held do
+    others = others + 1
+    if others > 0 then return nil end  -- A field such as `err` may give the table another meaning.
+  end
+  last = last + 1
+  into[last] = ARRAY_HEADERS[size]
+  for at = 1, size do
+    local value = rawget(held, at)
+    local kind = type(value)
+    if kind == "string" and #value <= MAX_PIECE_BYTES then
+      into[last + 1], into[last + 2], into[last + 3] = BULK_HEADERS[#value], value, "\r\n"
+      last = last + 3
+    elseif kind == "number" and value > -2 ^ 31 and value < 2 ^ 31 then
+      last = last + 1
+      into[last] = format(":%d\r\n", value)
+    elseif kind == "table" then
+      last = encode_array(value, into, last, depth + 1)
+      if not last then return nil end
+    else
+      return nil
+    end
+  end
+  return last
+end
+
 local function compile(text)
   if byte(text) == 27 then return nil, "only text can be loaded" end
   return loadstring(text, "@user_script")
@@ -350,12 +400,12 @@ end
 local GLOBALS = unchangeable(world)
 
 local function parted(count, ...)
-  local keys = {}
-  for at = 1, count do keys[at] = (select(at, ...)) end
-  return keys, {select(count + 1, ...)}
+  local all = {...}
+  return {unpack(all, 1, count)}, {unpack(all, count + 1)}
 end
 
 -- `place` is the globals of the script's library, if any. `named` counts the keys in `...`; -1 means two tables follow.
+-- Returns whether the script succeeded, its result or error, its work, and whether the result is already in RESP.
 function run(script, place, milliseconds, named, ...)
   local keys, arguments = ...
   if named >= 0 then keys, arguments = parted(named, ...) end
@@ -370,9 +420,15 @@ function run(script, place, milliseconds, named, ...)
   local ok, found = pcall(script, keys, arguments)
   sethook()
   env, parts = nil, 0
+  local encoded = false
   if type(found) == "table" then
-    local whole, copy = pcall(plain, found, 1)
-    ok, found = ok and whole, copy
+    local pieces = {}
+    if ok and encode_array(found, pieces, 0, 1) then
+      found, encoded = concat(pieces), true
+    else
+      local whole, copy = pcall(plain, found, 1)
+      ok, found = ok and whole, copy
+    end
   end
   if not roomy() then
     ok, found = false, TOO_LARGE
@@ -380,7 +436,7 @@ function run(script, place, milliseconds, named, ...)
   end
   local work = spent + calls * CALL_WORK
   if began and clock() - began > slice_seconds / 4 then work = work + slice_work end  -- Its steps were slow.
-  return ok, found, work
+  return ok, found, work, encoded
 end
 
 -- Function libraries. While loading, a library sees a restricted environment and can register functions. Once

@@ -44,6 +44,7 @@ def test_script_runs_although_the_client_that_it_waits_for_disconnects(cluster):
     host.client_input.on_data(producer, encode(PUSH))
     host.scripts.tick()
     host.client_input.on_disconnect(worker)
+    cluster.turn(2)
     cluster.run(50)
     assert cluster.received(2, producer) in (b":1\r\n", b":2\r\n")
     assert not host.blocked_clients.writes_in_flight
