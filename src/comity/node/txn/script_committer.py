@@ -145,6 +145,10 @@ class ScriptCommitter(Commands):
                 continue
             group = self.router.serving_handle(number)
             rejection = self.rejection(group) if isinstance(group, LocalReplica) else MOVED
+            if queue.conflicted:
+                conflicted, queue.conflicted = queue.conflicted, []
+                if rejection is None and isinstance(group, LogReplicaBase):
+                    self._answer_readers(group, queue, conflicted)
             waits = rejection is None and (queue.long_request is not None or self._statuses.must_wait(number))
             if self.blocked_clients.writes_in_flight and rejection is None and queue.incoming:
                 self._yield_to_blocking_commands(group, queue)
@@ -166,6 +170,43 @@ class ScriptCommitter(Commands):
                 self._statuses.update(number, holds_writes=False)
             if not (queue.incoming or queue.in_flight or queue.long_request):
                 del self._queues[number]
+
+    def _answer_readers(
+        self, group: LogReplicaBase, queue: SpeculationQueue, conflicted: list[ConflictSet]
+    ) -> None:
+        """Run the requests that conflicted without writing again, and answer those that still write nothing.
+
+        They need no second log entry. The rejected one was logged after they arrived, so the replica has now
+        applied every write that was acknowledged before then, as after a ReadIndex round. That holds only
+        while the group still owns the keys, and no cross-shard transaction is undecided in it.
+        """
+        version = self.context.catalogue_version
+        if group.has_locks or group.closed_reason or group.installing_snapshot or queue.long_request:
+            return
+        if group.machine.frozen_version > version:
+            return
+        readers = {
+            item
+            for each in conflicted
+            if (each.catalogue_version, each.swap_epoch) == (version, group.swap_epoch)
+            for position, item in each.items.items()
+            if not (each.effects[position] or item.watches or item.is_long)
+            and item.request.connection.tracking is None
+        }
+        answered: dict[SpeculativeRequest, bytes] = {}
+        overlay, max_work = None, self.runner.work + MAX_BATCH_WORK
+        for item in queue.incoming:
+            if item in readers and self.runner.work <= max_work:
+                # No log entry will check the time of this run, so it must be the replica's own.
+                overlay = overlay or Overlay(group.machine.context)
+                _execute_on_overlay(item, overlay)
+                if overlay.effects or overlay.abort_reason:
+                    overlay = None
+                else:
+                    answered[item] = item.reply
+        if answered:
+            queue.incoming = deque([item for item in queue.incoming if item not in answered])
+            self._answer([*answered], [*answered.values()])
 
     def _yield_to_blocking_commands(self, group: GroupHandle, queue: SpeculationQueue) -> None:
         """Make scripts wait for the blocking commands in flight that are about to pop from their keys.
@@ -382,6 +423,7 @@ class ScriptCommitter(Commands):
     ) -> None:
         """Submit the reads and writes of a set of executed requests to the log."""
         conflict_set.swap_epoch = group.swap_epoch
+        conflict_set.catalogue_version = self.context.catalogue_version
         queue.on_proposed(conflict_set)
         data: list[list[bytes]] = []
         for position in sorted(conflict_set.effects):
@@ -435,6 +477,7 @@ class ScriptCommitter(Commands):
                 self.publisher.publish(words)
         else:
             self._retry(queue, items)
+            queue.conflicted.append(conflict_set)
         self._schedule(number)
 
     def _retry(self, queue: SpeculationQueue, items: list[SpeculativeRequest]) -> None:

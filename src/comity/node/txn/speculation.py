@@ -78,6 +78,8 @@ class ConflictSet(msgspec.Struct, eq=False):
     """The group's swap epoch (see `Catalogue.swap_epochs`) when the requests were proposed. In a later epoch,
     a retry must be routed again.
     """
+    catalogue_version: int = 0
+    """This node's catalogue version when the requests were proposed."""
 
     def add(
         self, position: int, item: SpeculativeRequest, effects: list[list[bytes]], footprint: set[object]
@@ -120,6 +122,8 @@ class SpeculationQueue(msgspec.Struct, eq=False):
     """True while a deferred request may access any key, so that no later request may overtake it."""
     long_request: SpeculativeRequest | None = None
     """The long script that is running. All other requests wait for it."""
+    conflicted: list[ConflictSet] = []
+    """The sets that have failed validation since the last `ScriptCommitter.tick`."""
     has_yielded: bool = False
     """Whether the next batch has already waited for blocking commands, which it does only once."""
 
