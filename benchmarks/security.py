@@ -62,8 +62,9 @@ class Encrypted(Comity):
 
 
 SYSTEMS: dict[str, Callable[[], System]] = {system.name: system for system in (Plain, Tls, Encrypted)}
+# In a shorter warm-up, TLS handshakes would dominate the rate that sizes the measured run.
 ROWS = [
-    Row(name, title, (Plain.name,) if name.endswith("-users") else tuple(SYSTEMS))
+    Row(name, title, (Plain.name,) if name.endswith("-users") else tuple(SYSTEMS), min_operations=10_000)
     for name, title in TITLES.items()
 ]
 
