@@ -1,4 +1,4 @@
-"""Direct dispatch: passes the commands of many clients to a local log replica, bypassing their queues.
+"""Direct dispatch: passes the commands of many clients to a local replica, bypassing their queues.
 
 Most input is one keyed command from a client that has nothing outstanding and uses no feature that changes
 how it is dispatched or answered (see `Connection.is_plain`). Such commands are collected into lists of
@@ -33,11 +33,11 @@ version and the requested consistency level.
 """
 _Arrival = tuple[Connection, list[bytes], int]
 """A command with its connection and its size in bytes."""
-_connection, _session_tokens = itemgetter(0), attrgetter("session_tokens")
+_connection, _args, _session_tokens = itemgetter(0), itemgetter(1), attrgetter("session_tokens")
 
 
 class DirectDispatch:
-    """Submits the commands of plain connections straight to the local log replicas."""
+    """Submits the commands of plain connections straight to the local replicas."""
 
     def __init__(self, admission: Admission, router: KeyRouter) -> None:
         self.admission = admission
@@ -95,7 +95,10 @@ class DirectDispatch:
             return False
         if not (info.single_key or length == 2 or self.router.tables[arrivals[0][0].database].sole_owner):
             return False  # Only the first key has been routed.
-        if (
+        if group.validates_commands:
+            if not group.accepts_all(info, list(map(_args, arrivals))):
+                return False
+        elif (
             info.kind == READ
             and level != LINEARIZABLE
             and (not group.can_read_at_once or any(map(_session_tokens, map(_connection, arrivals))))

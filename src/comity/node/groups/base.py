@@ -160,6 +160,12 @@ class GroupHandle:
         """
         return None
 
+    def accepts_all(self, info: CommandInfo, commands: list[list[bytes]]) -> bool:
+        """Return whether a group that `validates_commands` takes these small commands, which have the same
+        name and length, through `submit_all` and without `check_command`.
+        """
+        return False
+
     # -- execution
 
     @abc.abstractmethod
@@ -177,8 +183,9 @@ class GroupHandle:
 
     def submit_all(self, requests: list[ClientRequest]) -> None:
         """Submit commands that have the same name, RESP version and consistency level. Each request has one
-        command, and its connection has nothing outstanding. Reads that are not linearizable require
-        `can_read_at_once`, and connections without session tokens.
+        command, and its connection has nothing outstanding. A group that `validates_commands` requires
+        `accepts_all`. In any other, reads that are not linearizable require `can_read_at_once`, and
+        connections without session tokens.
         """
         for request in requests:
             self.submit(request)

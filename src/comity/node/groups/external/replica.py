@@ -36,6 +36,7 @@ class ExternalGroup(KeyedReplica):
     """
 
     core: EngineCore
+    takes_direct_commands = False
 
     def __init__(
         self,
@@ -106,10 +107,10 @@ class ExternalGroup(KeyedReplica):
             answer = KEY_MOVED
         self.clients.deliver([listing.request], [answer])
 
-    def _on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
+    def on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
         if part.writes:
             self.watcher.on_local_write(part.key)
-        super()._on_outcome(request, part, outcome)
+        super().on_outcome(request, part, outcome)
 
     def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
         return KEY_MOVED if outcome is FENCED else rejection_reply(outcome)

@@ -14,12 +14,14 @@ from functools import partial
 from typing import Any
 
 from comity.formats import resp
+from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE_EPOCH
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.idempotency import NODE_CLIENT_PREFIX
+from comity.node.groups.keyed.direct import DirectOperations
 from comity.node.groups.keyed.expiry import ExpiryReclaimer
 from comity.node.groups.keyed.listings import Listings
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, ReplyMerger
@@ -95,6 +97,7 @@ class KeyedReplica(KeyedReplicaBase):
     """Connects this node's clients to the core and the store of one leaderless group."""
 
     validates_commands = True
+    takes_direct_commands = True
     access_tracker: AccessTracker | None = None
     """Recent accesses to keys, while an LRU or LFU eviction policy needs them."""
 
@@ -144,6 +147,7 @@ class KeyedReplica(KeyedReplicaBase):
         """The total size of the large replies that wait for the rest of their request."""
         self.key_listings = Listings(self)
         self.reclaimer = ExpiryReclaimer(self)
+        self.direct = DirectOperations(self)
 
     # -- commands
 
@@ -257,6 +261,20 @@ class KeyedReplica(KeyedReplicaBase):
         self.admission_epoch = STALE_EPOCH  # Any request may fill the queue, so make admission check again.
         self.context.dirty_groups[self.key] = None
 
+    def accepts_all(self, info: CommandInfo, commands: list[list[bytes]]) -> bool:
+        return self.direct.accepts(info, commands)
+
+    def has_room_for(self, count: int) -> bool:
+        return (
+            len(self.core_callbacks) + self.queued_operations + count <= self.bounds.commands_waiting
+            and self.waiting_bytes + count * SINGLE_BYTES <= self.bounds.waiting_bytes
+        )
+
+    def submit_all(self, requests: list[ClientRequest]) -> None:
+        self.direct.submit(requests)
+        self.admission_epoch = STALE_EPOCH
+        self.context.dirty_groups[self.key] = None
+
     def _may_begin(self, request: ClientRequest) -> bool:
         """Return whether a batch may start now. It waits while the batches in progress use too much memory or
         the node's clock is unchecked, and, if it writes, while the disk is behind.
@@ -320,12 +338,12 @@ class KeyedReplica(KeyedReplicaBase):
             payload=self.semantics.payload(owner.client_request.connection.protocol, [part.args], part.key),
             writes=part.writes,
             level=owner.client_request.level,
-            token=owner.client_request.connection.session_tokens.get(self.number) or self._min_read_token(),
+            token=owner.client_request.connection.session_tokens.get(self.number) or self.min_read_token(),
             read_quorum=owner.quorums[0],
             write_quorum=owner.quorums[1],
         )
         request = self.context.next_request_id()
-        self.core_callbacks[request] = partial(self._on_outcome, request, part)
+        self.core_callbacks[request] = partial(self.on_outcome, request, part)
         owner.in_flight[request] = part
         if owner.client_request.trace is not None:
             self._trace(part, owner.client_request.trace.context)
@@ -375,7 +393,7 @@ class KeyedReplica(KeyedReplicaBase):
             self.reclaimer.rescan()
         super().apply_view(view)
 
-    def _min_read_token(self) -> bytes:
+    def min_read_token(self) -> bytes:
         """Return one session token that covers all the data migrated into the group."""
         token = b""
         for each in self.min_read_tokens:
@@ -406,7 +424,7 @@ class KeyedReplica(KeyedReplicaBase):
             payload=self.semantics.payload(2, [[b"EXISTS", b""]], b""),
             writes=False,
             level=request.level,
-            token=tokens.get(self.number) or self._min_read_token(),
+            token=tokens.get(self.number) or self.min_read_token(),
         )
         return self.execute_internal(operation, then)
 
@@ -431,29 +449,32 @@ class KeyedReplica(KeyedReplicaBase):
             payload=self.semantics.payload(2, [[EXPORT_KEY, key]], key),
             writes=False,
             level=self.guarantees.levels[0],
-            token=token or self._min_read_token(),
+            token=token or self.min_read_token(),
             read_quorum=quorum,
         )
         self.execute_internal(operation, then)
 
-    def _on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
+    def on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
         """Handle the core's answer to a client's operation."""
         owner = part.batch
         del owner.in_flight[request]
         if part.trace is not None:
             self.context.tracer.end(part.trace)
         if isinstance(outcome, Answered):
-            token = outcome.token
-            if token:
-                tokens = owner.client_request.connection.session_tokens
-                before = tokens.get(self.number)
-                if before != token:
-                    tokens[self.number] = self.core.join_tokens(before, token) if before else token
+            if outcome.token:
+                self.extend_session(owner.client_request.connection, outcome.token)
             self._finish_operation(part, outcome.reply)
         elif isinstance(outcome, Refused):
             self._finish_operation(part, self._rejection_reply(outcome))
         else:
             self._finish_operation(part, INDETERMINATE)
+
+    def extend_session(self, connection: Connection, token: bytes) -> None:
+        """Make a connection's session token cover `token` too."""
+        tokens = connection.session_tokens
+        before = tokens.get(self.number)
+        if before != token:
+            tokens[self.number] = self.core.join_tokens(before, token) if before else token
 
     def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
         """Return the error for a refused operation. `late` means that its request has timed out."""
@@ -560,6 +581,12 @@ class KeyedReplica(KeyedReplicaBase):
                 self.context.tracer.trace_wal_write(mark, self.name)
         self.jobs.on_applied(len(record[1]))
         return (Record(*record),)
+
+    def apply(self, now_ns: int, limit: int) -> bool:
+        """Deliver the replies to the direct commands that the core has just answered. There is no log."""
+        if self.direct.answered:
+            self.direct.deliver()
+        return False
 
     def deadline_ns(self) -> int:
         deadline = min(self.core.deadline_ns, self.capacity_poll_ns, self.reclaimer.deadline_ns)

@@ -1,0 +1,117 @@
+"""The short path through a leaderless replica, for the commands that `DirectDispatch` submits.
+
+Each such request is one valid command on one key, so it needs no splitting, ordering or merging of replies.
+It is recorded like any other request, so timeouts, errors and large replies can take the general path.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from operator import itemgetter
+from typing import TYPE_CHECKING
+
+from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.connection import ClientRequest
+from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
+from comity.replica import Answered, KeyOperation, Outcome
+from comity.store.semantics import MAX_KEY_BYTES
+
+if TYPE_CHECKING:
+    from comity.node.groups.keyed.replica import KeyedReplica
+
+PADDING_COMMANDS = frozenset({"setrange", "setbit"})
+"""The commands that can create a large value from short arguments."""
+
+_key = itemgetter(1)
+
+
+class DirectOperations:
+    """Starts single-key commands in bulk, and delivers the replies of one turn together."""
+
+    def __init__(self, group: KeyedReplica) -> None:
+        self.group = group
+        self.context = group.context
+        self.answered: list[ClientRequest] = []
+        """The requests that the core has answered in this turn. `replies` has the reply to each."""
+        self.replies: list[bytes] = []
+
+    def accepts(self, info: CommandInfo, commands: list[list[bytes]]) -> bool:
+        """Return whether these small commands, which have the same name and length, each have one key and
+        would pass `KeyedReplica.check_command`.
+        """
+        flags, length = info.command.flags, len(commands[0])
+        if (
+            not (info.single_key or (length == 2 and "per_key" in flags))
+            or info.name in PADDING_COMMANDS
+            or max(map(len, map(_key, commands))) > MAX_KEY_BYTES
+        ):
+            return False
+        if "basic" in flags and length <= 3:
+            return True
+        return not any(map(partial(self.group.semantics.rejection, self.group.protocol.atomic), commands))
+
+    def submit(self, requests: list[ClientRequest]) -> None:
+        """Start accepted commands that have the same name, RESP version and consistency level."""
+        group, context, first = self.group, self.context, requests[0]
+        info, level, protocol = first.info, first.level, first.connection.protocol
+        writes = "write" in info.command.flags
+        must_check = group.access_tracker is not None or context.clock_unchecked or group.jobs.disk_is_behind
+        max_output_bytes = 0 if must_check else group.bounds.register_bytes
+        number, min_token, next_id = group.number, group.min_read_token(), context.next_request_id
+        payload, execute, on_outcome = group.semantics.payload, group.core.execute, self._on_outcome
+        for request in requests:
+            connection = request.connection
+            (args,) = request.commands
+            key = args[1]
+            request.output_bytes = stored_bytes = group.key_size(key)
+            if context.keyed_output_bytes >= max_output_bytes or connection.trace is not None:
+                request.validated.append((info, args, [key]))
+                group.submit(request)
+                continue
+            connection.mode = LOG
+            connection.group_id = number
+            connection.outstanding = 1
+            request.size = size = sum(map(len, args))
+            group.submitted_commands += 1
+            group.waiting_bytes += size
+            context.keyed_output_bytes += stored_bytes + size
+            read_quorum, write_quorum = quorums = connection.read_quorum, connection.write_quorum
+            owner = KeyedRequest(next_id(), request, quorums, [b""], 1, True)
+            group.pending_requests[owner.number] = owner
+            operation_id = next_id()
+            owner.in_flight[operation_id] = part = KeyedSubRequest(owner, 0, key, args, writes)
+            group.core_callbacks[operation_id] = partial(on_outcome, operation_id, part)
+            operation = KeyOperation(
+                key=key,
+                payload=payload(protocol, [args], key),
+                writes=writes,
+                level=level,
+                token=connection.session_tokens.get(number) or min_token,
+                read_quorum=read_quorum,
+                write_quorum=write_quorum,
+            )
+            execute(context.now_ns, operation_id, operation)
+
+    def _on_outcome(self, operation_id: int, part: KeyedSubRequest, outcome: Outcome) -> None:
+        """Release the request's resources, and keep its reply for `deliver`."""
+        group = self.group
+        if not isinstance(outcome, Answered) or len(outcome.reply) > group.large_reply_threshold:
+            group.on_outcome(operation_id, part, outcome)
+            return
+        owner = part.batch
+        request = owner.client_request
+        del owner.in_flight[operation_id], group.pending_requests[owner.number]
+        if outcome.token:
+            group.extend_session(request.connection, outcome.token)
+        group.waiting_bytes -= request.size
+        self.context.keyed_output_bytes -= request.output_bytes + request.size
+        self.answered.append(request)
+        self.replies.append(outcome.reply)
+
+    def deliver(self) -> None:
+        """Deliver the replies of this turn."""
+        group, requests, replies = self.group, self.answered, self.replies
+        self.answered, self.replies = [], []
+        if group.waiting_for_capacity:
+            self.context.dirty_groups[group.key] = None
+        group.clients.deliver(requests, replies)
