@@ -76,11 +76,12 @@ _pack: Callable[[Any], bytes] = hiredis.pack_command  # Its stub allows only tup
 
 def parse_single(data: bytes) -> list[bytes] | None:
     """Return the command if `data` is exactly one small array of two or more strings, none of which contains
-    CRLF. Otherwise return None.
+    CRLF. Otherwise, and for a long request with a string that starts with `*`, return None.
 
     The headers are not parsed. The result is validated by encoding it again and comparing that with `data`.
     """
-    if len(data) > SINGLE_BYTES:
+    # A pipeline is recognized by its second array header, which saves splitting all of it.
+    if len(data) > _SHORT_BYTES and (len(data) > SINGLE_BYTES or b"\r\n*" in data):
         return None
     args = data.split(b"\r\n", _SINGLE_LINES)[2::2]
     return args if len(args) > 1 and _pack(tuple(args)) == data else None
