@@ -235,11 +235,11 @@ def _fast_path(
     name = args[0]
     if len(args) < 2 or args[1] != key:
         return None
-    if name == b"GET" and len(args) == 2 and value is not None and len(value) >= _HEADER.size:
+    if name in (b"GET", b"get") and len(args) == 2 and value is not None and len(value) >= _HEADER.size:
         kind, changed_ms, expires_ms = _HEADER.unpack_from(value)
         if kind == KIND_STRING and not 0 < expires_ms <= max(now_ms, changed_ms):
             return value, bulk(value[_HEADER.size :])
-    elif name == b"SET" and len(args) == 3 and len(args[2]) <= MAX_REGISTER_BYTES:
+    elif name in (b"SET", b"set") and len(args) == 3 and len(args[2]) <= MAX_REGISTER_BYTES:
         if value is None:
             return _HEADER.pack(KIND_STRING, now_ms, 0) + args[2], OK
         if len(value) >= _HEADER.size:
@@ -283,7 +283,9 @@ def _is_blind(args: list[bytes]) -> bool:
     """Return True if a command overwrites its key and its reply does not depend on the old value."""
     name = args[0].upper() if args else b""
     if name == b"SET":
-        return len(args) >= 3 and not any(option.upper() in READING_SET_OPTIONS for option in args[3:])
+        if len(args) == 3:
+            return True
+        return len(args) > 3 and not any(option.upper() in READING_SET_OPTIONS for option in args[3:])
     return name in _BLIND_SET_COMMANDS
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Annotated
 
 import msgspec
@@ -36,10 +37,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def size_bytes(self) -> int:
         """The approximate size of the batch in memory and on the wire."""
-        size = 64 + 16 * (len(self.after) + len(self.deltas))
-        for key, delta in self.deltas:
-            size += len(key) + len(delta)
-        return size
+        data_bytes = sum(map(len, chain.from_iterable(self.deltas)))
+        return 64 + 16 * (len(self.after) + len(self.deltas)) + data_bytes
 
 
 class Cells(msgspec.Struct, frozen=True, array_like=True, gc=False):

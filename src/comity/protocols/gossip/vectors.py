@@ -30,7 +30,8 @@ def sorted_pairs(counts: Counts) -> list[tuple[int, int]]:
 
 def dominates(counts: Counts, other: Counts | Sequence[tuple[int, int]]) -> bool:
     """Return True if `counts` is at least `other` for every origin."""
-    for node, count in other.items() if isinstance(other, Mapping) else other:
+    # The test for `dict` is much faster than that for the abstract class.
+    for node, count in other.items() if isinstance(other, (dict, Mapping)) else other:
         if counts.get(node, 0) < count:
             return False
     return True

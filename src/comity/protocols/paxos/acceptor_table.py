@@ -88,7 +88,7 @@ class AcceptorTable:
     def mark_chosen(self, key: bytes, ballot: Ballot) -> None:
         """Record that `ballot` is chosen for `key`, which allows local session reads of its value."""
         known = self.known_chosen.get(key)
-        self.known_chosen.put(key, ballot if known is None else max(known, ballot))
+        self.known_chosen.put(key, known if known is not None and known > ballot else ballot)
 
     # -- requests from proposers
 

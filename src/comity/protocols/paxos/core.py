@@ -296,11 +296,16 @@ class PaxosCore(RegisterCore):
         outbox = self.outbox
         if message.sent_ns:
             outbox.echo_ns.setdefault(sender, message.sent_ns)
+        cells, handlers, answers = self.disk.cells, outbox.request_handlers, []
         for item in message.items:
-            if self.disk.cells.full:
+            if cells.full:
                 self.report.count("put_off")  # The proposer will retry the remaining requests.
                 break
-            outbox.handle_request(sender, item)
+            answer = handlers[type(item)](sender, item)
+            if answer is not None:
+                answers.append(answer)
+        if answers:
+            outbox.responses.setdefault(sender, []).extend(answers)
 
     def compare_epochs(self, epoch: int) -> int:
         """Return a negative number, zero or a positive number for an older, the current or a newer epoch.

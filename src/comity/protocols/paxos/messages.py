@@ -7,7 +7,9 @@ its receiver, so one object can be sent to several peers.
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Iterator, Sequence
+from itertools import chain, repeat
+from typing import Annotated, Any
 
 import msgspec
 
@@ -182,6 +184,17 @@ Message = Asks | Answers | Stale
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Message).decode)
 """The MessagePack codec of Paxos messages. `decode` raises `msgspec.DecodeError` on invalid input."""
+
+
+def total_size_of(items: Sequence[Ask | Answer]) -> int:
+    """Return the sum of `size_of` over `items`, without a call for each."""
+
+    def present(field: str) -> Iterator[Any]:
+        return filter(None, map(getattr, items, repeat(field), repeat(None)))
+
+    learned = list(chain.from_iterable(present("keys")))
+    strings = chain(present("key"), present("value"), learned)
+    return 32 * len(items) + 16 * len(learned) + sum(map(len, strings))
 
 
 def size_of(item: Ask | Answer) -> int:

@@ -8,7 +8,7 @@ from typing import Any
 
 from comity.protocols.paxos.ballots import Ballot
 from comity.protocols.paxos.common import SharedState
-from comity.protocols.paxos.messages import Answer, Answers, Ask, Asks, Learn, size_of
+from comity.protocols.paxos.messages import Answer, Answers, Ask, Asks, Learn, size_of, total_size_of
 from comity.protocols.paxos.timers import Timed
 from comity.replica import Effects, NodeId, Send
 
@@ -156,7 +156,10 @@ class Outbox:
 
     def split_into_batches(self, items: Sequence[Any]) -> list[list[Any]]:
         """Split `items` into batches that each fit in one message."""
-        if len(items) == 1:
+        if len(items) == 1 or (
+            1 < len(items) <= self.options.max_message_items
+            and total_size_of(items) <= self.options.max_message_bytes
+        ):
             return [[*items]]
         parts: list[list[Any]] = []
         part: list[Any] = []

@@ -45,6 +45,7 @@ class QuorumConfig:
         if not same or view.epoch > before.epoch + 1:
             self.membership_since_epoch = view.epoch
         self.voters = tuple(sorted({*view.nodes, *view.outgoing}))
+        self._members, self._half = frozenset(view.nodes), len(view.nodes) // 2
         self.peers = tuple(node for node in self.voters if node != self.node)
 
     @property
@@ -54,7 +55,9 @@ class QuorumConfig:
 
     def has_quorum(self, nodes: Collection[NodeId]) -> bool:
         """Return True if `nodes` is a quorum of the current view."""
-        return is_quorum(self.view, nodes)
+        if self.view.outgoing:
+            return is_quorum(self.view, nodes)
+        return len(self._members.intersection(nodes)) > self._half
 
     def has_everyone(self, nodes: Collection[NodeId]) -> bool:
         """Return True if `nodes` includes every acceptor."""

@@ -91,10 +91,10 @@ class Reads:
         """Start one quorum read per queued key."""
         while self.new_reads:
             fresh, self.new_reads = self.new_reads, {}
+            timeout_ns = self.common.rtt.retry_timeout_ns()
             for key, pendings in fresh.items():
                 # The ballot counter gives IDs that stay unique across restarts.
                 item = Peek(key, self.common.counter.allocate())
-                timeout_ns = self.common.rtt.retry_timeout_ns()
                 reading = QuorumRead(item, pendings, PollingLearner(self.quorums.has_quorum), timeout_ns)
                 self.inflight[item.number] = reading
                 self.common.timers.arm(reading, now_ns + timeout_ns)
@@ -105,13 +105,15 @@ class Reads:
         reading = self.inflight.get(item.number)
         if reading is None:
             return
-        if not is_valid_register(item.value, item.accepted[0]):
+        report = (item.accepted, item.value)
+        # Usually another acceptor has reported the same, which was checked then.
+        if report not in reading.values.values() and not is_valid_register(item.value, item.accepted[0]):
             self.report.drop(sender, item, "not a register")
             return
         known = reading.values.get(sender)
         if known is None or known[0] < item.accepted:
             reading.last_ballot_change_ns = now_ns
-        reading.values[sender] = (item.accepted, item.value)
+        reading.values[sender] = report
         reading.learner.learn(sender, item.accepted)
         found = self.chosen_value(reading)
         if found is not None:
@@ -124,9 +126,11 @@ class Reads:
     def chosen_value(self, reading: QuorumRead) -> tuple[Ballot, bytes | None] | None:
         """Return the chosen (ballot, value), or None if none is known yet."""
         chosen = reading.learner.chosen
-        if chosen is None:
-            return None
-        return next((named for named in reading.values.values() if named[0] == chosen), None)
+        if chosen is not None:
+            for named in reading.values.values():
+                if named[0] == chosen:
+                    return named
+        return None
 
     def finish(self, now_ns: int, reading: QuorumRead, ballot: Ballot, value: bytes | None) -> None:
         """Answer the waiting reads from a chosen value.

@@ -68,4 +68,6 @@ def is_valid_register(value: bytes | None, counter: int) -> bool:
         marks = _decode_register(value).marks
     except msgspec.DecodeError:
         return False
+    if len(marks) == 1:
+        return marks[0][1] <= counter
     return all(mark <= counter for _, mark in marks)

@@ -293,7 +293,7 @@ class QuorumCore(RegisterCore):
             # Handoffs and phases draw their numbers from one sequence, so the number tells them apart.
             if number in self.handoff.inflight_copies:
                 self.handoff.on_acknowledged(now_ns, sender, number)
-            else:
+            elif number in self.phases.by_number:
                 self.on_stored(now_ns, sender, number)
         for answer in turn.answers:
             self.on_answer(now_ns, sender, answer.number, answer.cell)
@@ -354,7 +354,7 @@ class QuorumCore(RegisterCore):
     def send_request(self, now_ns: int, peer: NodeId, item: Ask | Store) -> None:
         """Queue a query or store for `peer`, or execute it directly if `peer` is this node."""
         if peer != self.node:
-            box = self.outbox.batch_for(peer)
+            box = self.outbox.batches.get(peer) or self.outbox.batch_for(peer)
             if isinstance(item, Ask):
                 box.asks.append(item)
             else:
@@ -536,6 +536,10 @@ class QuorumCore(RegisterCore):
         """
         key, suspected = pending.operation.key, self.handoff.suspected
         item = self.phase_request(phase, key, 0)
+        if not (suspected or phase.answers or phase.fallbacks):
+            for node in phase.members():
+                self.send_request(now_ns, node, item)
+            return
         for node in phase.members():
             if node not in phase.answers:
                 self.send_request(now_ns, node, item)
@@ -568,7 +572,8 @@ class QuorumCore(RegisterCore):
         """Count a replica's query response. One that arrives after its phase ended goes to read repair."""
         pending = self.phases.by_number.get(number)
         if pending is None:
-            self.send_read_repairs(now_ns, self.repairs.on_late_answer(node, number, cell))
+            if number in self.repairs.finished_reads:
+                self.send_read_repairs(now_ns, self.repairs.on_late_answer(node, number, cell))
             return
         phase = pending.phase
         place = phase.replica_for(node)
@@ -629,10 +634,10 @@ class QuorumCore(RegisterCore):
         if not copy.entries:
             return True
         holding = phase.replicas_with(copy)
-        return all(
-            sum(1 for node in nodes if node in holding) >= self.required_acks(quorums, pending.operation)
-            for nodes, quorums in self.preference_lists(pending.operation.key)
-        )
+        for nodes, quorums in self.preference_lists(pending.operation.key):
+            if sum(map(holding.__contains__, nodes)) < self.required_acks(quorums, pending.operation):
+                return False
+        return True
 
     def send_read_repairs(self, now_ns: int, repairs: Iterable[Repair]) -> None:
         """Send read repairs, unacknowledged: the next read or anti-entropy makes up for a lost one."""

@@ -72,11 +72,12 @@ class LocalStore:
 
     def merge_in(self, now_ns: int, key: bytes, copy: Copy) -> bool:
         """Merge `copy` into the stored copy of `key`. Return True if that changed it."""
-        held = self.get(key)
+        stored_key = CLIENT + key
+        held = decode_copy(self.cells.get(stored_key))
         merged = self.merge(held, copy)
         if merged.entries == held.entries:
             return False
-        self.disk.put(CLIENT + key, encode_copy(merged))
+        self.disk.put(stored_key, encode_copy(merged))
         self.update_trees(key, held, merged)
         self.track_tombstone(now_ns, key, merged)
         return True
@@ -129,13 +130,14 @@ class LocalStore:
             self.report.drop(sender, message, "an unreadable copy")
             return None
         if copy.entries and sender != self.node:
-            stamp, counts = copy.tag[0], self.report.counts
-            if not self.stamps.plausible(stamp):
-                self.report.drop(sender, message, "a time ahead of this node's clock")
-                return None
+            stamp = copy.tag[0]
             ahead_ns = stamp - self.stamps.wall_ms() * MILLISECOND_NS
-            if ahead_ns > counts.get("clock_ahead_ns", 0):
-                counts["clock_ahead_ns"] = ahead_ns
+            if ahead_ns > 0:
+                if not self.stamps.plausible(stamp):
+                    self.report.drop(sender, message, "a time ahead of this node's clock")
+                    return None
+                if ahead_ns > self.report.counts.get("clock_ahead_ns", 0):
+                    self.report.counts["clock_ahead_ns"] = ahead_ns
         return copy
 
     def decode_for_store(self, sender: NodeId, message: Any, cell: bytes) -> Copy | None:

@@ -64,6 +64,8 @@ class Phase(msgspec.Struct):
         """Return True if a quorum of each membership has responded."""
         answers = self.answers
         for part in self.parts:
+            if len(answers) < part.need:
+                return False
             count = 0
             for node in part.nodes:
                 if node in answers:

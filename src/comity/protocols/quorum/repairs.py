@@ -47,10 +47,12 @@ class Repairs:
         """
         if not self.options.read_repair or not phase.values:
             return
-        members = phase.members()
-        waiting = [node for node in members if node not in phase.answers]
-        responded = [node for node in members if node in phase.answers]
-        for node in responded:
+        waiting, responded = [], []
+        for node in phase.members():
+            if node not in phase.answers:
+                waiting.append(node)
+                continue
+            responded.append(node)
             held = phase.answers[node]
             if held is None or held.entries != copy.entries:
                 yield node, key, copy
@@ -71,6 +73,9 @@ class Repairs:
             del self.finished_reads[number]
         held = self.copies.decode_peer_copy(node, None, cell)
         if held is None:
+            return
+        if held == finished.copy:
+            finished.up_to_date.append(node)
             return
         merged = self.copies.merge(finished.copy, held)
         if merged.entries != held.entries:

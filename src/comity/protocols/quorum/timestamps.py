@@ -52,11 +52,9 @@ class TimestampAllocator:
     def next(self, after: int = 0) -> int:
         """Allocate a timestamp above `after` and all earlier ones, and no lower than the wall clock."""
         # `HybridTime.tick` on packed values: a full logical counter carries into the wall-clock part.
-        stamp = max(self.last, after) + 1
-        wall_ns = max(0, self.wall_ms()) * MILLISECOND_NS & -TICK_NS
+        wall_ns = self.wall_ms() * MILLISECOND_NS & -TICK_NS
         self.max_wall_ns = max(self.max_wall_ns, wall_ns)
-        stamp = max(stamp, wall_ns)
-        self.last = stamp
+        self.last = stamp = max(self.last + 1, after + 1, wall_ns)
         if stamp >= self.ceiling:
             self.ceiling = stamp + RESERVE_NS
             self.disk.put(CEILING_KEY, self.ceiling.to_bytes(8, "big"))

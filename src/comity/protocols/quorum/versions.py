@@ -14,6 +14,8 @@ from __future__ import annotations
 import abc
 import struct
 from collections.abc import Callable
+from itertools import pairwise
+from typing import Annotated
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -23,8 +25,6 @@ from comity.protocols.quorum.arithmetic import LAST_WRITER_WINS
 
 Tag = tuple[int, int]
 """A write's version, (packed hybrid timestamp, node). Tags are totally ordered."""
-Entry = tuple[int, int, tuple[bytes | None, ...]]
-"""(node, timestamp of its last write, that write's value as a 1-tuple, or () if it was superseded)."""
 
 ZERO_TAG: Tag = (0, 0)
 MAX_STAMP = 1 << 62
@@ -34,6 +34,10 @@ MAX_ENTRIES = 1024
 MAX_TOTAL_SIBLING_BYTES = 32 << 20
 """Limit on a key's total sibling size, because a copy is sent whole. The newest sibling is always kept."""
 
+_Positive = Annotated[int, msgspec.Meta(gt=0, le=MAX_STAMP)]
+Entry = tuple[_Positive, _Positive, Annotated[tuple[bytes | None, ...], msgspec.Meta(max_length=1)]]
+"""(node, timestamp of its last write, that write's value as a 1-tuple, or () if it was superseded)."""
+
 _DIGEST = struct.Struct(">QQB")
 """The layout in which an entry is hashed: node, timestamp and number of values."""
 
@@ -41,7 +45,7 @@ _DIGEST = struct.Struct(">QQB")
 class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One replica's versioned state of a key: its values or tombstones, with their tags."""
 
-    entries: tuple[Entry, ...] = ()
+    entries: Annotated[tuple[Entry, ...], msgspec.Meta(max_length=MAX_ENTRIES)] = ()
 
     @property
     def tag(self) -> Tag:
@@ -80,6 +84,8 @@ class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def size_bytes(self) -> int:
         """The total size of all sibling values."""
+        if len(self.entries) == 1:
+            return len(self.value or b"")
         return sum([len(value) for _, _, values in self.entries for value in values if value is not None])
 
     def without_values(self) -> Copy:
@@ -114,13 +120,10 @@ def decode_copy(cell: bytes | None) -> Copy:
     if cell is None:
         return EMPTY_COPY
     copy = _decode(cell)
-    previous = 0
-    if len(copy.entries) > MAX_ENTRIES:
-        raise msgspec.ValidationError(f"{len(copy.entries)} entries")
-    for node, stamp, values in copy.entries:
-        if node <= previous or not 0 < stamp <= MAX_STAMP or len(values) > 1 or node > MAX_STAMP:
-            raise msgspec.ValidationError(f"node {node}, time {stamp}, {len(values)} values after {previous}")
-        previous = node
+    if len(copy.entries) > 1:
+        for previous, entry in pairwise(copy.entries):
+            if entry[0] <= previous[0]:
+                raise msgspec.ValidationError(f"node {entry[0]} after {previous[0]}")
     return copy
 
 
@@ -150,8 +153,10 @@ class LastWriterWins(Resolver):
     """The policy that keeps only the value with the highest tag."""
 
     def merge(self, ours: Copy, theirs: Copy) -> Copy:
+        if ours.entries == theirs.entries:
+            return ours
         if not ours.entries:
-            return theirs if theirs.entries else ours
+            return theirs
         return theirs if theirs.tag > ours.tag else ours
 
     def write(self, seen: Copy, node: int, stamp: int, value: bytes | None) -> Copy:

@@ -108,24 +108,17 @@ def decode(state: bytes | None) -> dict[int, Entry]:
 
 def validate_entries(found: list[Entry]) -> dict[int, Entry]:
     """Return entries by node ID. Raise `ValueError` if one violates the position or timestamp invariants."""
-    entries = {entry.node: entry for entry in found}
+    entries = {found[0].node: found[0]} if len(found) == 1 else {entry.node: entry for entry in found}
     for entry in entries.values():
         floor, last = entry.floor, entry.last
         if not (entry.node > 0 and 0 <= floor <= last < POSITION_LIMIT):
             raise ValueError(f"not a lattice value: node {entry.node} from {floor} to {last}")
-        register, deadline = entry.register, entry.deadline
-        if register is not None:
-            _check_position_and_stamp(floor, last, register)
-        if deadline is not None:
-            _check_position_and_stamp(floor, last, deadline)
+        for part in (entry.register, entry.deadline):
+            if part is not None and not (floor < part.position <= last and 0 <= part.stamp <= STAMP_LIMIT):
+                raise ValueError(f"not a lattice value: position {part.position}, stamp {part.stamp}")
         if entry.counted and not floor < entry.counted <= last:
             raise ValueError(f"not a lattice value: counted at {entry.counted}")
     return entries
-
-
-def _check_position_and_stamp(floor: int, last: int, part: Register | Deadline) -> None:
-    if not (floor < part.position <= last and 0 <= part.stamp <= STAMP_LIMIT):
-        raise ValueError(f"not a lattice value: position {part.position}, stamp {part.stamp}")
 
 
 def canonical(entry: Entry) -> Entry:
@@ -242,6 +235,19 @@ def content(entries: Entries) -> bytes | None:
         # A concurrent SET stored a non-integer. The increments are kept and count again if an integer wins.
         return register.value
     return b"%d" % (base + sum(counts))
+
+
+def lasting_string(entries: Entries) -> bytes | None:
+    """Return the value of a state whose only live data is one SET without a TTL. Otherwise return None."""
+    value = None
+    for entry in entries.values():
+        if entry.counted or entry.deadline is not None:
+            return None
+        if entry.register is not None:
+            if value is not None:
+                return None
+            value = entry.register.value
+    return value
 
 
 def visible(entries: Entries, now_ms: int) -> tuple[bytes, int] | None:

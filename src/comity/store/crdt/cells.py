@@ -66,7 +66,7 @@ def encode(cells: Cells) -> bytes:
 
 def decode(state: bytes | None) -> Cells:
     """Decode a state, which is empty for None. Raise `ValueError` if it is malformed."""
-    if state is None or state[:1] == b"" or state[0] not in _MSGPACK_MAP_MARKERS:
+    if not state or state[0] not in _MSGPACK_MAP_MARKERS:
         entries = cell.decode(state)
         return {OWN_CELL_NAME: entries} if entries else {}
     try:
@@ -119,7 +119,9 @@ def count_tombstones(cells: Cells) -> tuple[int, int]:
     dead = everything = 0
     for entries in cells.values():
         everything += len(entries)
-        dead += sum([not entry.alive for entry in entries.values()])
+        for entry in entries.values():
+            if entry.register is None and not entry.alive:
+                dead += 1
     return dead, everything - dead
 
 

@@ -5,21 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from comity.formats.resp import OK
+from comity.formats.resp import OK, bulk
 from comity.formats.versions import SUPPORTED
 from comity.store.crdt import cell, cells
-from comity.store.crdt.changes import Changes
+from comity.store.crdt.changes import Change, Changes
 from comity.store.crdt.commands import CrdtContext, rejection
 from comity.store.reclaim import Marker, Reclaim
 
-MAX_CACHED_STATES = 32
-"""The maximum number of cached decoded states. It is small, because reuse happens only within one
-operation.
+MAX_CACHE_BYTES, CACHED_STATE_OVERHEAD_BYTES = 128 << 10, 128
+"""The limit on the encoded size of the cached states, and what each is charged in addition. The limit is
+small, because reuse happens only within one operation or one batch of deltas.
 """
 MAX_CACHED_STATE_BYTES = 4096
 """Larger states are rare and are not cached."""
 MAX_TOMBSTONES = 8
 """A live key may keep this many tombstones, because collecting them rewrites its whole state."""
+_OWN_CELL_ONLY = frozenset({cells.OWN_CELL_NAME})
 
 Payload = tuple[int, Sequence[list[bytes]]]
 """A gossip operation: (RESP version of the replies, one client's commands on one key).
@@ -35,6 +36,16 @@ def payload_of(protocol: int, commands: Sequence[list[bytes]]) -> Payload:
     return protocol, commands
 
 
+def _is_plain_set(commands: Sequence[list[bytes]]) -> bool:
+    """Return whether an operation is one SET without options, of a value within the size limit."""
+    return (
+        len(commands) == 1
+        and len(args := commands[0]) == 3
+        and args[0] in (b"SET", b"set")
+        and len(args[2]) <= cell.MAX_LATTICE_BYTES
+    )
+
+
 class CrdtSemantics:
     """Implements `replica.LatticeSemantics` with the Redis commands.
 
@@ -46,6 +57,7 @@ class CrdtSemantics:
         self._cluster_format = cluster_format
         self._cache: dict[bytes, cells.Cells] = {}
         """A cache of recently decoded states, which must not be modified."""
+        self._cache_bytes = 0
         self.made_deadline = False
         """Whether a command has ever given a key a TTL."""
 
@@ -65,7 +77,13 @@ class CrdtSemantics:
         """Execute an operation on a key's encoded CRDT state, and return (delta to replicate, reply). The
         delta is None if nothing changed.
         """
-        changes = Changes(self._decode(state), node, counter, stamp, now_ms)
+        found = self._decode(state)
+        if isinstance(payload, tuple) and found.keys() <= _OWN_CELL_ONLY and _is_plain_set(payload[1]):
+            change = Change(found.get(cells.OWN_CELL_NAME, {}), node, counter, stamp, now_ms)
+            change.overwrite(payload[1][0][2], 0)
+            entries = change.delta()
+            return (self._encode({cells.OWN_CELL_NAME: entries}) if entries else None), OK
+        changes = Changes(found, node, counter, stamp, now_ms)
         if isinstance(payload, tuple):
             reply = self._run(changes, payload, len(state or b""), writable=True)
         elif isinstance(payload, Marker):
@@ -80,7 +98,12 @@ class CrdtSemantics:
 
     def read(self, payload: Payload, state: bytes | None, now_ms: int) -> bytes:
         """Return the reply of read-only commands on `state`."""
-        return self._run(Changes(self._decode(state), 1, 1, 0, now_ms), payload, 0, writable=False)
+        found, commands = self._decode(state), payload[1]
+        if len(commands) == 1 and len(args := commands[0]) == 2 and args[0] in (b"GET", b"get"):
+            value = cell.lasting_string(found.get(cells.OWN_CELL_NAME, {}))
+            if value is not None:
+                return bulk(value)
+        return self._run(Changes(found, 1, 1, 0, now_ms), payload, 0, writable=False)
 
     def _run(self, changes: Changes, payload: Payload, held_bytes: int, *, writable: bool) -> bytes:
         protocol, commands = payload
@@ -108,8 +131,10 @@ class CrdtSemantics:
 
     def _cache_state(self, state: bytes, found: cells.Cells) -> None:
         if len(state) <= MAX_CACHED_STATE_BYTES:
-            if len(self._cache) >= MAX_CACHED_STATES:
+            if self._cache_bytes >= MAX_CACHE_BYTES:
                 self._cache.clear()
+                self._cache_bytes = 0
+            self._cache_bytes += len(state) + CACHED_STATE_OVERHEAD_BYTES
             self._cache[state] = found
 
     def join(self, state: bytes | None, delta: bytes) -> bytes:
@@ -123,7 +148,7 @@ class CrdtSemantics:
 
     def check_seen(self, state: bytes, seen: Mapping[int, int]) -> None:
         """Raise `ValueError` if a state contains a write beyond the version vector `seen`."""
-        for entries in (self._cache.get(state) or cells.decode(state)).values():
+        for entries in self._decode(state).values():
             for node, entry in entries.items():
                 if entry.last > 2 * seen.get(node, 0):
                     raise ValueError(f"not a lattice value: a write of node {node} that was never made")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from comity.store.command_table import TABLE
@@ -356,3 +358,24 @@ def test_conditional_and_non_commutative_commands_are_rejected(command: str) -> 
 
 def test_multi_key_command_is_rejected() -> None:
     assert Replica(1).do("MSET", "a", "1", "b", "2").startswith(b"-ERR a gossip keyspace executes")
+
+
+def test_plain_set_and_get_give_the_same_as_the_command_handlers() -> None:
+    """Only the spellings `SET`, `set`, `GET` and `get` bypass the handlers."""
+    others = ("INCR k", "DEL k", "PEXPIRE k 30", "SET k 5 PX 20", "HSET k f v", "SADD k m", "PERSIST k")
+
+    def run(set_: str, get: bytes) -> list[object]:
+        rng, replicas, seen = random.Random(0), [Replica(1), Replica(2), Replica(3)], list[object]()
+        for _ in range(1500):
+            replica = rng.choice(replicas)
+            replica.now_ms += 10
+            if rng.random() < 0.03:
+                replicas[:] = map(Replica, (1, 2, 3))
+            elif rng.random() < 0.3:
+                replica.merge_from(rng.choice(replicas))
+            else:
+                seen.append(replica.do(*rng.choice((*others, *[f"{set_} k {len(seen)}"] * 5)).split()))
+            seen += [replica.state, CRDT.read(payload_of(2, [[get, b"k"]]), replica.state, replica.now_ms)]
+        return seen
+
+    assert run("SET", b"GET") == run("Set", b"Get")
