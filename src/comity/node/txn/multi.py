@@ -36,6 +36,7 @@ from comity.node.txn.node_commands import (
     runs_after_commit,
 )
 from comity.node.txn.read_only import ReadOnlyTxns
+from comity.node.txn.script_pipeline import may_skip_dispatcher
 from comity.node.txn.scripts import ScriptExecutor
 from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of
@@ -128,9 +129,37 @@ class MultiExec(Commands):
         ):
             connection.multi_failed = True
         else:
-            reply = self._queue(connection, info, args)
+            self.clients.answer(connection, self._queue(connection, info, args))
+            if len(connection.queue) > 1:  # The last command is usually EXEC.
+                self._queue_pipelined(connection)
+            return
         if reply is not None:
             self.clients.answer(connection, reply)
+
+    def _queue_pipelined(self, connection: Connection) -> None:
+        """Queue the valid data commands that follow in a connection's input, without the dispatcher."""
+        if (
+            not may_skip_dispatcher(self.clients, connection)
+            or connection.needs_acl_check
+            or connection.multi_late_changes
+            or connection.is_uncounted
+            or connection.trace_parent is not None
+            or not self.router.tables[connection.database].exists
+        ):
+            return
+        queue, sampler = connection.queue, self.clients.sampler
+        info_of, answer = self.admission.command_index.by_spelling.get, self.clients.answer
+        # The dispatcher gets the command whose turn it is to be traced.
+        while queue and sampler.countdown > 1 and not connection.deferred:
+            args = queue[0]
+            info = info_of(args[0])
+            if info is None or info.kind == LOCAL or not info.min_args <= len(args) <= info.max_args:
+                return
+            queue.popleft()
+            info.calls += 1
+            sampler.countdown -= 1
+            connection.last_command = info.name
+            answer(connection, self._queue(connection, info, args))
 
     def _queue(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
         queued, limits = connection.multi_commands, self.context.request_limits

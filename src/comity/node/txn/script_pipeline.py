@@ -9,20 +9,24 @@ from __future__ import annotations
 
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
+from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.admission import Admission
+
+
+def may_skip_dispatcher(clients: ClientManager, connection: Connection) -> bool:
+    """Return whether a connection has queued commands, and no feature in use has to see each of them."""
+    return bool(
+        connection.queue
+        and connection.writable
+        and connection.tracking is None
+        and connection.trace is None
+        and not (clients.pause.until_ns or clients.monitor.monitors or clients.audit.audited_commands)
+    )
 
 
 def peek_script(admission: Admission, connection: Connection) -> CommandInfo | None:
     """Return the metadata of a connection's next command if it is a script that may skip the dispatcher."""
-    clients = admission.clients
-    if (
-        not (connection.queue and connection.writable)
-        or connection.tracking is not None
-        or connection.trace is not None
-        or clients.pause.until_ns
-        or clients.monitor.monitors
-        or clients.audit.audited_commands
-    ):
+    if not may_skip_dispatcher(admission.clients, connection):
         return None
     args = connection.queue[0]
     info = admission.command_index.find(args[0])
