@@ -147,6 +147,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a script's writes are applied although the keys it read have changed",
         rule="scripts run atomically",
         replacements=((ScriptCommitter, "_read_set", empty_read_set),),
+        plan=world(bad_links(), BRIEF_PARTITIONS),
         nodes=3,
         per_second=200,
     ),
