@@ -52,6 +52,11 @@ Counters = tuple[int, int, int]
 scanned).
 """
 
+MAX_MULTI_PASS_KEYS = 128
+"""`overwrite_strings` makes several passes over the records. With more keys than this, the records leave the
+CPU's cache between passes, and one loop in Python is faster.
+"""
+
 
 class CommandContext(WriteBackCache):
     """The keys of a replication group, as command handlers read and write them.
@@ -325,9 +330,26 @@ class CommandContext(WriteBackCache):
             for key, data in zip(keys, values, strict=True):
                 self.put(key, data)
                 self.changes.end_command([b"SET", key, data])
+        elif len(keys) > MAX_MULTI_PASS_KEYS:
+            self._put_in_one_pass(keys, values)
         else:
             for key, data in self.overwrite_strings(dict(zip(keys, values, strict=True)), self.index):
                 self.put(key, data)
+
+    def _put_in_one_pass(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        dirty, index, grown = self.dirty, self.index, 0
+        for key, data in zip(keys, values, strict=True):
+            cell = dirty.get(key)
+            old, _, expires_ms = cell or self.flushing.get(key) or self.hot.get(key, ABSENT)
+            if expires_ms or old.__class__ is not bytes:
+                self.put(key, data)
+                continue
+            if cell is None:
+                self.dirty_bytes += len(key) + len(old)
+            dirty[key] = (data, index, 0)
+            grown += len(data) - len(old)
+        self.dirty_bytes += grown
+        self.weight += grown
 
     def for_update(self, key: bytes, kind: Kind) -> Value:
         """Return a mutable version of the collection at a key, or a new empty one. Call `save` after changing

@@ -12,8 +12,8 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from heapq import merge
-from itertools import filterfalse, islice, repeat
-from operator import itemgetter
+from itertools import compress, filterfalse, islice, repeat
+from operator import itemgetter, not_
 from typing import Any
 
 from xxhash import xxh3_64_digest
@@ -192,27 +192,44 @@ class WriteBackCache:
         at once and without reporting changes. `index` is the log index of the write. Remove the other pairs
         from `strings`, and return them in order.
         """
+        # Each lookup in a large dict misses the CPU's caches, so only clean keys are looked up again.
         dirty = self.dirty
-        hot = map(self.hot.get, strings, repeat(ABSENT))
-        cells = list(map(dirty.get, strings, map(self.flushing.get, strings, hot)))
-        others = []
-        if any(map(_expiry_of, cells)) or set(map(type, map(_value_of, cells))) != {bytes}:
-            others = [
-                item
-                for item, cell in zip(strings.items(), cells, strict=True)
-                if cell[0].__class__ is not bytes or cell[2]
-            ]
-            if len(others) == len(strings):
-                strings.clear()
-                return others
-        old = dict(zip(strings, map(_value_of, cells), strict=True))
-        for key, _ in others:
-            del strings[key], old[key]
-        grown = sum(map(len, strings.values())) - sum(map(len, old.values()))
-        clean = list(filterfalse(dirty.__contains__, strings))
-        self.dirty_bytes += grown + sum(map(len, clean)) + sum(map(len, map(old.__getitem__, clean)))
+        cells: list[Any] = list(map(dirty.get, strings))
+        clean: list[bytes] = []
+        clean_cells: list[Cell] = []
+        if not all(cells):
+            clean = list(compress(strings, map(not_, cells)))
+            clean_cells = list(map(self.flushing.get, clean, map(self.hot.get, clean, repeat(ABSENT))))
+            cells = [*filter(None, cells), *clean_cells]
+        old = list(map(_value_of, cells))
+        if any(map(_expiry_of, cells)) or set(map(type, old)) != {bytes}:
+            return self._overwrite_some_strings(strings, index, dict(zip(clean, clean_cells, strict=True)))
+        grown = sum(map(len, strings.values())) - sum(map(len, old))
+        self.dirty_bytes += grown
+        if clean:
+            self.dirty_bytes += sum(map(len, clean)) + sum(map(len, old[-len(clean) :]))
         self.weight += grown
         dirty.update(zip(strings, zip(strings.values(), repeat(index), repeat(0)), strict=True))
+        return []
+
+    def _overwrite_some_strings(
+        self, strings: dict[bytes, bytes], index: int, clean: dict[bytes, Cell]
+    ) -> list[tuple[bytes, bytes]]:
+        """Do what `overwrite_strings` does if some pairs are left over. `clean` has the records of the keys
+        that are not dirty.
+        """
+        cells: Any = map(clean.get, strings, map(self.dirty.get, strings))
+        others = [
+            item
+            for item, cell in zip(strings.items(), cells, strict=True)
+            if cell[0].__class__ is not bytes or cell[2]
+        ]
+        if len(others) == len(strings):
+            strings.clear()
+            return others
+        for key, _ in others:
+            del strings[key]
+        self.overwrite_strings(strings, index)
         return others
 
     def rotate(self) -> None:

@@ -48,7 +48,11 @@ class CommandStats:
         """Return each known command with its number of occurrences, separately for each spelling of
         its name.
         """
-        counts = Counter(map(_first, commands))
+        names = list(map(_first, commands))
+        if names and names.count(names[0]) == len(names):
+            info = self.index.find(names[0])
+            return [(info, len(names))] if info else []
+        counts = Counter(names)
         return [(info, count) for name, count in counts.items() if (info := self.index.find(name))]
 
     def add_calls(self, commands: Sequence[list[bytes]], times: int) -> None:

@@ -34,6 +34,8 @@ MIN_FAST_PATH_COMMANDS = 4
 which case it dequeues them without checking each.
 """
 
+_name = itemgetter(0)
+
 
 @dataclass(frozen=True)
 class Executors:
@@ -337,7 +339,8 @@ class Dispatcher:
 
 def _all_same_command(queue: Collection[list[bytes]], info: CommandInfo) -> bool:
     """Return whether all queued commands have the same name and a valid number of arguments."""
-    if info.node_subcommands or info.may_name_database or len(set(map(itemgetter(0), queue))) > 1:
+    names = list(map(_name, queue))
+    if info.node_subcommands or info.may_name_database or names.count(names[0]) < len(names):
         return False
     lengths = set(map(len, queue))
     return info.min_args <= min(lengths) and max(lengths) <= info.max_args
