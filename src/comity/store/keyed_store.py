@@ -110,13 +110,21 @@ class KeyedStore:
             self._backup_tracking_bytes += len(key) + KEY_OVERHEAD_BYTES
             if self._backup_tracking_bytes > MAX_BACKUP_TRACKING_BYTES:
                 self.keys_since_backup = None
+        self._turn_writes[key] = value
         if value is None:
             self._put(key, value)
-        else:
-            if self._cells.store(key, (value, self.applied + 1, 0))[0] is None:
-                self._key_count += 1
-            self._turn_bytes += len(value)
-        self._turn_writes[key] = value
+            return
+        self._turn_bytes += len(value)
+        cells = self._cells
+        old = cells.dirty.get(key, ABSENT)[0]
+        if old is not None:
+            # What `WriteBackCache.store` does for a dirty string. Nothing watches this cache's changes.
+            grown = len(value) - len(old)
+            cells.dirty_bytes += grown
+            cells.weight += grown
+            cells.dirty[key] = (value, self.applied + 1, 0)
+        elif cells.store(key, (value, self.applied + 1, 0))[0] is None:
+            self._key_count += 1
 
     @property
     def full(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from operator import countOf
 
 from comity.protocols.paxos.ballots import Ballot
 from comity.replica import NodeId
@@ -33,8 +34,10 @@ class Learner:
         if ballot < known.get(node, ballot):
             return self.chosen is not None
         known[node] = ballot
-        if self.chosen is None and self.quorum([other for other in known if known[other] == ballot]):
-            self.chosen = ballot
+        if self.chosen is None:
+            unanimous = countOf(known.values(), ballot) == len(known)
+            if self.quorum(known if unanimous else [other for other in known if known[other] == ballot]):
+                self.chosen = ballot
         return self.chosen is not None
 
 

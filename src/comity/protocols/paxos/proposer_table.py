@@ -200,7 +200,7 @@ class ProposerTable:
                 self.after_round(slot)
                 return
             following = self.counter.allocate()
-            proposer.learner = Learner(self.accept_quorum)
+            proposer.learner.quorum = self.accept_quorum
         slot.proposes_tombstone = after.value is None
         value = base if after is register and base is not None else encode_register(after)
         proposer.propose(value, (following, self.node) if following else NONE)
@@ -331,8 +331,8 @@ class ProposerTable:
 
     def after_round(self, slot: Slot) -> None:
         """Schedule the key's next round, or discard its proposer state if nothing is waiting."""
-        slot.become_idle()
         if slot.waiting or slot.tombstone_round_wanted:
+            slot.become_idle()
             self.ready_slots[slot.key] = slot
         else:
             self.discard_slot(slot)
