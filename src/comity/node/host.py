@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 
 from comity.keyspaces.options import AnyProtocol
 from comity.node.assemble import Components, DriverHooks
+from comity.node.fast_path import FastPath
 from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
@@ -60,6 +61,7 @@ class Host(Components):
         super().__init__(
             context, config, wal, engine, protocols, seed, limits or StoreLimits(), hooks or DriverHooks()
         )
+        self.fast_path = FastPath(self, self._update_deadline, self.on_wal_written)
         self.metrics = context.metrics
         self.incarnation = context.incarnation
         self.stopped = False
@@ -81,17 +83,25 @@ class Host(Components):
 
     # -- time
 
-    def set_time(self, now_ns: int, wall_ms: int) -> None:
-        """Set the monotonic and the Unix time. The I/O driver calls this before reporting any event."""
-        self.context.now_ns = now_ns
+    def set_time(self, now_ns: int, wall_ms: int, fast: bool = False) -> None:
+        """Set the monotonic and the Unix time. The I/O driver calls this before reporting any event.
+
+        It may pass `fast` only for `FastPath`, `ClientInput.on_chunks` and `on_timer`.
+        """
+        context = self.context
+        context.now_ns = now_ns
+        if not fast:
+            context.on_fast_path = False
         if wall_ms != self._system_ms:
             self._system_ms = wall_ms
-            self.context.wall_ms = wall_ms + self.context.clock_correction_ms
+            context.wall_ms = wall_ms + context.clock_correction_ms
             # A change in the offset between the two clocks means that the system clock was stepped.
             if wall_ms - now_ns // 1_000_000 not in self.clock.drift_range:
+                context.on_fast_path = False
                 self.clock.on_clock_step(wall_ms - now_ns // 1_000_000)
         # Expire the ACL lease now: commands may arrive before the timer fires.
         if now_ns >= self.access.lease_until_ns:
+            context.on_fast_path = False
             self.access.expire_lease()
 
     def on_timer(self) -> bool:
@@ -99,10 +109,16 @@ class Host(Components):
 
         `deadline_ns` may be earlier than necessary, so a call may find nothing to do.
         """
+        context = self.context
         self.scheduler.on_timer()
+        if context.on_fast_path and context.now_ns < context.timers.cached_deadline_ns:
+            if not context.dirty_groups:
+                self._update_deadline()
+                return False
+        context.on_fast_path = False
         if self.jobs.needs_tick:
             self.jobs.tick()
-        self.context.timers.fire_due(self.context.now_ns)
+        context.timers.fire_due(context.now_ns)
         return self.has_work()
 
     def has_work(self) -> bool:
@@ -240,6 +256,7 @@ class Host(Components):
         """Process all input since the last turn, and return the I/O that the driver must perform."""
         context, clients = self.context, self.clients
         context.admission_epoch += 1
+        context.on_fast_path = False
         # Applying entries answers clients, whose queued commands then make more groups dirty.
         passes = PASSES_PER_TURN
         while context.dirty_groups or clients.resumable or self.coordinator.has_pending_work:
@@ -255,7 +272,7 @@ class Host(Components):
             turn.wal_write = self.wal.write(
                 context.bounds.segment_bytes, self._checkpoint, self._compaction_index
             )
-            self.disk.on_wal_write_started()
+            self.disk.writing_since_ns = context.now_ns
         if context.tracer.awaiting_wal_write and (turn.wal_write is not None or not self.wal.write_in_flight):
             context.tracer.on_wal_write_started(due=turn.wal_write is not None)
         if frames := context.frames:

@@ -14,6 +14,7 @@ from functools import partial
 from typing import cast
 
 from comity.formats.requests import SINGLE_BYTES
+from comity.node import Turn
 from comity.node.clients.connection import MASTER
 from comity.server.host_loop import HostLoop
 from comity.server.lingering_close import close_after_input
@@ -55,12 +56,14 @@ class Client(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Pass input to the node. Small input waits for the end of the event loop's iteration, to be passed
-        on with that of other clients, unless it is the iteration's first.
+        on with that of other clients.
         """
         chunks = self.port.chunks
-        if chunks is None or self.number in chunks or len(data) > SINGLE_BYTES:
+        if self.number in chunks or len(data) > SINGLE_BYTES:
             self.port.receive_now(self.number, data)
         else:
+            if not chunks:
+                self.port.driver.loop.call_soon(self.port.end_collecting)
             chunks[self.number] = data
 
     def eof_received(self) -> None:
@@ -150,10 +153,8 @@ class ClientPort:
         """The clients whose write buffers are full, by connection ID."""
         self._writers: dict[int, Callable[[bytes], None]] = {}
         """The `write` method of each socket whose buffer has room, by connection ID."""
-        self.chunks: dict[int, bytes] | None = None
-        """The input that is being collected in this iteration of the event loop, by connection ID. It is None
-        until the iteration's first input, which does not wait.
-        """
+        self.chunks: dict[int, bytes] = {}
+        """The input that is being collected in this iteration of the event loop, by connection ID."""
         self._next_connection_id = 1
         self._unchecked_bytes = 0
         """The bytes written to slow readers since the last check."""
@@ -258,13 +259,10 @@ class ClientPort:
         Large or repeated input cannot wait for the end of the iteration, because the loop could read
         megabytes before the node asks for a pause.
         """
-        if self.chunks is None:
-            self.chunks = {}
-            # This comes before the turn that the input schedules, so the collected input joins that turn.
-            self.driver.loop.call_soon(self._end_collecting)
-        elif number in self.chunks:
+        if number in self.chunks:
             data = self.chunks.pop(number) + data
-        self._deliver({number: data})
+        if self.driver.deliver(self.driver.host.client_input.on_data, number, data):
+            self._pause(number)
 
     def on_end_of_input(self, client: Client) -> None:
         """Send the replies that are ready, before the transport of a half-closed connection closes."""
@@ -274,21 +272,24 @@ class ClientPort:
 
     def _deliver_collected(self, number: int) -> None:
         """Pass on the input that was collected from a client that will send no more."""
-        if self.chunks and number in self.chunks:
+        if number in self.chunks:
             self.driver.deliver(self.driver.host.client_input.on_data, number, self.chunks.pop(number))
 
-    def _end_collecting(self) -> None:
-        """Pass on the input that was collected in this iteration of the event loop."""
-        chunks, self.chunks = self.chunks, None
-        if chunks:
-            self._deliver(chunks)
+    def end_collecting(self) -> None:
+        """Pass on the input that was collected in this iteration of the event loop, and run the node."""
+        if self.driver.step(self._deliver_all_collected):
+            self.driver.flush()
 
-    def _deliver(self, chunks: dict[int, bytes]) -> None:
-        """Pass input to the node, and pause reading from the clients that the node names."""
-        for number in self.driver.deliver(self.driver.host.client_input.on_chunks, chunks) or ():
-            client = self.clients.get(number)
-            if isinstance(client, Client) and client.transport and not client.transport.is_closing():
-                client.transport.pause_reading()
+    def _deliver_all_collected(self) -> Turn | None:
+        chunks, self.chunks, host = self.chunks, {}, self.driver.host
+        for number in host.client_input.on_chunks(chunks):
+            self._pause(number)
+        return host.fast_path.after_client_input()
+
+    def _pause(self, number: int) -> None:
+        client = self.clients.get(number)
+        if isinstance(client, Client) and client.transport and not client.transport.is_closing():
+            client.transport.pause_reading()
 
     # -- replies
 

@@ -113,6 +113,20 @@ class AsyncioDriver(HostLoop):
         else:
             self._append(turn.wal_write)
 
+    def execute_step(self, turn: Turn) -> None:
+        """Perform the I/O of a step on the fast path, which has only frames, replies and a WAL write."""
+        write = turn.wal_write
+        is_buffered = turn.frames and self.peers.send(turn.frames, write is not None)
+        if turn.replies:
+            self.clients.write_all(turn.replies)
+            is_buffered = True
+        if write is None:
+            return
+        if is_buffered:
+            self.loop.call_soon(self._append, write)
+        else:
+            self._append(write)
+
     def _execute_occasional_work(self, turn: Turn) -> None:
         """Perform the parts of a turn other than frames, replies and the WAL write. Most turns have none."""
         clients = self.clients
@@ -178,7 +192,8 @@ class AsyncioDriver(HostLoop):
             if self._unchecked_bytes >= SPACE_CHECK_BYTES or self.files.low_space_reason:
                 self._manage_space(write)
         # Run the turn immediately, because acknowledgements are waiting for this write.
-        self.deliver_now(self.host.on_wal_written, write.sequence)
+        if self.step(self.host.fast_path.on_wal_written, write.sequence):
+            self.flush()
 
     def _manage_space(self, write: WalWrite) -> None:
         """After a durable write, delete obsolete segments, report a nearly full disk, and preallocate."""

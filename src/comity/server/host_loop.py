@@ -3,7 +3,7 @@
 Each loop callback passes an input event to the host. Before the loop sleeps, the host runs one turn: it
 processes all input that has arrived as one batch, and returns the I/O to perform, which is started at once.
 
-Input events and turns go through `HostLoop.enter`, `deliver`, `deliver_now` and `flush`. Any exception there
+Input events and turns go through `HostLoop.enter`, `deliver`, `step` and `flush`. Any exception there
 is treated as a broken invariant and stops the node, rather than risk a wrong reply. Queries such as those for
 status and metrics call the host directly.
 """
@@ -18,6 +18,7 @@ from typing import TypeVar, TypeVarTuple
 
 from comity.elapsed import elapsed_ns
 from comity.node import Host, Turn
+from comity.replica import NEVER
 from comity.server.threads import Worker
 
 Args = TypeVarTuple("Args")
@@ -39,13 +40,44 @@ class HostLoop(ABC):
         """Set once the node has stopped or failed."""
         self._engine_worker = Worker(self.loop, "comity-engine")
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_ns = 0
+        self._timer_ns = NEVER
+        """The time for which `_timer` is set, or `NEVER` if it is not."""
         self._turn_scheduled = False
         self._immediate_wakeup: asyncio.Handle | None = None
 
     @abstractmethod
     def execute_turn(self, turn: Turn) -> None:
         """Perform the network and disk I/O that the node produced in one event-loop iteration."""
+
+    @abstractmethod
+    def execute_step(self, turn: Turn) -> None:
+        """Perform the I/O of a step on the fast path, which has only frames, replies and a WAL write."""
+
+    def step(self, handler: Callable[[*Args], Turn | None], *args: *Args) -> bool:
+        """Pass an input event to `handler`, an entry point of `FastPath`, and perform the resulting I/O.
+
+        Return True if the node needs a turn, which the caller must start with `flush` or `flush_soon`.
+        """
+        if self.fatal is not None:
+            return False
+        host = self.host
+        host.set_time(elapsed_ns(), time.time_ns() // 1_000_000, True)
+        try:
+            turn = handler(*args)
+            if turn is not None:
+                self.execute_step(turn)
+            if not host.context.on_fast_path and (self._turn_scheduled or host.has_work()):
+                return not self._turn_scheduled
+            if host.deadline_ns < self._timer_ns:
+                self.set_timer(host.deadline_ns)
+        except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
+            self._fail_after(error)
+        return False
+
+    def flush_soon(self) -> None:
+        """Schedule a turn for the input that has arrived by the end of this iteration of the event loop."""
+        self._turn_scheduled = True
+        self.loop.call_soon(self.flush)
 
     def enter(self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
         """Call `handler`, a function that touches the node's state, after updating the node's clock.
@@ -74,31 +106,13 @@ class HostLoop(ABC):
             if self._turn_scheduled:
                 return answer
             if host.has_work():
-                self._turn_scheduled = True
-                self.loop.call_soon(self.flush)
+                self.flush_soon()
             else:
                 self.set_timer(host.deadline_ns)
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
             self._fail_after(error)
             return None
         return answer
-
-    def deliver_now(self, handler: Callable[[*Args], object], *args: *Args) -> None:
-        """Pass an input event to the node as `deliver` does, but process the resulting work at once."""
-        if self.fatal is not None:
-            return
-        host, now_ns = self.host, elapsed_ns()
-        host.set_time(now_ns, time.time_ns() // 1_000_000)
-        try:
-            handler(*args)
-            if not host.has_work():
-                self.set_timer(host.deadline_ns)
-                return
-            if host.deadline_ns <= now_ns:
-                host.on_timer()
-            self.execute_turn(host.turn())
-        except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
-            self._fail_after(error)
 
     def flush(self, timers_fired: bool = False) -> None:
         """Let the node process all input that has arrived, and perform the I/O that it produces.
@@ -147,14 +161,23 @@ class HostLoop(ABC):
         self._wake()
 
     def _on_timer(self) -> None:
-        self._timer = None
+        self._timer, self._timer_ns = None, NEVER
         self._wake()
 
     def _wake(self) -> None:
-        if self.enter(self.host.on_timer):
+        if self.fatal is not None:
+            return
+        host = self.host
+        host.set_time(elapsed_ns(), time.time_ns() // 1_000_000, True)
+        try:
+            has_work = host.on_timer()
+        except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
+            self._fail_after(error)
+            return
+        if has_work:
             self.flush(timers_fired=True)
-        elif self.fatal is None:
-            self.set_timer(self.host.deadline_ns)
+        else:
+            self.set_timer(host.deadline_ns)
 
     def run_in_thread(self, work: Callable[[], object], done: Callable[[BaseException | None], None]) -> None:
         """Run blocking disk work on a thread, then call `done` on the loop with its exception or None."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
+import os
 import random
 import secrets
 import socket
@@ -70,6 +71,14 @@ def keep_alive(connection: socket.socket, idle_s: int) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle_s)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, max(1, idle_s // 3))
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
+
+
+def _plaintext_fd(transport: asyncio.Transport | None) -> int:
+    """Return the file descriptor of an open transport that does not use TLS, or else -1."""
+    if transport is None or transport.is_closing() or transport.get_extra_info("sslcontext") is not None:
+        return -1
+    connection = transport.get_extra_info("socket")
+    return -1 if connection is None else int(connection.fileno())
 
 
 class HandshakeRejected(Exception):
@@ -189,6 +198,8 @@ class PeerLink:
         """
         self.transport: asyncio.Transport | None = None
         """The transport while the connection is established and authenticated; otherwise None."""
+        self._plaintext_fd = -1
+        """The file descriptor of `transport`, or -1 if it uses TLS."""
         self._try_plaintext = False
         """Whether the next attempt uses plaintext, because TLS is optional and failed."""
         self._large_messages: asyncio.Queue[Message] = asyncio.Queue()
@@ -250,7 +261,7 @@ class PeerLink:
                 reason = await outbound.handshake
             if reason:
                 raise HandshakeRejected(reason)
-            self.transport = outbound.transport
+            self.transport, self._plaintext_fd = outbound.transport, _plaintext_fd(outbound.transport)
             self._large_messages, self._large_bytes = asyncio.Queue(), 0
             sending = loop.create_task(self._send_parts(outbound))
             began_s = loop.time()
@@ -276,18 +287,31 @@ class PeerLink:
         self._try_plaintext = False
         await loop.create_connection(lambda: outbound, host, port)
 
-    def write(self, frame: bytes) -> None:
-        """Write an encoded frame, or drop it if the connection is down or full."""
+    def write(self, frame: bytes, at_once: bool = False) -> bool:
+        """Write an encoded frame, or drop it if the connection is down or full. Return whether the transport
+        has buffered any of it.
+
+        uvloop buffers a write until the current callback ends. With `at_once`, a frame bypasses an empty
+        buffer, unless it must be encrypted.
+        """
         transport = self.transport
         # A broken connection keeps its transport until the task notices.
         if (
             transport is None
             or transport.is_closing()
-            or transport.get_write_buffer_size() > MAX_WRITE_BUFFER_BYTES
+            or (buffered_bytes := transport.get_write_buffer_size()) > MAX_WRITE_BUFFER_BYTES
         ):
             self.auth.frames_dropped += 1
-        else:
-            transport.write(frame)
+            return False
+        if at_once and not buffered_bytes and self._plaintext_fd >= 0:
+            try:
+                frame = frame[os.write(self._plaintext_fd, frame) :]
+            except OSError:
+                pass  # The transport waits for room, or reports the error.
+            if not frame:
+                return False
+        transport.write(frame)
+        return True
 
     def send_large(self, messages: Sequence[Message]) -> None:
         """Send messages of which the last is large, or drop them if the connection is down or full.

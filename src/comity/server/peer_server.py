@@ -88,7 +88,8 @@ class Inbound(asyncio.Protocol):
         """Process handshake messages or, once the peer is authenticated, its frames."""
         frame = self.parser.single_frame(data)
         if frame and self.peer and frame[0][1] != PART_KIND and len(frame) <= MAX_MESSAGES_PER_STEP:
-            self._driver.deliver(self._host.peer_input.on_frame, self.peer, frame)
+            if self._driver.step(self._host.fast_path.on_frame, self.peer, frame):
+                self._driver.flush_soon()
             if self._host.peers.rejected:
                 self._close_if_rejected()
         else:
@@ -344,22 +345,26 @@ class PeerPort:
             if peer not in self.links:
                 self.links[peer] = PeerLink(self.auth, peer, address)
 
-    def send(self, frames: Sequence[tuple[int, Sequence[Envelope]]]) -> None:
+    def send(self, frames: Sequence[tuple[int, Sequence[Envelope]]], at_once: bool = False) -> bool:
         """Send one frame to each listed peer. Consecutive identical frames are encoded only once, unless they
         end with a large message.
+
+        Return whether a frame may stay buffered until the event loop runs again, which `at_once` tries to avoid.
         """
-        encoded, frame = None, b""
+        encoded, frame, is_buffered = None, b"", False
         for peer, envelopes in frames:
             link = self.links.get(peer)
             if link is None:
                 self.auth.frames_dropped += 1
             elif envelopes == encoded:
-                link.write(frame)
+                is_buffered |= link.write(frame, at_once)
             elif len(envelopes[-1][2]) < self._large_bytes:
                 encoded, frame = envelopes, encode_frame(envelopes)
-                link.write(frame)
+                is_buffered |= link.write(frame, at_once)
             else:
                 link.send_large(envelopes)
+                is_buffered = True
+        return is_buffered
 
     def shut_down(self) -> None:
         """Close the port and all peer connections."""

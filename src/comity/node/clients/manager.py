@@ -86,7 +86,7 @@ class ClientManager:
         self._large_buffers: dict[int, Connection] = {}
         """The connections that exceeded `UNCOUNTED_INPUT_BYTES` at the last check."""
         self._connections_to_flush: list[Connection] = []
-        self._plain_replies: list[tuple[int, bytes]] = []
+        self.plain_replies: list[tuple[int, bytes]] = []
         """The (connection number, reply) pairs that bypass `Connection.output`, see `Connection.is_plain`.
         They are sent before that output.
         """
@@ -202,7 +202,7 @@ class ClientManager:
         """Whether dispatch must wait until the pending replies are handed to the I/O driver, because the
         previous turn already deferred connections for producing too much output.
         """
-        return self._read_budget_exhausted and bool(self._connections_to_flush or self._plain_replies)
+        return self._read_budget_exhausted and bool(self._connections_to_flush or self.plain_replies)
 
     # -- replies
 
@@ -286,7 +286,7 @@ class ClientManager:
             not failed
             and len(requests) == len(replies)
             and any(map(_is_plain, requests))
-            and deliver_plain(requests, replies, self._plain_replies, self.stats, now, slow_ns)
+            and deliver_plain(requests, replies, self.plain_replies, self.stats, now, slow_ns)
         ):
             return
         info, histogram = None, metrics.sync
@@ -420,7 +420,7 @@ class ClientManager:
             connection.answered_commands += 1
             if connection.is_plain and not connection.flush_scheduled:
                 connection.sent_bytes += len(reply)
-                self._plain_replies.append((connection.number, reply))
+                self.plain_replies.append((connection.number, reply))
             else:
                 connection.output.append(reply)
                 self._schedule_flush(connection)
@@ -549,19 +549,26 @@ class ClientManager:
     def has_work(self) -> bool:
         """Whether the next turn has work to do for clients."""
         return bool(
-            self._plain_replies
+            self.plain_replies
             or self._connections_to_flush
             or self.resumable
             or self._deferred
             or self._connections_to_unpause
         )
 
+    @property
+    def has_other_work(self) -> bool:
+        """Whether the next turn has more to do for clients than to send `plain_replies`."""
+        return bool(
+            self._connections_to_flush or self.resumable or self._deferred or self._connections_to_unpause
+        )
+
     def collect_output(self, turn: Turn) -> None:
         """Add to `turn` the pending replies and the connections to close or to resume reading from, and reset
         the per-turn state.
         """
-        if self._plain_replies:
-            turn.replies, self._plain_replies = [*turn.replies, *self._plain_replies], []
+        if self.plain_replies:
+            turn.replies, self.plain_replies = [*turn.replies, *self.plain_replies], []
         for connection in self._connections_to_flush:
             connection.flush_scheduled = False
             if connection.trace is not None:

@@ -138,6 +138,7 @@ class ClientInput:
         declined = self.direct.submit(chunks)
         if not declined:
             return []
+        self.context.on_fast_path = False
         return [number for number, args in declined if self._enqueue(number, chunks[number], args)]
 
     def _enqueue(self, number: int, data: bytes, args: list[bytes] | None) -> bool:

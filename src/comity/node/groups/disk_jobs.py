@@ -245,15 +245,17 @@ class StorageJobs:
         self.needs_tick = True
         self._reschedule()
 
-    def on_wal_written(self) -> None:
+    def on_wal_written(self) -> bool:
         """After a WAL write, start a sync of the storage engine if much of the WAL would have to be replayed
         after a crash. Applying entries triggers the same check, but the write may finish long after the last
-        apply.
+        apply. Return False if there was nothing to do.
         """
         unsynced_bytes = self.wal.bytes_written - self._wal_bytes_at_sync
         if unsynced_bytes >= self.context.bounds.log_bytes // 4 and not self._flushing:
             self._flush_check_needed = True
             self.tick()
+            return True
+        return False
 
     @property
     def at_unflushed_limit(self) -> bool:

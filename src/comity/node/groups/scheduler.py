@@ -47,9 +47,10 @@ class GroupScheduler:
             group = self.router.by_schedule_key(key)
             if group is None or deadline_ns != group.scheduled_ns:
                 continue  # The group was dropped, or an earlier entry replaced this one.
-            group.scheduled_ns = NEVER
-            if group.deadline_ns() <= now_ns:
+            group.scheduled_ns = deadline_ns = group.deadline_ns()
+            if deadline_ns <= now_ns:
+                group.scheduled_ns = NEVER
                 group.on_timer(now_ns)
                 self.context.dirty_groups[key] = None
-            else:
-                self.schedule(group)
+            elif deadline_ns < NEVER:
+                heappush(heap, (deadline_ns, key))

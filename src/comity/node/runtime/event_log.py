@@ -7,7 +7,7 @@ event caused by that frame therefore sorts after its cause, even if the two node
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Protocol
 
 from comity.clocks import HybridTime
@@ -72,6 +72,14 @@ class EventRecorder:
                 self.unannounced = any(
                     self._announced_time_by_peer.get(peer) != self.newest_time for peer in peers
                 )
+
+    def is_announced_to(self, nodes: Iterable[int]) -> bool:
+        """Return whether `announce_time` would add nothing to a frame for any of these nodes."""
+        if self.unannounced:
+            for node in nodes:
+                if node != self.node and self._announced_time_by_peer.get(node) != self.newest_time:
+                    return False
+        return True
 
     def on_time(self, peer: int, number: int, message: EventTime) -> None:
         """Advance the hybrid clock to a peer's, so that events caused by its next messages sort later."""

@@ -44,7 +44,8 @@ class DiskHealth:
     """
     fsyncs_ns: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=FSYNC_SAMPLES))
     """The (end time, duration) of the most recent WAL writes."""
-    _writing_since_ns: int = 0
+    writing_since_ns: int = 0
+    """The time at which the last WAL write started."""
 
     @property
     def wal_blocked_reason(self) -> str:
@@ -83,18 +84,15 @@ class DiskHealth:
         fsyncs = sorted(took for ended_ns, took in self.fsyncs_ns if now - ended_ns < FSYNC_FRESH_NS)
         usual = fsyncs[len(fsyncs) * 9 // 10] if fsyncs else 0
         waits = self.wal.write_in_flight or ENGINE_STALLED in self.problems
-        return max(usual, now - self._writing_since_ns) if waits else usual
-
-    def on_wal_write_started(self) -> None:
-        """Record that a WAL write starts now."""
-        self._writing_since_ns = self.context.now_ns
+        return max(usual, now - self.writing_since_ns) if waits else usual
 
     def on_wal_written(self) -> None:
         """Record the latency of a completed WAL write, and clear an earlier WAL failure."""
-        now = self.context.now_ns
-        took_ns = now - self._writing_since_ns
-        self.fsyncs_ns.append((now, took_ns))
-        self.context.latency.record(WAL_FSYNC_EVENT, took_ns, self.context.wall_ms)
+        context = self.context
+        took_ns = context.now_ns - self.writing_since_ns
+        self.fsyncs_ns.append((context.now_ns, took_ns))
+        if took_ns >= context.latency.threshold_ns:
+            context.latency.record(WAL_FSYNC_EVENT, took_ns, context.wall_ms)
         if self.problems:
             self._clear_problem(WAL_FAILED)
 

@@ -117,6 +117,8 @@ class WriteAheadLog:
         """Whether there is something to write and no write is in flight."""
         self.queued_bytes = 0
         """The size of the records queued for the next write."""
+        self.last_sole_group = HOST_GROUP
+        """The group that last called `write_one`."""
         self._open_batch = Batch()
         self._inflight: Batch | None = None
         self._record_count_by_group: dict[int, int] = {}
@@ -307,6 +309,37 @@ class WriteAheadLog:
         segment.size += len(data)
         self.bytes_written += len(data)
         return WalWrite(sequence, segment.name, data, creates, removes)
+
+    def can_write_one(self, segment_bytes: int) -> bool:
+        """Return whether nothing is queued or in flight, and the current segment has room."""
+        segment = self._current
+        return (
+            self._inflight is None
+            and not self.write_due
+            and segment is not None
+            and segment.size < segment_bytes
+        )
+
+    def write_one(
+        self, group: int, index: int, record: bytes, released: list[tuple[int, Envelope]]
+    ) -> WalWrite:
+        """Do what `add`, `hold_until_durable` and `write` do for one record. Requires `can_write_one`."""
+        segment, totals = self._segments[-1], self._record_count_by_group
+        records = [(group, index, record)]
+        totals[group] = count = totals.get(group, 0) + 1
+        self._inflight = Batch(records, {group: count}, released)
+        self.last_sole_group = group
+        self._last_sequence = sequence = self._last_sequence + 1
+        if index > segment.highest_index_by_group.get(group, 0):
+            segment.highest_index_by_group[group] = index
+        data = wal.encode_frame(sequence, records, None if self.cipher is None else self.cipher.encrypt)
+        segment.size += len(data)
+        self.bytes_written += len(data)
+        return WalWrite(sequence, segment.name, data, False)
+
+    def on_one_written(self) -> None:
+        """Complete the write that `write_one` has started, if this object has not been used since."""
+        self._inflight = None
 
     def _start_segment(
         self,

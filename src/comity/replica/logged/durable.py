@@ -8,7 +8,7 @@ from comity.replica.effects import Committed, Record
 from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.log import ENTRY_OVERHEAD_BYTES, Log, size_of
 from comity.replica.logged.messages import Entry
-from comity.replica.logged.recovery import base_record, entry_record
+from comity.replica.logged.recovery import Appended, base_record, encode_record, entry_record
 
 
 class DurableLog(Log):
@@ -64,6 +64,17 @@ class DurableLog(Log):
         self.uncommitted_bytes += size_bytes
         disk.written = written = disk.written + len(entries)
         self.unsynced.append((written, index))
+
+    def write_one(self, entry: Entry) -> bytes:
+        """Append an entry of the last entry's term. Return its WAL record, which the caller must write."""
+        disk, size_bytes = self.disk, len(entry.payload) + ENTRY_OVERHEAD_BYTES
+        self.entries.append(entry)
+        self.last += 1
+        self.size_bytes += size_bytes
+        self.uncommitted_bytes += size_bytes
+        disk.written += 1
+        self.unsynced.append((disk.written, self.last))
+        return encode_record(Appended(entry.term, entry.kind, entry.payload))
 
     def holds(self, index: int, term: int) -> bool:
         """Return True if the entry at `index` has `term`. Compacted entries are committed, so they match."""
@@ -131,17 +142,22 @@ class DurableLog(Log):
 
     def commit_to(self, index: int) -> None:
         """Advance the commit index to `index` and emit the newly committed entries for applying."""
+        self.disk.effects.apply += self.take_committed(index)
+
+    def take_committed(self, index: int) -> list[Committed]:
+        """Advance the commit index to `index`, and return the newly committed entries."""
         commit, base = self.commit, self.base
         if not base <= commit < index <= self.last:
             raise self.disk.history.broken(
                 f"entries {commit + 1} to {index} are to be applied, but the log holds ({base}, {self.last}]"
             )
-        apply = self.disk.effects.apply
+        committed = []
         for entry in self.entries[commit - base : index - base]:
             commit += 1
-            apply.append(Committed(commit, entry.term, entry.kind, entry.payload))
+            committed.append(Committed(commit, entry.term, entry.kind, entry.payload))
             self.uncommitted_bytes -= len(entry.payload) + ENTRY_OVERHEAD_BYTES
         self.commit = index
+        return committed
 
     # -- compaction
 
@@ -208,6 +224,13 @@ class DurableLog(Log):
             self.durable = max(self.durable, unsynced.popleft()[1])
         while self.unsynced_bases and self.unsynced_bases[0][0] <= records:
             self.compacted = max(self.compacted, self.unsynced_bases.popleft()[1])
+
+    def all_persisted(self) -> int:
+        """Do what `persisted` does if the only unsynced records were entries. Return the durable index."""
+        self.disk.synced = self.disk.written
+        self.unsynced.clear()
+        self.durable = self.last
+        return self.last
 
     def flaw(self) -> str:
         """Describe a violated invariant that needs no scan of the entries, or return ""."""

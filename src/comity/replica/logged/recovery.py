@@ -33,12 +33,12 @@ class Base(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     term: Natural
 
 
-_encode = msgspec.msgpack.Encoder().encode
+encode_record = msgspec.msgpack.Encoder().encode
 
 
 def entry_record(index: int, entry: Entry) -> Record:
     """Return the WAL record of a log entry."""
-    return Record(index, _encode(Appended(entry.term, entry.kind, entry.payload)))
+    return Record(index, encode_record(Appended(entry.term, entry.kind, entry.payload)))
 
 
 def entry_records(log: Log, most_bytes: int) -> list[Record]:
@@ -50,7 +50,7 @@ def entry_records(log: Log, most_bytes: int) -> list[Record]:
 
 def base_record(index: int, term: int) -> Record:
     """Return the WAL record of a compaction point."""
-    return Record(0, _encode(Base(index, term)))
+    return Record(0, encode_record(Base(index, term)))
 
 
 class LogRecovery:

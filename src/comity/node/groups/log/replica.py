@@ -96,7 +96,7 @@ class LogReplica(LogReplicaBase):
         self.committed_bytes = 0
         """The total payload size of `committed_entries`."""
         self._deferred_turns = 0
-        self._lazy = LazyApply()
+        self.lazy = LazyApply()
         self._may_apply_lazily = not getattr(getattr(core, "options", None), "eager_commit", True)
         """Whether the keyspace allows followers without waiting clients to lag."""
         self._throttled = False
@@ -248,7 +248,7 @@ class LogReplica(LogReplicaBase):
         if self.committed_bytes < self.bounds.apply_later_bytes or self._deferred_turns >= MAX_DEFERRED_TURNS:
             return False
         self._deferred_turns += 1
-        self._lazy.deadline_ns = NEVER  # Otherwise `apply_postponed` would apply the whole backlog at once.
+        self.lazy.deadline_ns = NEVER  # Otherwise `apply_postponed` would apply the whole backlog at once.
         return True
 
     def apply(self, now_ns: int, limit: int) -> bool:
@@ -258,7 +258,7 @@ class LogReplica(LogReplicaBase):
         applies in the background, at a throttled rate. A follower that nothing waits for may postpone small
         entries, see `LazyApply`.
         """
-        self._throttled, self._lazy.deadline_ns = False, NEVER
+        self._throttled, self.lazy.deadline_ns = False, NEVER
         entries = self.committed_entries
         if not (entries or self.reads.awaiting_apply) or self.installing_snapshot:
             return False
@@ -268,18 +268,20 @@ class LogReplica(LogReplicaBase):
                 return False
         elif (
             self.leader != self.context.node
-            and self._may_apply_lazily
-            and not self._is_awaited()
-            and self._lazy.postpone(now_ns, entries[-1], self.committed_bytes)
+            and self.may_postpone_entries
+            and self.lazy.postpone(now_ns, entries[-1], self.committed_bytes)
         ):
             self.context.groups_with_postponed_entries[self.key] = None
             return False
-        return self._apply_entries(limit)
+        return self.apply_entries(limit)
 
-    def _is_awaited(self) -> bool:
-        """Return whether a client or a component of this node may be waiting for entries to be applied."""
+    @property
+    def may_postpone_entries(self) -> bool:
+        """Whether the keyspace allows followers to lag, and no client or component of this node may be waiting
+        for entries to be applied.
+        """
         writes, reads, machine = self.writes, self.reads, self.machine
-        return bool(
+        return self._may_apply_lazily and not (
             writes.inflight_batches
             or writes.waiting_commands
             or reads.round
@@ -294,12 +296,12 @@ class LogReplica(LogReplicaBase):
         )
 
     def apply_postponed(self) -> None:
-        if self._lazy.deadline_ns != NEVER and not self.installing_snapshot:
-            self._lazy.deadline_ns = NEVER
-            self._apply_entries(NEVER)
+        if self.lazy.deadline_ns != NEVER and not self.installing_snapshot:
+            self.lazy.deadline_ns = NEVER
+            self.apply_entries(NEVER)
             self.context.dirty_groups[self.key] = None
 
-    def _apply_entries(self, limit: int) -> bool:
+    def apply_entries(self, limit: int) -> bool:
         """Do the work of `apply`, without throttling or postponing it."""
         machine, jobs, entries = self.machine, self.jobs, self.committed_entries
         self._deferred_turns = size = 0
@@ -388,7 +390,7 @@ class LogReplica(LogReplicaBase):
     def deadline_ns(self) -> int:
         writes, reads = self.writes, self.reads
         deadline = min(
-            self.core.deadline_ns, writes.linger.until_ns, reads.linger.until_ns, self._lazy.deadline_ns
+            self.core.deadline_ns, writes.linger.until_ns, reads.linger.until_ns, self.lazy.deadline_ns
         )
         if self._throttled:
             deadline = min(deadline, self.context.catch_up_throttle.until_ns)
@@ -401,11 +403,15 @@ class LogReplica(LogReplicaBase):
         if self.leader == self.context.node:
             if self.machine.context.txns.has_pending:
                 deadline = min(deadline, self._undecided_checked_ns + UNDECIDED_CHECK_NS)
-            due = self.machine.next_expiry_ms()
-            if due is not None and writes.last_proposal_index <= self.machine.applied:
-                wait_ns = max(due - self.context.wall_ms, 1) * MILLISECOND_NS
-                deadline = min(deadline, self.context.now_ns + wait_ns)
+            deadline = min(deadline, self.expiry_deadline_ns())
         return deadline
+
+    def expiry_deadline_ns(self) -> int:
+        """Return the time at which a leader must propose an entry that makes the next key expire."""
+        due = self.machine.next_expiry_ms()
+        if due is None or self.writes.last_proposal_index > self.machine.applied:
+            return NEVER
+        return self.context.now_ns + max(due - self.context.wall_ms, 1) * MILLISECOND_NS
 
     def oldest_ns(self) -> int:
         return min(self.writes.oldest_ns(), self.reads.oldest_ns())

@@ -36,6 +36,7 @@ SLOW_BATCH_BYTES = 2 << 20
 
 _is_sent = attrgetter("sent")
 _size = attrgetter("size")
+_trace_of = attrgetter("trace")
 
 
 class BatchBuilder(msgspec.Struct, eq=False):
@@ -251,7 +252,7 @@ class WritePipeline:
                 self._forward(leader, now_ns)
         elif context.groups_at_barrier is not None:
             context.groups_at_barrier[self.replica.key] = None
-        elif self.forwarded or not all(map(_is_sent, self.inflight_batches.values())) or self.expiry_due():
+        elif self.forwarded or self.has_unsent_batches or self.expiry_due():
             self._propose(now_ns)
 
     def _renew_extension(self) -> None:
@@ -319,6 +320,55 @@ class WritePipeline:
                 self._trace(pending)
             context.metrics.batches += 1
             context.metrics.batched_commands += len(commands)
+
+    @property
+    def has_unsent_batches(self) -> bool:
+        """Whether a batch in flight has yet to be proposed or forwarded."""
+        return not all(map(_is_sent, self.inflight_batches.values()))
+
+    def take_sole_batch(self) -> bytes | None:
+        """If the only commands are in one small and untraced open batch that need not wait, put it in flight
+        and return it. The caller must append it to the log.
+        """
+        builder = self.builders[2] if self.builders[2].commands else self.builders[3]
+        commands, context = builder.commands, self.context
+        if (
+            self.inflight_batches
+            or not 0 < self.waiting_commands == len(commands)
+            or builder.size > COUNTED_BATCH_BYTES
+            or commands[0][0] == DECIDE
+            or (self.linger.until_ns != NEVER and self.held)
+            or (context.tracer.open_spans and any(map(_trace_of, builder.requests)))
+        ):
+            return None
+        sequence = self.sequence + 1
+        builder.catalogue_version = context.catalogue_version
+        payload = self._encode(sequence, self.applied_sequence, builder)
+        if len(payload) > COUNTED_BATCH_BYTES:
+            return None
+        self.builders[builder.protocol] = BatchBuilder(builder.protocol)
+        self.sequence, self.waiting_commands = sequence, 0
+        self.inflight_batches[sequence] = InflightBatch(
+            sequence, builder, payload, sent=True, maybe_logged=True, closed_ns=context.now_ns
+        )
+        context.metrics.batches += 1
+        context.metrics.batched_commands += len(commands)
+        return payload
+
+    def take_sole_forwarded_batch(self) -> bytes | None:
+        """If the only batch to propose is a small and untraced one from a peer, remove and return it. The caller
+        must append it to the log.
+        """
+        if (
+            len(self.forwarded) != 1
+            or self.forwarded_size > COUNTED_BATCH_BYTES
+            or self.forwarded[0].trace
+            or self.waiting_commands
+            or self.inflight_batches
+        ):
+            return None
+        self.forwarded_size = 0
+        return self.forwarded.pop().batch
 
     def _trace(self, pending: InflightBatch) -> None:
         """Start a span for a batch that contains traced commands."""
@@ -596,7 +646,7 @@ class WritePipeline:
         if self.replica.leader != self.context.node:
             return self.resend_ns
         # A leader's own batches are in its log, unless the core rejected them.
-        if all(map(_is_sent, self.inflight_batches.values())) or self.large_entry_pending:
+        if not self.has_unsent_batches or self.large_entry_pending:
             return NEVER
         return max(self.resend_ns, self.context.now_ns + MILLISECOND_NS)
 

@@ -1,0 +1,149 @@
+"""The entry points of the fast path, and the conditions under which it applies.
+
+A turn asks many components whether they have work. While a node only replicates plain commands, the answers
+stay the same from one event to the next. The fast path therefore checks them once, and then handles each
+event in one step that ends with its I/O, until any event takes the general path (`NodeContext.on_fast_path`).
+
+Both paths work on the same state, so either can continue what the other began. An I/O driver may offer any
+subset of the events to the fast path. After each call, it performs the returned I/O. If `on_fast_path` is
+then false, it proceeds as after any other input event, by asking `Host.has_work`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from comity.node.assemble import Components
+from comity.node.fast_path.follower import Follower
+from comity.node.fast_path.leader import Leader
+from comity.node.fast_path.replica import DECLINED, StableReplica
+from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
+from comity.node.runtime.turn import Envelope, Turn
+from comity.protocols.raft import RaftCore, fast_path
+from comity.protocols.raft.messages import CODEC
+from comity.replica import NodeId
+
+_decode = CODEC.decode
+
+
+class FastPath:
+    """Passes events to the stable Raft replicas of one node, or else to the general path.
+
+    `update_deadline` recomputes `Host.deadline_ns`, and `on_any_wal_write` is `Host.on_wal_written`.
+    """
+
+    def __init__(
+        self, node: Components, update_deadline: Callable[[], None], on_any_wal_write: Callable[[int], None]
+    ) -> None:
+        self._on_any_wal_write = on_any_wal_write
+        self.node = node
+        self.context = node.context
+        self.update_deadline = update_deadline
+        self.replicas: dict[int, StableReplica] = {}
+        """The replicas that are known to be stable, by group ID. Valid only while `on_fast_path` is true."""
+
+    def on_frame(self, peer: NodeId, envelopes: Sequence[Envelope]) -> Turn | None:
+        """Handle a peer's frame, and return the resulting I/O."""
+        context = self.context
+        if len(envelopes) == 1 and not context.dirty_groups:
+            number, kind, body = envelopes[0]
+            replica = (context.on_fast_path and self.replicas.get(number)) or self._find(number)
+            if replica:
+                try:
+                    if kind == KIND_CORE:
+                        turn = replica.receive(peer, _decode(body))
+                    else:
+                        turn = replica.on_forward(peer, body) if kind == KIND_FORWARD else DECLINED
+                except msgspec.DecodeError:
+                    turn = DECLINED
+                if turn is not DECLINED:
+                    self.node.peers.last_contact_ns[peer] = context.now_ns
+                    context.metrics.peer_frames += 1
+                    return turn
+        context.on_fast_path = False
+        self.node.peer_input.on_frame(peer, envelopes)
+        return None
+
+    def after_client_input(self) -> Turn | None:
+        """Send what `ClientInput.on_chunks` has queued, and return the resulting I/O."""
+        context = self.context
+        dirty = context.dirty_groups
+        if len(dirty) == 1:
+            (number,) = dirty
+            if context.on_fast_path and (replica := self.replicas.get(number)):
+                if not (self.node.clients.plain_replies or replica.has_other_work()):
+                    return replica.send_pending()
+            elif not self.node.clients.has_work and (replica := self._find(number)):
+                turn = None if replica.has_other_work() else replica.send_pending()
+                replica.schedule()  # An earlier event may have marked the group instead of scheduling it.
+                context.on_fast_path = context.on_fast_path and not context.dirty_groups
+                return turn
+        elif not (dirty or context.frames or context.background_due or self.node.clients.has_work):
+            return None  # The commands wait for a batch in flight.
+        context.on_fast_path = False
+        return None
+
+    def on_wal_written(self, sequence: int) -> Turn | None:
+        """Handle a durable WAL write, and return the resulting I/O."""
+        context, node = self.context, self.node
+        replica = self.replicas.get(node.wal.last_sole_group)
+        if not (context.on_fast_path and replica and replica.write_sequence == sequence):
+            context.on_fast_path = False
+            self._on_any_wal_write(sequence)
+            return None
+        node.wal.on_one_written()
+        node.disk.on_wal_written()
+        if node.jobs.on_wal_written():
+            context.on_fast_path = False
+        return replica.on_wal_written()
+
+    def _find(self, number: int) -> StableReplica | None:
+        """Return the replica of a group if it and the node are stable."""
+        node, context = self.node, self.context
+        replica = node.router.replicas.get(number)
+        # A subclass may have changed the rules that the fast path repeats.
+        if type(replica) is not LogReplica or type(core := replica.core) is not RaftCore:
+            return None
+        if not context.on_fast_path:
+            if not self._is_node_stable():
+                return None
+            self.replicas.clear()
+            self.update_deadline()
+            context.admission_epoch += 1
+            context.on_fast_path = True
+        if replica.leader != core.leader or replica.installing_snapshot or not fast_path.is_stable(core):
+            return None
+        role = Leader if replica.leader == context.node else Follower
+        found = role(node, replica, core, self.update_deadline)
+        if not found.is_stable():
+            return None
+        self.replicas[number] = found
+        return found
+
+    def _is_node_stable(self) -> bool:
+        """Return whether the node has no work for a turn other than its groups', and nothing that a turn must
+        watch.
+        """
+        node, context = self.node, self.context
+        return context.serving and not (
+            context.frames
+            or context.background_due
+            or context.reconcile_due
+            or context.stopping
+            or context.clock_unchecked
+            or context.timeout_extension.ns
+            or context.groups_at_barrier is not None
+            or context.tracer.awaiting_wal_write
+            or context.tracer.in_wal_write
+            or node.wal.write_due
+            or node.disk.problems
+            or node.jobs.needs_tick
+            or node.clients.has_work
+            or node.coordinator.has_pending_work
+            or node.scripts.has_pending_work
+            or node.peers.rejected
+            or node.peers.own_state_loss_report
+        )
