@@ -66,6 +66,26 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     """The leader's `proto-max-bulk-len`, or 0 if that is not set. Since cluster format 9."""
 
 
+class OrdinaryProposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """A `Proposal` that has one batch, names its format, and omits the later fields."""
+
+    stamp_ms: Natural
+    batches: tuple[memoryview]
+    format: Annotated[int, msgspec.Meta(ge=WITH_ENGINES, le=SUPPORTED.newest)]
+
+
+class OrdinaryBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """A `Batch` that omits the fields after `commands`."""
+
+    origin: Natural
+    incarnation: Natural
+    sequence: Natural
+    after: Natural
+    version: Natural
+    protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
+    commands: Annotated[list[list[bytes]], msgspec.Meta(min_length=1)]
+
+
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of a batch: one reply per command.
 
@@ -87,6 +107,9 @@ LOCKED: list[bytes] = []
 SET_SPELLINGS = frozenset({b"SET", b"set", b"Set"})
 """Spellings of SET that take the fast path when the command has only a key and a value."""
 
+INTERNAL_COMMAND_PREFIX = b"COMITY."
+"""The start of the names of internal commands, which change the catalogue, locks or migrations."""
+
 MIN_COMPACT_COMMANDS = 4
 """Batches with fewer commands do not use the compact encoding of plain SETs."""
 
@@ -96,6 +119,9 @@ _decode_batch = msgspec.msgpack.Decoder(Batch).decode
 
 decode_proposal = msgspec.msgpack.Decoder(Proposal).decode
 """Decodes a `Proposal`. Raises `msgspec.MsgspecError` for malformed input."""
+
+decode_ordinary_proposal = msgspec.msgpack.Decoder(OrdinaryProposal).decode
+decode_ordinary_batch = msgspec.msgpack.Decoder(OrdinaryBatch).decode
 
 
 def decode_batch(data: bytes | memoryview) -> Batch:

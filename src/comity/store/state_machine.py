@@ -21,10 +21,21 @@ from comity.formats.versions import (
     WITH_SHARDS,
     WITH_TRANSACTIONS,
 )
+from comity.replica import Committed
 from comity.store import layout
 from comity.store.access_tracker import AccessTracker
 from comity.store.batch_dedup import BatchDedupTable
-from comity.store.batches import FROZEN, LOCKED, Answer, Batch, decode_batch, decode_proposal
+from comity.store.batches import (
+    FROZEN,
+    INTERNAL_COMMAND_PREFIX,
+    LOCKED,
+    Answer,
+    Batch,
+    decode_batch,
+    decode_ordinary_batch,
+    decode_ordinary_proposal,
+    decode_proposal,
+)
 from comity.store.change_feed import EXPIRED, UNWATCHED, ChangeFeed
 from comity.store.client_sessions import SessionTable
 from comity.store.commands.two_phase import PREPARE
@@ -215,6 +226,69 @@ class StateMachine:
         if index <= self.format_1_until:
             return self._apply_format_1(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
         return self._apply_batches(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
+
+    def apply_ordinary(
+        self, entries: Iterable[Committed], on_answer: Callable[[int, list[bytes]], None]
+    ) -> int:
+        """Do what `apply` does for the next entries, as long as they are ordinary: each has one batch, which is
+        the next of its origin and has no internal command. Nothing is applied while keys are locked or watched.
+
+        `on_answer` gets the sequence number and the replies of each batch of this node. Return the bytes that
+        were applied and generated.
+        """
+        context, rows, size = self._context, self._origins.rows, 0
+        if (
+            context.txns.votes
+            or context.changes.enabled
+            or context.limits is not self._replicated_limits
+            or self.applied < self.format_1_until
+            or self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES
+        ):
+            return 0
+        for entry in entries:
+            try:
+                proposal = decode_ordinary_proposal(entry.payload)
+                batch = decode_ordinary_batch(proposal.batches[0])
+                row = rows[batch.origin]
+            except (msgspec.MsgspecError, KeyError):
+                break
+            if (
+                entry.kind
+                or entry.index != self.applied + 1
+                or INTERNAL_COMMAND_PREFIX in entry.payload
+                or batch.incarnation != row.incarnation
+                or not batch.after <= row.last_sequence < batch.sequence
+                or batch.version < context.frozen_version
+                or row.rejected_batches
+            ):
+                break
+            self.applied = context.index = row.last_used_index = index = entry.index
+            self.applied_term = entry.term
+            row.last_sequence = batch.sequence
+            self._origins.changed_origins[batch.origin] = None
+            context.format = proposal.format
+            context.reset_work_counters()
+            context.rows.last_collection_id = index << VALUE_COUNTER_BITS
+            if proposal.stamp_ms > context.now_ms:
+                self.stamp_ms = context.now_ms = proposal.stamp_ms
+            if context.expiry.count:
+                context.reclaim_expired_keys(self._replicated_limits.reclaimed_per_entry)
+            if context.field_expiry.count:
+                context.reclaim_expired_fields(self._replicated_limits.reclaimed_per_entry)
+            if batch.protocol != context.protocol:
+                context.set_protocol(batch.protocol)
+            is_own = self.answers_for == (batch.origin, batch.incarnation)
+            context.reply_budget = self._answer_bytes if is_own else 0
+            replies: list[bytes] = []
+            misses = context.misses
+            execute_batch(context, batch.commands, replies, self._on_command_failure)
+            self._last_batch_cache_misses = context.misses - misses
+            size += len(entry.payload) + context.generated_bytes
+            if is_own:
+                on_answer(batch.sequence, replies)
+        if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
+            context.rotate()
+        return size
 
     def _rewind(self, index: int, to_ms: int, short_ttl_ms: int) -> None:
         context = self._context

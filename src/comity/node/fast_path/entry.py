@@ -96,8 +96,6 @@ class FastPath:
             return None
         node.wal.on_one_written()
         node.disk.on_wal_written()
-        if node.jobs.on_wal_written():
-            context.on_fast_path = False
         return replica.on_wal_written()
 
     def _find(self, number: int) -> StableReplica | None:
@@ -141,6 +139,7 @@ class FastPath:
             or node.wal.write_due
             or node.disk.problems
             or node.jobs.needs_tick
+            or node.jobs.at_unflushed_limit
             or node.clients.has_work
             or node.coordinator.has_pending_work
             or node.scripts.has_pending_work

@@ -2,39 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from comity.node.fast_path.replica import DECLINED, StableReplica, encode
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.outgoing_frames import pack_frames
 from comity.node.runtime.turn import Envelope, Turn
 from comity.protocols.raft import fast_path
 from comity.protocols.raft.messages import Append, AppendReply, Heartbeat, Message, ReadIndexReply
-from comity.replica import NEVER, Committed, NodeId
+from comity.replica import NEVER, NodeId
 
 
 class Follower(StableReplica):
     """A stable follower."""
 
-    __slots__ = ("_acknowledgement", "_may_postpone")
+    may_postpone = False
+    """True only if nothing waits for entries to be applied."""
+    acknowledgement: Envelope
+    """The message that waits for the write `write_sequence`."""
 
     def is_stable(self) -> bool:
         replica = self.replica
-        self._may_postpone = replica.may_postpone_entries
-        """True only if nothing waits for entries to be applied."""
-        return not (replica.is_standby or replica.traced_entries) and self.context.events.is_announced_to(
-            (replica.leader,)
+        self.may_postpone = replica.may_postpone_entries
+        # Entries that wait for another reason than `LazyApply` need a turn.
+        has_backlog = replica.committed_entries and replica.lazy.deadline_ns == NEVER
+        return self.context.events.is_announced_to((replica.leader,)) and not (
+            has_backlog or replica.is_standby or replica.traced_entries
         )
 
     def send_pending(self) -> Turn | None:
         """Forward the open batch to the leader, and ask it for a read index."""
         context, core, replica = self.context, self.core, self.replica
-        if replica.committed_entries or replica.reads.awaiting_apply:
-            return self.leave()
+        if replica.committed_entries or replica.reads.awaiting_apply or self.node.jobs.needs_tick:
+            self.leave()
+            return None
         context.dirty_groups.clear()
-        self._may_postpone = False
-        if replica.eviction.budget is not None:
-            context.admission_epoch += 1
+        context.admission_epoch += 1  # Postponed entries may have been applied.
+        self.may_postpone = False
         replica.send_pending(context.now_ns)
         core.end_follower_turn(context.now_ns)
         self.schedule()
@@ -45,66 +47,75 @@ class Follower(StableReplica):
         return Turn(frames)
 
     def receive(self, peer: NodeId, message: Message) -> Turn | None:
-        context, core = self.context, self.core
+        now_ns = self.context.now_ns
         if type(message) is Append:
-            node = self.node
-            if not node.wal.can_write_one(context.bounds.segment_bytes):
+            if not (
+                self.wal.can_write_one(self.wal_limit_bytes)
+                and (record := fast_path.on_append(self.core, now_ns, peer, message))
+            ):
                 return DECLINED
-            record = fast_path.on_append(core, context.now_ns, peer, message)
-            if record is None:
-                return DECLINED
-            index = core.log.last
-            envelope: Envelope = (self.number, KIND_CORE, encode(AppendReply(message.term, index)))
-            write = node.wal.write_one(self.number, index, record, [(peer, envelope)])
-            self._acknowledgement = Turn([(peer, [envelope])])
+            index = self.log.last
+            self.acknowledgement = envelope = (
+                self.number,
+                KIND_CORE,
+                encode(AppendReply(message.term, index)),
+            )
+            write = self.wal.write_one(self.number, index, record, [(peer, envelope)])
             self.write_sequence = write.sequence
-            node.disk.writing_since_ns = context.now_ns
+            self.node.disk.writing_since_ns = now_ns
             turn = Turn([], write)
         elif type(message) is Heartbeat:
-            reply = fast_path.on_heartbeat(core, context.now_ns, peer, message)
+            reply = fast_path.on_heartbeat(self.core, now_ns, peer, message)
             if reply is None:
                 return DECLINED
             turn = Turn([(peer, [(self.number, KIND_CORE, encode(reply))])] if message.round else [])
-        elif type(message) is ReadIndexReply and message.term == core.term and not message.refused:
+        elif type(message) is ReadIndexReply and message.term == self.core.term and not message.refused:
             return self._on_read_index_reply(peer, message)
         else:
             return DECLINED
-        if entries := fast_path.follow_commit(core, message.commit):
-            self._on_commit(entries, turn)
+        if message.commit > self.log.commit:
+            replica, entry = self.replica, self.log.commit_next()
+            replica.committed_entries.append(entry)
+            replica.committed_bytes += len(entry.payload)
+            if not (self.may_postpone and replica.lazy.postpone(now_ns, entry, replica.committed_bytes)):
+                turn.replies = self._apply().replies
+            elif len(replica.committed_entries) == 1:
+                self.context.groups_with_postponed_entries[self.number] = None
+                if replica.lazy.deadline_ns < replica.scheduled_ns:
+                    self.schedule()
         return turn
 
     def on_wal_written(self) -> Turn:
-        self.core.log.all_persisted()
-        return self._acknowledgement
+        self.log.all_persisted()
+        return Turn([(self.replica.leader, [self.acknowledgement])])
 
-    def _on_commit(self, entries: Sequence[Committed], turn: Turn) -> None:
-        """Apply or postpone committed entries, and add the replies to `turn`."""
-        if not self.commit(entries):
-            return
-        context, replica = self.context, self.replica
-        lazy = replica.lazy
-        if self._may_postpone and lazy.postpone(context.now_ns, entries[-1], replica.committed_bytes):
-            context.groups_with_postponed_entries[self.number] = None
-            if lazy.deadline_ns < replica.scheduled_ns:
-                self.schedule()
-            return
-        lazy.deadline_ns = NEVER
-        self.apply()
-        if not self._may_postpone:
+    def _apply(self) -> Turn:
+        """Apply the queued entries, and return the replies."""
+        replica = self.replica
+        entries = replica.committed_entries
+        replica.lazy.deadline_ns = NEVER
+        if self.is_unobserved and self.apply_ordinary(entries):
+            if replica.machine.applied == self.log.commit:
+                entries.clear()
+                replica.committed_bytes = 0
+            while entries and entries[0].index <= replica.machine.applied:
+                replica.committed_bytes -= len(entries.popleft().payload)
+        if entries:
+            self.apply_queued()
+        elif self.may_postpone:
+            return Turn()  # No client waits here.
+        if not self.may_postpone:
             self.schedule()
-            self._may_postpone = replica.may_postpone_entries
-        turn.replies = self.with_replies([]).replies
+            self.may_postpone = replica.may_postpone_entries
+        return self.with_replies([])
 
     def _on_read_index_reply(self, peer: NodeId, message: ReadIndexReply) -> Turn:
-        """Apply the log up to the read index, and answer the reads."""
-        core, turn = self.core, Turn()
+        """Answer the reads, unless entries must be applied first."""
+        core, replica = self.core, self.replica
         core.on_read_index_reply(self.context.now_ns, peer, message)
-        entries, core.effects.apply = core.effects.apply, []
-        if entries:
-            self._on_commit(entries, turn)
-        self.complete_reads()
-        if core.read_index.waiting_reads:
+        if core.effects.apply or core.read_index.waiting_reads or replica.committed_entries:
             self.leave()
+            return Turn()
+        self.complete_reads()
         self.schedule()
-        turn.replies += self.with_replies([]).replies
-        return turn
+        return self.with_replies([])

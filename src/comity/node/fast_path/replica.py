@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import abc
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 
 from comity.node.assemble import Components
-from comity.node.groups.log.lazy_apply import INTERNAL_COMMAND_PREFIX
 from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope, Turn
@@ -14,6 +13,7 @@ from comity.protocols.raft import RaftCore
 from comity.protocols.raft.messages import CODEC, Message
 from comity.replica import Committed, NodeId
 from comity.replica.logged import COMMAND
+from comity.store.batches import INTERNAL_COMMAND_PREFIX
 
 Frames = list[tuple[int, list[Envelope]]]
 
@@ -30,19 +30,28 @@ class StableReplica:
     finish they `leave` to the next turn.
     """
 
-    __slots__ = ("context", "core", "node", "number", "replica", "update_deadline", "write_sequence")
-
     def __init__(
         self, node: Components, replica: LogReplica, core: RaftCore, update_deadline: Callable[[], None]
     ) -> None:
         self.node = node
         self.context = node.context
+        self.wal = node.wal
         self.replica = replica
         self.number = replica.number
         self.core = core
+        self.log = core.log
         self.update_deadline = update_deadline
         self.write_sequence = 0
         """The sequence number of the last WAL write that this object has started."""
+        self.wal_limit_bytes = node.jobs.uneventful_wal_bytes()
+        """The value of `WriteAheadLog.bytes_written` from which writes take the general path."""
+        self.is_unobserved = not (
+            node.context.backup_buffers.readers
+            or node.blocked_clients.waiters
+            or replica.reads.awaiting_apply
+            or replica.eviction.budget
+        )
+        """Whether applying an entry concerns nothing on this node but the clients that sent its commands."""
 
     @abc.abstractmethod
     def is_stable(self) -> bool:
@@ -79,36 +88,41 @@ class StableReplica:
         than replies to plain connections.
         """
         context, node = self.context, self.node
-        if context.frames or context.background_due or not context.timers.cached_deadline_ns:
-            return True
-        return (
-            node.clients.has_other_work or node.coordinator.has_pending_work or node.scripts.has_pending_work
+        return bool(
+            context.frames
+            or context.background_due
+            or not context.timers.cached_deadline_ns
+            or node.clients.has_other_work
+            or node.coordinator.has_pending_work
+            or node.scripts.has_pending_work
         )
 
-    def commit(self, entries: Sequence[Committed]) -> bool:
-        """Queue committed entries. Return False, after leaving, if a turn must apply them: they are large, or
-        they may change what `FastPath` has checked.
-        """
-        replica = self.replica
-        replica.committed_entries += entries
-        is_plain = True
-        for entry in entries:
-            replica.committed_bytes += len(entry.payload)
-            if entry.kind != COMMAND or INTERNAL_COMMAND_PREFIX in entry.payload:
-                is_plain = False
-        if is_plain and replica.committed_bytes < replica.bounds.apply_later_bytes:
-            return True
-        self.leave()
-        return False
+    def apply_ordinary(self, entries: Iterable[Committed]) -> bool:
+        """Apply entries with `StateMachine.apply_ordinary`. Return False if it has applied none."""
+        replica, jobs = self.replica, self.node.jobs
+        size = replica.machine.apply_ordinary(entries, replica.writes.on_batch_applied)
+        if not size:
+            return False
+        jobs.on_applied(size)
+        if jobs.needs_tick or jobs.at_unflushed_limit or replica.machine.command_exception_count:
+            replica.log_command_failure()
+            self.leave()
+        return True
 
-    def apply(self) -> None:
-        """Apply the queued entries, which answers the clients that wait for them."""
+    def apply_queued(self) -> None:
+        """Apply the queued entries. Leave them to a turn if they are large, or if the newest may change what
+        `FastPath` has checked.
+        """
         node, replica = self.node, self.replica
-        replica.apply_entries(replica.bounds.apply_later_bytes)
+        newest, limit = replica.committed_entries[-1], replica.bounds.apply_later_bytes
+        is_internal = newest.kind != COMMAND or INTERNAL_COMMAND_PREFIX in newest.payload
+        if is_internal or replica.committed_bytes >= limit:
+            self.leave()
+            return
+        replica.apply_entries(limit)
+        self.context.admission_epoch += 1  # The keyspace may have reached `maxmemory`.
         if replica.committed_entries or node.jobs.needs_tick or node.blocked_clients.waiters:
             self.leave()
-        elif replica.eviction.budget is not None:
-            self.context.admission_epoch += 1
 
     def take_messages(self) -> Frames:
         """Remove the messages from the core's effects, and return a frame for each."""
@@ -135,5 +149,6 @@ class StableReplica:
             self.leave()
             return Turn(frames)
         clients = self.node.clients
-        replies, clients.plain_replies, clients.read_bytes = clients.plain_replies, [], 0
+        replies, clients.plain_replies = clients.plain_replies, []
+        clients.read_bytes = 0
         return Turn(frames, None, replies)

@@ -245,17 +245,27 @@ class StorageJobs:
         self.needs_tick = True
         self._reschedule()
 
-    def on_wal_written(self) -> bool:
+    def on_wal_written(self) -> None:
         """After a WAL write, start a sync of the storage engine if much of the WAL would have to be replayed
         after a crash. Applying entries triggers the same check, but the write may finish long after the last
-        apply. Return False if there was nothing to do.
+        apply.
         """
         unsynced_bytes = self.wal.bytes_written - self._wal_bytes_at_sync
         if unsynced_bytes >= self.context.bounds.log_bytes // 4 and not self._flushing:
             self._flush_check_needed = True
             self.tick()
-            return True
-        return False
+
+    def uneventful_wal_bytes(self) -> int:
+        """Return the value of `WriteAheadLog.bytes_written` below which a write needs neither a new segment nor
+        `on_wal_written`.
+        """
+        wal, bounds = self.wal, self.context.bounds
+        segment_end = wal.bytes_written + bounds.segment_bytes - wal.current_segment_bytes
+        return (
+            segment_end
+            if self._flushing
+            else min(segment_end, self._wal_bytes_at_sync + bounds.log_bytes // 4)
+        )
 
     @property
     def at_unflushed_limit(self) -> bool:

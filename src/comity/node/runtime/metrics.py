@@ -15,20 +15,23 @@ MAX_GROUPS = 10_000
 class Histogram:
     """A latency histogram: a count for each bucket, and the sum of all values in nanoseconds."""
 
-    __slots__ = ("buckets", "count", "failed", "sum_ns")
+    __slots__ = ("buckets", "failed", "sum_ns")
     edges_ns = BUCKETS_NS
 
     def __init__(self) -> None:
         self.buckets = [0] * (len(BUCKETS_NS) + 1)
-        self.count = 0
         self.failed = 0
         """The number of observations that were errors. Only the per-group histograms count them."""
         self.sum_ns = 0
 
+    @property
+    def count(self) -> int:
+        """The number of observations."""
+        return sum(self.buckets)
+
     def observe(self, value_ns: int, times: int = 1) -> None:
         """Record a value `times` times."""
         self.buckets[bisect_left(BUCKETS_NS, value_ns)] += times
-        self.count += times
         self.sum_ns += value_ns * times
 
     def percentile(self, share: float) -> int:

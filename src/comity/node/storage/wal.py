@@ -310,31 +310,29 @@ class WriteAheadLog:
         self.bytes_written += len(data)
         return WalWrite(sequence, segment.name, data, creates, removes)
 
-    def can_write_one(self, segment_bytes: int) -> bool:
-        """Return whether nothing is queued or in flight, and the current segment has room."""
-        segment = self._current
-        return (
-            self._inflight is None
-            and not self.write_due
-            and segment is not None
-            and segment.size < segment_bytes
-        )
+    def can_write_one(self, limit_bytes: int) -> bool:
+        """Return whether no write is in flight, and `bytes_written` is below the limit."""
+        return self._inflight is None and self.bytes_written < limit_bytes
 
     def write_one(
         self, group: int, index: int, record: bytes, released: list[tuple[int, Envelope]]
     ) -> WalWrite:
-        """Do what `add`, `hold_until_durable` and `write` do for one record. Requires `can_write_one`."""
+        """Do what `add`, `hold_until_durable` and `write` do for one record.
+
+        No write may be due or in flight, and the current segment must have room.
+        """
         segment, totals = self._segments[-1], self._record_count_by_group
         records = [(group, index, record)]
-        totals[group] = count = totals.get(group, 0) + 1
+        totals[group] = count = totals[group] + 1 if group in totals else 1
         self._inflight = Batch(records, {group: count}, released)
         self.last_sole_group = group
         self._last_sequence = sequence = self._last_sequence + 1
         if index > segment.highest_index_by_group.get(group, 0):
             segment.highest_index_by_group[group] = index
         data = wal.encode_frame(sequence, records, None if self.cipher is None else self.cipher.encrypt)
-        segment.size += len(data)
-        self.bytes_written += len(data)
+        size = len(data)
+        segment.size += size
+        self.bytes_written += size
         return WalWrite(sequence, segment.name, data, False)
 
     def on_one_written(self) -> None:

@@ -1,4 +1,4 @@
-"""Raft's rules for the common case, in few steps: a stable leader whose followers all have its whole log.
+"""Raft's rules for the common case: a stable leader that replicates one entry at a time to all followers.
 
 Each function does what the general methods of `RaftCore` would do in that case, and leaves the core in the
 same state, but returns its output instead of queueing `Effects`. The caller must know that `is_stable` holds.
@@ -9,13 +9,12 @@ A function that returns None has changed nothing, and its message must go to `Ra
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from operator import attrgetter
 
 from comity.protocols.raft.core import RaftCore
 from comity.protocols.raft.elections import FOLLOWER, LEADER
 from comity.protocols.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
-from comity.replica import NEVER, Committed, NodeId
+from comity.replica import NEVER, NodeId
 from comity.replica.logged import COMMAND, REPLICATE, Entry
 
 _match_of = attrgetter("match")
@@ -25,7 +24,7 @@ def is_stable(core: RaftCore) -> bool:
     """Return whether the other functions of this module apply to a replica.
 
     Its term is durable and has an entry, it has no pending output, and no change of leader or membership,
-    catch-up or quiescence is under way.
+    catch-up or quiescence is under way. A leader has at most one uncommitted entry.
     """
     elections, log, disk = core.elections, core.log, core.disk
     if (
@@ -41,6 +40,7 @@ def is_stable(core: RaftCore) -> bool:
     if (
         elections.role is not LEADER
         or not core.may_serve_reads()
+        or log.last > log.commit + 1
         or core.conf_change_pending
         or core.transfer.target
         or core.quiescence.proposal_round
@@ -57,9 +57,8 @@ def is_stable(core: RaftCore) -> bool:
 
 def can_append(core: RaftCore) -> bool:
     """Return whether the whole log is committed, and flow control allows an Append to every follower."""
-    followers = core.followers
-    for peer in followers.peers:
-        if peer.inflight and not followers.may_pipeline(peer):
+    for peer in core.followers.peers:
+        if peer.inflight and not core.followers.may_pipeline(peer):
             return False
     return not core.log.uncommitted_bytes
 
@@ -70,49 +69,38 @@ def append(core: RaftCore, now_ns: int, payload: bytes) -> tuple[bytes, Append]:
     term, commit = log.last_term, log.commit
     entry = Entry(term, COMMAND, payload)
     record = log.write_one(entry)
-    size_bytes, index = log.uncommitted_bytes, log.last
-    sent = (index, size_bytes)
+    sent = (log.last, log.uncommitted_bytes)
     for peer in core.followers.peers:
         peer.sent_ns = now_ns
-        peer.next = index + 1
+        peer.next = commit + 2
         peer.inflight.append(sent)
-        peer.inflight_bytes += size_bytes
+        peer.inflight_bytes += log.uncommitted_bytes
         peer.commit_sent = commit
     core.rounds.commit_deadline_ns = NEVER
     return record, Append(term, commit, term, commit, [entry])
 
 
-def on_own_write(core: RaftCore) -> Sequence[Committed]:
-    """Count the leader's log as durable to its end, and return the entries that this commits."""
+def on_own_write(core: RaftCore) -> bool:
+    """Count the leader's copy of the last entry as durable. Return whether that entry can be committed."""
     followers, log = core.followers, core.log
-    followers.progress[core.node].match = log.all_persisted()
-    if followers.peers and max(map(_match_of, followers.peers)) <= log.commit:
-        return ()
-    return commit_quorum_match(core)
+    followers.progress[core.node].match = last = log.all_persisted()
+    may_have_quorum = last in map(_match_of, followers.peers) or not followers.peers
+    return may_have_quorum and core.quorum_match() > log.commit
 
 
-def on_append_reply(
-    core: RaftCore, now_ns: int, sender: NodeId, message: AppendReply
-) -> Sequence[Committed] | None:
-    """Count a follower's acknowledgement, and return the entries that it commits."""
-    log, match = core.log, message.match
-    peer = core.followers.progress.get(sender)
-    if (
-        peer is None
-        or message.rejected
-        or message.term != log.last_term
-        or match > log.last
-        or sender == core.node
-    ):
+def on_append_reply(core: RaftCore, now_ns: int, sender: NodeId, message: AppendReply) -> bool | None:
+    """Count a follower's acknowledgement of the oldest Append in flight to it. Return whether the last entry
+    can be committed now. It is of this term, so counting replicas suffices (5.4.2).
+    """
+    peer, match = core.followers.progress.get(sender), message.match
+    if not (peer and peer.inflight and peer.inflight[0][0] == match):
         return None
+    if message.rejected or message.term != core.elections.term:
+        return None
+    peer.inflight_bytes -= peer.inflight.popleft()[1]
     peer.last_contact_ns = now_ns
-    return commit_quorum_match(core) if peer.on_ack(match) and match > log.commit else ()
-
-
-def commit_quorum_match(core: RaftCore) -> Sequence[Committed]:
-    """Commit the entries that are durable on a quorum. All uncommitted ones are of this term (5.4.2)."""
-    index = core.quorum_match()
-    return core.log.take_committed(index) if index > core.log.commit else ()
+    peer.match = match
+    return match > core.log.commit and core.quorum_match() == match
 
 
 def on_heartbeat_reply(core: RaftCore, now_ns: int, sender: NodeId, message: HeartbeatReply) -> bool | None:
@@ -120,7 +108,7 @@ def on_heartbeat_reply(core: RaftCore, now_ns: int, sender: NodeId, message: Hea
     peer = core.followers.progress.get(sender)
     if (
         peer is None
-        or message.term != core.log.last_term
+        or message.term != core.elections.term
         or message.received < peer.match
         or message.quiet
         or sender == core.node
@@ -140,44 +128,39 @@ def send_read_round(core: RaftCore, now_ns: int) -> None:
         rounds.announce_commit(now_ns, core.options.eager_commit)
 
 
-# -- a follower
+# -- a follower. After these functions, the caller commits the next entry if the message's commit index is higher.
 
 
 def on_append(core: RaftCore, now_ns: int, sender: NodeId, message: Append) -> bytes | None:
-    """Append the one command entry with which the leader extends the log, and return its WAL record.
-
-    The caller must acknowledge the entry once that is durable, and pass the commit index to `follow_commit`.
+    """Append the one command with which the leader extends the log, and return its WAL record. The caller must
+    acknowledge the entry once that is durable.
     """
-    log, elections, entries = core.log, core.elections, message.entries
+    log, entries = core.log, message.entries
     if (
         len(entries) != 1
-        or sender != elections.leader
+        or sender != core.elections.leader
         or message.previous_index != log.last
-        or not message.term == message.previous_term == entries[0].term == log.last_term
-        or entries[0].kind != COMMAND
+        or message.commit > log.commit + 1
     ):
         return None
-    elections.on_leader_contact(now_ns)
-    record = log.write_one(entries[0])
-    log.matched = log.last
-    return record
+    (entry,), term = entries, log.last_term
+    if message.term != term or message.previous_term != term or entry.term != term or entry.kind != COMMAND:
+        return None
+    core.elections.on_leader_contact(now_ns)
+    log.matched += 1
+    return log.write_one(entry)
 
 
 def on_heartbeat(core: RaftCore, now_ns: int, sender: NodeId, message: Heartbeat) -> HeartbeatReply | None:
-    """Reset the election timer, and return the reply, which round 0 does not need.
-
-    The caller must pass the commit index to `follow_commit`.
-    """
-    elections = core.elections
-    if sender != elections.leader or message.term != elections.term or message.quiet:
+    """Reset the election timer, and return the reply, which round 0 does not need."""
+    elections, log = core.elections, core.log
+    if (
+        sender != elections.leader
+        or message.term != elections.term
+        or message.quiet
+        or message.commit > log.commit + 1
+        or message.commit > log.last
+    ):
         return None
     elections.on_leader_contact(now_ns)
-    return HeartbeatReply(message.term, message.round, core.log.last)
-
-
-def follow_commit(core: RaftCore, index: int) -> Sequence[Committed]:
-    """Adopt the leader's commit index, and return the entries that this commits."""
-    log = core.log
-    if index > log.last:
-        index = log.last
-    return log.take_committed(index) if index > log.commit else ()
+    return HeartbeatReply(message.term, message.round, log.last)

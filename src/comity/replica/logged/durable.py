@@ -67,13 +67,13 @@ class DurableLog(Log):
 
     def write_one(self, entry: Entry) -> bytes:
         """Append an entry of the last entry's term. Return its WAL record, which the caller must write."""
-        disk, size_bytes = self.disk, len(entry.payload) + ENTRY_OVERHEAD_BYTES
+        size_bytes = len(entry.payload) + ENTRY_OVERHEAD_BYTES
         self.entries.append(entry)
-        self.last += 1
+        self.last = index = self.last + 1
         self.size_bytes += size_bytes
         self.uncommitted_bytes += size_bytes
-        disk.written += 1
-        self.unsynced.append((disk.written, self.last))
+        self.disk.written = written = self.disk.written + 1
+        self.unsynced.append((written, index))
         return encode_record(Appended(entry.term, entry.kind, entry.payload))
 
     def holds(self, index: int, term: int) -> bool:
@@ -142,22 +142,24 @@ class DurableLog(Log):
 
     def commit_to(self, index: int) -> None:
         """Advance the commit index to `index` and emit the newly committed entries for applying."""
-        self.disk.effects.apply += self.take_committed(index)
-
-    def take_committed(self, index: int) -> list[Committed]:
-        """Advance the commit index to `index`, and return the newly committed entries."""
         commit, base = self.commit, self.base
         if not base <= commit < index <= self.last:
             raise self.disk.history.broken(
                 f"entries {commit + 1} to {index} are to be applied, but the log holds ({base}, {self.last}]"
             )
-        committed = []
+        apply = self.disk.effects.apply
         for entry in self.entries[commit - base : index - base]:
             commit += 1
-            committed.append(Committed(commit, entry.term, entry.kind, entry.payload))
+            apply.append(Committed(commit, entry.term, entry.kind, entry.payload))
             self.uncommitted_bytes -= len(entry.payload) + ENTRY_OVERHEAD_BYTES
         self.commit = index
-        return committed
+
+    def commit_next(self) -> Committed:
+        """Commit one more entry, and return it instead of emitting it."""
+        entry = self.entries[self.commit - self.base]
+        self.commit = index = self.commit + 1
+        self.uncommitted_bytes -= len(entry.payload) + ENTRY_OVERHEAD_BYTES
+        return Committed(index, entry.term, entry.kind, entry.payload)
 
     # -- compaction
 

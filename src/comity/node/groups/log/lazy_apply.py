@@ -10,6 +10,7 @@ from __future__ import annotations
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER, Committed
 from comity.replica.logged import COMMAND
+from comity.store.batches import INTERNAL_COMMAND_PREFIX
 
 APPLY_INTERVAL_NS = 10 * MILLISECOND_NS
 """Entries are postponed only for this long after the last time that `LazyApply.postpone` returned False."""
@@ -19,10 +20,6 @@ has. It exceeds that interval, so that steady writes need no timer.
 """
 MAX_POSTPONED_BYTES = 16 << 10
 """Unapplied entries are postponed only up to this total size."""
-INTERNAL_COMMAND_PREFIX = b"COMITY."
-"""An entry that contains these bytes is never postponed. Internal commands change the catalogue, locks or
-migrations, which other components wait for.
-"""
 
 
 class LazyApply:
@@ -48,7 +45,7 @@ class LazyApply:
             and size_bytes <= MAX_POSTPONED_BYTES
             and newest.index - checked <= 1  # Entries that were committed together are a batch already.
             and newest.kind == COMMAND
-            and INTERNAL_COMMAND_PREFIX not in newest.payload
+            and INTERNAL_COMMAND_PREFIX not in newest.payload  # Other components wait for these.
         ):
             self.deadline_ns = self._applied_ns + MAX_DELAY_NS
             return True

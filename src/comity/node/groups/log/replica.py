@@ -331,9 +331,8 @@ class LogReplica(LogReplicaBase):
             self.writes.on_entries_applied()
         if self.traced_entries:
             self.entry_tracer.on_applied(machine.applied)
-        if machine.command_exception_count > self._logged_faults:
-            self._logged_faults = machine.command_exception_count
-            self.context.log_event("command failed", group=self.name, fault=machine.last_command_exception)
+        if machine.command_exception_count:
+            self.log_command_failure()
         if self.reads.awaiting_apply:
             self.reads.execute_ready_reads()
         ledger = machine.context.txns
@@ -343,6 +342,13 @@ class LogReplica(LogReplicaBase):
             self.context.timers.invalidate(TimerId.TRANSACTIONS)
             self.clients.parked.retry_all()
         return not jobs.at_unflushed_limit if entries else False
+
+    def log_command_failure(self) -> None:
+        """Log the last unexpected exception in a command, unless it has been logged."""
+        machine = self.machine
+        if machine.command_exception_count > self._logged_faults:
+            self._logged_faults = machine.command_exception_count
+            self.context.log_event("command failed", group=self.name, fault=machine.last_command_exception)
 
     def _apply_control_entry(self, entry: Committed) -> None:
         """Apply a membership change or a no-op."""
