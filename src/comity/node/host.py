@@ -420,6 +420,9 @@ class Host(Components):
         self.blocked_clients.check()
         context = self.context
         context.timers.check()
+        if context.on_fast_path:
+            self.fast_path.check()
+            assert self.deadline_ns <= self.scheduler.heap[0][0], "the fast path has missed a deadline"
         assert context.reconcile_due or not self.reconciler.has_unfinished_work, "the reconciler is not due"
         assert context.background_due or not (
             context.offloaded_tasks or context.engine_calls or self.audit.lines or self.peers.links_changed

@@ -38,10 +38,12 @@ def case_of(
     per_second: int = 50,
     protocol: str = "raft",
     mixed: bool = False,
+    fast_path: bool = True,
 ) -> Case:
     """Generate the case for `seed`, deterministically.
 
     A fifth of the cases include a rolling upgrade, and `mixed` forces one, except with an external backend.
+    Half of them use the nodes' fast path, unless `fast_path` is false.
     """
     trial = trial_of(protocol)
     settings, faults = plan_settings_and_faults(SeededRng(seed, "faults"), nodes, duration_ms)
@@ -60,6 +62,8 @@ def case_of(
     faults = with_lost_disk(seed, faults, nodes, duration_ms)
     remembered = SeededRng(seed, "remembered").pick((0, 0, 1, 2))
     settings = msgspec.structs.replace(settings, remembered=remembered)
+    if fast_path and not trial.chartered:
+        settings = _with_fast_path(SeededRng(seed, "fast path"), settings, tests_default=not trial.prefix)
     stream = SeededRng(seed, "workload")
     clients = clients_of(stream, nodes, 8, trial)
     operations = operations_of(stream, clients, duration_ms, per_second, settings.groups, trial)
@@ -80,6 +84,14 @@ def case_of(
         clients=clients,
         operations=operations,
     )
+
+
+def _with_fast_path(stream: SeededRng, settings: Settings, tests_default: bool) -> Settings:
+    """Let most or all events of half of the cases try the fast path, often with the server's lazy commits."""
+    share = stream.pick((0.0, 0.0, 0.9, 1.0))
+    is_lazy = share and tests_default and stream.chance(0.7)
+    options = {**settings.options, "eager_commit": False} if is_lazy else settings.options
+    return msgspec.structs.replace(settings, fast_path=share, options=options)
 
 
 def with_liars(case: Case, count: int, lies: tuple[str, ...] = ()) -> Case:
@@ -112,6 +124,7 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
         duration_ms=mutant.duration_ms,
         per_second=mutant.per_second,
         protocol=mutant.trial or mutant.protocol,
+        fast_path=False,  # It would bypass the methods that the mutant replaces.
     )
     if mutant.plan is not None:
         settings, faults = mutant.plan(

@@ -8,8 +8,10 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Any
 
+from comity.node.groups.local import LocalReplica
 from comity.node.groups.log.replica import LogReplica
-from comity.replica import Effects
+from comity.replica import Committed, Effects
+from comity.replica.logged import Entry
 from comity.simulator.errors import ViolationFound
 
 
@@ -32,34 +34,32 @@ class Oracle:
         """
         core: Any = group.core
         take = core.take
-        name = group.name if not group.number else f"{group.name} ({group.number})"
+        name = _name_of(group)
 
         def taken(now_ns: int) -> Effects:
             """Take the core's effects as usual, and check them before the host executes them."""
             effects: Effects = take(now_ns)
-            if effects.apply:
-                self._check_applied(node, name, effects)
+            for entry in effects.apply:
+                self.check_entry(node, group, entry.index, entry)
             if getattr(core, "leader", 0) == node:
                 self._check_leader(node, name, core)
             return effects
 
         core.take = taken
 
-    def _check_applied(self, node: int, name: str, effects: Effects) -> None:
-        committed = self.committed.setdefault(name, {})
-        for entry in effects.apply:
-            self.applied_entry_count += 1
-            digest = blake2b(entry.payload, digest_size=12).digest()
-            seen = committed.get(entry.index)
-            if seen is None:
-                committed[entry.index] = (entry.term, digest)
-            elif seen != (entry.term, digest):
-                raise ViolationFound(
-                    "state-machine-safety",
-                    f"{name}: entry {entry.index} has term {entry.term} on this node, but a different entry "
-                    f"with term {seen[0]} was already applied at that index",
-                    node,
-                )
+    def check_entry(self, node: int, group: LocalReplica, index: int, entry: Committed | Entry) -> None:
+        """Check that no node has committed another entry at `index`."""
+        name = _name_of(group)
+        found = (entry.term, blake2b(entry.payload, digest_size=12).digest())
+        seen = self.committed.setdefault(name, {}).setdefault(index, found)
+        self.applied_entry_count += 1
+        if seen != found:
+            raise ViolationFound(
+                "state-machine-safety",
+                f"{name}: entry {index} has term {entry.term} on this node, but a different entry "
+                f"with term {seen[0]} was already applied at that index",
+                node,
+            )
 
     def _check_leader(self, node: int, name: str, core: Any) -> None:
         term = getattr(core, "term", None)
@@ -71,3 +71,7 @@ class Oracle:
                 "election-safety", f"{name}: nodes {leader} and {node} are both leader in term {term}", node
             )
         self.election_count = len(self.leaders)
+
+
+def _name_of(group: LocalReplica) -> str:
+    return group.name if not group.number else f"{group.name} ({group.number})"

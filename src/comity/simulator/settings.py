@@ -67,6 +67,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Whether random timing is off once the workload starts: everything takes its minimum time, and only the
     case's faults and delays lose, duplicate or reorder frames.
     """
+    fast_path: float = 0.0
+    """Probability that an event is offered to the node's `FastPath`, which handles it without delay."""
     database: int = 0
     """The database that the workload's clients select. Only the `raft` profile with one keyspace supports
     another than 0, and the background clients do not.

@@ -20,6 +20,7 @@ from comity.node.fast_path.follower import Follower
 from comity.node.fast_path.leader import Leader
 from comity.node.fast_path.replica import DECLINED, StableReplica
 from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
 from comity.node.runtime.turn import Envelope, Turn
 from comity.protocols.raft import RaftCore, fast_path
@@ -97,6 +98,17 @@ class FastPath:
         node.wal.on_one_written()
         node.disk.on_wal_written()
         return replica.on_wal_written()
+
+    def check(self) -> None:
+        """Assert that the steps since the last check have kept its result true, and have left no work behind."""
+        assert self._is_node_stable(), "the node is no longer stable"
+        for stable in self.replicas.values():
+            replica = stable.replica
+            assert fast_path.is_stable(stable.core), f"group {replica.name} is no longer stable"
+            # Expiry times are whole milliseconds.
+            assert replica.scheduled_ns <= replica.deadline_ns() + 2 * MILLISECOND_NS, (
+                "a deadline is not scheduled"
+            )
 
     def _find(self, number: int) -> StableReplica | None:
         """Return the replica of a group if it and the node are stable."""

@@ -94,7 +94,7 @@ class Follower(StableReplica):
         replica = self.replica
         entries = replica.committed_entries
         replica.lazy.deadline_ns = NEVER
-        if self.is_unobserved and self.apply_ordinary(entries):
+        if replica.committed_bytes < self.ordinary_bytes and self.apply_ordinary(entries):
             if replica.machine.applied == self.log.commit:
                 entries.clear()
                 replica.committed_bytes = 0

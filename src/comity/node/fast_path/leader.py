@@ -111,7 +111,7 @@ class Leader(StableReplica):
             frames = self.take_messages()
         elif rounds.commit_deadline_ns == NEVER:
             rounds.commit_deadline_ns = self.context.now_ns + rounds.commit_notice_delay_ns
-        if not (self.is_unobserved and self.apply_ordinary((entry,))):
+        if not (len(entry.payload) < self.ordinary_bytes and self.apply_ordinary((entry,))):
             replica.commit((entry,))
             self.apply_queued()
         deadline_ns = min(

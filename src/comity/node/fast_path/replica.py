@@ -45,13 +45,16 @@ class StableReplica:
         """The sequence number of the last WAL write that this object has started."""
         self.wal_limit_bytes = node.jobs.uneventful_wal_bytes()
         """The value of `WriteAheadLog.bytes_written` from which writes take the general path."""
-        self.is_unobserved = not (
+        is_observed = (
             node.context.backup_buffers.readers
             or node.blocked_clients.waiters
             or replica.reads.awaiting_apply
             or replica.eviction.budget
         )
-        """Whether applying an entry concerns nothing on this node but the clients that sent its commands."""
+        self.ordinary_bytes = 0 if is_observed else replica.bounds.apply_later_bytes
+        """The size below which entries go to `apply_ordinary`. It is 0 if applying them concerns more than the
+        clients that sent their commands.
+        """
 
     @abc.abstractmethod
     def is_stable(self) -> bool:

@@ -11,6 +11,7 @@ from comity.simulator.mutants import (
     chain,
     clocks,
     engine,
+    fast_path,
     gossip,
     lost_disk,
     moving,
@@ -29,6 +30,7 @@ from comity.simulator.mutants.mutation import Mutant, inserted
 MUTANTS: tuple[Mutant, ...] = (
     *raft.MUTANTS,
     *quiet.MUTANTS,
+    *fast_path.MUTANTS,
     *node.MUTANTS,
     *clocks.MUTANTS,
     *versions.MUTANTS,

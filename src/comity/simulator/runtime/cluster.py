@@ -132,7 +132,7 @@ class Cluster(Environment):
 
     def _deliver_client_bytes(self, process: Process, generation: int, connection: int, data: bytes) -> None:
         if process.host is not None:
-            process.deliver(generation, process.host.client_input.on_data, connection, data)
+            process.client_bytes_arrived(generation, connection, data)
 
     def recorder_for(self, level: str, key: str) -> Recorder:
         """Return the recorder for operations on `key` at a consistency level below linearizable."""

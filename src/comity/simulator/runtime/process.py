@@ -15,6 +15,7 @@ from comity.node import DriverHooks, Host, HostConfig, KeyspaceConfig, NodeLimit
 from comity.node.runtime.turn import Envelope, Job, Turn
 from comity.placement import UNLABELLED, Machine
 from comity.protocols.byzantine.charter import write_charters
+from comity.protocols.raft import RaftCore
 from comity.replica import InvariantBroken, SeededRng
 from comity.simulator.byzantine.charters import charter_of, faulty_node_for, signing_key_of
 from comity.simulator.byzantine.faulty_node import FaultyNode
@@ -84,6 +85,7 @@ class Process:
         seed = self.case.seed
         self.stream = SeededRng(seed, f"process {number}")
         """This machine's random number generator."""
+        self._fast_path_stream = SeededRng(seed, f"fast path {number}")
         settings = self.case.settings
         most = settings.drift_ppm
         drift = (
@@ -320,7 +322,57 @@ class Process:
     def frame_arrived(self, generation: int, source: int, envelopes: Sequence[Envelope]) -> None:
         if self.host is not None:
             self.world.trace(envelopes[0][2])
-            self.deliver(generation, self.host.peer_input.on_frame, source, envelopes)
+            if self._offers_fast_path(generation):
+                self._step(self.host.fast_path.on_frame, source, envelopes)
+            else:
+                self.deliver(generation, self.host.peer_input.on_frame, source, envelopes)
+
+    def client_bytes_arrived(self, generation: int, connection: int, data: bytes) -> None:
+        host = self.host
+        assert host is not None
+
+        def on_input() -> Turn | None:
+            host.client_input.on_data(connection, data)
+            return host.fast_path.after_client_input()
+
+        if self._offers_fast_path(generation):
+            self._step(on_input)
+        else:
+            self.deliver(generation, host.client_input.on_data, connection, data)
+
+    def _offers_fast_path(self, generation: int) -> bool:
+        """Decide whether to offer an event to the fast path."""
+        share = self.case.settings.fast_path
+        if not share or generation != self.generation or self.paused or self.faulty_node is not None:
+            return False
+        return self._fast_path_stream.chance(share)
+
+    def _step(self, handler: Callable[..., Turn | None], *arguments: Any) -> None:
+        """Pass an event to an entry point of the fast path, and perform the resulting I/O at once."""
+        host, generation = self.host, self.generation
+        assert host is not None
+        host.set_time(*self.clock.read(self.world.now_ns), fast=True)
+        logs = [(group, group.core) for group in host.router.replicas.values()]
+        commits = [(group, core.log, core.log.commit) for group, core in logs if isinstance(core, RaftCore)]
+        try:
+            turn = handler(*arguments)
+            if host.context.on_fast_path:
+                host.check()
+        except (InvariantBroken, AssertionError) as error:
+            raise ViolationFound("invariant", str(error), self.number) from error
+        if host.peers.last_contradiction:
+            raise ViolationFound("invariant", host.peers.last_contradiction, self.number)
+        for group, log, commit in commits:
+            if log.commit > commit and not log.disk.effects.apply:  # The oracle sees effects in a turn.
+                self.environment.oracle.check_entry(self.number, group, log.commit, log.entry(log.commit))
+        if turn is not None:
+            self._perform_effects(turn)
+        if generation != self.generation or self._turn_due:
+            return
+        if not host.context.on_fast_path and host.has_work():
+            self._schedule_turn()
+        else:
+            self._schedule_wake()
 
     def link_made(self, generation: int, peer: int) -> None:
         if self.host is not None:
@@ -500,7 +552,7 @@ class Process:
         if self.paused:
             self._events_while_paused.append((self._wake, ()))
             return
-        self._update_clock()
+        self.host.set_time(*self.clock.read(self.world.now_ns), fast=True)
         try:
             due = self.host.on_timer()
         except (InvariantBroken, AssertionError) as error:
@@ -546,7 +598,10 @@ class Process:
         if generation != self.generation or self.host is None:
             return
         write = self.disk.complete()
-        self.deliver(generation, self.host.on_wal_written, write.sequence)
+        if self._offers_fast_path(generation):
+            self._step(self.host.fast_path.on_wal_written, write.sequence)
+        else:
+            self.deliver(generation, self.host.on_wal_written, write.sequence)
 
     def _begin_job(self, job: Job) -> None:
         delay = self._duration_ns("job", self.case.settings.job_us, self.disk.slowdown_factor)

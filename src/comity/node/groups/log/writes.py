@@ -33,6 +33,8 @@ counted.
 """
 SLOW_BATCH_BYTES = 2 << 20
 """A larger batch is resent late during a `TimeoutExtension`, because a duplicate costs as much to log."""
+MAX_EXPIRY_ENTRIES = 8
+"""The most empty entries that are proposed at a time to reclaim expired keys."""
 
 _is_sent = attrgetter("sent")
 _size = attrgetter("size")
@@ -146,6 +148,8 @@ class WritePipeline:
         """The log index of this leader's last accepted proposal. Until it is applied, the leader proposes no
         empty entry just to advance the log's time and expire keys.
         """
+        self._expiry_entries = 1
+        """The number of empty entries that were last proposed together."""
         self.large_entry_pending = False
         """Whether this leader's last proposal is a large entry that is not applied yet. Further batches wait
         here meanwhile. The core would reject them, and their nodes would have to send them again.
@@ -432,13 +436,24 @@ class WritePipeline:
             room -= len(pending.payload)
             if pending.refused:
                 break  # Later batches must follow this one in the log, so wait until it is accepted.
-        if not batches and not (
+        if batches:
+            self._propose_batches(batches, own, origins, now_ns)
+        elif (
             self.expiry_due()
             and not log.committed_entries
             and self.last_proposal_index <= log.machine.applied
         ):
-            return
-        self._propose_batches(batches, own, origins, now_ns)
+            self._propose_expiry(now_ns)
+
+    def _propose_expiry(self, now_ns: int) -> None:
+        """Propose empty entries, which advance the log's time. Each reclaims a limited number of expired keys,
+        so their number doubles while keys that have expired by the log's time remain.
+        """
+        machine = self.replica.machine
+        is_behind = (machine.next_expiry_ms() or 0) <= machine.stamp_ms
+        self._expiry_entries = min(2 * self._expiry_entries, MAX_EXPIRY_ENTRIES) if is_behind else 1
+        for _ in range(self._expiry_entries):
+            self._propose_batches([], [], [], now_ns)
 
     def _propose_batches(
         self, batches: list[bytes], own: list[InflightBatch], origins: list[Forwarded], now_ns: int
