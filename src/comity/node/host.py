@@ -111,10 +111,13 @@ class Host(Components):
         """
         context = self.context
         self.scheduler.on_timer()
-        if context.on_fast_path and context.now_ns < context.timers.cached_deadline_ns:
-            if not context.dirty_groups:
-                self._update_deadline()
-                return False
+        if (
+            context.on_fast_path
+            and not context.dirty_groups
+            and context.now_ns < context.timers.cached_deadline_ns
+        ):
+            self._update_deadline()
+            return False
         context.on_fast_path = False
         if self.jobs.needs_tick:
             self.jobs.tick()

@@ -307,7 +307,8 @@ class PeerLink:
             try:
                 frame = frame[os.write(self._plaintext_fd, frame) :]
             except OSError:
-                pass  # The transport waits for room, or reports the error.
+                transport.write(frame)  # The transport waits for room, or reports the error.
+                return True
             if not frame:
                 return False
         transport.write(frame)

@@ -349,7 +349,8 @@ class PeerPort:
         """Send one frame to each listed peer. Consecutive identical frames are encoded only once, unless they
         end with a large message.
 
-        Return whether a frame may stay buffered until the event loop runs again, which `at_once` tries to avoid.
+        Return whether a frame may stay buffered until the event loop runs again, which `at_once` tries to
+        avoid.
         """
         encoded, frame, is_buffered = None, b"", False
         for peer, envelopes in frames:

@@ -19,7 +19,7 @@ from comity.simulator.faults.mixed_versions import with_rolling_upgrade
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.mutation import patched_attributes
 from comity.simulator.plugins import include
-from comity.simulator.settings import Case, Fault
+from comity.simulator.settings import Case, Fault, Settings
 from comity.simulator.sim_profiles import trial_of
 from comity.simulator.simulation import Result, Simulation
 from comity.simulator.workloads.plan import clients_of, operations_of

@@ -230,8 +230,9 @@ class StateMachine:
     def apply_ordinary(
         self, entries: Iterable[Committed], on_answer: Callable[[int, list[bytes]], None]
     ) -> int:
-        """Do what `apply` does for the next entries, as long as they are ordinary: each has one batch, which is
-        the next of its origin and has no internal command. Nothing is applied while keys are locked or watched.
+        """Do what `apply` does for the next entries, as long as they are ordinary: each has one batch, which
+        is the next of its origin and has no internal command. Nothing is applied while keys are locked or
+        watched.
 
         `on_answer` gets the sequence number and the replies of each batch of this node. Return the bytes that
         were applied and generated.

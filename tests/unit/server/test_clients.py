@@ -152,11 +152,13 @@ class Input:
             config=SimpleNamespace(bounds=NodeLimits()),
             client_input=client_input,
             clients=SimpleNamespace(has_work=True),
+            fast_path=SimpleNamespace(after_client_input=lambda: None),
         )
         driver = SimpleNamespace(
             host=host,
             loop=SimpleNamespace(call_soon=self.soon.append),
             deliver=lambda handler, *args: handler(*args),
+            step=lambda handler: handler(),
             enter=lambda handler, *args: handler(*args),
             flush=lambda: self.events.append("turn"),
         )
@@ -173,7 +175,7 @@ def test_small_input_of_one_loop_iteration_reaches_the_node_together() -> None:
     for client, data in zip(port.clients, (b"a", b"b", b"pause"), strict=True):
         client.data_received(data)
     port.soon.pop()()
-    assert (port.events, port.paused, port.soon) == ([{0: b"a"}, {1: b"b", 2: b"pause"}], [2], [])
+    assert (port.events, port.paused, port.soon) == ([{0: b"a", 1: b"b", 2: b"pause"}], [2], [])
 
 
 @pytest.mark.parametrize(
@@ -190,4 +192,4 @@ def test_collected_input_precedes_the_next_event_of_its_client(event: Any, expec
     port.clients[1].data_received(b"b")
     event(port.clients[1])
     port.soon.pop()()
-    assert port.events[1:] == expected
+    assert port.events == [*expected, {0: b"a"}]

@@ -40,7 +40,9 @@ class FakeHost:
         self.incarnation = 1
         self.metrics = Metrics()
         self.deadline_ns = FAR_NS
-        self.context = SimpleNamespace(now_ns=0)
+        self.context = SimpleNamespace(now_ns=0, on_fast_path=False)
+        self.access = SimpleNamespace(lease_until_ns=FAR_NS)
+        self.fast_path = self
         self.fatal: str | None = None
         self.stopped = False
         self.busy = True
@@ -55,7 +57,7 @@ class FakeHost:
     def on_disk_space_restored(self) -> None:
         self.calls.append(("room",))
 
-    def set_time(self, now_ns: int, wall_ms: int) -> None:
+    def set_time(self, now_ns: int, wall_ms: int, fast: bool = False) -> None:
         self.context.now_ns = now_ns
 
     def start(self) -> None:
@@ -72,9 +74,13 @@ class FakeHost:
     def turn(self) -> Turn:
         return self.turns.pop(0) if self.turns else Turn()
 
-    def on_chunks(self, chunks: dict[int, bytes]) -> None:
+    def on_chunks(self, chunks: dict[int, bytes]) -> list[int]:
         for connection, data in chunks.items():
             self.on_data(connection, data)
+        return []
+
+    def after_client_input(self) -> None:
+        """Leave all work to a turn."""
 
     def on_data(self, connection: int, data: bytes) -> None:
         self.calls.append(("data", connection, data))

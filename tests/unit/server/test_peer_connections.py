@@ -105,7 +105,10 @@ class Node:
         driver = SimpleNamespace(
             loop=asyncio.get_running_loop(),
             log_event=lambda event, **fields: self.logged.append((event, fields)),
-            host=SimpleNamespace(config=config, incarnation=1, peers=self.peers, peer_input=self.peers),
+            host=SimpleNamespace(
+                config=config, incarnation=1, peers=self.peers, peer_input=self.peers, fast_path=self.peers
+            ),
+            step=lambda handler, *args: handler(*args),
             deliver=lambda handler, *args: handler(*args),
         )
         secret = ClusterKeyFile()
@@ -196,6 +199,12 @@ def test_listed_nodes_connect_with_or_without_cluster_key(
         await until(lambda: one.peers.received and two.peers.received)
         assert one.peers.received == [(2, [(7, 1, b"b")])]
         assert two.peers.received == [(1, [(7, 1, b"a")])]
+        # Frames that bypass the transport keep their order, even when the socket fills up.
+        frames = [[(7, 1, bytes([number]) * 60_000)] for number in range(250)]
+        buffered = [one.port.send([(2, frame)], at_once=True) for frame in frames]
+        await until(lambda: len(two.peers.received) == 251)
+        assert [frame for _, frame in two.peers.received[1:]] == frames
+        assert (buffered[0], buffered[-1]) == (False, True)
 
     run(body)
 

@@ -100,7 +100,7 @@ class FastPath:
         return replica.on_wal_written()
 
     def check(self) -> None:
-        """Assert that the steps since the last check have kept its result true, and have left no work behind."""
+        """Assert that the steps have kept the node and its replicas stable, and have set their timers."""
         assert self._is_node_stable(), "the node is no longer stable"
         for stable in self.replicas.values():
             replica = stable.replica

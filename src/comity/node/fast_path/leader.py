@@ -1,4 +1,4 @@
-"""The fast path of a leader: from a batch to frames and a WAL write, and from an acknowledgement to replies."""
+"""The fast path of a leader: from a batch to frames and a WAL write, and from an ack to replies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.store.batches import encode_proposal
 
 
 class Leader(StableReplica):
-    """A stable leader. Its heartbeat timer fires before any request can time out, so requests set no timer."""
+    """A stable leader. Its heartbeat timer fires before a request can time out, so those set no timer."""
 
     announces_at_once = True
     """False only if no follower has to learn of a commit at once."""

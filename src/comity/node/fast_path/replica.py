@@ -52,8 +52,8 @@ class StableReplica:
             or replica.eviction.budget
         )
         self.ordinary_bytes = 0 if is_observed else replica.bounds.apply_later_bytes
-        """The size below which entries go to `apply_ordinary`. It is 0 if applying them concerns more than the
-        clients that sent their commands.
+        """The size below which entries go to `apply_ordinary`. It is 0 if applying them concerns more than
+        the clients that sent their commands.
         """
 
     @abc.abstractmethod
@@ -129,9 +129,10 @@ class StableReplica:
 
     def take_messages(self) -> Frames:
         """Remove the messages from the core's effects, and return a frame for each."""
-        effects, frames = self.core.effects, []
+        effects = self.core.effects
+        frames: Frames = []
         for send in effects.send:
-            frames.append((send.peer, [(self.number, KIND_CORE, encode(send.message))]))  # noqa: PERF401
+            frames.append((send.peer, [(self.number, KIND_CORE, encode(send.message))]))
         effects.send = []
         return frames
 

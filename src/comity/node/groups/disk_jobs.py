@@ -256,8 +256,8 @@ class StorageJobs:
             self.tick()
 
     def uneventful_wal_bytes(self) -> int:
-        """Return the value of `WriteAheadLog.bytes_written` below which a write needs neither a new segment nor
-        `on_wal_written`.
+        """Return the value of `WriteAheadLog.bytes_written` below which a write needs neither a new segment
+        nor `on_wal_written`.
         """
         wal, bounds = self.wal, self.context.bounds
         segment_end = wal.bytes_written + bounds.segment_bytes - wal.current_segment_bytes

@@ -119,7 +119,7 @@ def on_heartbeat_reply(core: RaftCore, now_ns: int, sender: NodeId, message: Hea
 
 
 def send_read_round(core: RaftCore, now_ns: int) -> None:
-    """Do what `RaftCore.end_leader_turn` does if only reads are waiting. The output is queued as `Effects`."""
+    """Do what `RaftCore.end_leader_turn` does if only reads wait. The output is queued as `Effects`."""
     rounds = core.rounds
     core.followers.has_pending_sends = False
     if not rounds.read_round and (rounds.waiting_reads or rounds.waiting_peer_reads):
@@ -128,12 +128,12 @@ def send_read_round(core: RaftCore, now_ns: int) -> None:
         rounds.announce_commit(now_ns, core.options.eager_commit)
 
 
-# -- a follower. After these functions, the caller commits the next entry if the message's commit index is higher.
+# -- a follower. The caller then commits the next entry if the message's commit index is higher.
 
 
 def on_append(core: RaftCore, now_ns: int, sender: NodeId, message: Append) -> bytes | None:
-    """Append the one command with which the leader extends the log, and return its WAL record. The caller must
-    acknowledge the entry once that is durable.
+    """Append the one command with which the leader extends the log, and return its WAL record. The caller
+    must acknowledge the entry once that is durable.
     """
     log, entries = core.log, message.entries
     if (

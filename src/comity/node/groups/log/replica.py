@@ -277,8 +277,8 @@ class LogReplica(LogReplicaBase):
 
     @property
     def may_postpone_entries(self) -> bool:
-        """Whether the keyspace allows followers to lag, and no client or component of this node may be waiting
-        for entries to be applied.
+        """Whether the keyspace allows followers to lag, and no client or component of this node may be
+        waiting for entries to be applied.
         """
         writes, reads, machine = self.writes, self.reads, self.machine
         return self._may_apply_lazily and not (

@@ -360,8 +360,8 @@ class WritePipeline:
         return payload
 
     def take_sole_forwarded_batch(self) -> bytes | None:
-        """If the only batch to propose is a small and untraced one from a peer, remove and return it. The caller
-        must append it to the log.
+        """If the only batch to propose is a small and untraced one from a peer, remove and return it. The
+        caller must append it to the log.
         """
         if (
             len(self.forwarded) != 1
@@ -446,8 +446,8 @@ class WritePipeline:
             self._propose_expiry(now_ns)
 
     def _propose_expiry(self, now_ns: int) -> None:
-        """Propose empty entries, which advance the log's time. Each reclaims a limited number of expired keys,
-        so their number doubles while keys that have expired by the log's time remain.
+        """Propose empty entries, which advance the log's time. Each reclaims a limited number of expired
+        keys, so their number doubles while keys that have expired by the log's time remain.
         """
         machine = self.replica.machine
         is_behind = (machine.next_expiry_ms() or 0) <= machine.stamp_ms
