@@ -7,12 +7,17 @@ from collections.abc import Callable, Collection
 
 from comity.formats.versions import WITH_DATABASES
 from comity.store import replies
-from comity.store.command import Apply, Command
+from comity.store.command import Command
 from comity.store.command_table import SINGLE_KEY_COMMANDS, TABLE
+from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR, execute
-from comity.store.scripts.lua import Call
+from comity.store.scripts.direct_reads import DIRECT_READS, MAX_REPLY_BYTES
+from comity.store.scripts.lua import Call, Reply
 from comity.store.scripts.overlay import COMMANDS_READING_UNDECLARED_KEYS, NONDETERMINISTIC_COMMANDS, Overlay
+from comity.store.types.elements import member_key
+from comity.store.types.sorted_sets.changes import zadd
+from comity.store.values.value import SORTED_SET
 
 _ORDINARY_FLAGS = frozenset(
     {"write", "readonly", "fast", "denyoom", "elements", "removes", "basic", "per_key"}
@@ -20,12 +25,16 @@ _ORDINARY_FLAGS = frozenset(
 """The flags that need no special handling in a script."""
 
 
+_UNCHANGED = b":00\r\n"
+"""The integer 0, spelled so that it differs from the reply to a ZADD that has changed a score."""
+
 _NO_OP_REPLIES: dict[bytes, tuple[bytes, ...]] = {
     **dict.fromkeys(
         b"DEL UNLINK LREM SADD SREM XDEL XTRIM ZREM ZREMRANGEBYRANK ZREMRANGEBYSCORE".split(), (replies.ZERO,)
     ),
     **dict.fromkeys((b"LPOP", b"RPOP"), (b"$-1\r\n", b"*-1\r\n", b"_\r\n")),
     **dict.fromkeys((b"ZPOPMIN", b"ZPOPMAX"), (b"*0\r\n",)),
+    b"ZADD": (_UNCHANGED,),
 }
 """The replies with which a write says that it changed nothing. Such a write need not be replicated, because
 its key is validated at commit like any key that was read.
@@ -34,7 +43,7 @@ its key is validated at commit like any key that was read.
 _KEY_LISTS = frozenset({b"DEL", b"UNLINK", b"EXISTS"})
 """Commands whose arguments are all keys. With one argument, they are commands on one key."""
 
-_Entry = tuple[Apply, int, int, bool, tuple[bytes, ...]]
+_Entry = tuple[Callable[[CommandContext, list[bytes]], Reply], int, int, bool, tuple[bytes, ...]]
 """(handler, minimum argument count, maximum argument count, whether it writes, `_NO_OP_REPLIES`)."""
 
 
@@ -48,11 +57,30 @@ def _is_ordinary(command: Command) -> bool:
     )
 
 
+def _zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Execute ZADD, but reply `_UNCHANGED` if it repeats a score of 0, as for a job queue's marker."""
+    if args[2] == b"0" and len(args) == 4:
+        value = ctx.value(args[1], SORTED_SET)
+        if value is not None and repr(value.trees[0].get(member_key(args[3]))) == "0.0":  # Not -0.0.
+            return _UNCHANGED
+    return zadd(ctx, args)
+
+
+_SCRIPT_HANDLERS = {**DIRECT_READS, b"ZADD": _zadd}
+
+
 def _entry(command: Command) -> _Entry:
     # A slow read goes through `execute`, which counts its work apart from that of the writes.
     apply = execute if command.flags.isdisjoint({"write", "fast"}) else command.apply
     max_args = 2 if command.name in _KEY_LISTS else command.arity if command.arity > 0 else sys.maxsize
-    return apply, abs(command.arity), max_args, "write" in command.flags, _NO_OP_REPLIES.get(command.name, ())
+    handler = _SCRIPT_HANDLERS.get(command.name, apply)
+    return (
+        handler,
+        abs(command.arity),
+        max_args,
+        "write" in command.flags,
+        _NO_OP_REPLIES.get(command.name, ()),
+    )
 
 
 def _ordinary_commands(excluded: Collection[bytes]) -> dict[bytes, _Entry]:
@@ -80,11 +108,11 @@ def with_fast_path(
     writes to `call`.
     """
     commands = _COMMANDS if overlay.format >= WITH_DATABASES else _COMMANDS_BEFORE_FORMAT_9
-    if overlay.reply_bytes_left <= 0:
+    if overlay.reply_bytes_left <= 0 or overlay.limits.answer_bytes < MAX_REPLY_BYTES:
         commands = {}
     touch = overlay.touched_keys.add
 
-    def fast_call(args: list[bytes]) -> bytes:
+    def fast_call(args: list[bytes]) -> Reply:
         nonlocal commands
         entry = commands.get(args[0])
         if entry is None:

@@ -72,9 +72,13 @@ RESULT_ELEMENTS_PER_SLICE = 10_000
 """A slice ends after this many elements of an array that a script returns."""
 ELEMENT_OVERHEAD_BYTES = 16
 """The overhead charged for each element of a script's reply, on top of its length."""
+MAX_DIRECT_ELEMENTS = 100
+"""The length limit of a `Reply` that is a list, whose elements are passed on the Lua stack."""
 
-Call = Callable[[list[bytes]], bytes]
-"""Executes a command and returns its encoded reply."""
+Reply = bytes | list[bytes | bool]
+"""An encoded reply, or the elements of a short RESP2 array of strings, with False for null."""
+Call = Callable[[list[bytes]], Reply]
+"""Executes a command and returns its reply."""
 
 _OUT_OF_MEMORY = replies.error(TOO_LARGE)
 _TOO_LONG = b"-ERR the script ran for too long"
@@ -434,16 +438,19 @@ class Lua:
             try:
                 if not unpacked:  # Long argument lists arrive as a table.
                     words = tuple([words[0][at] for at in range(1, len(words[0]) + 1)])
-                args = [*words]
-                for at, word in enumerate(words):
-                    if word.__class__ is not bytes:
-                        text = b"%d" % word if word.__class__ is int else _format_number(word)
+                args, at = [*words], 0
+                for word in words:
+                    if type(word) is not bytes:
+                        text = b"%d" % word if type(word) is int else _format_number(word)
                         if text is None:
                             return _BAD_ARGUMENTS, False
+                        at = args.index(word, at)  # This is cheaper than counting all the strings.
                         args[at] = text
                 if not args:
                     return _NO_COMMAND, False
                 reply = self._call(args)
+                if not isinstance(reply, bytes):
+                    return (None, 0, *reply)
                 if len(reply) <= _COMMON_REPLY_BYTES and reply in _COMMON_REPLIES:
                     return _COMMON_REPLIES[reply]
                 if reply[0] == _INTEGER_REPLY:

@@ -243,6 +243,15 @@ def _find(
         found = _all_positions_before_format_8(tree, element, backwards)
         return [at for at in found if (size - at if backwards else at + 1) <= length][: count or None]
     ctx.charge_visits(0)
+    if count == 1 and length == size and tree.root.counts is None:  # One match in a short list.
+        values = tree.root.values[::-1] if backwards else tree.root.values
+        try:
+            skipped = values.index(element)
+        except ValueError:
+            ctx.charge_visits(size)
+            return []
+        ctx.charge_visits(skipped + 1)
+        return [size - 1 - skipped if backwards else skipped]
     # Earlier formats checked the number of matches before each leaf, and so accepted one more leaf of them.
     slack = ctx.limits.node_entries
     limit = MAX_ELEMENTS + slack + 1
