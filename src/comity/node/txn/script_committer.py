@@ -53,6 +53,10 @@ SCRIPT_CONTENTION_ERROR = (
 )
 MAX_BATCH_WORK = 3_000_000
 """The work after which no further script joins a batch; see `LuaLimits.slice_work`."""
+MIN_REPLIES_SENT_FIRST = 8
+"""After this many replies, the next batch waits for the next turn. The replies and the commit index then
+leave first, so that clients and followers work while that batch runs.
+"""
 ARGUMENTS_PER_WRITE = 3
 """The assumed number of arguments of a script's write, for estimating how long its commit takes."""
 MIN_ATTEMPTS = 6
@@ -77,6 +81,8 @@ class ScriptCommitter(Commands):
     """The requests that are waiting or in flight, by group number."""
     dirty_groups: dict[int, None] = field(default_factory=dict)
     """The groups whose queues may have a runnable request, as an ordered set."""
+    _replying_epoch: int = -1
+    """The `admission_epoch` of the last turn that answered at least `MIN_REPLIES_SENT_FIRST` requests."""
 
     def __post_init__(self) -> None:
         self._clock = ScriptClock(self.context)
@@ -150,6 +156,9 @@ class ScriptCommitter(Commands):
                 if rejection is None and isinstance(group, LogReplicaBase):
                     self._answer_readers(group, queue, conflicted)
             waits = rejection is None and (queue.long_request is not None or self._statuses.must_wait(number))
+            if self._replying_epoch == self.context.admission_epoch and queue.incoming and not waits:
+                self._schedule(number)
+                continue
             if self.blocked_clients.writes_in_flight and rejection is None and queue.incoming:
                 self._yield_to_blocking_commands(group, queue)
             while not waits and (items := queue.pop_runnable()):
@@ -473,6 +482,8 @@ class ScriptCommitter(Commands):
             self._answer(items, results * len(items))
         elif results[0] == resp.OK:
             self._answer(items, [item.reply for item in items])
+            if len(items) >= MIN_REPLIES_SENT_FIRST:
+                self._replying_epoch = self.context.admission_epoch
             for words in conflict_set.publications:
                 self.publisher.publish(words)
         else:

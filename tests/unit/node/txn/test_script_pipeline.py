@@ -43,6 +43,21 @@ def test_scripts_of_many_connections_on_one_key_share_one_log_entry(cluster):
     assert host.default.machine.applied == before + 1
 
 
+def test_replies_of_a_batch_leave_before_the_next_batch_runs(cluster, monkeypatch):
+    host, first, second = cluster.hosts[1], cluster.connect(1), cluster.connect(1)
+    host.client_input.on_data(first, encode(INCREMENT) * 20)
+    host.scripts.tick()
+    host.client_input.on_data(second, encode(INCREMENT))
+    sent, run = [], host.scripts.lua.run
+    monkeypatch.setattr(
+        host.scripts.lua, "run", lambda *args: sent.append(cluster.received(1, first)) or run(*args)
+    )
+    cluster.turn(1)
+    cluster.run(10)
+    assert sent == [integers(range(1, 21))]
+    assert cluster.received(1, second) == b":21\r\n"
+
+
 def test_pipeline_keeps_its_order_around_errors_commands_and_a_long_script(cluster):
     long = ("EVAL", "local n = redis.call('INCR', 'n') for _ = 1, 4e6 do end return n", 0)
     missing = ("EVALSHA", "0" * 40, 0)
