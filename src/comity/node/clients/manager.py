@@ -25,7 +25,7 @@ from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
 from comity.node.clients.parked import ParkedClients
 from comity.node.clients.pause import Pause
-from comity.node.clients.plain_replies import deliver_plain
+from comity.node.clients.plain_replies import deliver_one, deliver_plain
 from comity.node.clients.probe_traffic import is_probe_command
 from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.trace_sampler import TraceSampler
@@ -273,9 +273,14 @@ class ClientManager:
 
     def deliver(self, requests: Sequence[ClientRequest], replies: list[bytes]) -> None:
         """Deliver the replies to several requests. `replies` has one item for each command, in order."""
+        now, metrics, slow_ns = self.context.now_ns, self.context.metrics, self.monitor.threshold_ns
+        if len(replies) == 1 and not replies[0].startswith(b"-"):
+            took_ns = now - requests[0].arrived_ns
+            if took_ns < slow_ns and deliver_one(
+                requests[0], replies[0], self.plain_replies, metrics, took_ns
+            ):
+                return
         position = 0
-        now = self.context.now_ns
-        metrics, slow_ns = self.context.metrics, self.monitor.threshold_ns
         failed = has_error(replies)
         if requests:
             # Observe the whole batch once, with the latency of its oldest request.

@@ -12,9 +12,35 @@ from operator import attrgetter, not_
 
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats
 from comity.node.clients.connection import IDLE, ClientRequest
+from comity.node.runtime.metrics import Metrics
 
 _name_and_arrival = attrgetter("info", "arrived_ns")
 _commands = attrgetter("commands")
+
+
+def deliver_one(
+    request: ClientRequest, reply: bytes, output: list[tuple[int, bytes]], metrics: Metrics, took_ns: int
+) -> bool:
+    """Do what `deliver_plain` does for a single request that is not slow, unless it needs `count_lookups`."""
+    connection, info = request.connection, request.info
+    if not connection.is_plain or request.done or connection.flush_scheduled:
+        return False
+    if info.looks_up_keys:
+        if info.name != "get":
+            return False
+        if reply in NULL_REPLIES:
+            metrics.keyspace_misses += 1
+        else:
+            metrics.keyspace_hits += 1
+    request.done = True
+    connection.outstanding = 0
+    connection.mode = IDLE
+    connection.answered_commands += 1
+    connection.sent_bytes += len(reply)
+    output.append((connection.number, reply))
+    metrics.histogram(info.name).observe(took_ns)
+    metrics.group_histogram(connection.group_id).observe(took_ns)
+    return True
 
 
 def deliver_plain(

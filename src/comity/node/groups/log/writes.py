@@ -589,31 +589,34 @@ class WritePipeline:
         pending = self.inflight_batches.pop(sequence, None)
         if pending is None:
             return
-        self.applied_sequence = max(self.applied_sequence, sequence)
-        self.draining = self.draining and bool(self.inflight_batches)
+        now_ns, runs, count = self.context.now_ns, pending.builder.requests, len(pending.builder.commands)
+        if sequence > self.applied_sequence:
+            self.applied_sequence = sequence
         self.resend_wait_ns = self.bounds.resend_ns
-        self.resend_ns = self.context.now_ns + self.resend_wait_ns if self.inflight_batches else NEVER
-        if self.context.timeout_extension.ns and self.replica.leader != self.context.node:
-            self._postpone_resend()
-        runs = pending.builder.requests
-        now_ns, count = self.context.now_ns, len(pending.builder.commands)
-        if pending.trace is None and now_ns - runs[0].arrived_ns >= self.clients.monitor.threshold_ns:
+        if not self.inflight_batches:
+            self.draining, self.resend_ns = False, NEVER
+        else:
+            self.resend_ns = now_ns + self.resend_wait_ns
+            if self.context.timeout_extension.ns and self.replica.leader != self.context.node:
+                self._postpone_resend()
+        arrived_ns = runs[0].arrived_ns
+        if now_ns - arrived_ns >= self.clients.monitor.threshold_ns and pending.trace is None:
             self.clients.sampler.on_slow(runs[0])
             self._trace(pending)
-        self.linger.on_answered(now_ns, runs[0].arrived_ns, count, self.waiting_commands)
+        self.linger.on_answered(now_ns, arrived_ns, count, self.waiting_commands)
         if self.waiting_commands and not self.held:
             self.context.dirty_groups[self.replica.key] = None
         if pending.trace is not None:
             self.context.tracer.end(pending.trace)
-        if replies is LOCKED:
-            self.lock_rejections = self.replica.machine.rejected_batch_count(self.context.node)
-            self.requeue_unsent()  # Requeue the later commands too, to preserve their order.
-        if replies is FROZEN or replies is LOCKED:
-            self.clients.requeue(runs, first=True)
-        elif replies is None or len(replies) != len(pending.builder.commands):
-            self.clients.deliver_error(runs, REPLY_NOT_STORED)
-        else:
+        if replies and len(replies) == count:
             self.clients.deliver(runs, replies)
+        elif replies is FROZEN or replies is LOCKED:
+            if replies is LOCKED:
+                self.lock_rejections = self.replica.machine.rejected_batch_count(self.context.node)
+                self.requeue_unsent()  # Requeue the later commands too, to preserve their order.
+            self.clients.requeue(runs, first=True)
+        else:
+            self.clients.deliver_error(runs, REPLY_NOT_STORED)
 
     def requeue_unsent(self) -> None:
         """Return the commands whose batches have no sequence number yet to their connections' queues, so that
