@@ -63,7 +63,9 @@ class Client(asyncio.Protocol):
             self.port.receive_now(self.number, data)
         else:
             if not chunks:
-                self.port.driver.loop.call_soon(self.port.end_collecting)
+                driver = self.port.driver
+                driver.deliver_collected = self.port.end_collecting
+                driver.loop.call_soon(driver.deliver_collected)
             chunks[self.number] = data
 
     def eof_received(self) -> None:
@@ -277,7 +279,8 @@ class ClientPort:
 
     def end_collecting(self) -> None:
         """Pass on the input that was collected in this iteration of the event loop, and run the node."""
-        if self.driver.step(self._deliver_all_collected):
+        self.driver.deliver_collected = None
+        if self.chunks and self.driver.step(self._deliver_all_collected):
             self.driver.flush()
 
     def _deliver_all_collected(self) -> Turn | None:

@@ -38,6 +38,8 @@ class HostLoop(ABC):
         """The reason for a fatal error; None while the node is healthy."""
         self.ended = asyncio.Event()
         """Set once the node has stopped or failed."""
+        self.deliver_collected: Callable[[], None] | None = None
+        """While clients' input waits for the end of the event loop's iteration, passes it on early."""
         self._engine_worker = Worker(self.loop, "comity-engine")
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = NEVER

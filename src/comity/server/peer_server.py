@@ -88,8 +88,12 @@ class Inbound(asyncio.Protocol):
         """Process handshake messages or, once the peer is authenticated, its frames."""
         frame = self.parser.single_frame(data)
         if frame and self.peer and frame[0][1] != PART_KIND and len(frame) <= MAX_MESSAGES_PER_STEP:
-            if self._driver.step(self._host.fast_path.on_frame, self.peer, frame):
-                self._driver.flush_soon()
+            driver = self._driver
+            if driver.deliver_collected is not None:
+                # The frame may complete a batch, and `BatchLinger` must then know how many commands wait.
+                driver.deliver_collected()
+            if driver.step(self._host.fast_path.on_frame, self.peer, frame):
+                driver.flush_soon()
             if self._host.peers.rejected:
                 self._close_if_rejected()
         else:

@@ -108,6 +108,7 @@ class Node:
             host=SimpleNamespace(
                 config=config, incarnation=1, peers=self.peers, peer_input=self.peers, fast_path=self.peers
             ),
+            deliver_collected=None,
             step=lambda handler, *args: handler(*args),
             deliver=lambda handler, *args: handler(*args),
         )
