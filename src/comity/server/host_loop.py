@@ -2,6 +2,7 @@
 
 Each loop callback passes an input event to the host. Before the loop sleeps, the host runs one turn: it
 processes all input that has arrived as one batch, and returns the I/O to perform, which is started at once.
+The most frequent events are first offered to the host's `FastPath`, which needs no turn.
 
 Input events and turns go through `HostLoop.enter`, `deliver`, `step` and `flush`. Any exception there
 is treated as a broken invariant and stops the node, rather than risk a wrong reply. Queries such as those for
@@ -44,8 +45,6 @@ class HostLoop(ABC):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = NEVER
         """The time for which `_timer` is set, or `NEVER` if it is not."""
-        self._same_wall_ms_until_ns = 0
-        """Until this time, `Host.set_time` would change only the monotonic clock."""
         self._turn_scheduled = False
         self._immediate_wakeup: asyncio.Handle | None = None
 
@@ -64,11 +63,8 @@ class HostLoop(ABC):
         """
         if self.fatal is not None:
             return False
-        host, now_ns = self.host, elapsed_ns()
-        if now_ns < self._same_wall_ms_until_ns:
-            host.context.now_ns = now_ns
-        else:
-            self._set_time(now_ns)
+        host = self.host
+        host.set_time(elapsed_ns(), time.time_ns() // 1_000_000, True)
         try:
             turn = handler(*args)
             if turn is not None:
@@ -80,12 +76,6 @@ class HostLoop(ABC):
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
             self._fail_after(error)
         return False
-
-    def _set_time(self, now_ns: int) -> None:
-        """Set the node's clocks for an event that may stay on the fast path."""
-        wall_ms, rest_ns = divmod(time.time_ns(), 1_000_000)
-        self.host.set_time(now_ns, wall_ms, True)
-        self._same_wall_ms_until_ns = min(now_ns + 1_000_000 - rest_ns, self.host.access.lease_until_ns)
 
     def flush_soon(self) -> None:
         """Schedule a turn for the input that has arrived by the end of this iteration of the event loop."""
@@ -181,7 +171,7 @@ class HostLoop(ABC):
         if self.fatal is not None:
             return
         host = self.host
-        self._set_time(elapsed_ns())
+        host.set_time(elapsed_ns(), time.time_ns() // 1_000_000, True)
         try:
             has_work = host.on_timer()
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.

@@ -41,7 +41,6 @@ class FakeHost:
         self.metrics = Metrics()
         self.deadline_ns = FAR_NS
         self.context = SimpleNamespace(now_ns=0, on_fast_path=False)
-        self.access = SimpleNamespace(lease_until_ns=FAR_NS)
         self.fast_path = self
         self.fatal: str | None = None
         self.stopped = False

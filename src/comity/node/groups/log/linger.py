@@ -9,7 +9,7 @@ from __future__ import annotations
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
 
-LATENCY_DIVISOR = 2
+LATENCY_DIVISOR = 4
 """A batch lingers for the latency of the previous batch divided by this number, but for at least
 `MIN_LINGER_NS` and at most `MAX_LINGER_NS`.
 """
@@ -34,9 +34,7 @@ class BatchLinger:
         self.until_ns = NEVER
         """The time at which lingering ends, or `NEVER` if the batch is not lingering."""
         self.enough_commands = 0
-        """The number of waiting commands that ends lingering early. Three quarters of the answered clients
-        have then sent their next command.
-        """
+        """The number of waiting commands that ends lingering early."""
         self._answered_commands = 0
         """The number of commands that were answered at the time `_answered_ns`."""
         self._answered_ns = 0
@@ -61,7 +59,7 @@ class BatchLinger:
         if self._batches_to_skip:
             self._batches_to_skip -= 1
             return
-        self.enough_commands = waiting + (3 * self._answered_commands + 3) // 4
+        self.enough_commands = waiting + (self._answered_commands + 3) // 4
         self.until_ns = now_ns + min(
             max((now_ns - arrived_ns) // LATENCY_DIVISOR, MIN_LINGER_NS), MAX_LINGER_NS
         )
