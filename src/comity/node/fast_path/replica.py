@@ -48,6 +48,7 @@ class StableReplica:
         is_observed = (
             node.context.backup_buffers.readers
             or node.blocked_clients.waiters
+            or replica.machine.blocked_keys  # A command that is in flight may be about to block.
             or replica.reads.awaiting_apply
             or replica.eviction.budget
         )
