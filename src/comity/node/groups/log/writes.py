@@ -590,8 +590,7 @@ class WritePipeline:
         if pending is None:
             return
         now_ns, runs, count = self.context.now_ns, pending.builder.requests, len(pending.builder.commands)
-        if sequence > self.applied_sequence:
-            self.applied_sequence = sequence
+        self.applied_sequence = max(self.applied_sequence, sequence)
         self.resend_wait_ns = self.bounds.resend_ns
         if not self.inflight_batches:
             self.draining, self.resend_ns = False, NEVER
