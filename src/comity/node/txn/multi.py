@@ -49,6 +49,9 @@ from comity.store.scripts.effects import Read
 ARGUMENT_OVERHEAD_BYTES = 50
 """The memory overhead of a queued argument, in addition to its length."""
 
+_EXEC_SPELLINGS = frozenset({b"EXEC", b"exec"})
+"""EXEC is left to the dispatcher without a lookup, which the dispatcher would repeat."""
+
 QUEUED = b"+QUEUED\r\n"
 ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
 DISCARDED_BECAUSE = b"-EXECABORT Transaction discarded because of: "
@@ -152,7 +155,7 @@ class MultiExec(Commands):
         # The dispatcher gets the command whose turn it is to be traced.
         while queue and sampler.countdown > 1 and not connection.deferred:
             args = queue[0]
-            info = info_of(args[0])
+            info = None if args[0] in _EXEC_SPELLINGS else info_of(args[0])
             if info is None or info.kind == LOCAL or not info.min_args <= len(args) <= info.max_args:
                 return
             queue.popleft()
