@@ -10,6 +10,7 @@ from tests.support.state_machines import Log, Replica, words
 
 from comity.store import execution
 from comity.store.batches import Answer, encode_batch, encode_proposal
+from comity.store.command import Apply
 from comity.store.commands.transactions import encode_exec
 from comity.store.limits import ReplicatedLimits, StoreLimits
 
@@ -199,6 +200,12 @@ def test_batched_set_fast_path_matches_general_path(batches: list[list[str]], sm
             assert at_once.machine.stats()["cached_bytes"] == one_by_one.machine.stats()["cached_bytes"]
 
 
+def replace_incr(monkeypatch: pytest.MonkeyPatch, handler: Apply) -> None:
+    entry = (handler, 2, 2, True)
+    monkeypatch.setitem(execution.LOG_DISPATCH, b"INCR", entry)
+    monkeypatch.setitem(execution._HANDLERS_BY_LENGTH, b"INCR", execution._handlers_by_length(*entry))
+
+
 def test_internal_error_in_command_becomes_error_reply(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -207,7 +214,7 @@ def test_internal_error_in_command_becomes_error_reply(
     def broken(ctx: object, args: list[bytes]) -> bytes:
         raise TypeError("a mistake in a command")
 
-    monkeypatch.setitem(execution.LOG_DISPATCH, b"INCR", (broken, 2, 2, True))
+    replace_incr(monkeypatch, broken)
     replica = replica_with()
     answer = propose(replica, batch(1, "INCR n"), batch(2, "SET k v", after=1))[0]
     assert answer.replies is not None
@@ -222,6 +229,6 @@ def test_memory_error_in_command_propagates(monkeypatch: pytest.MonkeyPatch) -> 
     def starved(ctx: object, args: list[bytes]) -> bytes:
         raise MemoryError
 
-    monkeypatch.setitem(execution.LOG_DISPATCH, b"INCR", (starved, 2, 2, True))
+    replace_incr(monkeypatch, starved)
     with pytest.raises(MemoryError):
         propose(replica_with(), batch(1, "INCR n"))
