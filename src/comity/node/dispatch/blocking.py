@@ -361,9 +361,17 @@ class BlockedClients:
                 self._attempt(waiter)
 
     def _is_missing(self, wait_key: WaitKey) -> bool:
-        """Return whether this node has a replica of a key's group, and the key does not exist there."""
-        group = self.router.serving_handle(wait_key[0])
-        return isinstance(group, LogReplicaBase) and group.machine.context.cell(wait_key[1]) is None
+        """Return whether this node has a replica of a key's group, and the key does not exist there. A key
+        that has migrated, or may have, does not count: its clients must be woken to follow it.
+        """
+        number, key = wait_key
+        group = self.router.serving_handle(number)
+        return (
+            isinstance(group, LogReplicaBase)
+            and group.machine.context.cell(key) is None
+            and group.machine.frozen_version <= self.context.catalogue_version
+            and self.router.still_owns(number, key)
+        )
 
     def _retry(self, waiter: Waiter) -> None:
         """Make another attempt, unless one is in flight."""
