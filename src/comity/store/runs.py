@@ -105,7 +105,10 @@ def _zadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
         except CommandError:
             return  # The text may be an option, which has another error.
         old = order.put(value, member, score)
-        if not is_saved and old != score:
+        if old == score:
+            if not score:
+                order.restore_zero(value, member, old)
+        elif not is_saved:
             ctx.save(key, value)
             ctx.signal_ready(key)
             is_saved = True

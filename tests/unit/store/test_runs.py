@@ -109,3 +109,29 @@ def test_adding_a_known_member_to_a_flushed_set_rewrites_no_node():
         [b":0\r\n"] * 5,
     ]
     assert not replica.machine.context.rows.dirty
+
+
+@pytest.mark.parametrize("other_members", [0, 40])
+@pytest.mark.parametrize(("first", "second"), [("0", "-0"), ("-0", "0")])
+@pytest.mark.parametrize(
+    "texts",
+    [["ZADD k {} a"], ["ZADD k {} a 1 b"], ["ZADD k 1 b", *["ZADD k {} a"] * runs.MIN_RUN_COMMANDS]],
+    ids=["one member", "two members", "run"],
+)
+def test_zadd_of_the_other_zero_changes_nothing_whenever_a_replica_flushes(
+    texts, first, second, other_members
+):
+    for flushes in (False, True):
+        replica = Replica(node_entries=16)
+        others = [[b"ZADD", b"k", b"2", b"%d" % number] for number in range(other_members)]
+        replica.apply([*others, f"ZADD k {first} a 1 b".encode().split()])
+        before = replica.machine.read([[b"DUMP", b"k"]], 2), content_of(replica)
+        if flushes:
+            replica.flush()
+        replica.apply([text.format(second).encode().split() for text in texts])
+        assert (replica.machine.read([[b"DUMP", b"k"]], 2), content_of(replica)) == before
+
+
+def content_of(replica: Replica) -> str:
+    """Return what the digest covers of the key `k`, as text, in which the two zeros differ."""
+    return repr(list(replica.machine.context.cell(b"k")[0].content()))

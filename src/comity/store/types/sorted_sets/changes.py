@@ -28,6 +28,7 @@ from comity.store.types.sorted_sets.order import (
     put,
     remove,
     remove_between,
+    restore_zero,
     score_range_to_ranks,
     score_reply,
     scored_members_in_rank_range,
@@ -69,19 +70,27 @@ def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
             ctx.save(args[1], value)
             if ctx.blocked_keys:
                 ctx.signal_ready(args[1])
+        elif not score:
+            restore_zero(value, args[3], old)
         return ONE if old is None else ZERO
     options, pairs = parse_zadd_options(args)
     scores = [parse_double(text) for text in pairs[::2]]
     value = ctx.for_update(args[1], SORTED_SET)
     added = changed = 0
     if not options:
+        zeros: dict[bytes, float | None] = {}
         for member, score in zip(pairs[1::2], scores, strict=True):
             old = put(value, member, score)
             added += old is None
             changed += old != score
+            if not score:
+                zeros.setdefault(member, old)
         if changed:
             ctx.save(args[1], value)
             ctx.signal_ready(args[1])
+        else:
+            for member, old in zeros.items():
+                restore_zero(value, member, old)
         return number(added)
     reply = ctx.null
     for member, given in zip(pairs[1::2], scores, strict=True):

@@ -77,6 +77,14 @@ def put(value: Value, member: bytes, score: float) -> float | None:
     return old
 
 
+def restore_zero(value: Value, member: bytes, old: float | None) -> None:
+    """Undo a `put` of 0.0 or -0.0 over the equal score `old`, for a command that does not save the set.
+
+    Otherwise the new sign would survive only on the replicas that have not flushed since the last save.
+    """
+    value.trees[0].put(member_key(member), old)
+
+
 def tree_contents(
     found: list[Scored],
 ) -> tuple[tuple[list[bytes], list[float]], tuple[list[bytes], list[float]]]:
