@@ -42,7 +42,7 @@ def audit(host: Host) -> None:
     deadline_ns = host.deadline_ns
     for group in host.router.replicas.values():
         host.context.dirty_groups[group.key] = None
-    postponed = any(group._lazy.deadline_ns < NEVER for group in logs)
+    postponed = any(group.lazy.deadline_ns < NEVER for group in logs)
     turn = host.turn()
     outputs = [name for name in turn.__slots__ if getattr(turn, name) and not (postponed and name == "jobs")]
     assert not outputs, f"a skipped turn would have produced {', '.join(outputs)}"

@@ -71,6 +71,7 @@ TOO_MANY_ARGUMENTS = (
 SINGLE_BYTES, SINGLE_ARGUMENTS = 8 << 10, 32
 """The limits on a request that `parse_single` accepts."""
 _SINGLE_LINES = 2 * SINGLE_ARGUMENTS + 1
+_STRING_LINES = slice(2, None, 2)
 _pack: Callable[[Any], bytes] = hiredis.pack_command  # Its stub allows only tuples of one item.
 
 
@@ -83,7 +84,7 @@ def parse_single(data: bytes) -> list[bytes] | None:
     # A pipeline is recognized by its second array header, which saves splitting all of it.
     if len(data) > _SHORT_BYTES and (len(data) > SINGLE_BYTES or b"\r\n*" in data):
         return None
-    args = data.split(b"\r\n", _SINGLE_LINES)[2::2]
+    args = data.split(b"\r\n", _SINGLE_LINES)[_STRING_LINES]
     return args if len(args) > 1 and _pack(tuple(args)) == data else None
 
 

@@ -61,12 +61,12 @@ class Client(asyncio.Protocol):
         chunks = self.port.chunks
         if self.number in chunks or len(data) > SINGLE_BYTES:
             self.port.receive_now(self.number, data)
-        else:
-            if not chunks:
-                driver = self.port.driver
-                driver.deliver_collected = self.port.end_collecting
-                driver.loop.call_soon(driver.deliver_collected)
-            chunks[self.number] = data
+            return
+        if not chunks:
+            driver = self.port.driver
+            driver.deliver_collected = self.port.end_collecting
+            driver.loop.call_soon(driver.deliver_collected)
+        chunks[self.number] = data
 
     def eof_received(self) -> None:
         self.port.on_end_of_input(self)
@@ -144,6 +144,16 @@ class Loopback:
         self.port.on_disconnect(self)
 
 
+class _Writers(dict[int, Callable[[bytes], None]]):
+    """The `write` methods of sockets by connection ID. Any other connection's replies go to `fallback`."""
+
+    def __init__(self, fallback: Callable[[int, bytes], None]) -> None:
+        self.fallback = fallback
+
+    def __missing__(self, number: int) -> Callable[[bytes], None]:
+        return partial(self.fallback, number)
+
+
 class ClientPort:
     """Accepts and manages all client connections of a node."""
 
@@ -153,7 +163,7 @@ class ClientPort:
         self.clients: dict[int, Client | Loopback] = {}
         self.slow_readers: dict[int, SlowReader] = {}
         """The clients whose write buffers are full, by connection ID."""
-        self._writers: dict[int, Callable[[bytes], None]] = {}
+        self._writers = _Writers(self.write)
         """The `write` method of each socket whose buffer has room, by connection ID."""
         self.chunks: dict[int, bytes] = {}
         """The input that is being collected in this iteration of the event loop, by connection ID."""
@@ -300,10 +310,7 @@ class ClientPort:
         """Write the replies of a turn, each with its connection ID."""
         writers = self._writers
         for number, data in replies:
-            if number in writers:
-                writers[number](data)
-            else:
-                self.write(number, data)
+            writers[number](data)
 
     def write(self, number: int, data: bytes) -> None:
         """Write replies to a slow reader or an in-process client and count their bytes, unless it has

@@ -314,6 +314,19 @@ class CommandContext(WriteBackCache):
             if expires_ms:
                 self.expiry.add(expires_ms, key)
 
+    def put_string(self, key: bytes, data: bytes) -> None:
+        """Do what `put` does for a string without an expiry time, while no changes are reported. Replacing
+        such a string that was written since the last flush takes fewer steps.
+        """
+        before, _, expires_ms = self.dirty.get(key, ABSENT)
+        if before.__class__ is not bytes or expires_ms:
+            self.put(key, data)
+            return
+        self.dirty[key] = (data, self.index, 0)
+        if grown := len(data) - len(before):
+            self.dirty_bytes += grown
+            self.weight += grown
+
     def signal_ready(self, key: bytes) -> None:
         """Mark a key as changed, so that clients blocked on it retry."""
         if key in self.blocked_keys:

@@ -108,7 +108,7 @@ def execute_batch(
         except LookupError:
             apply = execute
         if apply is set_ and len(args) == 3 and not is_watched:
-            ctx.put(args[1], args[2])
+            ctx.put_string(args[1], args[2])
             answers.append(OK)
             continue
         try:

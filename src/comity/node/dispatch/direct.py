@@ -61,8 +61,7 @@ class DirectDispatch:
         connections, tables = clients.connections, self.router.tables
         declined: Declined = []
         sorts: dict[_Alike, list[_Arrival]] = defaultdict(list)
-        for number, data in chunks.items():
-            connection = connections.get(number)
+        for connection, (number, data) in zip(map(connections.get, chunks), chunks.items(), strict=True):
             if (
                 connection is None
                 or connection.outstanding
@@ -71,17 +70,18 @@ class DirectDispatch:
             ):
                 declined.append((number, None))
                 continue
-            table = tables[connection.database]
-            group = table.sole_owner or table.route_key(args[1])
-            if not group.takes_direct_commands:
-                declined.append((number, args))
-                continue
-            alike = group, args[0], len(args), connection.protocol, connection.level
-            sorts[alike].append((connection, args, len(data)))
+            group = tables[connection.database].sole_owner or tables[connection.database].route_key(args[1])
+            sorts[group, args[0], len(args), connection.protocol, connection.level].append(
+                (connection, args, len(data))
+            )
         for (group, name, length, _, requested), arrivals in sorts.items():
             info = index.by_spelling.get(name) or index.find(name)
             level = requested or group.level
-            if info is not None and self._admits(group, info, length, level, arrivals):
+            if (
+                info is not None
+                and group.takes_direct_commands
+                and self._admits(group, info, length, level, arrivals)
+            ):
                 self._submit_alike(group, info, level, arrivals, declined)
             else:
                 declined += [(connection.number, args) for connection, args, _ in arrivals]

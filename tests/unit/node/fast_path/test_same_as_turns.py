@@ -32,7 +32,7 @@ class Interleaved(Cluster):
     """A cluster whose frames and WAL writes stay pending until a seeded schedule picks them."""
 
     def __init__(self, count, keyspaces, options, is_fast):
-        self.options, self.is_fast, self.is_scheduled = options, is_fast, False
+        self.options, self.is_fast = options, is_fast
         self.pending = defaultdict(deque)
         """The events on their way to a node, by (node, source). Source 0 is the node's disk."""
         self.sent = defaultdict(list)
@@ -158,3 +158,17 @@ def test_random_workload_looks_the_same_on_both_paths(monkeypatch, seed, count, 
     assert min(calls.values()) > 15
     for key, value in expected.items():
         assert seen[key] == value, key
+
+
+@pytest.mark.parametrize("at_follower", [False, True])
+def test_client_that_blocks_during_a_step_is_woken_by_the_next_write(at_follower):
+    rng, cluster = random.Random(0), Interleaved(3, ("default",), {"eager_commit": False}, is_fast=True)
+    leader = cluster.elect()
+    cluster.run(200)
+    node = leader % 3 + 1 if at_follower else leader
+    waiter, writer = cluster.connect(node), cluster.connect(node)
+    for client, command in ((writer, "SET k v"), (waiter, "BLPOP q 0"), (writer, "LPUSH q x")):
+        cluster.submit(node, {client: encode(command.split())})
+        while any(cluster.pending.values()):
+            cluster.deliver_one(rng)
+    assert cluster.received(node, waiter) == encode(("q", "x"))

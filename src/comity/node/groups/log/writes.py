@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
+from itertools import chain
 from operator import attrgetter
 
 import msgspec
@@ -38,6 +39,7 @@ MAX_EXPIRY_ENTRIES = 8
 
 _is_sent = attrgetter("sent")
 _size = attrgetter("size")
+_commands = attrgetter("commands")
 _trace_of = attrgetter("trace")
 
 
@@ -189,7 +191,7 @@ class WritePipeline:
             connection.mode = LOG
             connection.group_id = group_id
             connection.outstanding = 1
-            commands += request.commands
+        commands += chain.from_iterable(map(_commands, requests))
         builder.requests += requests
         builder.size = size
         self.waiting_commands += len(requests)
@@ -450,7 +452,7 @@ class WritePipeline:
         keys, so their number doubles while keys that have expired by the log's time remain.
         """
         machine = self.replica.machine
-        is_behind = (machine.next_expiry_ms() or 0) <= machine.stamp_ms
+        is_behind = (machine.next_expiry_ms() or 0) <= machine.stamp_ms and not self.replica.has_locks
         self._expiry_entries = min(2 * self._expiry_entries, MAX_EXPIRY_ENTRIES) if is_behind else 1
         for _ in range(self._expiry_entries):
             self._propose_batches([], [], [], now_ns)
