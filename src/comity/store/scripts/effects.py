@@ -6,7 +6,7 @@ writes. Each replica validates the versions and then applies all of the writes, 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -16,6 +16,7 @@ from comity.store.command import command
 from comity.store.commands.arguments import integer
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
+from comity.store.scripts.merged_appends import execute_merging_appends
 from comity.store.scripts.merged_pushes import MIN_MERGED_COMMANDS, has_pushes, merge_pushes
 
 Read = tuple[bytes, int, int]
@@ -67,13 +68,16 @@ def with_format_check(reads: list[Read], cluster_format: int) -> list[Read]:
     return [*reads, (reads[0][0] if reads else b"", 0, NEEDS_FORMAT_9)]  # A further key would be locked too.
 
 
-def is_current(ctx: CommandContext, read: Read, tried_ms: int) -> bool:
-    """Return whether a key is still as a speculative run at the log time `tried_ms` saw it."""
-    key, version, deleted = read
-    if deleted != ANY_DELETION:
-        return deleted == NEEDS_FORMAT_9 or ctx.unchanged(key, version, deleted)
-    cell = ctx.dirty.get(key) or ctx.load(key)
-    return cell[0] is None or 0 < cell[2] <= tried_ms
+def are_current(ctx: CommandContext, reads: Iterable[Read], tried_ms: int) -> bool:
+    """Return whether all keys are still as a speculative run at the log time `tried_ms` saw them."""
+    for key, version, deleted in reads:
+        if deleted == ANY_DELETION:
+            cell = ctx.dirty.get(key) or ctx.load(key)
+            if cell[0] is not None and not 0 < cell[2] <= tried_ms:
+                return False
+        elif deleted != NEEDS_FORMAT_9 and not ctx.unchanged(key, version, deleted):
+            return False
+    return True
 
 
 def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -89,7 +93,7 @@ def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
     ctx.prefetch([read[0] for read in reads])
     if ctx.format >= WITH_DATABASES:
         # A run that was ahead of the log's time may have seen keys expire too early.
-        current = run_ms <= ctx.now_ms and all(is_current(ctx, read, tried_ms) for read in reads)
+        current = run_ms <= ctx.now_ms and are_current(ctx, reads, tried_ms)
     else:
         current = all(ctx.unchanged(*read) for read in reads)
     if not current:
@@ -113,10 +117,12 @@ def execute_as_of(
     if ctx.format >= WITH_DATABASES:
         ctx.limits = limits.for_checked_writes()
     try:
-        merges = len(commands) >= MIN_MERGED_COMMANDS and not ctx.changes.enabled and has_pushes(commands)
-        for each in merge_pushes(commands) if merges else commands:
-            ctx.reply_budget = 1
-            ctx.execute(ctx, each)
+        if len(commands) >= MIN_MERGED_COMMANDS and not ctx.changes.enabled:
+            execute_merging_appends(ctx, merge_pushes(commands) if has_pushes(commands) else commands)
+        else:
+            for each in commands:
+                ctx.reply_budget = 1
+                ctx.execute(ctx, each)
     finally:
         ctx.limits, ctx.format, ctx.inside_effects = limits, entry_format, False
     ctx.generated_bytes, ctx.scanned_count, ctx.reply_budget = (

@@ -22,7 +22,7 @@ from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute_guarded, execute_nested
 from comity.store.layout import ABSENT, Cell
-from comity.store.scripts.effects import Read, ignoring_deletions, is_current
+from comity.store.scripts.effects import Read, are_current, ignoring_deletions
 from comity.store.types.streams.references import POLICIES
 from comity.store.values.node import Node
 from comity.store.values.rows import SHARED_EPOCH, Rows, ValueRows
@@ -136,8 +136,8 @@ class Overlay(CommandContext):
     def are_reads_current(self, keys: Iterable[bytes]) -> bool:
         """Return whether those of the keys that were read are unchanged in the underlying state."""
         below, reads = self.underlying, self.reads
-        return all(
-            is_current(below, ignoring_deletions(reads[key]), self.now_ms) for key in keys if key in reads
+        return are_current(
+            below, [ignoring_deletions(reads[key]) for key in keys if key in reads], self.now_ms
         )
 
     def _read_through(self, key: bytes) -> Cell:

@@ -1,0 +1,99 @@
+"""Merges the XADD commands on one stream, because job queues log an event for each step of each job.
+
+The commands need not be consecutive: a write that does not name the stream may overtake them. As with
+`merged_pushes`, merging is a local choice, and a replica reaches the same state without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from comity.store.context import CommandContext
+from comity.store.types.streams.entries import NODE_ENTRIES
+from comity.store.types.streams.state import MAX_ID_PART, metadata_of, pack
+from comity.store.values.value import STREAM, Value
+
+_SPELLINGS = frozenset({b"XADD", b"xadd"})
+_MAY_OVERTAKE = frozenset(
+    spelling
+    for name in (
+        b"DECR DEL EXPIRE HDEL HINCRBY HMSET HSET INCR INCRBY LMOVE LPOP LPUSH LREM PEXPIRE RPOP RPOPLPUSH "
+        b"RPUSH SADD SET SREM XADD ZADD ZPOPMIN ZREM"
+    ).split()
+    for spelling in (name, name.lower())
+)
+"""Common writes that access only the keys that they name."""
+_MAX_LENGTH_DIGITS = 9
+
+
+class _PendingEntries:
+    """The entries that are yet to be appended to a stream that the current log entry has already saved."""
+
+    __slots__ = ("_added", "_entries", "_length", "_value", "key")
+
+    def __init__(self, key: bytes, value: Value) -> None:
+        self.key = key
+        self._value = value
+        self._length = len(value.trees[0])
+        self._added = metadata_of(value).added
+        self._entries: list[list[bytes]] = []
+
+    def add(self, args: list[bytes]) -> bool:
+        """Accept an XADD on the stream if it is valid, generates its ID and trims nothing."""
+        if len(args) > 4 and len(args) % 2 and args[2] == b"*":
+            self._entries.append(args[3:])
+            return True
+        if len(args) < 8 or len(args) % 2 or (args[2], args[3], args[5]) != (b"MAXLEN", b"~", b"*"):
+            return False
+        text = args[4]
+        if not text.isdigit() or text.startswith(b"0") or len(text) > _MAX_LENGTH_DIGITS:
+            return False
+        growth_over_limit = len(self._entries) + 1 - int(text)
+        if self._length + growth_over_limit > (self._added + growth_over_limit) % NODE_ENTRIES:
+            return False  # A whole node is over the limit.
+        self._entries.append(args[6:])
+        return True
+
+    def append(self, now_ms: int) -> None:
+        """Append the accepted entries, with consecutive IDs."""
+        if count := len(self._entries):
+            last_id, deleted, added, *rest = metadata = metadata_of(self._value)
+            first = max(now_ms << 64, int.from_bytes(last_id) + 1)
+            ids = [number.to_bytes(16) for number in range(first, first + count)]
+            self._value.trees[0].append_all(ids, list(map(pack, self._entries)))
+            self._value.metadata = metadata._make((ids[-1], deleted, added + count, *rest))
+
+
+def _begin_merging(ctx: CommandContext, key: bytes) -> _PendingEntries | None:
+    """Return an empty list of entries for a stream to which XADD has just added one, if they may wait."""
+    value = ctx.value(key, STREAM)
+    # A stream takes a collection ID when it first splits, so until then its order among the writes matters.
+    if value is None or not value.rows.collection_id:
+        return None
+    is_nearly_exhausted = int.from_bytes(metadata_of(value)[0]) >> 64 == MAX_ID_PART
+    return None if is_nearly_exhausted else _PendingEntries(key, value)
+
+
+def execute_merging_appends(ctx: CommandContext, commands: Iterable[list[bytes]]) -> None:
+    """Execute writes whose replies nobody needs. The change feed must have no listeners.
+
+    A stream's first XADD is executed as usual, because a log entry charges a collection's memory at its first
+    write to it.
+    """
+    pending: _PendingEntries | None = None
+    execute = ctx.execute
+    for args in commands:
+        name = args[0] if args else b""
+        if pending is not None:
+            names_stream = pending.key in args
+            if names_stream and name in _SPELLINGS and args[1:2] == [pending.key] and pending.add(args):
+                continue
+            if names_stream or name not in _MAY_OVERTAKE:
+                pending.append(ctx.now_ms)
+                pending = None
+        ctx.reply_budget = 1
+        reply = execute(ctx, args)
+        if pending is None and name in _SPELLINGS and reply.startswith(b"$"):
+            pending = _begin_merging(ctx, args[1])
+    if pending is not None:
+        pending.append(ctx.now_ms)
