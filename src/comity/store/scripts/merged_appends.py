@@ -57,11 +57,11 @@ class _PendingEntries:
     def append(self, now_ms: int) -> None:
         """Append the accepted entries, with consecutive IDs."""
         if count := len(self._entries):
-            last_id, deleted, added, *rest = metadata = metadata_of(self._value)
-            first = max(now_ms << 64, int.from_bytes(last_id) + 1)
+            metadata = metadata_of(self._value)
+            first = max(now_ms << 64, int.from_bytes(metadata.last) + 1)
             ids = [number.to_bytes(16) for number in range(first, first + count)]
             self._value.trees[0].append_all(ids, list(map(pack, self._entries)))
-            self._value.metadata = metadata._make((ids[-1], deleted, added + count, *rest))
+            self._value.metadata = metadata._replace(last=ids[-1], added=metadata.added + count)
 
 
 def _begin_merging(ctx: CommandContext, key: bytes) -> _PendingEntries | None:
@@ -70,7 +70,7 @@ def _begin_merging(ctx: CommandContext, key: bytes) -> _PendingEntries | None:
     # A stream takes a collection ID when it first splits, so until then its order among the writes matters.
     if value is None or not value.rows.collection_id:
         return None
-    is_nearly_exhausted = int.from_bytes(metadata_of(value)[0]) >> 64 == MAX_ID_PART
+    is_nearly_exhausted = int.from_bytes(metadata_of(value).last) >> 64 == MAX_ID_PART
     return None if is_nearly_exhausted else _PendingEntries(key, value)
 
 
