@@ -230,6 +230,9 @@ class LogReplicaBase(LocalReplica):
     def transfer_leadership(self) -> None:
         """Transfer leadership to another voter, if this replica leads and the protocol elects its leader."""
 
+    def hasten_commit_notice(self) -> None:
+        """Tell the followers the commit index in this turn, if this replica leads and is delaying that."""
+
     @abc.abstractmethod
     def set_notifications(self, serves: bool) -> None:
         """Turn notifications about changed keys on (`serves` is true) or off. They are off while a migration

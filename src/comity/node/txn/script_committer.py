@@ -484,6 +484,9 @@ class ScriptCommitter(Commands):
             self._answer(items, [item.reply for item in items])
             if len(items) >= MIN_REPLIES_SENT_FIRST:
                 self._replying_epoch = self.context.admission_epoch
+                # The notice's timer cannot fire while the next batch runs. Followers would then apply this
+                # batch just when the leader waits for them to store the next one.
+                group.hasten_commit_notice()
             for words in conflict_set.publications:
                 self.publisher.publish(words)
         else:

@@ -343,6 +343,9 @@ class PrimaryBackupCore(LoggedCore):
             else self.loss_tracker.reject_reason(payload)
         )
 
+    def hasten_commit_notice(self, now_ns: int) -> None:
+        self.rounds.hasten_commit_notice(now_ns)
+
     def end_primary_turn(self, now_ns: int) -> None:
         """Start a heartbeat round for waiting reads if they need one, and send new entries and the commit
         index.

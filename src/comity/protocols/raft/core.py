@@ -350,6 +350,9 @@ class RaftCore(LoggedCore):
         self.followers.has_pending_sends = True
         return self.log.last
 
+    def hasten_commit_notice(self, now_ns: int) -> None:
+        self.rounds.hasten_commit_notice(now_ns)
+
     def end_leader_turn(self, now_ns: int) -> None:
         """Start a heartbeat round for waiting reads if they need one, and send new entries and the commit
         index.

@@ -52,6 +52,9 @@ class LoggedCore(Core):
         self.dropped: dict[str, int] = {}
         """Messages dropped, by reason."""
 
+    def hasten_commit_notice(self, now_ns: int) -> None:
+        """Have the next `take` send the commit index, if the protocol is delaying that notice."""
+
     @property
     @abc.abstractmethod
     def deadline_ns(self) -> int:  # type: ignore[override]

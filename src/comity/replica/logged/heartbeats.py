@@ -169,6 +169,12 @@ class HeartbeatRounds:
         if notified:
             self.send_commit(notified)
 
+    def hasten_commit_notice(self, now_ns: int) -> None:
+        """Make a delayed notice of the commit index due at the end of this turn."""
+        if self.commit_deadline_ns != NEVER:
+            self.commit_deadline_ns = now_ns
+            self.followers.has_pending_sends = True
+
     # -- reads
 
     def read(self, request: RequestId, at_once: bool) -> None:

@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from tests.support.memory_cluster import Cluster
+from tests.support.memory_cluster import Cluster, encode
 
 from comity.node.groups.log.lazy_apply import MAX_DELAY_NS, MAX_POSTPONED_BYTES
 from comity.node.runtime.config import MILLISECOND_NS
@@ -91,3 +91,16 @@ def test_write_at_follower_is_answered_at_once(cluster):
 def test_large_or_internal_entry_is_not_postponed(cluster, command):
     write(cluster, *command)
     assert not unapplied(cluster)
+
+
+@pytest.mark.parametrize(("count", "is_announced"), [(1, False), (20, True)])
+def test_commit_of_a_large_script_batch_is_announced_without_delay(cluster, count, is_announced):
+    leader, follower = (cluster.hosts[node] for node in (cluster.leader, cluster.follower))
+    client = cluster.connect(cluster.leader)
+    leader.client_input.on_data(
+        client, encode(("EVAL", "return redis.call('INCR', KEYS[1])", 1, "n")) * count
+    )
+    cluster.turn(cluster.leader)
+    cluster.run(1)
+    assert cluster.received(cluster.leader, client).endswith(b":%d\r\n" % count)
+    assert (follower.default.core.log.commit == leader.default.core.log.commit) is is_announced

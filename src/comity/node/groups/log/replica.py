@@ -44,6 +44,7 @@ from comity.replica import (
     View,
 )
 from comity.replica.logged import COMMAND, MEMBERS
+from comity.replica.logged.core import LoggedCore
 from comity.store.change_feed import UNWATCHED
 from comity.store.lock_checks import is_blocked
 from comity.store.scan import MAX_EXACT_COUNT
@@ -484,6 +485,11 @@ class LogReplica(LogReplicaBase):
         self.core_callbacks[request] = on_outcome
         self.core.administer(self.context.now_ns, request, operation)
         self.context.dirty_groups[self.key] = None
+
+    def hasten_commit_notice(self) -> None:
+        if self.is_leader and isinstance(self.core, LoggedCore):
+            self.core.hasten_commit_notice(self.context.now_ns)
+            self.context.dirty_groups[self.key] = None
 
     def transfer_leadership(self) -> None:
         if self.is_leader and self.can_transfer_leadership:
