@@ -106,9 +106,9 @@ class FastPath:
             replica = stable.replica
             assert fast_path.is_stable(stable.core), f"group {replica.name} is no longer stable"
             # Expiry times are whole milliseconds.
-            assert replica.scheduled_ns <= replica.deadline_ns() + 2 * MILLISECOND_NS, (
-                "a deadline is not scheduled"
-            )
+            assert (
+                replica.scheduled_ns <= max(replica.deadline_ns(), self.context.now_ns) + 2 * MILLISECOND_NS
+            ), "a deadline is not scheduled"
 
     def _find(self, number: int) -> StableReplica | None:
         """Return the replica of a group if it and the node are stable."""

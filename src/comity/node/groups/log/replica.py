@@ -58,7 +58,7 @@ LAG_THRESHOLD_BYTES = 16 << 10
 """A replica with more bytes than this of committed but unapplied entries counts as lagging."""
 UNDECIDED_CHECK_NS = 100 * MILLISECOND_NS
 """The interval between the leader's checks for undecided cross-shard transactions."""
-EXPIRY_INTERVAL_NS = 100 * MILLISECOND_NS
+EXPIRY_INTERVAL_NS = 10 * MILLISECOND_NS
 """The least time between an idle leader's entries that expire keys, unless reads wait or it has a backlog."""
 MAX_DEFERRED_TURNS = 2
 """The maximum number of consecutive turns in which applying is deferred."""
@@ -104,7 +104,7 @@ class LogReplica(LogReplicaBase):
         """Whether the keyspace allows followers without waiting clients to lag."""
         self._throttled = False
         """Whether the last `apply` was postponed to limit the rate at which a standby replica catches up."""
-        self._undecided_checked_ns = self._last_timer_ns = 0
+        self._undecided_checked_ns = self._expiry_timer_ns = 0
         self._logged_faults = 0
         """The state machine's count of exceptions in commands when the last one was logged."""
 
@@ -420,18 +420,20 @@ class LogReplica(LogReplicaBase):
         due = self.machine.next_expiry_ms()
         if due is None or self.writes.last_proposal_index > self.machine.applied:
             return NEVER
-        is_urgent = (due <= self.machine.stamp_ms or self.reads.awaiting_apply) and not self.has_locks
-        return max(
-            self.context.now_ns + max(due - self.context.wall_ms, 0) * MILLISECOND_NS,
-            self._last_timer_ns + (MILLISECOND_NS if is_urgent else EXPIRY_INTERVAL_NS),
-        )
+        if due > self.context.wall_ms:
+            return self.context.now_ns + (due - self.context.wall_ms) * MILLISECOND_NS
+        if self.has_locks:  # A locked key cannot be reclaimed until its transaction ends.
+            return self._expiry_timer_ns + UNDECIDED_CHECK_NS
+        is_urgent = due <= self.machine.stamp_ms or self.reads.awaiting_apply
+        return self._expiry_timer_ns + (MILLISECOND_NS if is_urgent else EXPIRY_INTERVAL_NS)
 
     def oldest_ns(self) -> int:
         return min(self.writes.oldest_ns(), self.reads.oldest_ns())
 
     def on_timer(self, now_ns: int) -> None:
         """Run the core's timer, look for undecided transactions, retry reads and time out requests."""
-        self._last_timer_ns = now_ns
+        if self.writes.expiry_due():
+            self._expiry_timer_ns = now_ns
         if self.core.deadline_ns <= now_ns:
             self.core.wake(now_ns)
         if now_ns >= self._undecided_checked_ns + UNDECIDED_CHECK_NS:

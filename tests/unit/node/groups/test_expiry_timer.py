@@ -1,4 +1,4 @@
-"""Many keys that expire together are reclaimed in few replication rounds."""
+"""An idle leader expires keys on time, and reclaims many of them in few replication rounds."""
 
 from tests.support.memory_cluster import Cluster
 
@@ -15,3 +15,12 @@ def test_mass_expiry_reclaims_more_than_one_entry_per_wal_write():
     cluster.run(100)
     assert machine.context.keys == 0
     assert 4 * (host.wal.frames_written - writes) < machine.applied - entries
+
+
+def test_follower_of_an_idle_keyspace_stops_returning_a_key_when_it_expires():
+    cluster = Cluster()
+    leader = cluster.elect()
+    for ttl_ms in range(20, 120, 17):
+        cluster.call(leader, ("SET", "k", "v", "PX", ttl_ms))
+        cluster.run(ttl_ms + 1)
+        assert cluster.call(leader % 3 + 1, ("GET", "k")) == b"$-1\r\n"
