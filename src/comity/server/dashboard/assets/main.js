@@ -3,30 +3,52 @@
 import { Charts } from "./charts.js";
 import { Rates, percentile } from "./figures.js";
 import { element, patchChildren } from "./page.js";
-import * as views from "./views.js";
+import { findProblems } from "./problems.js";
+
+/** The route table: [name in the URL, title of the tab, module]. The URL of a view is `#name` or `#name/argument`.
+ *
+ * A module exports `render(state)`, which returns its elements. It may also export `async load(state)`, which fetches
+ * further data, and runs after each poll and each change of the URL. Both get `state.argument`, and `state.redraw()`
+ * renders the page again. */
+const ROUTES = [
+  ["overview", "Overview", import("./overview.js")],
+  ["keyspaces", "Keyspaces", import("./keyspaces.js")],
+  ["commands", "Commands", import("./commands.js")],
+  ["traces", "Traces", import("./traces.js")],
+  ["events", "Events", import("./events.js")],
+];
+const views = new Map(await Promise.all(ROUTES.map(async ([name, , module]) => [name, await module])));
 
 const POLL_INTERVAL_MS = 1000;
 const MAX_EVENTS = 3000;
 const CHART_EVENTS = new Set(["peer lost", "quorum lost", "promise broken"]);
 
-const state = { trace: null, cluster: null, clusterRates: new Rates(), events: [], error: "", filter: { text: "", level: false } };
+const state = { cluster: null, clusterRates: new Rates(), events: [], error: "" };
 const $ = (id) => document.getElementById(id);
 const charts = new Charts($("charts"));
 let eventCursor = 0;
 
 // -- rendering
 
+/** Returns the name of the view in the URL, and the argument that follows it, still percent-encoded. */
+function currentRoute() {
+  const [name, ...rest] = location.hash.slice(1).split("/");
+  return views.has(name) ? { name, argument: rest.join("/") } : { name: "overview", argument: "" };
+}
+
+const viewState = () => ({ ...state, argument: currentRoute().argument, redraw: render, keyspaceActions });
+
+const loadView = async () => state.cluster && views.get(currentRoute().name).load?.(viewState());
+
 function render() {
-  const [requestedView, trace] = location.hash.slice(1).split("/");
-  const name = views[requestedView] ? requestedView : "overview";
-  if (state.trace?.name !== trace) state.trace = null;
+  const { name } = currentRoute();
   for (const link of document.querySelectorAll("nav a")) {
     if (link.hash === `#${name}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
   $("charts").hidden = name !== "overview";
   if (!state.cluster) return;
-  const problems = views.findProblems(state);
+  const problems = findProblems(state);
   const worst = problems.some(({ kind }) => kind === "bad") ? "bad" : problems.length ? "warn" : "";
   const size = state.cluster.nodes.length;
   $("state").className = worst;
@@ -34,32 +56,16 @@ function render() {
   const item = ({ kind, text, remedy }) =>
     element("li", {}, element("span", { class: kind }, text), remedy && element("div", { class: "faint" }, remedy));
   const list = problems.length > 0 && element("ul", { class: "problems" }, problems.map(item));
-  const body = element("div", {}, name === "events" && eventFilters(), list, views[name]({ ...state, keyspaceActions }));
+  const body = element("div", {}, views.get(name).render(viewState()));
+  // Elements are reused only within one view, and the problems come and go without moving the view's inputs.
+  if ($("view").dataset.name !== name) $("view").replaceChildren();
+  $("view").dataset.name = name;
+  patchChildren($("problems"), list);
   patchChildren($("view"), body);
   const { node, user, anybody: anonymous } = state.cluster;
   const readOnlyNotice = "Read-only: authentication is disabled.";
   const loginStatus = user ? `Logged in as ${user}.` : anonymous ? readOnlyNotice : "";
   patchChildren($("foot"), `Served by node ${node}. ${loginStatus}`);
-}
-
-function eventFilters() {
-  const change = (name, value) => {
-    state.filter[name] = value;
-    render();
-  };
-  const text = element("input", { type: "search", placeholder: "Search", "aria-label": "Search events" });
-  text.oninput = () => change("text", text.value);
-  const level = element("button", { type: "button", "aria-pressed": String(state.filter.level) }, "Warnings and errors only");
-  level.onclick = () => change("level", !state.filter.level);
-  return element("div", { class: "tools" }, text, level);
-}
-
-/** Fetches the spans of the selected trace. */
-async function fetchTrace() {
-  const [view, name] = location.hash.slice(1).split("/");
-  if (view !== "traces" || !name) return;
-  const response = await fetch(`${location.origin}/trace?id=${encodeURIComponent(name)}`);
-  if (response.ok) state.trace = { name, spans: await response.json() };
 }
 
 // -- user actions
@@ -142,7 +148,7 @@ async function poll() {
     const response = await fetch(`${location.origin}/cluster?since=${eventCursor}`, { signal: AbortSignal.timeout(10_000) });
     if (!response.ok) throw new Error((await response.json()).error);
     onClusterStatus(await response.json());
-    await fetchTrace();
+    await loadView();
     state.error = "";
   } catch (error) {
     state.error = `Cannot reach this node: ${error.message}`;
@@ -172,7 +178,8 @@ $("theme").onclick = () => {
 
 window.onhashchange = () => {
   render();
-  fetchTrace().then(render, () => {}); // The next poll reports an unreachable node.
+  loadView().then(render, () => {}); // The next poll reports an unreachable node.
 };
+document.querySelector("nav").append(...ROUTES.map(([name, title]) => element("a", { href: `#${name}` }, title)));
 render();
 poll();

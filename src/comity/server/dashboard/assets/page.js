@@ -73,6 +73,8 @@ export function table(columns, rows) {
   );
 }
 
+export const styledText = (kind, text) => element("span", { class: kind }, text);
+
 export const formatCount = (value) => Math.round(value).toLocaleString("en");
 
 export function formatMilliseconds(value) {

@@ -83,7 +83,17 @@ function diagram(spans) {
   );
 }
 
-export function traces({ cluster, trace }) {
+let loadedTrace = null;
+
+/** Fetches the spans of the selected trace. */
+export async function load({ argument: name }) {
+  if (!name) return;
+  const response = await fetch(`${location.origin}/trace?id=${encodeURIComponent(name)}`);
+  if (response.ok) loadedTrace = { name, spans: await response.json() };
+}
+
+export function render({ cluster, argument }) {
+  const trace = loadedTrace?.name === argument ? loadedTrace : null;
   const requests = cluster.nodes.flatMap(({ sight }) => sight?.requests ?? []).sort((a, b) => b.began_us - a.began_us);
   const link = ({ trace: id, name }) => element("a", { href: `#traces/${id}` }, element("code", {}, commandName(name)));
   const selected = trace && [

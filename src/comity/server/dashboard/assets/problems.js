@@ -1,0 +1,57 @@
+// Finds what needs an operator's attention in the cluster's status.
+
+import { formatBytes, formatDuration, shardName } from "./page.js";
+
+const CERTIFICATE_WARNING_S = 14 * 86400;
+const MAX_VERDICT_AGE_S = 3600;
+
+/** Returns true if the node that serves the dashboard considers this node down. */
+export function isUnreachable(cluster, { node, sight, age_ms: age }) {
+  const servingNode = cluster.nodes.find((item) => item.node === cluster.node);
+  if (servingNode?.sight?.uptime_s < 5) return false; // A node that has just started is not connected to its peers yet.
+  return !sight || age > 5000 || (node !== cluster.node && !servingNode?.sight?.linked.includes(node));
+}
+
+/** Alerts that the dashboard detects itself, sooner than the server does. */
+const LOCAL_ALERTS = new Set(["node-away", "node-not-ready", "disk-full-soon", "certificate-ends", "promise-broken"]);
+
+/** Returns the problems that need an operator's attention, as {kind, text, remedy}. */
+export function findProblems({ cluster, error }) {
+  if (error) return [{ kind: "bad", text: error }];
+  const results = [];
+  const add = (kind, rule, text) => results.push({ kind, text, remedy: cluster.remedies[rule] });
+  const now = cluster.at_ms / 1000;
+  for (const row of cluster.nodes) {
+    const { node, sight } = row;
+    if (isUnreachable(cluster, row)) add("bad", "node-away", `Node ${node} is unreachable.`);
+    else if (sight) {
+      const secondsLeft = sight.certificate_ends_s - now;
+      if (!sight.ready) add("bad", "node-not-ready", `Node ${node}: ${sight.health}.`);
+      if (sight.disk_bytes && sight.disk_free_bytes < sight.disk_bytes / 10)
+        add("warn", "disk-full-soon", `Node ${node} is low on disk space: ${formatBytes(sight.disk_free_bytes)} free.`);
+      if (sight.certificate_ends_s && secondsLeft < CERTIFICATE_WARNING_S)
+        add("warn", "certificate-ends", `The TLS certificate of node ${node} ${secondsLeft > 0 ? `expires in ${formatDuration(secondsLeft)}` : "has expired"}.`);
+    }
+  }
+  for (const { keyspace, level, holds, history } of latestVerdicts(cluster).values()) {
+    if (!holds) add("bad", "promise-broken", `Keyspace ${keyspace} is not ${level}. The history is in ${history}.`);
+  }
+  for (const { name, text, since_ms: since } of cluster.alerts) {
+    const [rule, ...subject] = name.split(" ");
+    if (!LOCAL_ALERTS.has(rule)) add("bad", rule, `${shardName(subject.join(" "))}: ${text} (active for ${formatDuration((cluster.at_ms - since) / 1000)}).`);
+  }
+  for (const { name, trouble } of cluster.keyspaces)
+    if (trouble) results.push({ kind: "warn", text: `Keyspace ${name}: ${trouble}` });
+  return results;
+}
+
+/** Returns each keyspace's newest verdict from `comity probe`, across all nodes. */
+export function latestVerdicts(cluster) {
+  const results = new Map();
+  for (const { sight } of cluster.nodes) {
+    for (const verdict of sight?.verdicts ?? []) {
+      if (cluster.at_ms / 1000 - verdict.at_s < MAX_VERDICT_AGE_S && !(results.get(verdict.keyspace)?.at_s > verdict.at_s)) results.set(verdict.keyspace, verdict);
+    }
+  }
+  return results;
+}
