@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from comity.ops.admin_http import ADMIN_SCHEME
+from comity.values.addresses import join_address
 
 RENAMED_OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     "explain": {"--node": "--url", "--level": "--consistency"},
@@ -66,7 +67,7 @@ def rewrite_arguments(command: str, words: Sequence[str]) -> list[str]:
 
 
 def _url_arguments(host: str, port: str) -> list[str]:
-    return ["--url", f"redis://{host or '127.0.0.1'}:{port or 7001}"] if host or port else []
+    return ["--url", f"redis://{join_address(host or '127.0.0.1', port or 7001)}"] if host or port else []
 
 
 def _is_file(word: str) -> bool:

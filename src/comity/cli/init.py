@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from comity.cli.errors import fail
+from comity.values.addresses import join_address
 
 
 def init(
@@ -37,11 +39,12 @@ def init(
     from comity.server.pki_dir import ADMIN, create_pki_directory
 
     try:
-        nodes = hosts_of(at or [f"{number}=localhost,127.0.0.1" for number in (1, 2, 3)])
+        nodes = hosts_of(at or [f"{number}=localhost,127.0.0.1,::1" for number in (1, 2, 3)])
         _, password = create_pki_directory(directory, cluster, nodes)
     except (SettingsError, ValueError) as error:
         fail("init", str(error), 2)
     first, hosts = next(iter(nodes.items()))
+    address = join_address(hosts[0], 6379)
     typer.echo(
         f"""created {directory}: a CA and certificates for nodes {", ".join(map(str, nodes))}
 
@@ -49,8 +52,8 @@ password of the user {ADMIN} (shown only once): {password}
 
 next steps:
   copy only {directory}/node-N to node N; keep {directory}/ca.key off the nodes
-  comity serve --node {first} --secrets {directory}/node-{first} --redis {hosts[0]}:6379 ...
-  export COMITY_CA={directory}/ca.crt COMITY_URL='rediss://{ADMIN}:{password}@{hosts[0]}:6379'
+  comity serve --node {first} --secrets {directory}/node-{first} --redis {shlex.quote(address)} ...
+  export COMITY_CA={directory}/ca.crt COMITY_URL='rediss://{ADMIN}:{password}@{address}'
   comity status
 """
     )

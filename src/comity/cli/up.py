@@ -15,6 +15,7 @@ from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE_EXIT_CODE, LocalCl
 from comity.ops.local.data_dir import DISK_KEY_FILE, LOG, current_node_id, node_directories, supervisor_pid
 from comity.ops.login import Login, use
 from comity.text_input import read_password
+from comity.values.addresses import bracketed
 
 if TYPE_CHECKING:
     from comity.server.config import ServerConfig
@@ -119,6 +120,7 @@ def up(
         shared += ["--config", config]
     if insecure:
         shared += ["--insecure"]
+    host = bracketed(host)
     if not sentinel_ports and _needs_free_replica_port(settings, host):
         shared += ["--replica-port", "-1"]
     numbers = _nodes_to_start(data, engine, nodes)
@@ -209,7 +211,7 @@ def _prepare_tls_secrets(data: Path, numbers: list[int], host: str) -> Path:
     from comity.server.errors import SettingsError
 
     path, members = data / "secrets", [current_node_id(data, place) for place in numbers]
-    hosts = list(dict.fromkeys([host, "localhost", "127.0.0.1"]))
+    hosts = list(dict.fromkeys([host.strip("[]"), "localhost", "127.0.0.1", "::1"]))
     try:
         if (path / tls.CA_CERTIFICATE_FILE).exists():
             kept = pki_dir.PkiDirectory(path)

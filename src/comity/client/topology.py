@@ -14,6 +14,7 @@ from redis.utils import str_if_bytes
 
 from comity.placement import WHOLE, Shards
 from comity.placement.balancers import BALANCERS
+from comity.values.addresses import WILDCARD_HOSTS, host_error, join_address
 from comity.values.urls import reject_bare_number
 
 DEFAULT_PORT = 6379
@@ -22,8 +23,6 @@ LATENCY_EWMA_WEIGHT = 0.1
 MAX_CONCURRENT_CONNECTS = 8
 """The limit on concurrent connection attempts to one node. After a failover, all threads connect at once."""
 LINEARIZABLE = "linearizable"
-# Listen addresses that a client cannot connect to.
-WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})  # noqa: S104
 UNKNOWN_SHARDS = Shards(WHOLE, (b"",), (0,))
 """The shard map assumed for a keyspace whose routes are not known: one shard with all keys."""
 
@@ -59,7 +58,7 @@ class Member:
     @property
     def name(self) -> str:
         """The node's address, as host:port."""
-        return f"{self.host}:{self.port}"
+        return join_address(self.host, self.port)
 
     @property
     def unavailable(self) -> bool:
@@ -251,4 +250,6 @@ def parse_address(node: str) -> tuple[str, int]:
         host, port = node, str(DEFAULT_PORT)
     if not port.isdigit():
         raise ValueError(f"invalid node address {node!r}; use host:port")
+    if advice := host_error(host):
+        raise ValueError(f"invalid node address {node!r}{advice}")
     return host.strip("[]"), int(port)

@@ -8,6 +8,7 @@ from typing import Any
 
 from comity.ops.login import current
 from comity.server.http_client import open_url
+from comity.values.addresses import with_brackets
 
 TIMEOUT_S = 20.0
 
@@ -30,7 +31,9 @@ def _open(address: str, path: str, body: bytes | None, timeout_s: float) -> Any:
     login = current()
     timeout_s = login.connection_options.get("socket_timeout", timeout_s)
     headers = {**login.for_http, **({"Content-Type": "application/json"} if body is not None else {})}
-    return open_url(f"http{'s' * login.secure}://{address}{path}", body, headers, timeout_s, login.context)
+    return open_url(
+        f"http{'s' * login.secure}://{with_brackets(address)}{path}", body, headers, timeout_s, login.context
+    )
 
 
 def post_json(address: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:

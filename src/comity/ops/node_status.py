@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from comity.ops.redis_connection import connect, explain_error, resolve_url, unreachable_message
+from comity.values.addresses import WILDCARD_HOSTS
 
 STATUS_TIMEOUT_S = 2.0
 MAX_CONCURRENT_QUERIES = 16
@@ -46,7 +47,7 @@ class NodeStatus:
         """The address at which to reach the node's admin port, or "" if it has none or did not respond."""
         admin = self.addresses[self.node]["admin"] if self.status is not None else ""
         host, colon, port = admin.rpartition(":")
-        if host in ("0.0.0.0", "[::]"):  # noqa: S104 - it listens everywhere, so also where Redis clients go
+        if colon and host.strip("[]") in WILDCARD_HOSTS:  # It also listens where Redis clients go.
             host = self.redis.rpartition(":")[0]
         return host + colon + port
 

@@ -42,6 +42,7 @@ from comity.server.tls import Tls
 from comity.store.command_table import find
 from comity.text_input import TOO_DEEP, UnreadableText, is_json_too_deep
 from comity.text_input.decoding import to_utf8
+from comity.values.addresses import join_address
 
 if TYPE_CHECKING:
     from comity.server.driver import AsyncioDriver
@@ -113,7 +114,7 @@ class AdminPort:
         if not self.driver.host.clients.rate_limiter.allows(request.remote):
             return error_response(403, "your address is not in the comity-allow list")
         rights, audit = await self._authenticate(request), self.driver.host.clients.audit
-        address = f"{request.remote}:admin"
+        address = join_address(request.remote, "admin")
         if rights is None:
             self.driver.enter(lambda: audit.record(LOGIN, b"", address, request.path, allowed=False))
             return error_response(401, "Authentication required (Basic or Bearer).")

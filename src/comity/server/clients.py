@@ -21,6 +21,7 @@ from comity.server.lingering_close import close_after_input
 from comity.server.listener import Listener, bind
 from comity.server.peer_client import keep_alive
 from comity.server.tls import Tls
+from comity.values.addresses import join_address
 
 HIGH_WATER_BYTES = 1 << 20
 LOW_WATER_BYTES = 256 << 10
@@ -244,7 +245,7 @@ class ClientPort:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             keep_alive(connection, KEEPALIVE_IDLE_S)
         address = client.transport.get_extra_info("peername")
-        name = f"{address[0]}:{address[1]}" if address else ""
+        name = join_address(address[0], address[1]) if address else ""
         user = self.tls.certificate_user(client.transport) if self.tls is not None else b""
         self.driver.deliver(
             self.driver.host.client_input.on_connect,

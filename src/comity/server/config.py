@@ -29,6 +29,7 @@ from comity.server.listener import split_address
 from comity.server.replacement import read_replacement
 from comity.server.tls import CLUSTER_KEY_FILE, USERS_FILE
 from comity.text_input import MAX_LIST_FILE_BYTES, read_utf8
+from comity.values.addresses import host_in
 from comity.values.fields import parse_field
 from comity.values.scalars import InvalidValueError, parse_boolean, parse_log_level
 
@@ -281,7 +282,7 @@ def read_users_file(path: str) -> dict[bytes, bytes]:
 
 def is_externally_reachable(address: str) -> bool:
     """Return True unless host:port is a loopback address."""
-    host = address.rpartition(":")[0].strip("[]")
+    host = host_in(address)
     try:
         return not ipaddress.ip_address(host.partition("%")[0]).is_loopback
     except ValueError:

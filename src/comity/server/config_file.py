@@ -9,6 +9,7 @@ from typing import Any
 from comity.server.errors import SettingsError
 from comity.text_input import MAX_SETTINGS_BYTES, TOO_DEEP, read_toml
 from comity.text_input.nesting import is_value_too_deep
+from comity.values.addresses import bracketed
 
 _DURABLE = "not needed, because every write is logged to disk"
 _MEMBERS = "the setting members"
@@ -91,8 +92,8 @@ def _redis_equivalents(text: str) -> list[str]:
         return []
     directives: dict[str, list[str]] = {}
     if listening := [name for name in ("bind", "port") if name in found]:
-        host = (found.pop("bind", "").split() or ["127.0.0.1"])[0].lstrip("-").replace("*", "0.0.0.0")  # noqa: S104
-        host = f"[{host}]" if ":" in host else host
+        host = (found.pop("bind", "").split() or ["127.0.0.1"])[0].lstrip("-")
+        host = bracketed({"*": "0.0.0.0", "::*": "::"}.get(host, host))  # noqa: S104
         directives[f'redis = "{host}:{found.pop("port", "6379")}"'] = listening
     for name, value in found.items():
         if name in _ADVICE_BY_REDIS_DIRECTIVE:

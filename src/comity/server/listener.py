@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from comity.server.errors import AddressError, StartError
+from comity.values.addresses import host_error
 from comity.values.urls import reject_bare_number
 
 BACKLOG = 1024
@@ -45,6 +46,8 @@ def split_address(address: str) -> tuple[str, int]:
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdigit() or not 0 < int(port) < 65536:
         raise ValueError(f"{address!r} is not host:port")
+    if advice := host_error(host):
+        raise ValueError(f"{address!r} is not host:port{advice}")
     return host.strip("[]"), int(port)
 
 
@@ -89,19 +92,27 @@ def allocate_descriptors(clients: int) -> FdBudget:
 
 
 def bind(address: str, what: str, option: str) -> list[socket.socket]:
-    """Listen on every IP address that host:port resolves to. Raises `AddressError`.
+    """Call `listen_on`, but raise `AddressError`, whose message names the port `what` and its flag."""
+    try:
+        return listen_on(address)
+    except OSError as error:
+        raise AddressError(
+            f"cannot listen on the {what} port {address}: {error.strerror or os.strerror(error.errno or 0)}",
+            f"stop the process that uses it, or choose another address with {option}",
+        ) from error
 
-    Port 0 picks a free port. `what` names the port and `option` its flag, for the error message.
+
+def listen_on(address: str) -> list[socket.socket]:
+    """Listen on every IP address that host:port resolves to. Port 0 picks a free port. Raises `OSError`.
+
+    `[::]` listens on IPv4 too. Each family gets its own socket, so that IPv4 clients do not appear as
+    `::ffff:a.b.c.d`, and so that the address also works on a machine without IPv6.
     """
     host, _, port = address.rpartition(":")
+    name = None if host.strip("[]") in ("", "::") else host.strip("[]")
     sockets: list[socket.socket] = []
     last_error: OSError | None = None
-    try:
-        found = socket.getaddrinfo(
-            host.strip("[]") or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )
-    except OSError as error:
-        found, last_error = [], error
+    found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     for family, kind, protocol, _, place in dict.fromkeys(found):
         listener = None
         try:
@@ -128,11 +139,7 @@ def bind(address: str, what: str, option: str) -> list[socket.socket]:
     for listener in sockets:
         listener.close()
     assert last_error is not None
-    reason = last_error.strerror or os.strerror(last_error.errno or 0)
-    raise AddressError(
-        f"cannot listen on the {what} port {address}: {reason}",
-        f"stop the process that uses it, or choose another address with {option}",
-    ) from last_error
+    raise last_error
 
 
 class Listener:

@@ -11,6 +11,7 @@ from difflib import get_close_matches
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
+from comity.values.addresses import host_error, join_address
 from comity.values.scalars import InvalidValueError, parse_boolean, parse_duration, parse_size
 
 REDIS_PORT = 6379
@@ -180,4 +181,6 @@ def _address(part: str) -> str:
         host, port = part, str(REDIS_PORT)
     if not host or not re.fullmatch("[0-9]{1,9}", port) or not 0 < int(port) < 65536:
         raise UrlError(f"it must be redis://HOST:PORT, and {part!r} is not HOST:PORT")
-    return f"{host}:{port}"
+    if advice := host_error(host):
+        raise UrlError(f"{part!r} is not HOST:PORT{advice}")
+    return join_address(host, port)

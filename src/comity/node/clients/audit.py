@@ -24,6 +24,7 @@ from comity.security.names import commands_named_by, name_of
 from comity.security.users import redact_rule
 from comity.store.command_table import find_subcommand, keys_of
 from comity.store.glob import matcher
+from comity.values.addresses import host_in
 
 START, LOGIN, DENIED, ADMINISTRATION = "start", "login", "denied", "administration"
 """Kinds of line: a node's start, a login attempt, a denied request and an administrative command."""
@@ -115,7 +116,7 @@ class AuditTrail:
         if second != self._denials_second:
             self._summarize_denials()
             self._denials_second = second
-        host = address.rpartition(":")[0]
+        host = host_in(address)
         self._denials[host] += 1
         return self._denials[host] <= MAX_DENIALS_PER_S
 

@@ -18,6 +18,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.dynamic_config import parse_networks
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
+from comity.values.addresses import host_in
 
 ADDRESS_NOT_ALLOWED = (
     b"-NOPERM connections from your address are not allowed: see the setting comity-allow\r\n"
@@ -69,7 +70,7 @@ class RateLimiter:
 
     def admit(self, address: str) -> bytes | None:
         """Count a new connection, and return an error if it must be rejected. Loopback clients are exempt."""
-        host = address.rpartition(":")[0]
+        host = host_in(address)
         self._connections_by_host[host] += 1
         found = _remote_address(host)
         if found is None:
@@ -89,7 +90,7 @@ class RateLimiter:
 
     def on_disconnect(self, address: str) -> None:
         """Stop counting a closed connection."""
-        host = address.rpartition(":")[0]
+        host = host_in(address)
         self._connections_by_host[host] -= 1
         if self._connections_by_host[host] <= 0:
             del self._connections_by_host[host]

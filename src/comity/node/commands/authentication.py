@@ -27,6 +27,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.security import passwords, tokens
 from comity.security.rights import Permissions
+from comity.values.addresses import host_in
 
 WRONG_PASSWORD = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
 LOCKED_OUT = b"-WRONGPASS too many wrong passwords for this user from your address: wait %d s\r\n"
@@ -67,7 +68,7 @@ class AuthResult(NamedTuple):
 
 def host_of(connection: Connection) -> str:
     """Return the client's address without the port."""
-    return connection.address.rpartition(":")[0]
+    return host_in(connection.address)
 
 
 @dataclass(eq=False)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from comity.node.clients.ids import is_issued_by
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.errors import CommandError
+from comity.values.addresses import host_in, with_brackets
 
 ClientFields = Mapping[str, object]
 """The fields of a connection's line in CLIENT LIST."""
@@ -115,10 +116,12 @@ def _negation(condition: Condition) -> Condition:
 
 def _condition(name: bytes, value: bytes) -> Condition:
     text = value.decode("latin-1")
+    if name in (b"ADDR", b"LADDR"):
+        return lambda fields: with_brackets(str(fields[TEXT_FIELDS[name]])) == with_brackets(text)
     if name in TEXT_FIELDS:
         return lambda fields: fields[TEXT_FIELDS[name]] == text
     if name == b"IP":
-        return lambda fields: str(fields["addr"]).rpartition(":")[0].strip("[]") == text
+        return lambda fields: host_in(str(fields["addr"])) == text
     if name == b"TYPE":
         if value.upper() not in SUBSCRIBED_BY_TYPE:
             raise CommandError(b"ERR Unknown client type '%b'" % value[:128])

@@ -22,6 +22,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.errors import CommandError
+from comity.values.addresses import join_address
 
 USUAL_MASTER_NAME = "mymaster"
 """Another name for `default`, unless a keyspace has this name."""
@@ -171,7 +172,7 @@ class SentinelCommands(Commands):
         host, port = address
         up = self.locator.is_up(node)
         fields: dict[str, object] = {
-            "name": name or f"{host}:{port}",
+            "name": name or join_address(host, port),
             "ip": host,
             "port": port,
             "runid": self.slots.redis_node_id(node).decode(),

@@ -11,6 +11,7 @@ from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.groups.peers import Peers
 from comity.store.commands.arguments import integer
 from comity.store.errors import CommandError
+from comity.values.addresses import host_in
 
 
 @dataclass(eq=False)
@@ -38,7 +39,7 @@ class ServerCommands(Commands):
         others = []
         for node, found in self.peers.addresses().items():
             if node != self.context.node:
-                host, _, port = found["redis"].rpartition(":")
+                host, port = host_in(found["redis"]), found["redis"].rpartition(":")[2]
                 others.append(
                     resp.array([resp.bulk(word) for word in (host.encode(), port.encode(), b"%d" % applied)])
                 )

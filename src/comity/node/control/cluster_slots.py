@@ -142,6 +142,7 @@ class SlotMap:
         ):
             return None
         address = self.addresses[nodes[0]]
+        # As in Redis, an IPv6 host has no brackets here: clients split at the last colon.
         return Denial(SLOT, b"", f"MOVED {slot} {address.host}:{address.port}")
 
     def _empty_reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Denial | None:

@@ -18,6 +18,7 @@ from comity.ops.local.preflight import bind_error, wait_for_unused_nodes
 from comity.ops.login import Login, current
 from comity.ops.processes import ServerProcess
 from comity.ops.redis_connection import DEFAULT_DATA_DIR, DEFAULT_NODES
+from comity.values.addresses import host_in, join_address
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0
@@ -102,7 +103,7 @@ class LocalCluster:
 
     def address(self, node: int, offset: int = 0) -> str:
         """Return a node's HOST:PORT. `offset` is one of those in `ports`."""
-        return f"{self.host}:{self.base_port + offset + node - 1}"
+        return join_address(self.host, self.base_port + offset + node - 1)
 
     def run(self, numbers: Sequence[int]) -> int:
         """Run the nodes until a stop is requested, or until all have exited and none will be restarted.
@@ -319,9 +320,9 @@ class LocalCluster:
     def _print_login(self, node: int) -> None:
         """Print how to connect to a node, and the address of its dashboard."""
         address, admin = self.address(node), self.address(node, 200)
-        host, _, port = address.rpartition(":")
+        host, port = host_in(address), address.rpartition(":")[2]
         if self.secrets is None:
-            print_status(f"connect with: redis-cli -h {host.strip('[]')} -p {port}")
+            print_status(f"connect with: redis-cli -h {host} -p {port}")
             print_status(f"dashboard: http://{admin}")
             if address != DEFAULT_NODES[0] and self.data.resolve() != DEFAULT_DATA_DIR.resolve():
                 print_status(f"for other comity commands: export COMITY_URL=redis://{address}")

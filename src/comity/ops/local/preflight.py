@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from comity.server.datadir import lock_holder
+from comity.server.listener import listen_on
+from comity.values.addresses import join_address
 
 SHUTDOWN_WAIT_S = 10.0
 """How long to wait for the nodes of a killed `comity up` to exit before starting without them."""
@@ -47,10 +48,9 @@ def _describe_running_nodes(users: dict[int, int]) -> str:
 
 def bind_error(host: str, port: int) -> str:
     """Try to bind a port. Return the error message, or "" if the port is free."""
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host.strip("[]"), port))
-        except OSError as error:
-            return error.strerror or str(error)
+    try:
+        for listener in listen_on(join_address(host, port)):
+            listener.close()
+    except OSError as error:
+        return error.strerror or str(error)
     return ""

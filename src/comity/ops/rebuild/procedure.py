@@ -27,6 +27,7 @@ from comity.server import pki_dir
 from comity.server.datadir import identity_of, initial_redis_addresses, lock_holder
 from comity.server.errors import StartError
 from comity.server.replacement import DAMAGED_DIR_PREFIX, REPLACEMENT_FILE, Replacement, read_replacement
+from comity.values.addresses import host_in
 
 ELECTION_TIMEOUT_S = 3.0
 """How long a rebuild waits at its start for the cluster to have a reachable leader."""
@@ -180,7 +181,7 @@ def _add_replacement(
     for warning in state.warnings():
         report(warning)
     if current().secure:
-        _issue_certificate(secrets, node, where["redis"].rpartition(":")[0], report)
+        _issue_certificate(secrets, node, host_in(where["redis"]), report)
     members = {each: at for each, at in leader.addresses.items() if each not in lineage} | {node: where}
     text = ",".join(f"{each}={at['peer']}/{at['redis']}" for each, at in members.items())
     successor = Replacement(place=place, node=node, replaces=lineage[-1], members=text, invitation=invitation)
@@ -194,7 +195,7 @@ def _issue_certificate(secrets: Path, node: int, host: str, report: Report) -> N
     Otherwise, tell the operator how to issue one.
     """
     if (secrets / pki_dir.CA_KEY_FILE).exists():
-        pki_dir.PkiDirectory(secrets).issue_node(node, [host, "localhost", "127.0.0.1"])
+        pki_dir.PkiDirectory(secrets).issue_node(node, [host, "localhost", "127.0.0.1", "::1"])
     else:
         report(
             f"the node needs a certificate: run `comity certs issue {node}={host}` on the machine with "

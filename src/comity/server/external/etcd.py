@@ -32,7 +32,7 @@ from comity.protocols.engine.contract import (
 )
 from comity.text_input import MAX_LIST_FILE_BYTES, read_utf8
 
-ADDRESS = r"(?:[\w.-]+|\[[0-9a-fA-F:]+\])(?::\d{1,5})?"
+ADDRESS = r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?"
 URL = re.compile(rf"etcd(s?)://(?:([\w.-]+)@)?({ADDRESS}(?:,{ADDRESS}){{0,8}})(?:/([\w./-]{{0,100}}))?")
 GRPC_CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", ANSWER_BYTES),
