@@ -84,6 +84,7 @@ from comity.node.runtime.process_info import ProcessInfo
 from comity.node.status.alert_manager import AlertManager
 from comity.node.status.cluster import ClusterStatus, Resources
 from comity.node.status.local import LocalStatus
+from comity.node.status.readiness import Readiness
 from comity.node.status.trace_collector import TraceCollector
 from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
@@ -285,6 +286,9 @@ class Components:
             self.reconciler,
         )
         self.health, self.status = local.health, local.status
+        self.readiness = Readiness(
+            context, config, self.router, peers, self.access, self.audit, self.reconciler
+        )
         self.backup = BackupCommands(*self._common_arguments, control, self.jobs, peers)
         self.exports = Exports(context, self.backup, hooks.export_launcher)
         self.cluster_status = ClusterStatus(

@@ -38,6 +38,7 @@ from comity.security.rights import Permissions
 from comity.server.dashboard.pages import pages
 from comity.server.http import HttpServer, Request, Response, error_response, json_response, text_response
 from comity.server.listener import split_address
+from comity.server.probes import answer_probe
 from comity.server.tls import Tls
 from comity.store.command_table import find
 from comity.text_input import TOO_DEEP, UnreadableText, is_json_too_deep
@@ -111,6 +112,8 @@ class AdminPort:
 
     async def respond(self, request: Request) -> Response:
         """Authenticate, authorize and dispatch one request."""
+        if probe_response := answer_probe(self.driver.host, request):
+            return probe_response
         if not self.driver.host.clients.rate_limiter.allows(request.remote):
             return error_response(403, "your address is not in the comity-allow list")
         rights, audit = await self._authenticate(request), self.driver.host.clients.audit

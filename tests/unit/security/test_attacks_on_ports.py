@@ -187,6 +187,14 @@ def test_admin_port_requires_password(node: TlsNode) -> None:
     assert b" 200 " in http_request(node, "GET /health", f"admin:{node.password}")
 
 
+def test_probes_need_no_password_and_reveal_nothing(node: TlsNode) -> None:
+    """A load balancer requests the probes without a user."""
+    for path in ("/livez", "/readyz", "/readyz?keyspace=default", "/readyz?keyspace=missing"):
+        response = http_request(node, f"GET {path}")
+        assert response.startswith(b"HTTP/1.1 200 ")
+        assert response.partition(b"\r\n\r\n")[2] in (b"", b"ok\n")  # The body may follow separately.
+
+
 def test_admin_port_enforces_permissions(node: TlsNode) -> None:
     """A read-only user requests a membership change."""
     with node.connect(node.node.redis_port) as connection:
