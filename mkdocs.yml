@@ -68,6 +68,7 @@ nav:
       - Scaling: operating/scaling.md
       - Replacing a node: operating/replacing-a-node.md
       - Rebuilding a node: operating/rebuilding-a-node.md
+      - Restoring a cluster: operating/restoring-a-cluster.md
       - Disaster recovery: operating/disaster-recovery.md
       - Rolling upgrades: operating/upgrades.md
       - Clocks: operating/clocks.md

@@ -58,6 +58,7 @@ def issue(
             ((node, hosts),) = hosts_of([who]).items()
             created = pki.issue_node(node, hosts, days)
             typer.echo(f"created {created}: copy it to node {node} and pass it as --secrets")
+            typer.echo(f"next, if the node is new: comity member add {node} PEER REDIS", err=True)
             return
     except ValueError as error:
         fail("certs", str(error).replace("--at ", ""), 2)

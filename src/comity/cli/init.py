@@ -55,6 +55,10 @@ next steps:
   comity serve --node {first} --secrets {directory}/node-{first} --redis {shlex.quote(address)} ...
   export COMITY_CA={directory}/ca.crt COMITY_URL='rediss://{ADMIN}:{password}@{address}'
   comity status
+
+to start from a backup, run this on node {first} before any node starts:
+  comity restore URL --config FILE
+  (if the backup has users, log in with their passwords, not with the one above)
 """
     )
 

@@ -10,12 +10,16 @@ import typer
 
 from comity.cli.errors import execute_or_exit, fail
 from comity.cli.options import AsJson, Keyspace, Url
+from comity.cli.value_options import duration_option
 from comity.observe.tables import format_table
 from comity.ops.admin_http import ask, post_json
 from comity.ops.login import current
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 
 ELECTION_WAIT_S = 3.0
+PROMOTE_RETRY_S = 0.25
+CATCHING_UP = "still catching up"
+"""The start of the leader's answer to the promotion of a learner that is behind or disconnected."""
 COLUMNS = ("node", "role", "health", "peer", "redis", "admin")
 ROLES = {"learners": "learner", "outgoing": "voter", "voters": "voter"}
 """The role to display for each node set of a membership. Outgoing nodes vote until a change completes."""
@@ -82,7 +86,15 @@ def _members(seen: list[NodeStatus]) -> list[dict[str, Any]]:
 
 @app.command()
 def add(
-    node: NodeNumber, peer: Peer, redis: Redis = "", url: Url = "", keyspace: Keyspace = "default"
+    node: NodeNumber,
+    peer: Peer,
+    redis: Redis = "",
+    url: Url = "",
+    keyspace: Keyspace = "default",
+    new_token: Annotated[
+        bool,
+        typer.Option("--new-token", help="Replace the join token of a learner that has not connected yet."),
+    ] = False,
 ) -> None:
     """Add a node as a learner (non-voting member).
 
@@ -95,13 +107,24 @@ def add(
     """
     leader = _leader(url, keyspace)
     known = leader.addresses.get(node)
+    is_awaited = (
+        current().secure
+        and node in _membership(leader, keyspace, "learners")
+        and not _is_linked(leader, node)
+    )
+    if new_token:
+        if known is None or not is_awaited:
+            fail("member", "--new-token is only for a learner of a TLS cluster that is not connected", 2)
+        token = execute_or_exit("member", url, "COMITY.TOKEN", "INVITE", str(node))
+        typer.echo(_start_hint(leader, node, known["peer"], known["redis"], token))
+        return
     if known is not None:
-        fail(
-            "member",
-            f"node {node} is already a member, at {known['peer']}; choose another ID for a new "
-            "node, or change its address with `comity member update`",
-            1,
+        advice = (
+            "start it with its join token, or repeat this command with --new-token if the token is lost"
+            if is_awaited
+            else "choose another ID for a new node, or change its address with `comity member update`"
         )
+        fail("member", f"node {node} is already a member, at {known['peer']}; {advice}", 1)
     invitation = (
         execute_or_exit("member", url, "COMITY.TOKEN", "INVITE", str(node)) if current().secure else ""
     )
@@ -115,17 +138,34 @@ def add(
         )
     if invitation:
         typer.echo(_start_hint(leader, node, peer, redis, invitation))
+    elif keyspace == "default":
+        typer.echo(_start_hint(leader, node, peer, redis, ""), err=True)
 
 
 def _start_hint(leader: NodeStatus, node: int, peer: str, redis: str, token: str) -> str:
-    """Return the `comity serve` commands that start a new member, with and without a settings file."""
-    members = ",".join(f"{each}={at['peer']}" for each, at in sorted(leader.addresses.items()))
+    """Return the commands that start a new member, with and without a settings file, and promote it."""
+    others = sorted((each, at["peer"]) for each, at in leader.addresses.items() if each != node)
+    members = ",".join(f"{each}={address}" for each, address in others)
     listen = f"--peer {peer}" + (f" --redis {redis}" if redis else "")
+    join, secrets = (f"--join-token {token}", " --secrets DIR") if token else ("--joining", "")
     return (
-        f"start it with: comity serve --node {node} --joining --join-token {token} --members {members} "
-        f"{listen} --data DIR --secrets DIR\n"
-        f"or, with those settings in a file: comity serve --config FILE --joining --join-token {token}"
+        f"next, start node {node} on its machine, with an empty data directory:\n"
+        f"  comity serve --config FILE {join}\n"
+        "or, without a configuration file:\n"
+        f"  comity serve --node {node} {join} --members {members} {listen} --data DIR{secrets}\n"
+        "then make it a voter:\n"
+        f"  comity member promote {node} --wait 10m"
     )
+
+
+def _membership(leader: NodeStatus, keyspace: str, kind: str) -> set[int]:
+    """Return the "voters" or the "learners" of a keyspace."""
+    return set((leader.keyspaces[keyspace].get("members") or {}).get(kind, ()))
+
+
+def _is_linked(leader: NodeStatus, node: int) -> bool:
+    """Return whether a node is the leader or has a peer connection from it."""
+    return node == leader.node or bool(leader.status and leader.status["links"].get(str(node)))
 
 
 @app.command("update")
@@ -147,18 +187,46 @@ def move(node: NodeNumber, peer: Peer, redis: Redis, url: Url = "", keyspace: Ke
 
 
 @app.command()
-def promote(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> None:
+def promote(
+    node: NodeNumber,
+    url: Url = "",
+    keyspace: Keyspace = "default",
+    wait: Annotated[
+        float, duration_option("Wait this long for the learner to start and catch up.", least=0)
+    ] = 0,
+) -> None:
     """Promote a learner that has caught up to a voter.
 
     \b
     Example:
-      comity member promote 4
+      comity member promote 4 --wait 10m
     """
-    _send_change(
-        _leader(url, keyspace),
-        {"action": "promote", "node": node, "keyspace": keyspace},
-        f"node {node} was promoted to a voter",
-    )
+    deadline, reported = time.monotonic() + wait, ""
+    while True:
+        leader = _leader(url, keyspace)
+        if node not in leader.addresses:
+            fail("member", f"node {node} is not a member; add it first with `comity member add`", 1)
+        status, error = _request_change(leader, {"action": "promote", "node": node, "keyspace": keyspace})
+        if not error.startswith(CATCHING_UP):
+            break
+        reason = (
+            f"node {node} is receiving the data"
+            if _is_linked(leader, node)
+            else f"node {node} is not connected; start it as `comity member add` printed, or read its log"
+        )
+        if time.monotonic() >= deadline:
+            fail("member", f"{error}; {reason}; then run `comity member promote {node} --wait 10m`", 1)
+        if reason != reported:
+            typer.echo(f"waiting: {(reported := reason)}", err=True)
+        time.sleep(PROMOTE_RETRY_S)
+    voters = _membership(leader, keyspace, "voters")
+    if error:
+        fail("member", error + ("; it is already a voter" if node in voters else ""), _exit_code(status))
+    typer.echo(f"node {node} was promoted to a voter")
+    if len(voters) + 1 < 3:
+        typer.echo("next, add a third node with `comity member add`: two voters survive no failure", err=True)
+    else:
+        typer.echo("next, check the cluster with `comity status`", err=True)
 
 
 @app.command()
@@ -169,11 +237,21 @@ def remove(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> N
     Example:
       comity member remove 2
     """
-    _send_change(
-        _leader(url, keyspace),
-        {"action": "remove", "node": node, "keyspace": keyspace},
-        f"node {node} was removed",
-    )
+    leader = _leader(url, keyspace)
+    voters = _membership(leader, keyspace, "voters")
+    down = sorted(each for each in voters - {node} if not _is_linked(leader, each))
+    if node in voters and down and 2 * len(down) >= len(voters) - 1:
+        fail(
+            "member",
+            f"without node {node}, the cluster would have no quorum, because node {down[0]} is down; nothing "
+            f"was changed; start node {down[0]}, or remove it first with `comity member remove {down[0]}`",
+            1,
+        )
+    _send_change(leader, {"action": "remove", "node": node, "keyspace": keyspace}, f"node {node} was removed")
+    if keyspace == "default":
+        if current().secure:
+            typer.echo(f"next, revoke its certificate: comity certs revoke 'node {node}'", err=True)
+        typer.echo("to replace it, add a node with a new ID: comity member add ID PEER REDIS", err=True)
 
 
 @app.command()
@@ -200,6 +278,18 @@ def transfer(
 
 def _send_change(leader: NodeStatus, body: dict[str, Any], success: str) -> None:
     """Send a membership change to the leader's admin port, and print `success` once it is done."""
+    status, error = _request_change(leader, body)
+    if error:
+        fail("member", error, _exit_code(status))
+    typer.echo(success)
+
+
+def _exit_code(http_status: int) -> int:
+    return 2 if http_status == 400 else 1
+
+
+def _request_change(leader: NodeStatus, body: dict[str, Any]) -> tuple[int, str]:
+    """Send a membership change to the leader. Return the HTTP status, and the error or ""."""
     if not leader.admin:
         fail(
             "member",
@@ -216,9 +306,7 @@ def _send_change(leader: NodeStatus, body: dict[str, Any], success: str) -> None
             1,
         )
     status, answer = post_json(leader.admin, "/members", body)
-    if status != 200:
-        fail("member", str(answer.get("error", answer)), 2 if status == 400 else 1)
-    typer.echo(success)
+    return status, "" if status == 200 else str(answer.get("error") or answer)
 
 
 def _leader(url: str, keyspace: str) -> NodeStatus:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -18,7 +19,11 @@ from comity.cli.backup_options import (
 )
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
+from comity.ops.backup.node_directory import other_members, own_member
 from comity.ops.backup.restore import RestoreRequest, restore_backup
+from comity.server.config import ServerConfig, load
+
+DEFAULT_CLUSTER = "comity"
 
 
 def restore(
@@ -43,7 +48,7 @@ def restore(
     ] = "",
     cluster: Annotated[
         str, typer.Option(help="Name of the new cluster. Start its nodes with the same --cluster.")
-    ] = "comity",
+    ] = DEFAULT_CLUSTER,
     partial: Annotated[
         bool,
         typer.Option(
@@ -64,6 +69,13 @@ def restore(
     as_database: Annotated[
         int | None, typer.Option(min=1, help="Restore into this database instead of --as. It must be empty.")
     ] = None,
+    config: Annotated[
+        str | None,
+        typer.Option(
+            help="Restore into the empty data directory of the node with this configuration file. "
+            "It becomes the first node of a new cluster."
+        ),
+    ] = None,
 ) -> None:
     """Restore a backup to a point in time, as a new cluster, keyspace or database.
 
@@ -71,19 +83,26 @@ def restore(
 
     \b
     Example:
+        comity restore file:///var/backups/comity --config /etc/comity.toml
         comity restore file:///var/backups/comity --at "2026-12-17 10:31:05" --data restored
         comity restore file:///var/backups/comity --keyspace orders --as orders_restored
         comity restore file:///var/backups/comity --database 1 --as-database 9
     """
     sources, targets = bool(keyspace) + (database is not None), bool(name) + (as_database is not None)
-    if (sources, targets) != ((1, 1) if data is None else (0, 0)):
+    if (sources, targets) != ((1, 1) if data is None and config is None else (0, 0)):
         fail(
             "restore",
-            "pass --data DIR for a new cluster, or --keyspace NAME --as NEW for one keyspace, "
-            "or --database N --as-database M for one database",
+            "pass --config FILE on the first node of a new cluster, or --data DIR for a new cluster on this "
+            "machine, or --keyspace NAME --as NEW for one keyspace, or --database N --as-database M for one "
+            "database",
             2,
         )
+    if config is not None and (data is not None or data_key or cluster != DEFAULT_CLUSTER):
+        fail("restore", "--config supplies --data, --data-key and --cluster; omit them", 2)
     with exit_on_backup_error("restore"):
+        node = load(config, {}) if config is not None else None
+        if node is not None:
+            data, data_key, cluster = Path(node.data), node.encryption_key, node.cluster
         request = RestoreRequest(
             backup_url=place,
             at=at,
@@ -98,6 +117,7 @@ def restore(
             url=url,
             database=database,
             new_database=as_database or 0,
+            node=node,
         )
         image, point, keys, notes = restore_backup(request, progress_bar)
     if as_json:
@@ -111,21 +131,38 @@ def restore(
         typer.echo(f"  {label}: {count:,} keys")
     for note in notes:
         typer.echo(note)
-    if data is not None:
+    if node is not None:
+        typer.echo(_next_steps(node, config or ""))
+    elif data is not None:
         typer.echo(_start_hint(data, cluster, data_key, has_users=bool(image.catalogue.users)))
 
 
-def _start_hint(data: Path, cluster: str, data_key: str, *, has_users: bool) -> str:
-    """Return the command that starts a restored cluster, and the option that it needs for TLS."""
-    if data_key or cluster != "comity":
-        encryption = f" --encryption-key {data_key}" if data_key else ""
-        command = f"comity serve --cluster {cluster} --data {data / 'node-1'}{encryption}"
-        tls = (
-            "add --secrets DIR, where DIR is node 1's directory from `comity init`, and first copy "
-            f"{data / 'node-1' / 'cluster.key'} into DIR"
-        )
-    else:
-        command, tls = f"comity up --nodes 1 --data {data}", "add --secure"
-    return f"start it: {command}" + (
-        f"\nthe backed-up cluster had users; for TLS, {tls}" if has_users else ""
+def _next_steps(node: ServerConfig, config: str) -> str:
+    """Return the commands that start the restored node and add the other configured members."""
+    adds = [f"  comity member add {each.node} {each.peer} {each.redis}" for each in other_members(node)]
+    address = own_member(node).redis or node.redis
+    url = f"rediss://admin:PASSWORD@{address}" if node.secrets else f"redis://{address}"
+    return "\n".join(
+        [
+            "next, start this node, and no other:",
+            f"  comity serve --config {shlex.quote(config)}",
+            f"then add the other nodes, one at a time, with COMITY_URL={url}:",
+            *(adds or ["  comity member add ID PEER_ADDRESS REDIS_ADDRESS"]),
+        ]
     )
+
+
+def _start_hint(data: Path, cluster: str, data_key: str, *, has_users: bool) -> str:
+    """Return the command that starts a restored cluster on this machine, and the option for TLS."""
+    if data_key or cluster != DEFAULT_CLUSTER:
+        words = ["serve", "--cluster", cluster, "--data", str(data / "node-1")]
+        words += ["--encryption-key", data_key] if data_key else []
+        tls = "add --secrets DIR, where DIR is node 1's directory from `comity init`"
+    else:
+        words, tls = ["up", "--nodes", "1", "--data", str(data)], "add --secure"
+    lines = [
+        f"start it: comity {shlex.join(words)}",
+        *([f"the backed-up cluster had users; for TLS, {tls}"] if has_users else []),
+        "for a cluster on several machines, restore on its first node with --config FILE instead of --data",
+    ]
+    return "\n".join(lines)

@@ -7,6 +7,7 @@ import time
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from msgspec.structs import replace
 
 from comity.cli.options import (
     ENGINE,
@@ -77,7 +78,7 @@ def serve(
     invitation: Annotated[
         str | None,
         typer.Option(
-            "--join-token", help="The join token that `comity member add` printed. Use with --joining."
+            "--join-token", help="The join token that `comity member add` printed. Implies --joining."
         ),
     ] = None,
     encryption_key: Annotated[
@@ -200,6 +201,9 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gat
     from comity.server.node import serve as run
 
     settings = load(config, flags).for_replacement()
+    if settings.invitation:
+        # A directory that has started before keeps the membership that it recorded then.
+        settings = replace(settings, joining=True)
     log = EventLog(settings.log_level, settings.log_format)
     log.bind(node=settings.node)
 

@@ -76,6 +76,10 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether the listener sent the hello whose nonce is in `Hello.asks`."""
     formats: Formats = UNANNOUNCED_FORMATS
     """The cluster formats that the listener can read."""
+    key_id: str = ""
+    """Identifies the listener's cluster key, if the cluster generated that key and requires TLS. Earlier
+    releases omit and ignore this field. See `comity.server.joining`.
+    """
 
 
 class _HelloPrefix(msgspec.Struct, frozen=True, array_like=True):

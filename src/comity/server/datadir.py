@@ -35,6 +35,8 @@ FORMAT = 1
 """The version of the data directory's layout, which its identity file records."""
 _IDENTITY = "identity.json"
 _LOCK = "lock"
+SCRATCH_PREFIX = ".comity-scratch-"
+"""The prefix of the temporary directory in which a restore or recovery builds a node's files."""
 _SEGMENT_SUFFIX = ".wal"
 _SEGMENT_DIGITS = 20
 FLUSH_DISK_DIVISOR = 64
@@ -294,8 +296,15 @@ class DataDirectory:
             shown = ", ".join(strange[:3]) + (", ..." if len(strange) > 3 else "")
             raise DataDirectoryError(
                 f"{self.path} is not a comity data directory: it holds {shown} and no {_IDENTITY}",
-                "choose an empty or new directory with --data",
+                self._advice_for_other_files(strange),
             )
+
+    def _advice_for_other_files(self, names: list[str]) -> str:
+        if any(name.startswith(SCRATCH_PREFIX) for name in names):
+            return "a restore into it is running or was interrupted; wait for it, or run it again"
+        if nodes := [name for name in names if identity_of(os.path.join(self.path, name))]:
+            return f"a node's data is one level down: pass --data {os.path.join(self.path, nodes[0])}"
+        return "choose an empty or new directory with --data; to use a backup, run `comity restore`"
 
     def _lock(self) -> None:
         path = os.path.join(self.path, _LOCK)

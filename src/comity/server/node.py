@@ -24,7 +24,6 @@ from comity.server.audit import AuditLog
 from comity.server.ballast import BallastFile
 from comity.server.bootstrap_wait import hold_until_members_are_known
 from comity.server.certificates import NODE, Identity
-from comity.server.cluster_key import ClusterKeyFile
 from comity.server.config import ANY_PORT, ServerConfig
 from comity.server.datadir import Bootstrap, DataDirectory, read_bootstrap
 from comity.server.driver import AsyncioDriver
@@ -32,6 +31,7 @@ from comity.server.encryption import DataKeys, is_encrypted, load_master_key
 from comity.server.errors import CorruptDataError, DataDirectoryError, SettingsError, StartError
 from comity.server.export_processes import ExportProcesses
 from comity.server.headroom import Headroom
+from comity.server.joining import choose_cluster_key, remember_choice
 from comity.server.listener import MAX_OPEN_TABLE_FILES, allocate_descriptors, bind
 from comity.server.memory import keep_freed_memory, tune_gc
 from comity.server.notifier import AlertNotifier
@@ -107,10 +107,11 @@ class Node:
             # Check the key before creating a directory that would need it.
             load_master_key(settings.encryption_key)
         self._exports = ExportProcesses(settings.export_dir, self._deliver)
-        secret = ClusterKeyFile(settings.cluster_key_path())
+        secret = await choose_cluster_key(settings, self._tls)
         files, journal = self._recover(config, settings.bootstrap(), settings.reserve_bytes if listen else 0)
         if self._directory is not None:
             secret.use_directory(self._directory.path)
+            remember_choice(settings, secret)
             config = msgspec.structs.replace(
                 config, directory=self._directory.name, bounds=self._directory.fit_limits(config.bounds)
             )

@@ -9,6 +9,7 @@ import msgspec
 from comity.formats.errors import FrameError
 from comity.formats.handshake import Hello
 from comity.formats.versions import Formats
+from comity.node.control.join_tokens import key_id
 from comity.server.cluster_key import ClusterKeyFile
 from comity.server.host_loop import HostLoop
 from comity.server.tls import Tls
@@ -50,6 +51,13 @@ class PeerAuthenticator:
         """The number of frames dropped because the peer's connection was down or full."""
         self._rejections: dict[int, str] = {}
         """The reason for each peer's last rejection of this node, until it accepts a connection."""
+
+    @property
+    def announced_key_id(self) -> str:
+        """The value of `Challenge.key_id`. A key from the settings may be guessable, so it has none."""
+        secret = self.cluster_key
+        is_private = self.tls is not None and not self.tls.optional
+        return key_id(secret.text) if is_private and secret.text and not secret.is_from_settings else ""
 
     def hello(self, nonce: bytes = b"", asks: bytes = b"") -> Hello:
         """Return the first handshake message of an outgoing connection.

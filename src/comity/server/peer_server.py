@@ -135,6 +135,7 @@ class Inbound(asyncio.Protocol):
                 keyed=bool(auth.cluster_key.text),
                 sent=port.has_sent_hello(hello.asks, hello.node),
                 formats=port.driver.host.config.formats,
+                key_id=auth.announced_key_id,
             )
             self.transport.write(encode_challenge(self._challenge))
             return
@@ -149,7 +150,8 @@ class Inbound(asyncio.Protocol):
             raise FrameError(
                 f"node {hello.node} has a different cluster key than node {auth.node}; copy "
                 "cluster.key from a member's data directory, or start both with the same "
-                "--cluster-key-file"
+                "--cluster-key-file. After a restore or recovery, empty the old node's directory and use "
+                "`comity member add` instead"
             )
         auth.authenticated[hello.node] = hello.directory
         self._accept(hello, encode_proof(prove(auth.cluster_key.key, LISTENER, hello, challenge)))

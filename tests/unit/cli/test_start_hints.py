@@ -13,8 +13,8 @@ from comity.ops.node_status import NodeStatus
 def test_member_add_hint_lists_the_members_and_mentions_the_settings_file() -> None:
     addresses = {str(node): {"redis": f"h{node}:1", "peer": f"h{node}:2"} for node in (1, 2)}
     hint = member._start_hint(NodeStatus(1, "h1:1", {"addresses": addresses}), 4, "h4:2", "h4:1", "T")
-    assert "--node 4 --joining --join-token T --members 1=h1:2,2=h2:2 --peer h4:2 --redis h4:1" in hint
-    assert "--config FILE --joining --join-token T" in hint
+    assert "--node 4 --join-token T --members 1=h1:2,2=h2:2 --peer h4:2 --redis h4:1" in hint
+    assert "--config FILE --join-token T" in hint
 
 
 @pytest.mark.parametrize(("cluster", "option"), [("comity", "--secure"), ("prod", "--secrets DIR")])

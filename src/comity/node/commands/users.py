@@ -15,7 +15,7 @@ from comity.node.auth.acl_log import Entry
 from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import Authenticator
 from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.control.join_tokens import hash_token
+from comity.node.control.join_tokens import hash_token, new_token
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.security import tokens, users
 from comity.security.rights import COMMAND, DATABASE, Denial
@@ -309,10 +309,9 @@ class UserCommands(Commands):
         return self._change_tokens(connection, edit, lambda catalogue: number in catalogue.revoked, resp.OK)
 
     def _issue_join_token(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        node, join_token = (
-            integer_at_least(args[2], b"ERR invalid node ID", minimum=1),
-            self.context.random_bytes(16).hex(),
-        )
+        node = integer_at_least(args[2], b"ERR invalid node ID", minimum=1)
+        generated_key = self.updates.control.catalogue.cluster_key if self.context.uses_generated_key else ""
+        join_token = new_token(self.context.random_bytes(16), generated_key)
         kept = hash_token(join_token)
 
         def edit(catalogue: Catalogue) -> Catalogue:

@@ -13,6 +13,7 @@ from hashlib import sha256
 from comity.keyspaces.catalogue import Catalogue, with_join_tokens
 from comity.node.control.metadata_group import MetadataGroup
 
+KEY_ID_DIGITS = 12
 JOINED_PREFIX = "="
 """The prefix that marks a stored value as a joined node's data directory name, and not a token hash."""
 
@@ -20,6 +21,22 @@ JOINED_PREFIX = "="
 def hash_token(token: str) -> str:
     """Return the SHA-256 hash that the catalogue stores in place of a join token."""
     return sha256(token.encode()).hexdigest()
+
+
+def key_id(cluster_key: str) -> str:
+    """Return a short, one-way identifier of a cluster key."""
+    return sha256(b"comity key id " + cluster_key.encode()).hexdigest()[:KEY_ID_DIGITS]
+
+
+def new_token(random: bytes, generated_key: str) -> str:
+    """Return a join token. If the cluster generated its own key, the token ends with that key's ID."""
+    return f"{random.hex()}.{key_id(generated_key)}" if generated_key else random.hex()
+
+
+def key_id_in(token: str) -> str:
+    """Return the key ID in a join token, or "" if it has no complete one."""
+    found = token.partition(".")[2]
+    return found if len(found) == KEY_ID_DIGITS else ""
 
 
 @dataclass(eq=False)
@@ -48,8 +65,8 @@ class JoinTokens:
         if not hmac.compare_digest(stored, hash_token(token)):
             problem = "presented the wrong join token" if token else "presented no join token"
             return (
-                f"node {node} {problem}: start it with --join-token; COMITY.TOKEN INVITE {node} "
-                "creates a new token"
+                f"node {node} {problem}: start it with --join-token; `comity member add --new-token` or "
+                f"COMITY.TOKEN INVITE {node} creates a new token"
             )
         self._consume_token(node, directory)
         return ""

@@ -173,6 +173,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
             raise ConfigError(f"duplicate node ID in members: {sorted(nodes)}")
         if not self.joining and self.node not in nodes:
             raise ConfigError(
-                f"node {self.node} is not among the members {sorted(nodes)}; add it to --members, or "
-                "start it with --joining"
+                f"node {self.node} is not among the members {sorted(nodes)}; to join their cluster, run "
+                "`comity member add` and start it with --joining or the --join-token that it prints; for a "
+                "new cluster, add it to --members"
             )

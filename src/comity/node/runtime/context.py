@@ -36,6 +36,8 @@ class NodeContext:
         self.node = config.node
         self.incarnation = incarnation
         """The number of times this node has started, including this start."""
+        self.uses_generated_key = bool(config.cluster_key)
+        """Whether this node uses the cluster key in the catalogue, and not one from its settings."""
         self.bounds = config.bounds
         self.format = format_version
         """The format version that this node writes, see `comity.formats.versions`."""

@@ -20,6 +20,7 @@ from comity.node.clients.audit import ADMINISTRATION
 from comity.ops.local.data_dir import DISK_KEY_FILE
 from comity.replica import NEVER
 from comity.security.chain import Line
+from comity.server.datadir import SCRATCH_PREFIX
 from comity.server.encryption import load_master_key
 from comity.store.engines import Engine
 from comity.store.engines.encrypted import EncryptedEngine
@@ -88,7 +89,7 @@ def scratch_storage(
 
     sizes = (memory_bytes, memory_bytes) if memory_bytes else ()
     with (
-        tempfile.TemporaryDirectory(prefix=".comity-scratch-", dir=within) as path,
+        tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=within) as path,
         closing(RocksEngine(os.path.join(path, "image"), *sizes)) as engine,
     ):
         yield Path(path), EncryptedEngine(engine, ephemeral_cipher()) if encrypted else engine

@@ -19,6 +19,7 @@ from comity.backup.restore_online import source_keyspaces
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DEFAULT
+from comity.ops.backup import node_directory
 from comity.ops.backup.common import (
     ProgressBar,
     archive_at,
@@ -45,6 +46,8 @@ class RestoreRequest:
     source by its number instead, and `new_database` the destination. `at` is the time to
     restore to. `partial` accepts an incomplete recovery point, and `engines` takes over the keyspaces that
     are stored in external backends.
+
+    With `node`, `data` is that node's own data directory. Otherwise the files go to `data`/node-1.
     """
 
     backup_url: str
@@ -60,6 +63,7 @@ class RestoreRequest:
     url: str
     database: int | None = None
     new_database: int = 0
+    node: ServerConfig | None = None
 
 
 class RestoreResult(NamedTuple):
@@ -85,6 +89,9 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     point = read_restore_point(archive, segment)
     if data is None:
         target.check_empty()
+    elif request.node is not None:
+        node_directory.check_destination(request.node)
+        data.mkdir(0o750, parents=True, exist_ok=True)
     elif (data / "identity.json").exists() or any(each.is_dir() for each in data.glob("node-*")):
         raise BackupError(f"{data} already contains node data; choose a new directory with --data")
     else:
@@ -106,15 +113,31 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
             keys, target_notes = target.restore(image, keyspace, bar)
             notes += target_notes + _named_keyspace_notes(image, request)
         else:
-            settings = ServerConfig(data=str(path / "node"), cluster=request.cluster, encryption_key=data_key)
+            settings = _new_node_settings(request, path / "node", data_key)
             record = audit_records(
                 [f"restored from {archive.url} as of {format_time(segment.at_ms)}", *notes]
             )
             with bar("restoring") as advance:
                 keys = bootstrap_cluster(image, settings, record, advance)
-            (path / "node").rename(data / "node-1")
+            if request.node is not None:
+                node_directory.install(path / "node", data)
+            else:
+                (path / "node").rename(data / "node-1")
             sync_directory(data)
     return RestoreResult(image, point, keys, notes)
+
+
+def _new_node_settings(request: RestoreRequest, staged: Path, data_key: str) -> ServerConfig:
+    """Return the settings of the new cluster's only member, with its files in `staged`."""
+    own = node_directory.own_member(request.node or ServerConfig())
+    return ServerConfig(
+        data=str(staged),
+        cluster=request.cluster,
+        encryption_key=data_key,
+        node=own.node,
+        peer=own.peer,
+        redis=own.redis,
+    )
 
 
 def _source_keyspace(image: Image, request: RestoreRequest) -> str:
@@ -165,10 +188,14 @@ def _cluster_notes(image: Image, request: RestoreRequest, *, encrypted: bool) ->
     notes = [f"{name} is in {backend}: {outcome}" for name, backend in image.external_keyspaces.items()]
     if image.catalogue.users:
         notes.append("users have the passwords that they had at the recovery point")
+    elif request.node is not None and request.node.secrets:
+        notes.append("the backup has no users, so the cluster starts with the admin user of `comity init`")
+    if request.node is not None and request.node.key_file:
+        notes.append(f"put a new key in {request.node.key_file} on every node, or the old nodes can connect")
     if request.encryption_key and not encrypted:
+        how = "--data-key" if request.node is None else "encryption_key in the configuration file"
         notes.append(
-            f"the backup is encrypted, but {request.data} is NOT; to encrypt it, restore again with "
-            "--data-key"
+            f"the backup is encrypted, but {request.data} is NOT; to encrypt it, restore again with {how}"
         )
     return notes
 

@@ -1,0 +1,133 @@
+"""The runbooks' own commands on real processes, together with the wrong steps that their pages list."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import redis
+from tests.support.runbooks import ADMINISTRATION, Site, blocks, commands
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.soak
+
+KEYS = {f"{prefix}:{n}": b"confidential-%d" % n for prefix in ("orders", "carts", "plain") for n in range(20)}
+SERVE = "comity serve --config /etc/comity.toml"
+RESTORE = "comity restore file:///var/backups/comity --config /etc/comity.toml"
+BACKUP_KEY = "--encryption-key file:backup.key"
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    site = Site(tmp_path)
+    try:
+        site.deploy()
+        with site.client(1) as client:
+            client.execute_command("KEYSPACE CREATE orders REPLICATION raft SHARDS 2")
+            client.execute_command("KEYSPACE CREATE carts REPLICATION quorum")
+            client.execute_command("ACL SETUSER shop on >secret ~orders:* +@all")
+            for key, value in KEYS.items():
+                client.set(key, value)
+        yield site
+    finally:
+        site.kill(*site.servers)
+
+
+def assert_survives_loss_of_node_1(site: Site, survivor: int) -> None:
+    def is_replicated() -> bool:
+        with site.client(survivor) as client:
+            groups = json.loads(client.execute_command("COMITY.STATUS"))["groups"]
+        memberships = [each["members"] for each in groups.values() if each.get("members")]
+        return len(groups) == 4 and all(
+            len(each["voters"]) == 3 and survivor in each["voters"] and not each["outgoing"]
+            for each in memberships
+        )
+
+    def values() -> dict[str, object]:
+        with suppress(redis.ResponseError), site.client(survivor) as client:
+            return {key: client.get(key) for key in KEYS}
+        return {}
+
+    until("every shard has three replicas", is_replicated)
+    site.kill(1)
+    assert until("the survivors serve", values) == KEYS
+    with site.client(survivor, "shop", "secret") as client:
+        assert client.set("orders:new", "1")
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            client.get("plain:1")
+    for file in (site.root(survivor) / "var/lib/comity").rglob("*"):
+        with suppress(FileNotFoundError, IsADirectoryError):
+            assert file.name == "reserve" or b"confidential" not in file.read_bytes()
+
+
+def back_up_to_nodes_1_and_2(site: Site) -> None:
+    site.run(ADMINISTRATION, "openssl rand -hex 32 > backup.key")
+    site.run(ADMINISTRATION, f"comity backup start file:///var/backups/comity {BACKUP_KEY} --spool spool")
+    site.run(ADMINISTRATION, "comity backup stop")
+    for node in (1, 2):
+        shutil.copytree(site.root(ADMINISTRATION) / "var/backups", site.root(node) / "var/backups")
+        shutil.copy(site.root(ADMINISTRATION) / "backup.key", site.root(node))
+
+
+def move_data_aside(site: Site, node: int) -> None:
+    site.run(node, "mkdir old && mv /var/lib/comity/* old")
+
+
+@pytest.mark.parametrize("secrets", ["kept", "lost"])
+def test_restore_runbook_yields_three_secure_nodes(site: Site, secrets: str) -> None:
+    back_up_to_nodes_1_and_2(site)
+    assert "stop that node" in site.run(1, f"{RESTORE} {BACKUP_KEY}", fails=True)
+    site.kill(1, 3)
+    assert "move its contents aside" in site.run(1, f"{RESTORE} {BACKUP_KEY}", fails=True)
+    move_data_aside(site, 1)
+    assert "node 2 is running" in site.run(1, f"{RESTORE} {BACKUP_KEY}", fails=True)
+    site.kill(2)
+    move_data_aside(site, 2)
+    assert "--encryption-key" in site.run(1, RESTORE, fails=True)
+    if secrets == "lost":
+        password = site.placeholders["ADMIN_PASSWORD"]
+        shutil.rmtree(site.root(ADMINISTRATION) / "comity-secrets")
+        site.provision()
+        site.placeholders["ADMIN_PASSWORD"] = password
+    site.exported.clear()
+
+    printed = ""
+    for machine, line in commands("restoring-a-cluster.md", "Procedure"):
+        if line.startswith("comity member add 2"):
+            assert site.rewrite(2, line) in site.run(2, SERVE, fails=True)
+            assert "only one node is restored" in site.run(2, f"{RESTORE} {BACKUP_KEY}", fails=True)
+            assert not list((site.root(2) / "var/lib/comity").iterdir())
+        if machine == 3:
+            assert "move its contents aside" in site.run(3, line, fails=True)
+            move_data_aside(site, 3)
+        if line.startswith(("comity member", "comity serve")):
+            assert site.rewrite(machine, line) in printed.replace(
+                "FILE", site.rewrite(machine, "/etc/comity.toml")
+            )
+        printed += site.run(machine, line)
+
+    site.kill(2)
+    site.run(2, SERVE)
+    assert_survives_loss_of_node_1(site, 3)
+
+
+def test_replacement_runbook_replaces_a_node_of_a_secure_cluster(site: Site) -> None:
+    site.kill(3)
+    site.configure(4, blocks("replacing-a-node.md", "Procedure", "toml")[0])
+    assert "comity member remove 3" in site.run(ADMINISTRATION, "comity member remove 2", fails=True)
+    assert "comity member add" in site.run(ADMINISTRATION, "comity member promote 4", fails=True)
+
+    for machine, line in commands("replacing-a-node.md", "Procedure"):
+        output = site.run(machine, line)
+        if line.startswith("comity member add"):
+            assert "--join-token" in site.run(4, SERVE, fails=True)
+            assert "is not connected" in site.run(machine, "comity member promote 4", fails=True)
+            assert "--new-token" in site.run(machine, line, fails=True)
+            site.run(machine, f"{line} --new-token")
+
+    assert [row.split()[0] for row in output.splitlines() if "healthy" in row] == ["1", "2", "4"]
+    assert_survives_loss_of_node_1(site, 4)

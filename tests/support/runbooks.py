@@ -1,0 +1,160 @@
+"""Runs the commands of a documentation page on pretend machines.
+
+A machine is a directory, which stands for its root and its working directory, and a loopback address. Only
+paths, addresses and the placeholders in capitals are rewritten. `scp` becomes a copy between the directories.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+
+import redis
+from tests.support.real_nodes import free_ports
+from tests.support.waiting import until
+
+PAGES = Path(__file__).parents[2] / "docs" / "operating"
+ADMINISTRATION = 0
+"""The number of the administration machine. Every other machine has the number of its node."""
+COMMAND_TIMEOUT_S = 60
+
+
+def blocks(page: str, heading: str, language: str) -> list[str]:
+    """Return the code blocks in one language between a heading and the next heading."""
+    section = re.split(r"\n##+ ", (PAGES / page).read_text().split(f"## {heading}\n")[1])[0]
+    return [textwrap.dedent(each) for each in re.findall(rf"```{language}\n(.*?) *```", section, re.DOTALL)]
+
+
+def commands(page: str, heading: str) -> Iterator[tuple[int, str]]:
+    """Yield a section's shell commands with their machines, which comments such as `# On node 2` name."""
+    machine = ADMINISTRATION
+    for line in "".join(blocks(page, heading, "sh")).splitlines():
+        if line.startswith("# On "):
+            machine = ADMINISTRATION if "administration" in line else int(line.removeprefix("# On node "))
+        else:
+            yield machine, line
+
+
+class Site:
+    """An administration machine and four nodes."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.ports = dict(zip(("6379", "6479", "6579"), free_ports(3), strict=True))
+        self.placeholders: dict[str, str] = {}
+        self.exported: dict[str, str] = {}
+        """The variables that the commands have exported on the administration machine."""
+        self.servers: dict[int, subprocess.Popen[bytes]] = {}
+        for machine in range(5):
+            for name in ("etc/comity-secrets", "var/lib/comity"):
+                (self.root(machine) / name).mkdir(parents=True)
+
+    def root(self, machine: int) -> Path:
+        return self.directory / f"machine-{machine}"
+
+    def rewrite(self, machine: int, text: str) -> str:
+        text = re.sub(r"10\.0\.0\.(\d):/", lambda found: f"../machine-{found[1]}/", text)
+        text = re.sub(r"(?<![\w-])/(etc|var)/", lambda found: f"{self.root(machine)}{found[0]}", text)
+        text = re.sub(r":(6[345]79)\b", lambda found: f":{self.ports[found[1]]}", text)
+        text = text.replace("10.0.0.", "127.0.0.").replace("$PWD", str(self.root(machine)))
+        return re.sub(r"\b[A-Z_]+\b", lambda found: self.placeholders.get(found[0], found[0]), text)
+
+    def configure(self, node: int, text: str) -> None:
+        (self.root(node) / "etc/comity.toml").write_text(self.rewrite(node, text))
+
+    def _shell(self, machine: int, line: str) -> list[str]:
+        line = re.sub(r"^scp ", "cp ", self.rewrite(machine, line))
+        return ["sh", "-c", re.sub(r"^comity ", f"exec {shlex.quote(sys.executable)} -m comity ", line)]
+
+    def run(self, machine: int, line: str, *, fails: bool = False) -> str:
+        """Run a command and return its output. A server that should start keeps running."""
+        if line.startswith("export "):
+            name, _, value = shlex.split(self.rewrite(machine, line))[1].partition("=")
+            self.exported[name] = value
+            return ""
+        if line.startswith("comity serve") and not fails:
+            self.start(machine, line)
+            self.wait_until_ready(machine)
+            return ""
+        done = subprocess.run(
+            self._shell(machine, line),
+            cwd=self.root(machine),
+            env=os.environ | (self.exported if machine == ADMINISTRATION else {}),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_TIMEOUT_S,
+            check=False,
+        )
+        output = done.stdout + done.stderr
+        print(f"machine {machine}$ {line}\n{output}")
+        assert bool(done.returncode) == fails
+        assert "Traceback" not in output
+        for name, pattern in (
+            ("TOKEN", r"--join-token ([\da-f.]{32,})"),
+            ("ADMIN_PASSWORD", r"once\): (\S+)"),
+        ):
+            if found := re.search(pattern, output):
+                self.placeholders[name] = found[1]
+        return output
+
+    def start(self, node: int, line: str = "comity serve --config /etc/comity.toml") -> None:
+        with (self.root(node) / "log").open("wb") as log:
+            self.servers[node] = subprocess.Popen(
+                self._shell(node, line), cwd=self.root(node), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+
+    def log(self, node: int) -> str:
+        return (self.root(node) / "log").read_text()
+
+    def wait_until_ready(self, node: int) -> None:
+        server = self.servers[node]
+        until(f"node {node} is ready", lambda: "ready node=" in self.log(node) or server.poll() is not None)
+        assert server.poll() is None, self.log(node)
+
+    def kill(self, *nodes: int) -> None:
+        for node in nodes:
+            server = self.servers.pop(node)
+            server.kill()
+            server.wait()
+
+    def client(self, node: int, user: str = "admin", password: str = "") -> redis.Redis:
+        return redis.Redis(
+            f"127.0.0.{node}",
+            self.ports["6379"],
+            username=user,
+            password=password or self.placeholders["ADMIN_PASSWORD"],
+            ssl=True,
+            ssl_ca_certs=str(self.root(ADMINISTRATION) / "comity-secrets/ca.crt"),
+            socket_timeout=COMMAND_TIMEOUT_S,
+            protocol=2,
+        )
+
+    def provision(self) -> None:
+        """Follow steps 1 and 2 of the deployment page."""
+        for machine, line in commands("deployment.md", "1. Certificates and keys"):
+            self.run(machine, line)
+        secrets = self.root(ADMINISTRATION) / "comity-secrets"
+        own, shared = blocks("deployment.md", "2. Configuration file", "toml")[0].split("\n\n", 1)
+        for node in (1, 2, 3):
+            for each in (*(secrets / f"node-{node}").iterdir(), secrets / "encryption.key"):
+                shutil.copy(each, self.root(node) / "etc/comity-secrets")
+            settings = own.replace("node = 1", f"node = {node}").replace("10.0.0.1", f"10.0.0.{node}")
+            self.configure(node, f"{settings}\n{shared}")
+
+    def deploy(self) -> None:
+        """Follow steps 1 to 3 of the deployment page."""
+        self.provision()
+        for node in (1, 2, 3):
+            self.start(node)
+        for node in (1, 2, 3):
+            self.wait_until_ready(node)
+        for machine, line in commands("deployment.md", "3. Startup"):
+            self.run(machine, line)

@@ -1,0 +1,65 @@
+"""The cluster key that a node starts with, and the advice for a wrong data directory."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from comity.node.control.join_tokens import new_token
+from comity.server.cluster_key import ClusterKeyFile
+from comity.server.config import ServerConfig
+from comity.server.datadir import SCRATCH_PREFIX, DataDirectory
+from comity.server.errors import DataDirectoryError
+from comity.server.joining import choose_cluster_key, remember_choice
+
+OLD_KEY, NEW_KEY = "a" * 64, "b" * 64
+
+
+def start(directory: Path, generated_key: str) -> ClusterKeyFile:
+    """Open a node's key and directory as a start does, with a token of a cluster that has this key."""
+    (directory / "cluster.key").write_text(OLD_KEY)
+    settings = ServerConfig(
+        data=str(directory / "data"), secrets=str(directory), invitation=new_token(b"x" * 16, generated_key)
+    )
+    secret = asyncio.run(choose_cluster_key(settings, None))
+    DataDirectory(settings.data, settings.cluster, settings.node).close()
+    secret.use_directory(settings.data)
+    remember_choice(settings, secret)
+    return secret
+
+
+@pytest.mark.parametrize("generated_key", ["", OLD_KEY])
+def test_node_keeps_the_key_in_its_secrets_unless_the_token_names_another(
+    tmp_path: Path, generated_key: str
+) -> None:
+    assert [start(tmp_path, generated_key).text for _ in range(2)] == [OLD_KEY, OLD_KEY]
+
+
+def test_node_awaits_the_new_key_across_a_restart_and_then_keeps_it(tmp_path: Path) -> None:
+    assert start(tmp_path, NEW_KEY).text == ""
+    secret = start(tmp_path, NEW_KEY)
+    assert (secret.text, secret.is_from_settings) == ("", False)
+    secret.write(NEW_KEY)
+    assert start(tmp_path, NEW_KEY).text == NEW_KEY
+
+
+def test_old_directory_cannot_join_with_a_token_of_the_restored_cluster(tmp_path: Path) -> None:
+    start(tmp_path, "")
+    with pytest.raises(DataDirectoryError, match="another cluster than the join token"):
+        start(tmp_path, NEW_KEY)
+    assert start(tmp_path, "").text == OLD_KEY
+
+
+def test_parent_of_a_restored_directory_names_the_right_one(tmp_path: Path) -> None:
+    DataDirectory(str(tmp_path / "node-1"), "comity", 1).close()
+    with pytest.raises(DataDirectoryError) as raised:
+        DataDirectory(str(tmp_path), "comity", 1)
+    assert raised.value.remedy.endswith(f"--data {tmp_path / 'node-1'}")
+
+
+def test_node_does_not_start_on_an_unfinished_restore(tmp_path: Path) -> None:
+    (tmp_path / f"{SCRATCH_PREFIX}x").mkdir()
+    with pytest.raises(DataDirectoryError, match="a restore into it is running or was interrupted"):
+        DataDirectory(str(tmp_path), "comity", 1)
