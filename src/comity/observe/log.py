@@ -43,6 +43,11 @@ WARNINGS = frozenset(
 )
 """Events that are logged at the warning level, unless they are planned."""
 
+_LOG_KEYS = frozenset({"timestamp", "level", "event", "message", "exception", "held_back"})
+"""The keys that the log itself writes. With the bound fields, they mean the same in every line."""
+_SUBJECT_PREFIX = "subject_"
+"""The prefix for an event's field whose name is taken, as in `subject_node`."""
+
 _MAX_EVENTS_PER_WINDOW = 20
 _WINDOW_NS = 10_000_000_000
 
@@ -92,31 +97,42 @@ class EventLog:
         self._limiter = EventRateLimiter()
 
     def bind(self, **fields: Any) -> None:
-        """Add fields to every event from now on."""
+        """Add fields to every event from now on. An event cannot overwrite them."""
         self._bound_fields |= fields
 
     def emit(self, level: str, event: str, now_ns: int, /, **fields: Any) -> None:
         """Log an event, unless it is below the log level or over the rate limit, which errors bypass.
 
-        `now_ns` is a monotonic time for rate limiting. The field `exc_info` adds a traceback.
+        `now_ns` is a monotonic time for rate limiting. The field `exc_info` adds a traceback. A field with
+        the name of a bound field, or of one of the log's own keys, is written with the prefix `subject_`.
         """
         if LEVELS[level] < self._threshold:
             return
         passes, missed = self._limiter.admit(event, now_ns)
-        if missed:
-            fields["held_back"] = missed
         if passes or level == "error":
-            self._write(level, event, fields)
+            self._write(level, event, fields, missed)
 
-    def _write(self, level: str, event: str, fields: dict[str, Any]) -> None:
+    def _renamed(self, fields: Mapping[str, Any]) -> dict[str, Any]:
+        """Return an event's fields under names that collide with no other key of the line."""
+        taken = _LOG_KEYS | self._bound_fields.keys()
+        renamed: dict[str, Any] = {}
+        for name, value in fields.items():
+            key = name
+            while key in taken or key in renamed or (key != name and key in fields):
+                key = _SUBJECT_PREFIX + key
+            renamed[key] = value
+        return renamed
+
+    def _write(self, level: str, event: str, fields: dict[str, Any], held_back: int) -> None:
         error = fields.pop("exc_info", None)
+        own: dict[str, Any] = {"held_back": held_back} if held_back else {}
         if error is not None:
-            fields["exception"] = "".join(traceback.format_exception(error)).rstrip()
+            own["exception"] = "".join(traceback.format_exception(error)).rstrip()
         when = datetime.now(UTC).isoformat().replace("+00:00", "Z")
-        own = {"event": event, "message": message_of(event, fields), "level": level, "timestamp": when}
-        if self._render is _json and "message_type" in fields:
-            own["message"] = fields["message_type"]  # The released meaning of this key in `*.dropped` events.
-        line = self._render({**self._bound_fields, **fields, **own})
+        own |= {"event": event, "message": message_of(event, fields), "level": level, "timestamp": when}
+        if self._render is _json and event.endswith(".dropped") and "message_type" in fields:
+            own["message"] = fields["message_type"]  # The released meaning of this key in these events.
+        line = self._render({**self._bound_fields, **self._renamed(fields), **own})
         self._stream.write(line + "\n")
         self._stream.flush()
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import json
 
+import pytest
+
 from comity.observe.log import EventLog, level_of
 
 SECOND_NS = 1_000_000_000
@@ -66,3 +68,42 @@ def test_level_is_derived_from_event_name() -> None:
         assert level_of(event) == "warning"
     assert level_of("compaction failed and will be retried") == "warning"
     assert level_of("host started") == "info"
+
+
+@pytest.mark.parametrize("name", ["node", "level", "event", "message", "timestamp", "exception", "held_back"])
+def test_event_field_neither_overwrites_a_key_of_the_log_nor_is_lost(name: str) -> None:
+    stream = io.StringIO()
+    log = EventLog("info", "json", stream)
+    log.bind(node=1)
+    for _ in range(21):
+        log.emit("warning", "member dead", 0)
+    log.emit("warning", "member dead", 11 * SECOND_NS, exc_info=ValueError("lost"), **{name: "theirs"})
+    line = lines(stream)[-1]
+    assert str(line.pop("timestamp")).endswith("Z")
+    assert line == {
+        "node": 1,
+        "level": "warning",
+        "event": "member dead",
+        "message": "Member is down",
+        "exception": "ValueError: lost",
+        "held_back": 1,
+        f"subject_{name}": "theirs",
+    }
+
+
+def test_renamed_field_does_not_overwrite_another_field() -> None:
+    stream = io.StringIO()
+    log = EventLog("info", "json", stream)
+    log.bind(node=1)
+    log.emit("info", "plugin", 0, node=2, subject_node=3, message_type="Vote")
+    (line,) = lines(stream)
+    assert (line["node"], line["subject_subject_node"], line["subject_node"]) == (1, 2, 3)
+    assert line["message"] == "plugin"
+
+
+def test_console_format_names_the_reporting_node_and_the_subject() -> None:
+    stream = io.StringIO()
+    log = EventLog("info", "console", stream)
+    log.bind(node=1)
+    log.emit("warning", "member dead", 0, node=3)
+    assert stream.getvalue().endswith("Member is down node=1 subject_node=3\n")
