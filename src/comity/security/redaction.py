@@ -1,9 +1,11 @@
 """Removes passwords from URLs before they appear in a message."""
 
 import re
+from urllib.parse import urlsplit
 
 _SCHEME = re.compile(r"\s*[A-Za-z][\w+.-]*:/+")
 _QUERY_SECRET = re.compile(r"([?&](?:password|ssl_password|secret|token))=[^&]*", re.IGNORECASE)
+_MAX_INSPECTED_BYTES = 1024
 
 
 def redact_url(url: str) -> str:
@@ -19,3 +21,54 @@ def redact_url(url: str) -> str:
     user, colon, _ = credentials.removeprefix(scheme).partition(":")
     # Without a colon, the only word is as likely a password as a user name.
     return f"{scheme}{user + colon if colon else ''}***@{location}"
+
+
+def redact_url_list(text: str) -> str:
+    """Return space-separated URLs with their credentials replaced by `***`.
+
+    Unlike `redact_url`, this keeps an `@` in a path, such as the recipient of an SMTP URL. If a word is not a
+    valid URL, any word may be a part of a password, so the whole text is replaced.
+    """
+    if not all(map(is_valid_url, text.split())):
+        return "***"
+    return re.sub(r"\S+", lambda word: _redact_valid_url(word.group()), text)
+
+
+def restore_url_list(text: str, stored: str) -> str:
+    """Undo `redact_url_list` for each URL of `text` that is the redacted form of a URL in `stored`."""
+    unused = [url for url in stored.split() if is_valid_url(url)]
+
+    def restore(word: re.Match[str]) -> str:
+        for url in unused:
+            if _redact_valid_url(url) == word.group():
+                unused.remove(url)
+                return url
+        return word.group()
+
+    return re.sub(r"\S+", restore, text)
+
+
+def may_hold_url_credentials(word: bytes) -> bool:
+    """Return whether a command's argument has URLs of which `redact_url_list` would hide a part."""
+    if b"://" not in word:
+        return False
+    if len(word) > _MAX_INSPECTED_BYTES:
+        return True
+    text = word.decode(errors="replace")
+    return redact_url_list(text) != text
+
+
+def is_valid_url(url: str) -> bool:
+    """Return whether a URL has a scheme and a host, and either no port or a valid one."""
+    try:
+        parts = urlsplit(url)
+        return bool(parts.scheme and parts.hostname) and parts.port != 0
+    except ValueError:
+        return False
+
+
+def _redact_valid_url(url: str) -> str:
+    authority = urlsplit(url).netloc
+    if "@" in authority:
+        url = url.replace(f"//{authority}", redact_url(f"x://{authority}").removeprefix("x:"), 1)
+    return _QUERY_SECRET.sub(r"\1=***", url)

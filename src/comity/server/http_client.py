@@ -4,9 +4,11 @@ urllib turns a redirected POST into a GET without a body, which then looks like 
 sends the `Authorization` header to the new host.
 """
 
+import base64
 import ssl
 import urllib.request
 from typing import Any
+from urllib.parse import unquote_to_bytes, urlsplit
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
@@ -30,5 +32,15 @@ def open_url(
 
 
 def post_json(url: str, body: bytes, timeout_s: float) -> None:
-    """POST a JSON document. Raises `OSError` or `HTTPException` unless the server accepts it."""
-    open_url(url, body, {"Content-Type": "application/json"}, timeout_s).close()
+    """POST a JSON document. Raises `OSError` or `HTTPException` unless the server accepts it.
+
+    Credentials in the URL are sent as Basic authentication (RFC 7617). urllib would take them for a part of
+    the host name, and repeat them in its error.
+    """
+    headers = {"Content-Type": "application/json"}
+    parts = urlsplit(url)
+    if parts.username is not None:
+        credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+        headers["Authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
+        url = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+    open_url(url, body, headers, timeout_s).close()

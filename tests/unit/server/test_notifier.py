@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+import base64
+import re
+import socket
 import socketserver
+from collections.abc import Iterator
+from email import message_from_string, policy
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from tests.support.notifications import MESSAGE, send_alert, serving
@@ -11,17 +17,69 @@ from tests.support.webhook_server import webhook_server
 from comity.server import notifier
 
 
-def test_webhook_receives_json_when_another_address_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(autouse=True)
+def single_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(notifier, "ATTEMPTS", 1)
+
+
+@pytest.fixture
+def dead() -> Iterator[str]:
+    """An address that refuses connections."""
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{held.getsockname()[1]}"
+
+
+def test_webhook_receives_json_when_another_address_is_down(dead: str) -> None:
     with webhook_server() as (address, bodies):
-        delivered, notes = send_alert(f"http://127.0.0.1:1/dead {address}/hook")
+        delivered, notes = send_alert(f"http://{dead}/dead {address}/hook")
     assert delivered
     assert bodies == [{"cluster": "shop", **MESSAGE}]
     assert [note["to"] for note in notes] == ["127.0.0.1"]
-    assert send_alert("http://127.0.0.1:1/dead")[0] is False
+    assert send_alert(f"http://{dead}/dead")[0] is False
 
 
-def test_mail_has_alert_subject_and_text() -> None:
+def test_two_failures_on_one_host_are_no_delivery(dead: str) -> None:
+    delivered, notes = send_alert(f"http://{dead}/one http://{dead}/two")
+    assert (delivered, len(notes)) == (False, 2)
+
+
+@pytest.mark.parametrize(
+    ("userinfo", "credentials"),
+    [("me:hunter2@", "me:hunter2"), ("m%40e:a%2F:@%C3%A4@", "m@e:a/:@ä"), ("token@", "token:"), ("", "")],
+)
+def test_webhook_credentials_are_sent_as_basic_authentication(userinfo: str, credentials: str) -> None:
+    requests = []
+
+    class Hook(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            requests.append((self.path, self.headers["Host"], self.headers["Authorization"]))
+            self.send_response(204)
+            self.end_headers()
+
+    with serving(HTTPServer(("127.0.0.1", 0), Hook)) as port:
+        assert send_alert(f"http://{userinfo}127.0.0.1:{port}/@ops?a=b") == (True, [])
+    header = f"Basic {base64.b64encode(credentials.encode()).decode()}" if credentials else None
+    assert requests == [("/@ops?a=b", f"127.0.0.1:{port}", header)]
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "http://me:hunter2@{}/hook",
+        "http://{}/hunter2\x01",
+        "http://127.0.0.1:hunter2/rest@{}/hook",
+        "smtp://127.0.0.1:hunter2/rest@{}/ops@example.org",
+    ],
+)
+def test_failed_delivery_logs_no_credentials(dead: str, url: str) -> None:
+    delivered, (note,) = send_alert(url.format(dead))
+    assert not delivered
+    assert "hunter2" not in str(note)
+
+
+def test_mail_has_subject_text_date_and_message_id() -> None:
     lines: list[str] = []
 
     class Mail(socketserver.StreamRequestHandler):
@@ -29,7 +87,7 @@ def test_mail_has_alert_subject_and_text() -> None:
             self.wfile.write(b"220 here\r\n")
             inside = False
             for line in self.rfile:
-                lines.append(line.decode().strip())
+                lines.append(line.decode().rstrip())
                 if inside:
                     inside = lines[-1] != "."
                     if inside:
@@ -45,3 +103,6 @@ def test_mail_has_alert_subject_and_text() -> None:
     assert "Subject: comity shop: slow-disk, node 2" in lines
     assert "To: ops@example.org" in lines
     assert "node 2: slow" in lines
+    mail = message_from_string("\n".join(lines[lines.index("data") + 1 :]), policy=policy.strict)
+    assert mail["Date"].datetime.tzinfo is not None
+    assert re.fullmatch(r"<[^@\s]+@[^@\s]+>", mail["Message-ID"].strip())

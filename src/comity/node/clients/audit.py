@@ -16,11 +16,13 @@ from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.runtime import messages
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.dynamic_config import MAX_VALUE_LENGTH
 from comity.node.runtime.timers import TimerId
 from comity.protocols.engine.options import has_password
 from comity.replica import NEVER
 from comity.security.chain import Line
 from comity.security.names import commands_named_by, name_of
+from comity.security.redaction import may_hold_url_credentials, redact_url_list
 from comity.security.users import redact_rule
 from comity.store.command_table import find_subcommand, keys_of
 from comity.store.glob import matcher
@@ -229,6 +231,14 @@ def _printable(word: bytes) -> str:
     return word[:128].decode("utf-8", "backslashreplace")
 
 
+def _without_url_credentials(word: bytes) -> bytes:
+    if not may_hold_url_credentials(word):
+        return word
+    return (
+        redact_url_list(word.decode(errors="replace")).encode() if len(word) <= MAX_VALUE_LENGTH else b"***"
+    )
+
+
 def _redacted_args(name: str, args: list[bytes]) -> list[str]:
     """Return the words to log for an administrative command, without passwords or script bodies."""
     rest = args[2:] if "|" in name else args[1:]
@@ -242,7 +252,7 @@ def _redacted_args(name: str, args: list[bytes]) -> list[str]:
         # Values may be passwords. Only those of `comity-*` settings, such as the audit policy, are logged.
         first = int(name == "config|seton")
         rest = [
-            word
+            _without_url_credentials(word)
             for at, word in enumerate(rest)
             if at < first or at % 2 == first or rest[at - 1].lower().startswith(b"comity-")
         ]

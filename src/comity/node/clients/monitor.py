@@ -11,6 +11,7 @@ from comity.node.clients.probe_traffic import is_probe_greeting
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.latency import COMMAND_EVENT, NEVER_NS
 from comity.protocols.engine.options import has_password
+from comity.security.redaction import may_hold_url_credentials
 from comity.store.command_table import INTERNAL, names_with_flag
 
 MAX_ARGUMENTS = 32
@@ -134,6 +135,7 @@ def _redacted(words: list[bytes]) -> list[bytes]:
     hidden = name in SECRET_COMMANDS or (
         name == b"CONFIG" and b"requirepass" in [word.lower() for word in words[2:]]
     )
+    hidden |= name == b"CONFIG" and any(map(may_hold_url_credentials, words))
     hidden |= name == b"KEYSPACE" and any(has_password(word.decode("latin-1")) for word in words[:100])
     return [words[0], *(b"(redacted)" for _ in words[1:])] if hidden else words
 

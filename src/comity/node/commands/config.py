@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from typing import Any
 
 import msgspec
 
@@ -19,6 +20,8 @@ from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.node.runtime.dynamic_config import (
+    ALERT_DESTINATIONS,
+    MAX_VALUE_LENGTH,
     SETTING_ALIASES,
     SETTINGS,
     SettingError,
@@ -29,12 +32,19 @@ from comity.node.runtime.dynamic_config import (
 )
 from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.node.runtime.export_messages import FILE_NAME
+from comity.security.redaction import redact_url_list, restore_url_list
 from comity.store.commands import encodings
 from comity.store.commands.arguments import integer
 
 MAX_PATTERNS = 100
 MAX_PATTERN_BYTES = 256
 """CONFIG GET ignores longer patterns: compiled patterns are cached, and setting names are short."""
+
+
+def _redacted(settings: Mapping[str, str | None]) -> dict[str, Any]:
+    """Return settings as clients see them: without the credentials of alert destinations."""
+    urls = settings.get(ALERT_DESTINATIONS)
+    return {**settings, ALERT_DESTINATIONS: redact_url_list(urls)} if urls else dict(settings)
 
 
 @dataclass(eq=False)
@@ -100,11 +110,11 @@ class ConfigCommands(Commands):
         found |= {name: value for name, value in settings.overrides.items() if ":" in name}
         values = msgspec.structs.asdict(bounds)
         found |= {f"comity-{name.replace('_', '-')}": str(value) for name, value in values.items()}
-        return found | self.context.request_limits.as_settings()
+        return _redacted(found) | self.context.request_limits.as_settings()
 
     def _describe(self) -> bytes:
         catalogue, found = self.updates.control.catalogue, {}
-        stored = resolve_aliases(catalogue.settings)
+        stored = _redacted(resolve_aliases(catalogue.settings))
         for name in sorted({*SETTINGS, *stored}):
             setting = SETTINGS.get(name.rpartition(":")[2])
             if setting is not None and (name.encode() not in encodings.IGNORED_SETTINGS or name in stored):
@@ -126,6 +136,7 @@ class ConfigCommands(Commands):
         revisions = self.updates.control.catalogue.revisions
         rows = [
             {field.encode_name: getattr(each, field.name) for field in msgspec.structs.fields(each)}
+            | {"before": _redacted(each.before), "after": _redacted(each.after)}
             for each in revisions
         ]
         return resp.bulk(msgspec.json.encode(rows))
@@ -176,7 +187,11 @@ class ConfigCommands(Commands):
                 wanted[alias] = None if value is None else value.decode()  # As an older release stored it.
                 continue
             try:
-                name, text = parse_setting(word.decode(), None if value is None else value.decode())
+                text = None if value is None else value.decode()
+                if text and len(text) <= 2 * MAX_VALUE_LENGTH and word.decode().lower() == ALERT_DESTINATIONS:
+                    # A client may write back what CONFIG GET has shown it.
+                    text = restore_url_list(text, self.context.settings.text(ALERT_DESTINATIONS))
+                name, text = parse_setting(word.decode(), text)
                 if name in wanted:
                     raise SettingError("duplicate parameter")
                 self._check_scope(name, node, text)

@@ -15,13 +15,15 @@ from urllib.parse import urlsplit
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_SETTINGS_HISTORY
 from comity.node.runtime.alert_rules import RULES, parse_silences
-from comity.security.redaction import redact_url
+from comity.security.redaction import is_valid_url, redact_url
 from comity.store.commands import encodings
 from comity.store.limits import MAX_STORED_BYTES
 from comity.values.fields import parse_field
 from comity.values.scalars import InvalidValueError, parse_boolean, parse_size
 
 MAX_VALUE_LENGTH = 256
+ALERT_DESTINATIONS = "comity-alert-to"
+"""The setting whose URLs may have credentials, which no reply or log shows."""
 MAX_DATABASES = 1000
 MAX_SCRIPT_MS_BEFORE_FORMAT_9 = 60_000
 MAX_MEMORY_BYTES = 10**18 << 30
@@ -148,21 +150,28 @@ def parse_networks(text: str) -> list[ipaddress.IPv4Network | ipaddress.IPv6Netw
 
 
 def validate_alert_destinations(text: str) -> str:
-    """Validate a list of webhook and SMTP URLs for alerts."""
-    for address in text.split():
-        parts = urlsplit(address)
-        shown = redact_url(address) if "@" in parts.netloc or not parts.hostname else address
-        if parts.scheme not in ("http", "https", "smtp") or not parts.hostname:
-            raise SettingError(f"{shown!r} is neither http(s)://... nor smtp://server/name@example.org")
+    """Validate a list of webhook and SMTP URLs for alerts. If one is malformed, an error quotes none,
+    because a part of its password could be anywhere.
+    """
+    quotable = all(map(is_valid_url, text.split()))
+    for number, address in enumerate(text.split(), 1):
+        shown = repr(redact_url(address)) if quotable else f"URL {number}"
+        if not is_valid_url(address) or (parts := urlsplit(address)).scheme not in ("http", "https", "smtp"):
+            raise SettingError(
+                f"{shown} is neither http(s)://... nor smtp://server/name@example.org; "
+                "percent-encode special characters in a password"
+            )
         if parts.scheme == "smtp" and "@" not in parts.path:
-            raise SettingError(f"{shown!r} has no recipient; use smtp://server/name@example.org")
+            raise SettingError(f"{shown} has no recipient; use smtp://server/name@example.org")
+        if "***@" in parts.netloc or "=***" in parts.query:
+            raise SettingError(f"{shown} has *** in place of its credentials; give them in full")
     return text
 
 
 def validate_collector_url(text: str) -> str:
     """Validate the URL of an OpenTelemetry collector."""
-    parts = urlsplit(text)
-    if text and (parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc):
+    parts = urlsplit(text) if is_valid_url(text) else None
+    if text and (parts is None or parts.scheme not in ("http", "https") or "@" in parts.netloc):
         raise SettingError("argument must be http(s)://host:port")
     return text
 

@@ -1,0 +1,87 @@
+"""The credentials in `comity-alert-to` reach the notifier, and no reply or log."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_cluster import Cluster
+
+from comity.node.clients.audit import _redacted_args
+
+NAME = "comity-alert-to"
+URLS = (
+    "https://me:hunter2@a.example/hook https://hunter2@b.example/@ops?token=hunter2 "
+    "smtp://me:hunter2@mail.example/ops@example.org smtp://mail.example/ops@example.org"
+)
+SHOWN = URLS.replace("hunter2", "***")
+MALFORMED = [
+    "https://me:hunter2/x@a.example/",
+    "https://me:hunter2 hunter2@a.example/",
+    "https://me:hunter2[@a.example/",
+    "https://me:hunter2\u2100@a.example/",
+    "smtp://me:hunter2@mail.example",
+    "ftp://a.example/?token=hunter2",
+]
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    cluster = Cluster(1)
+    cluster.elect()
+    assert config(cluster, "SET", "slowlog-log-slower-than", "0") == "+OK\r\n"
+    assert config(cluster, "SET", NAME, URLS) == "+OK\r\n"
+    return cluster
+
+
+def config(cluster: Cluster, *words: str) -> str:
+    return cluster.call(1, ("CONFIG", *(word.encode() for word in words)), within_ms=200).decode()
+
+
+def stored(cluster: Cluster) -> str:
+    return cluster.hosts[1].context.settings.text(NAME)
+
+
+def test_replies_show_the_urls_without_credentials(cluster: Cluster) -> None:
+    config(cluster, "SET", NAME, "https://you:hunter2@c.example/")
+    config(cluster, "SET", NAME, URLS)
+    for words in (("GET", "*"), ("DESCRIBE",), ("HISTORY",)):
+        reply = config(cluster, *words)
+        assert SHOWN in reply
+        assert "hunter2" not in reply
+    assert stored(cluster) == URLS
+
+
+def test_monitor_and_slow_log_omit_credentials(cluster: Cluster) -> None:
+    monitor = cluster.connect(1)
+    cluster.send(1, monitor, ("MONITOR",))
+    for urls in (URLS, *MALFORMED):
+        config(cluster, "SET", NAME, urls)
+    slow_log = cluster.call(1, ("SLOWLOG", "GET", 100))
+    assert b"(redacted)" in slow_log
+    assert b"hunter2" not in slow_log + cluster.received(1, monitor) + cluster.call(1, ("COMITY.CLUSTER",))
+
+
+def test_audit_log_has_the_destination_without_credentials() -> None:
+    def logged(urls: str) -> str:
+        return _redacted_args("config|set", [b"CONFIG", b"SET", NAME.encode(), urls.encode()])[-1]
+
+    assert logged("https://me:hunter2@a.example/hook") == "https://me:***@a.example/hook"
+    assert [urls for urls in MALFORMED if "hunter2" in logged(urls)] == []
+
+
+@pytest.mark.parametrize("urls", [*MALFORMED, "https://me:***@elsewhere.example/hook"])
+def test_rejected_url_is_not_quoted_and_changes_nothing(cluster: Cluster, urls: str) -> None:
+    reply = config(cluster, "SET", NAME, urls)
+    assert reply.startswith("-ERR CONFIG SET failed")
+    assert "hunter2" not in reply
+    assert stored(cluster) == URLS
+
+
+def test_writing_back_the_shown_urls_keeps_their_credentials(cluster: Cluster) -> None:
+    assert config(cluster, "SET", NAME, f"{SHOWN} https://c.example/") == "+OK\r\n"
+    assert stored(cluster) == f"{URLS} https://c.example/"
+
+
+def test_undo_restores_the_credentials(cluster: Cluster) -> None:
+    config(cluster, "SET", NAME, "")
+    assert config(cluster, "UNDO", "3") == "+OK\r\n"
+    assert stored(cluster) == URLS
