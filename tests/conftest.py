@@ -25,6 +25,9 @@ settings.load_profile("comity")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="write golden files anew instead of comparing")
+    parser.addoption(
+        "--scrape-interval", type=int, metavar="SECONDS", help="scale down the soak test of Prometheus"
+    )
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -13,12 +13,12 @@ groups:
         annotations:
           summary: "A node is running but cannot serve every keyspace. Request `/health` on its admin port for the reason."
       - alert: ComityKeyspaceUnserved
-        expr: "max by (keyspace) (comity_served) == 0"
+        expr: "max by (keyspace) (comity_served) == 0 or (count by (keyspace) (comity_database) unless on (keyspace) comity_served and on () up{job='comity'} == 0)"
         for: 15s
         annotations:
           summary: "A keyspace or one of its shards is unavailable on every node. Usually too many replicas are down. Find their nodes with `comity shards` and restart them."
       - alert: ComitySlowDisk
-        expr: "histogram_quantile(0.99, sum by (instance, le) (rate(comity_journal_sync_seconds_bucket[1m]))) > 0.1"
+        expr: "(increase(comity_journal_sync_seconds_count[4m]) - ignoring (le) increase(comity_journal_sync_seconds_bucket{le='0.1024'}[4m])) >= 18 > 0.01 * increase(comity_journal_sync_seconds_count[4m])"
         for: 30s
         annotations:
           summary: "More than 1% of WAL fsyncs take over 100 ms, which can delay writes. Check the disk for competing I/O and hardware errors. The cluster moves leaders off the node where it can."
@@ -38,7 +38,7 @@ groups:
         annotations:
           summary: "The consistency probe (`comity probe`) observed replies that violate a keyspace's guarantee. Keep the history file and inspect it with `comity check --html`. Please report it: the cause is a bug in comity, or a faulty disk or memory."
       - alert: ComityClocksDiffer
-        expr: "abs(comity_time_seconds - scalar(quantile(0.5, comity_time_seconds))) > 2"
+        expr: "abs((comity_time_seconds - timestamp(comity_time_seconds)) - scalar(quantile(0.5, (comity_time_seconds - timestamp(comity_time_seconds))))) > 2 + scalar(max(scrape_duration_seconds and comity_time_seconds))"
         for: 30s
         annotations:
           summary: "A node's system clock differs from the cluster time by more than 2 s. The node uses the time of the majority until its clock is correct. Check that `chronyd` or `systemd-timesyncd` is running on the node."
@@ -53,27 +53,27 @@ groups:
         annotations:
           summary: "The clock of a replicated log is more than 5 s ahead of the node clocks, because most clocks were ahead or are behind now. Its keys do not expire until the clocks catch up. Correct the clocks, then run `comity fix-clock` (details)."
       - alert: ComityQueueFullSoon
-        expr: "comity_waiting_commands > 0.8 * scalar(max(comity_waiting_commands_most))"
+        expr: "comity_waiting_commands > on (instance) group_left () (0.8 * comity_waiting_commands_most)"
         for: 5s
         annotations:
           summary: "A command queue is more than 80% full. A full queue rejects commands with `-TRYAGAIN`. Reduce the load, or shard the keyspace across more nodes."
       - alert: ComityMessagesLost
-        expr: "rate(comity_resent_batches_total[1m]) > 0.2"
+        expr: "rate(comity_resent_batches_total[4m]) > 0.2"
         for: 30s
         annotations:
           summary: "Command batches time out and are resent. The network is losing messages, or a node is overloaded. Look for a slow node on the dashboard, and check the network between the machines."
       - alert: ComityHotShard
-        expr: "(rate(process_cpu_seconds_total{job='comity'}[2m]) + rate(comity_processor_lacked_seconds_total[2m])) > 0.8"
+        expr: "rate(comity_keyspace_commands_total[4m]) > on (instance) group_left () (0.5 * sum by (instance) (rate(comity_keyspace_commands_total[4m]))) and on (instance) (count by (instance) (comity_keyspace_commands_total) > 1) and on (instance) ((rate(process_cpu_seconds_total{job='comity'}[4m]) + rate(comity_processor_lacked_seconds_total[4m])) > 0.8)"
         for: 60s
         annotations:
           summary: "One shard receives most of the commands on a node whose CPU is saturated. Split the keyspace into more shards."
       - alert: ComityHotKey
-        expr: "comity_hottest_key_share > 0.25 and on (instance) ((rate(process_cpu_seconds_total{job='comity'}[2m]) + rate(comity_processor_lacked_seconds_total[2m])) > 0.8)"
+        expr: "comity_hottest_key_share > 0.25 and on (instance) ((rate(process_cpu_seconds_total{job='comity'}[4m]) + rate(comity_processor_lacked_seconds_total[4m])) > 0.8)"
         for: 60s
         annotations:
           summary: "One key receives more than 25% of the commands on a node whose CPU is saturated. Find the key in the dashboard's Commands view. Use client-side caching, or spread the value over several keys."
       - alert: ComityBackupOld
-        expr: "min(comity_backup_age_seconds) > 30"
+        expr: "min(comity_backup_age_seconds > 0) > 30"
         for: 0s
         annotations:
           summary: "The latest complete recovery point is more than 30 s old. Run `comity backup status` for the cause. Usually the backup process stopped, the target rejects writes, or a keyspace is unavailable."

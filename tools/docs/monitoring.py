@@ -29,26 +29,66 @@ ABOVE, BELOW = "|---|---|---|---|\n", "\n## Suggested alerts"
 """The text immediately before and after the rows of the metrics table."""
 RULES_FILE = HERE / "prometheus-rules.yml"
 GRAFANA = HERE / "grafana.json"
+MIN_STEP = "1m"
+"""Prometheus's default scrape interval. Grafana assumes 15 s unless a query has a minimum step, and makes
+`$__rate_interval` at least four times as long.
+"""
+
+
+def rate(selector: str) -> str:
+    """Return the PromQL for a counter's rate, over a range that Grafana fits to the chart."""
+    return f"rate({selector}[$__rate_interval])"
+
+
+def or_zero(expression: str, label: str, legend: str) -> str:
+    """Extend a query with a line at 0 for the times at which it has no series although nodes are scraped.
+
+    "No data" then always means that monitoring is broken.
+    """
+    return f"{expression} or on () label_replace(0 * count(comity_ready), '{label}', '{legend}', '', '')"
+
+
+def p99(histogram: str, label: str) -> str:
+    """Return the PromQL for the 99th percentile of a histogram, by `label`."""
+    return f"histogram_quantile(0.99, sum by ({label}, le) ({rate(f'{histogram}_bucket')}))"
+
+
 PANELS = (
-    ("Throughput", "sum by (command) (rate(comity_commands_total[1m]))", "{{command}}", "ops"),
+    (
+        "Throughput",
+        or_zero(f"sum by (command) ({rate('comity_commands_total')})", "command", "no commands"),
+        "{{command}}",
+        "ops",
+    ),
     (
         "Latency, p99",
-        "histogram_quantile(0.99, sum by (command, le) (rate(comity_request_duration_seconds_bucket[1m])))",
+        or_zero(f"{p99('comity_request_duration_seconds', 'command')} >= 0", "command", "no commands"),
         "{{command}}",
         "s",
     ),
-    ("Error rate", "sum by (error) (rate(comity_errors_total[1m]))", "{{error}}", "ops"),
+    (
+        "Error rate",
+        or_zero(f"sum by (error) ({rate('comity_errors_total')}) > 0", "error", "no errors"),
+        "{{error}}",
+        "ops",
+    ),
     (
         "WAL fsync latency, p99",
-        "histogram_quantile(0.99, sum by (instance, le) (rate(comity_journal_sync_seconds_bucket[1m])))",
+        or_zero(f"{p99('comity_journal_sync_seconds', 'instance')} >= 0", "instance", "no writes"),
         "{{instance}}",
         "s",
     ),
-    ("CPU utilization", "rate(process_cpu_seconds_total[1m])", "{{instance}}", "percentunit"),
-    ("Memory", "process_resident_memory_bytes", "{{instance}}", "bytes"),
+    # Other programs export the `process_` metrics too.
+    ("CPU utilization", rate("process_cpu_seconds_total{job='comity'}"), "{{instance}}", "percentunit"),
+    ("Memory", "process_resident_memory_bytes{job='comity'}", "{{instance}}", "bytes"),
     ("Free disk space", "comity_disk_free_bytes / comity_disk_bytes", "{{instance}}", "percentunit"),
     ("Clients", "comity_connected_clients", "{{instance}}", "short"),
-    ("Guarantees verified", "min by (keyspace) (comity_promise_holds)", "{{keyspace}}", "short"),
+    (
+        "Guarantees verified",
+        or_zero("min by (keyspace) (comity_promise_holds)", "keyspace", "no probe is running"),
+        "{{keyspace}}",
+        "short",
+    ),
     ("Shards led per node", "sum by (instance) (comity_leads)", "{{instance}}", "short"),
 )
 
@@ -117,10 +157,19 @@ def grafana() -> str:
             "id": number + 1,
             "type": "timeseries",
             "title": title,
+            "interval": MIN_STEP,
             "datasource": source,
             "gridPos": {"h": 8, "w": 12, "x": 12 * (number % 2), "y": 8 * (number // 2)},
             "fieldConfig": {"defaults": {"unit": unit, "min": 0}, "overrides": []},
-            "targets": [{"refId": "A", "datasource": source, "expr": expression, "legendFormat": legend}],
+            "targets": [
+                {
+                    "refId": "A",
+                    "datasource": source,
+                    "expr": expression,
+                    "legendFormat": legend,
+                    "interval": MIN_STEP,
+                }
+            ],
         }
         for number, (title, expression, legend, unit) in enumerate(PANELS)
     ]

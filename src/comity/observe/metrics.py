@@ -18,6 +18,14 @@ from comity.observe.process import resident_bytes
 
 LEADER_ROLES = frozenset({"leader", "primary", "head"})
 """The role names that protocols give to the replica that accepts writes."""
+# fmt: off
+ERROR_CODES = (
+    "BUSY", "BUSYGROUP", "BUSYKEY", "CLUSTERDOWN", "CROSSSLOT", "ERR", "EXECABORT", "FAILED", "INDETERMINATE",
+    "INVALIDOBJ", "LOADING", "MISCONF", "MOVED", "NOAUTH", "NOGROUP", "NOPERM", "NOPROTO", "NOQUORUM",
+    "NOSCRIPT", "NOTBUSY", "OOM", "TRYAGAIN", "UNBLOCKED", "WRONGPASS", "WRONGTYPE",
+)
+# fmt: on
+"""The error codes whose counters start at 0. `rate` misses the events that create a series."""
 
 
 class _Histogram(Protocol):
@@ -75,7 +83,7 @@ class _Collector:
                 calls.add_metric([route.name], route.calls)
         yield calls
         errors = CounterMetricFamily("comity_errors", "Error replies by error code.", labels=["error"])
-        for prefix, count in sorted(metrics.errors.items()):
+        for prefix, count in sorted((dict.fromkeys(ERROR_CODES, 0) | metrics.errors).items()):
             errors.add_metric([prefix], count)
         yield errors
         for name, text, value in (
@@ -111,13 +119,25 @@ class _Collector:
             "Error replies by keyspace. Commands rejected before routing count only in `comity_errors`.",
             labels=["keyspace"],
         )
+        router = self.host.router
+        failed = {group.name: 0 for group in (*router.replicas.values(), *router.proxies.values())}
         for number, histogram in metrics.groups.items():
-            if handles := self.host.router.handles_of(number):
+            if handles := router.handles_of(number):
                 buckets, total = _buckets(histogram)
                 by_keyspace.add_metric([handles[0].name], buckets, total)
-                failures.add_metric([handles[0].name], histogram.failed)
+                failed[handles[0].name] = histogram.failed
+        for name, count in failed.items():
+            failures.add_metric([name], count)
         yield by_keyspace
         yield failures
+        commands = CounterMetricFamily(
+            "comity_keyspace_commands",
+            "Commands submitted to this node's replica of a keyspace or shard.",
+            labels=["keyspace"],
+        )
+        for name, group in self._named_replicas():
+            commands.add_metric([name], group.submitted_commands)
+        yield commands
 
     def _wal_metrics(self) -> Iterable[Metric]:
         host = self.host
@@ -230,10 +250,11 @@ class _Collector:
         )
         holds = GaugeMetricFamily(
             "comity_promise_holds",
-            "0 if the consistency probe detected a violation in the last hour, otherwise 1.",
+            "0 if the consistency probe detected a violation in the last hour, otherwise 1. Present only if "
+            "a probe has reported in that hour.",
             labels=["keyspace"],
         )
-        for name, verdict in host.cluster_status.verdicts.items():
+        for name, verdict in host.cluster_status.recent_verdicts().items():
             holds.add_metric([name], float(verdict.holds))
         yield holds
         backup = host.backup.progress()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -55,10 +54,3 @@ def test_generated_page_is_up_to_date(what: str) -> None:
     build = PAGES.parents[1] / "tools" / "docs" / f"{what}.py"
     done = subprocess.run([sys.executable, build, "--check"], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "up to date\n")
-
-
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool is installed (Debian: prometheus)")
-def test_prometheus_alert_rules_pass_their_tests() -> None:
-    tests = PAGES.parent / "monitoring" / "prometheus-tests.yml"
-    done = subprocess.run(["promtool", "test", "rules", tests], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr

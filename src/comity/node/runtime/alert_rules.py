@@ -6,6 +6,7 @@ file are generated from that table.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
@@ -14,6 +15,8 @@ from comity.node.runtime.messages import GroupStatus, NodeStatus
 from comity.node.runtime.metrics import BUCKETS_NS
 
 SLOW_FSYNC_NS = 100_000_000
+_LAST_FAST_BUCKET = bisect_left(BUCKETS_NS, SLOW_FSYNC_NS)
+"""The histogram bucket that contains `SLOW_FSYNC_NS`. Only the later ones hold nothing but slow fsyncs."""
 MIN_SLOW_FSYNCS = 3
 """Slow WAL fsyncs required between two evaluations. One or two may be just a brief disk stall."""
 DISK_FREE_DIVISOR = 10
@@ -64,7 +67,7 @@ class Rule(NamedTuple):
     """An alert rule. It fires once its condition has held for `pending_s` seconds.
 
     `find` evaluates the condition, and `remedy` advises the operator. `expression` is the condition in
-    PromQL. It may be an approximation: that of `hot-shard` tests only the CPU.
+    PromQL. It must allow for scrapes that are a minute apart, and that reach each node at a different time.
     """
 
     name: str
@@ -108,7 +111,7 @@ def slow_disk(cluster: AlertInput) -> Findings:
         if last is None or last.incarnation != status.incarnation:
             continue
         counts = [now - then for now, then in zip(status.sync[1:], last.sync[1:], strict=True)]
-        slow = sum(counts[sum(edge <= SLOW_FSYNC_NS for edge in BUCKETS_NS) :])
+        slow = sum(counts[_LAST_FAST_BUCKET + 1 :])
         if slow >= MIN_SLOW_FSYNCS and 100 * slow > sum(counts):
             text = f"{slow} of {sum(counts)} WAL fsyncs took over {SLOW_FSYNC_NS // 1_000_000} ms"
             found[f"node {node}"] = text
@@ -253,9 +256,28 @@ def backup_unverified(cluster: AlertInput) -> Findings:
     return {"cluster": reason} if reason else {}
 
 
+RATE_WINDOW = "4m"
+"""The range of each rate in PromQL. A rate needs two samples, and this holds four at Prometheus's default
+scrape interval, so that a failed scrape does not reset an alert.
+"""
 _CPU_SHARE_EXPRESSION = (
-    "(rate(process_cpu_seconds_total{job='comity'}[2m]) + rate(comity_processor_lacked_seconds_total[2m]))"
+    f"(rate(process_cpu_seconds_total{{job='comity'}}[{RATE_WINDOW}]) + "
+    f"rate(comity_processor_lacked_seconds_total[{RATE_WINDOW}]))"
 )
+_SHARD_LOAD_EXPRESSION = f"rate(comity_keyspace_commands_total[{RATE_WINDOW}])"
+_CLOCK_OFFSET_EXPRESSION = "(comity_time_seconds - timestamp(comity_time_seconds))"
+"""How far a node's clock is ahead of Prometheus's. Unlike the clock, this does not depend on when the node
+was scraped.
+"""
+_FSYNCS_EXPRESSION = f"increase(comity_journal_sync_seconds_count[{RATE_WINDOW}])"
+_SLOW_FSYNCS_EXPRESSION = (
+    f"({_FSYNCS_EXPRESSION} - ignoring (le) increase(comity_journal_sync_seconds_bucket"
+    f"{{le='{BUCKETS_NS[_LAST_FAST_BUCKET] / 1e9}'}}[{RATE_WINDOW}]))"
+)
+_MIN_SLOW_FSYNCS_IN_WINDOW = 6 * MIN_SLOW_FSYNCS
+"""The fewest slow fsyncs that fire the built-in alert, which needs them in six evaluations in a row. A brief
+stall stays in a PromQL range for minutes, so the rule's `for` cannot filter it out.
+"""
 RULES = (
     Rule(
         "node-away",
@@ -277,7 +299,9 @@ RULES = (
         "keyspace-unserved",
         "A keyspace or one of its shards is unavailable on every node.",
         "Usually too many replicas are down. Find their nodes with `comity shards` and restart them.",
-        "max by (keyspace) (comity_served) == 0",
+        # If all replicas are down, `comity_served` is absent, and only the other nodes know the keyspace.
+        "max by (keyspace) (comity_served) == 0 or (count by (keyspace) (comity_database) "
+        "unless on (keyspace) comity_served and on () up{job='comity'} == 0)",
         unavailable_groups,
     ),
     Rule(
@@ -285,8 +309,7 @@ RULES = (
         "More than 1% of WAL fsyncs take over 100 ms, which can delay writes.",
         "Check the disk for competing I/O and hardware errors. The cluster moves leaders off the node "
         "where it can.",
-        "histogram_quantile(0.99, sum by (instance, le) (rate(comity_journal_sync_seconds_bucket[1m]))) > "
-        "0.1",
+        f"{_SLOW_FSYNCS_EXPRESSION} >= {_MIN_SLOW_FSYNCS_IN_WINDOW} > 0.01 * {_FSYNCS_EXPRESSION}",
         slow_disk,
         30,
     ),
@@ -321,7 +344,9 @@ RULES = (
         "A node's system clock differs from the cluster time by more than 2 s. The node uses the time "
         "of the majority until its clock is correct.",
         "Check that `chronyd` or `systemd-timesyncd` is running on the node.",
-        "abs(comity_time_seconds - scalar(quantile(0.5, comity_time_seconds))) > 2",
+        # A node reads its clock at some point during the scrape, so the scrape's duration is the error.
+        f"abs({_CLOCK_OFFSET_EXPRESSION} - scalar(quantile(0.5, {_CLOCK_OFFSET_EXPRESSION}))) > "
+        f"{MAX_CLOCK_SKEW_MS / 1000:g} + scalar(max(scrape_duration_seconds and comity_time_seconds))",
         clock_skew,
         30,
     ),
@@ -347,7 +372,8 @@ RULES = (
         "queue-full-soon",
         "A command queue is more than 80% full. A full queue rejects commands with `-TRYAGAIN`.",
         "Reduce the load, or [shard the keyspace](../operating/scaling.md) across more nodes.",
-        "comity_waiting_commands > 0.8 * scalar(max(comity_waiting_commands_most))",
+        f"comity_waiting_commands > on (instance) group_left () ({QUEUE_FULL_SHARE} * "
+        "comity_waiting_commands_most)",
         queue_full_soon,
         5,
     ),
@@ -355,7 +381,7 @@ RULES = (
         "messages-lost",
         "Command batches time out and are resent. The network is losing messages, or a node is overloaded.",
         "Look for a slow node on the dashboard, and check the network between the machines.",
-        f"rate(comity_resent_batches_total[1m]) > {MAX_RESENT_BATCHES_PER_S}",
+        f"rate(comity_resent_batches_total[{RATE_WINDOW}]) > {MAX_RESENT_BATCHES_PER_S}",
         messages_lost,
         30,
     ),
@@ -363,7 +389,10 @@ RULES = (
         "hot-shard",
         "One shard receives most of the commands on a node whose CPU is saturated.",
         "[Split the keyspace](../operating/scaling.md) into more shards.",
-        f"{_CPU_SHARE_EXPRESSION} > {BUSY}",
+        f"{_SHARD_LOAD_EXPRESSION} > on (instance) group_left () "
+        f"({HOT_SHARD_SHARE} * sum by (instance) ({_SHARD_LOAD_EXPRESSION})) "
+        "and on (instance) (count by (instance) (comity_keyspace_commands_total) > 1) "
+        f"and on (instance) ({_CPU_SHARE_EXPRESSION} > {BUSY})",
         hot_shard,
         60,
     ),
@@ -381,7 +410,8 @@ RULES = (
         "The latest complete recovery point is more than 30 s old.",
         "Run `comity backup status` for [the cause](../operating/backup.md#troubleshooting). Usually "
         "the backup process stopped, the target rejects writes, or a keyspace is unavailable.",
-        f"min(comity_backup_age_seconds) > {MAX_BACKUP_AGE_S}",
+        # A node that does not know of the backup yet reports 0.
+        f"min(comity_backup_age_seconds > 0) > {MAX_BACKUP_AGE_S}",
         backup_old,
         0,
     ),

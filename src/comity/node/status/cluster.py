@@ -23,7 +23,7 @@ from comity.node.groups.local import Replica
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
-from comity.node.runtime.alert_rules import RULES, parse_silences
+from comity.node.runtime.alert_rules import RULES, VERDICT_MAX_AGE_S, parse_silences
 from comity.node.runtime.backup_messages import Progress
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
@@ -134,6 +134,11 @@ class ClusterStatus:
     def ineffective_settings(self) -> dict[str, list[str]]:
         """Return for each keyspace one sentence per setting that has no effect on it."""
         return ineffective_settings(self.context.settings, self.metadata.catalogue, self.router)
+
+    def recent_verdicts(self) -> dict[str, Verdict]:
+        """Return the probe's results that are new enough for the `promise-broken` alert."""
+        oldest_s = self.context.wall_ms / 1000 - VERDICT_MAX_AGE_S
+        return {name: verdict for name, verdict in self.verdicts.items() if verdict.at_s > oldest_s}
 
     def record_verdict(self, verdict: Verdict) -> None:
         """Record a result of the consistency probe, and log an event if it shows a new violation."""

@@ -70,6 +70,8 @@ def found(now: NodeStatus, before: NodeStatus = HEALTHY, **others: Any) -> set[s
         ({}, set()),
         ({"ready": False, "health": "starting"}, {"node-not-ready node 1"}),
         ({"sync": SLOW}, {"slow-disk node 1"}),
+        ({"sync": (0, *(50 * (edge == 102_400_000) for edge in BUCKETS_NS), 0)}, set()),
+        ({"sync": (0, *(50 * (edge == 500_000_000) for edge in BUCKETS_NS), 0)}, {"slow-disk node 1"}),
         ({"disk_free_bytes": 1 << 30}, {"disk-full-soon node 1"}),
         ({"certificate_ends_s": 1_000_000 + 3600}, {"certificate-ends node 1"}),
         ({"certificate_ends_s": 999_999}, {"certificate-ends node 1"}),
