@@ -109,6 +109,23 @@ def return_invalidations(connection: Any) -> None:
         install(unchanged if isinstance(connection, AsyncConnection) else lambda message: message)
 
 
+def handshake_options(library: str) -> dict[str, Any]:
+    """Return the keywords with which `redis.Redis` reports `library` as its LIB-NAME, and does not ask for
+    the maintenance notifications of Redis Enterprise.
+    """
+    accepted = inspect.signature(redis.Redis).parameters
+    options: dict[str, Any] = {"lib_name": library}
+    if "driver_info" in accepted:
+        from redis.driver_info import DriverInfo
+
+        options = {"driver_info": DriverInfo(name=library)}
+    if "maint_notifications_config" in accepted:
+        from redis.maint_notifications import MaintNotificationsConfig
+
+        options["maint_notifications_config"] = MaintNotificationsConfig(enabled=False)
+    return options
+
+
 def connect_without_client_info(connection: Any) -> None:
     """Run redis-py's handshake without CLIENT SETINFO. For use as `redis_connect_func`."""
     connection.driver_info = None

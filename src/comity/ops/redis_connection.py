@@ -12,6 +12,7 @@ from comity.ops.errors import CommandError
 from comity.ops.login import current, login_in, parse_url_option, use
 from comity.security.redaction import redact_url
 from comity.values.urls import reject_bare_number
+from comity.version import TOOL_LIBRARY
 
 DEFAULT_NODES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
 """The default Redis addresses of `comity up`."""
@@ -113,6 +114,8 @@ def connect(address: str, answer_timeout_s: float = REPLY_TIMEOUT_S) -> Any:
     from redis.backoff import NoBackoff
     from redis.retry import Retry
 
+    from comity.client.adapter import handshake_options
+
     host, _, port = address.rpartition(":")
     timeouts = {
         "socket_connect_timeout": min(CONNECT_TIMEOUT_S, answer_timeout_s),
@@ -124,6 +127,7 @@ def connect(address: str, answer_timeout_s: float = REPLY_TIMEOUT_S) -> Any:
         protocol=2,
         decode_responses=True,
         retry=Retry(NoBackoff(), 0),
+        **handshake_options(TOOL_LIBRARY),
         **(timeouts | current().connection_options | current().for_redis),
     )
 

@@ -13,6 +13,8 @@ from operator import itemgetter
 import hiredis
 
 from comity.node.clients.command_info import CommandIndex, CommandInfo
+from comity.node.clients.connection import Connection
+from comity.node.clients.failures import FailureLog
 from comity.node.runtime.metrics import Metrics
 from comity.store.command_table import keys_of
 
@@ -37,8 +39,13 @@ class CommandStats:
     """Updates a node's statistics for answered commands."""
 
     def __init__(
-        self, metrics: Metrics, index: CommandIndex, key_exists: Callable[[int, bytes], bool]
+        self,
+        metrics: Metrics,
+        index: CommandIndex,
+        key_exists: Callable[[int, bytes], bool],
+        failures: FailureLog,
     ) -> None:
+        self.failures = failures
         self.metrics = metrics
         self.index = index
         self.key_exists = key_exists
@@ -61,7 +68,11 @@ class CommandStats:
             info.calls += times * count
 
     def count_errors(
-        self, first: CommandInfo | None, commands: Sequence[list[bytes]], replies: Sequence[bytes]
+        self,
+        connection: Connection,
+        first: CommandInfo | None,
+        commands: Sequence[list[bytes]],
+        replies: Sequence[bytes],
     ) -> None:
         """Count the error replies by code and by command. `first`, if given, is the first command as the
         client sent it, because `commands` may hold its internal form.
@@ -72,6 +83,8 @@ class CommandStats:
                 info = first if first and not position else self.index.find(commands[position][0])
                 if info is not None:
                     info.failed += 1
+                args = commands[position] if position < len(commands) else ()
+                self.failures.add(connection, args, reply, info.name if info else "")
 
     def observe_pipeline(self, commands: Sequence[list[bytes]], took_ns: int) -> None:
         """Record the latency of commands that were answered together, each under its own name."""
@@ -110,7 +123,7 @@ class CommandStats:
                 self._count_lookup(database, info, args, None)
 
     def count_transaction(
-        self, database: int, queued: Sequence[tuple[CommandInfo, list[bytes]]], reply: bytes
+        self, connection: Connection, queued: Sequence[tuple[CommandInfo, list[bytes]]], reply: bytes
     ) -> None:
         """Count the hits, misses and errors within the reply to EXEC."""
         if b"\r\n-" not in reply and not any(info.looks_up_keys for info in set(map(_first, queued))):
@@ -120,10 +133,12 @@ class CommandStats:
             return
         for (info, args), result in zip(queued, results, strict=False):
             if isinstance(result, hiredis.ReplyError):
-                self.metrics.error(b"-" + str(result).encode(errors="replace"))
+                error = b"-" + str(result).encode(errors="replace")
+                self.metrics.error(error)
+                self.failures.add(connection, args, error)
                 info.failed += 1
             elif info.looks_up_keys:
-                self._count_lookup(database, info, args, result)
+                self._count_lookup(connection.database, info, args, result)
 
     def _count_lookup(self, database: int, info: CommandInfo, args: list[bytes], result: object) -> None:
         """Count the keys of one read. If its decoded reply does not tell whether a key exists, as when HGET

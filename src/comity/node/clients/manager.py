@@ -21,6 +21,7 @@ from comity.node.clients.connection import (
     Connection,
     Session,
 )
+from comity.node.clients.failures import FailureLog
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
 from comity.node.clients.parked import ParkedClients
@@ -66,7 +67,8 @@ class ClientManager:
         self.audit = audit
         self.bounds = context.bounds
         """The node's configured resource limits."""
-        self.stats = CommandStats(context.metrics, command_index, has_key)
+        self.failures = FailureLog(context)
+        self.stats = CommandStats(context.metrics, command_index, has_key, self.failures)
         self._get = command_index.by_name[b"GET"]
         """The metadata of GET, whose hits and misses are counted on a fast path."""
         self.monitor = Monitor(context, self.push)
@@ -206,10 +208,16 @@ class ClientManager:
 
     # -- replies
 
-    def answer(self, connection: Connection, reply: bytes, rejected: CommandInfo | None = None) -> None:
+    def answer(
+        self,
+        connection: Connection,
+        reply: bytes,
+        rejected: CommandInfo | None = None,
+        args: Sequence[bytes] = (),
+    ) -> None:
         """Reply to a command immediately. The connection must have no earlier command outstanding.
 
-        Pass the command as `rejected` if it was rejected before execution.
+        Pass the command as `rejected` if it was rejected before execution. Its `args` describe a failure.
         """
         connection.answered_commands += 1
         if connection.executing_commands:
@@ -219,8 +227,9 @@ class ClientManager:
             return
         if reply[:1] == b"-":
             name = rejected.name if rejected else connection.last_command
-            self.sampler.on_error(connection, name, self.context.now_ns, reply)
+            self.sampler.on_error(connection, name, self.context.now_ns, reply, args)
             if not connection.is_uncounted:
+                self.failures.add(connection, args, reply, name)
                 self.context.metrics.error(reply)
                 if rejected:
                     rejected.rejected += 1
@@ -364,9 +373,10 @@ class ClientManager:
         """Count the errors, hits and misses in a request's replies. With `failed`, there may be errors."""
         connection = request.connection
         if failed:
-            self.stats.count_errors(request.info, request.commands, replies)
+            self.stats.count_errors(connection, request.info, request.commands, replies)
             if replies[0][:1] == b"-" and not request.follows_traced:
-                self.sampler.on_error(connection, request.info.name, request.arrived_ns, replies[0])
+                args = request.commands[0] if request.commands else ()
+                self.sampler.on_error(connection, request.info.name, request.arrived_ns, replies[0], args)
         if connection.executing_commands:
             self._count_transaction(connection, replies[0])
         elif connection.number > 0:  # The node that has proxied a read counts its keys.
@@ -374,7 +384,7 @@ class ClientManager:
 
     def _count_transaction(self, connection: Connection, reply: bytes) -> None:
         queued, connection.executing_commands = connection.executing_commands, ()
-        self.stats.count_transaction(connection.database, queued, reply)
+        self.stats.count_transaction(connection, queued, reply)
 
     def deliver_error(self, requests: Sequence[ClientRequest], error: bytes) -> None:
         """Reply with the same error to every command of these requests."""
@@ -393,7 +403,7 @@ class ClientManager:
         failed = has_error(replies)
         if not connection.is_uncounted:
             if failed:
-                self.stats.count_errors(None, commands, replies)
+                self.stats.count_errors(connection, None, commands, replies)
             if connection.number > 0:
                 self.stats.count_lookups(connection.database, commands, replies, failed)
         if failed and connection.number in self.connections:

@@ -1,14 +1,18 @@
 """Selects the requests to trace: one in N, slow and failed ones, and those with a client-supplied parent.
 
+Commands of comity's tools and optional handshakes are traced only with such a parent.
+
 The same countdown also samples commands for hot key detection.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.descriptions import describe_command, describe_error, error_code
 from comity.node.clients.hot_keys import HotKeys
+from comity.node.clients.own_traffic import sender_of
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.observe.log import EventRateLimiter
@@ -83,17 +87,29 @@ class TraceSampler:
         due = 0 < self._trace_one_in <= self._commands_since_trace
         if due:
             self._commands_since_trace = 0
-        if due or parent is not None:
+        if not due and parent is None:
+            return
+        args = request.commands[0] if request.commands else ()
+        if parent is not None or not sender_of(connection, args):
             since_ns = self.parked_since(connection)
-            span = self._begin_span(connection, request.info.name, since_ns or request.arrived_ns, parent)
+            span = self._begin_span(
+                connection, request.info.name, args, since_ns or request.arrived_ns, parent
+            )
             span.ends_at_answered_commands += connection.outstanding + request.count
             if since_ns:
                 self.tracer.record("blocked", span.context, since_ns)
 
     def _begin_span(
-        self, connection: Connection, name: str, began_ns: int, parent: SpanContext | None = None
+        self,
+        connection: Connection,
+        name: str,
+        args: Sequence[bytes],
+        began_ns: int,
+        parent: SpanContext | None = None,
     ) -> ActiveSpan:
         span = self.tracer.begin(name.upper(), parent, began_ns, client=connection.address or "local")
+        if (command := describe_command(args, name)) != span.name:
+            span.fields["command"] = command
         span.ends_at_answered_commands = connection.answered_commands
         connection.trace, connection.is_plain = span, False
         return span
@@ -102,22 +118,26 @@ class TraceSampler:
         """Trace a slow request retroactively, just before its reply, subject to a rate limit."""
         connection, info = request.connection, request.info
         untraced = connection.trace is None and connection.number >= 0 and not connection.closed
-        if untraced and not info.may_block and self._may_trace("slow"):
-            self._begin_span(connection, info.name, request.arrived_ns)
+        args = request.commands[0] if request.commands else ()
+        if untraced and not info.may_block and not sender_of(connection, args) and self._may_trace("slow"):
+            self._begin_span(connection, info.name, args, request.arrived_ns)
 
-    def on_error(self, connection: Connection, name: str, began_ns: int, reply: bytes) -> None:
+    def on_error(
+        self, connection: Connection, name: str, began_ns: int, reply: bytes, args: Sequence[bytes]
+    ) -> None:
         """Mark the connection's span as failed. If it has none, start one if the client supplied a parent
         span or the rate limit allows it.
         """
         if connection.trace is None:
             parent, connection.trace_parent = connection.trace_parent, None
-            if connection.number < 0 or connection.closed or not (parent or self._may_trace("failed")):
+            if connection.number < 0 or connection.closed:
                 return
-            self._begin_span(connection, name, began_ns, parent)
+            if parent is None and (sender_of(connection, args) or not self._may_trace("failed")):
+                return
+            self._begin_span(connection, name, args, began_ns, parent)
         assert connection.trace is not None
-        word = reply[1:].partition(b" ")[0]
-        # Record only a plain error code: a script's error text may contain keys.
-        connection.trace.failed = word.decode() if word.isalpha() and word.isupper() else "ERR"
+        connection.trace.failed = error_code(reply)
+        connection.trace.fields["error"] = describe_error(reply)
 
     def _may_trace(self, why: str) -> bool:
         return self._rate_limiter.admit(why, self.context.now_ns)[0]

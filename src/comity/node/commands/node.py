@@ -20,6 +20,7 @@ from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.local import LocalReplica
 from comity.node.runtime.messages import Verdict
 from comity.node.status.cluster import ClusterStatus
+from comity.node.status.redaction import hide_data
 from comity.observe.tables import format_table
 
 TIMESTAMP_DIGIT_LIMIT = 20
@@ -72,7 +73,8 @@ class NodeCommands(Commands):
 
     def _cluster(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.CLUSTER [since]: return the status of all nodes as JSON."""
-        return _reply_since(args, lambda since: json.dumps(self.cluster_status.to_json(since)).encode())
+        status, rights = self.cluster_status.to_json, connection.permissions
+        return _reply_since(args, lambda since: json.dumps(hide_data(status(since), rights)).encode())
 
     def _events(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.EVENTS [since]: return this node's event log as JSON."""

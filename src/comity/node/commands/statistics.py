@@ -63,6 +63,7 @@ class Statistics(Commands):
         for info in self.clients.command_index.by_name.values():
             info.calls = info.rejected = info.failed = 0
         self.context.metrics.errors.clear()
+        self.clients.failures.clear()
         self.context.metrics.latency.clear()
         self.traffic.reset()
         self._at_reset = self._counters()

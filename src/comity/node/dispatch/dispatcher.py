@@ -189,7 +189,7 @@ class Dispatcher:
             uncertain = connection.proxied_group == NO_GROUP and (
                 is_proxied_write(args) or connection.may_have_executed(args)
             )
-            self.clients.answer(connection, INDETERMINATE if uncertain else error, info)
+            self.clients.answer(connection, INDETERMINATE if uncertain else error, info, args)
             if error is MOVED:
                 self._reject_queued_as_moved(connection)
         return None
@@ -325,7 +325,7 @@ class Dispatcher:
         elif isinstance(args, SkippedRequest):
             connection.last_command, error = "NULL", args.error
         elif reason := self.command_index.unsupported_reason(args[0]):
-            error = resp.error(reason)
+            connection.last_command, error = "NULL", resp.error(reason)
         else:
             connection.last_command = "NULL"  # As in Redis, so that no real command is counted as failed.
             error = unknown_command(args)

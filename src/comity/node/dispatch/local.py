@@ -54,7 +54,7 @@ class LocalCommands:
             # The command needs a group that is frozen for a migration. Retry it later, like a data command.
             self.clients.parked.requeue_and_park(request.connection, request.commands[0])
         elif reply is not None:
-            self.clients.answer(request.connection, reply)
+            self.clients.answer(request.connection, reply, None, request.commands[0])
             # A local command takes no measurable time, so only a threshold of 0 logs it.
             if self.clients.monitor.threshold_ns <= 0:
                 self.clients.monitor.record_latency(request, 0)

@@ -514,6 +514,20 @@ class HotKey(msgspec.Struct, frozen=True, omit_defaults=True):
     bytes: int = msgspec.field(name="bytes", default=0)
 
 
+class Failure(msgspec.Struct, frozen=True):
+    """The commands that failed in one way. `at_ms` and `client` describe the latest of them.
+
+    `sender` is empty for an application, and otherwise `handshake` or `comity`.
+    """
+
+    command: Word = msgspec.field(name="command")
+    error: Word = msgspec.field(name="error")
+    sender: Word = msgspec.field(name="sender")
+    count: Natural = msgspec.field(name="count")
+    at_ms: int = msgspec.field(name="at_ms")
+    client: Word = msgspec.field(name="client")
+
+
 class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """A snapshot of one node's health and metrics.
 
@@ -521,7 +535,8 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     each bucket in `metrics.BUCKETS_NS`, then the overflow count. `linked` are the connected peers. `resent`
     counts resent batches. `spent_ns` is CPU time, and `lacked_ns` the time spent waiting for a CPU. `slow`
     are SLOWLOG entries, and `verdicts` results of the consistency probe. `keys` are the hot and large keys.
-    `requests` are the latest traced requests, newest first.
+    `requests` are the latest traced requests, newest first. `failures` are the recent kinds of failed
+    commands, and `handshake_errors` the part of `errors` that client libraries expect and ignore.
     """
 
     node: int = msgspec.field(name="node")
@@ -550,6 +565,8 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     keys: tuple[HotKey, ...] = msgspec.field(name="keys", default=())
     requests: tuple[Span, ...] = msgspec.field(name="requests", default=())
     backup: Progress | None = msgspec.field(name="backup", default=None)
+    failures: tuple[Failure, ...] = msgspec.field(name="failures", default=())
+    handshake_errors: dict[Word, Natural] = msgspec.field(name="handshake_errors", default_factory=dict)
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True):

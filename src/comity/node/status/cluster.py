@@ -114,6 +114,8 @@ class ClusterStatus:
             linked=tuple(sorted(self.peers.up)),
             resent=metrics.resent_batches,
             errors=dict(metrics.errors),
+            failures=self.clients.failures.report(),
+            handshake_errors=dict(self.clients.failures.handshake_errors),
             latency={name: _encode_histogram(each) for name, each in metrics.latency.items() if each.count},
             sync=_encode_histogram(metrics.sync),
             groups=tuple(_group_status(group) for group in self.router.replicas.values()),

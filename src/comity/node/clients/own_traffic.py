@@ -1,0 +1,44 @@
+"""Recognizes commands that no application asked for: those of comity's tools, and optional handshakes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from comity.node.clients.connection import Connection
+from comity.version import TOOL_LIBRARY
+
+TOOL_LIB_NAME = TOOL_LIBRARY.encode()
+"""Any client can claim this name, so it affects only traces and the dashboard, and never MONITOR, SLOWLOG or
+the audit log.
+"""
+APPLICATION, HANDSHAKE, TOOL = "", "handshake", "comity"
+"""The senders of a command."""
+
+HANDSHAKE_SUBCOMMANDS = frozenset({b"MAINT_NOTIFICATIONS", b"SETINFO", b"CAPA"})
+"""The subcommands of CLIENT that libraries try on each new connection, and whose errors they ignore."""
+_TOOL_COMMANDS = frozenset(
+    {
+        b"COMITY.STATUS",
+        b"COMITY.CLUSTER",
+        b"COMITY.EVENTS",
+        b"COMITY.SPANS",
+        b"COMITY.VERDICT",
+        b"COMITY.BACKUP",
+    }
+)
+
+
+def sender_of(connection: Connection, args: Sequence[bytes]) -> str:
+    """Return who sent a command. `args` may be empty if the command is not known any more."""
+    name = args[0].upper() if args else b""
+    if name == b"COMITY.ROUTES" or (
+        name == b"CLIENT" and args[1:] and args[1].upper() in HANDSHAKE_SUBCOMMANDS
+    ):
+        return HANDSHAKE
+    if (
+        connection.is_uncounted
+        or name in _TOOL_COMMANDS
+        or connection.library.get(b"LIB-NAME") == TOOL_LIB_NAME
+    ):
+        return TOOL
+    return APPLICATION

@@ -1,0 +1,39 @@
+"""Removes from the cluster status the keys and values that its reader could not get with other commands."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from comity.security.rights import Permissions
+from comity.store.command_table import TABLE
+
+HIDDEN = "(hidden)"
+ANY_DATABASE = 1 << 31
+"""A database that only an ACL without database rules allows. Hot keys do not record their database."""
+_NOT_LITERAL = re.compile(r"[\\*?\[]")
+
+
+def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, Any]:
+    """Redact the result of `ClusterStatus.to_json` in place, and return it. None stands for no access.
+
+    The arguments of slow commands require SLOWLOG GET. The name of a hot key requires a SCAN that lists it.
+    """
+    if rights is not None and rights.unrestricted:
+        return status
+    reads_slow_log = rights is not None and rights.denial(TABLE[b"SLOWLOG"], [b"SLOWLOG", b"GET"]) is None
+    for node in status["nodes"]:
+        sight = node.get("sight", {})
+        for slow in () if reads_slow_log else sight.get("slow", ()):
+            name, _, arguments = slow["words"].partition(" ")
+            slow["words"] = f"{name} {HIDDEN}" if arguments else name
+        for hot in sight.get("keys", ()):
+            if rights is None or not _may_list(rights, hot["key"]):
+                hot["key"] = HIDDEN
+    return status
+
+
+def _may_list(rights: Permissions, key: str) -> bool:
+    """Return whether a user may list every key that begins like `key`, which may be escaped and truncated."""
+    pattern = _NOT_LITERAL.split(key, maxsplit=1)[0].encode() + b"*"
+    return rights.denial(TABLE[b"SCAN"], [b"SCAN", b"0", b"MATCH", pattern], ANY_DATABASE) is None

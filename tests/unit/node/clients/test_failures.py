@@ -1,0 +1,133 @@
+"""Traces and the cluster status describe failed commands without their data, and leave out own traffic."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import hiredis
+import pytest
+from tests.support.memory_cluster import Cluster
+from tools.error_texts import error_texts
+
+from comity.node.clients.descriptions import describe_error
+from comity.node.clients.error_texts import ERROR_TEXTS
+from comity.node.clients.failures import MAX_KINDS
+from comity.store.command_table import TABLE
+
+SECRET = "hunter2"
+WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    cluster = Cluster(1)
+    cluster.elect()
+    cluster.call(1, ("CONFIG", "SET", "comity-trace-one-in", "0"))
+    return cluster
+
+
+def run(cluster: Cluster, *commands: tuple[str, ...]) -> list[Any]:
+    """Send commands one by one on a new connection, and return their replies."""
+    connection, reader = cluster.connect(1), hiredis.Reader(encoding="utf-8", errors="replace")
+    for command in commands:
+        cluster.send(1, connection, command)
+        cluster.run(20)
+    reader.feed(cluster.received(1, connection))
+    return [reader.gets() for _ in commands]
+
+
+def status(cluster: Cluster, *before: tuple[str, ...]) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(run(cluster, *before, ("COMITY.CLUSTER",))[-1])["nodes"][0]["sight"]
+    return found
+
+
+@pytest.mark.parametrize(
+    ("sent", "command", "error"),
+    [
+        (("LPUSH", SECRET, SECRET), "LPUSH", WRONG_TYPE),
+        (("CLIENT", "ONCE", "a", "1", "LPUSH", SECRET, "x"), "CLIENT ONCE LPUSH", WRONG_TYPE),
+        (("client", "kill", f"{SECRET}:1"), "CLIENT KILL", "ERR No such client"),
+        (("CLIENT", SECRET), "CLIENT (unknown)", "ERR unknown subcommand '…'. Try … HELP."),
+        ((SECRET, SECRET), "(unknown)", "ERR unknown command '…', with args beginning with: …"),
+        (("GET",), "GET", "ERR wrong number of arguments for '…' command"),
+        (("AUTH", SECRET, SECRET), "AUTH", "WRONGPASS invalid username-password pair or user is disabled."),
+        (("ACL", "SETUSER", "a", SECRET), "ACL SETUSER", "ERR Error in ACL SETUSER modifier '…': …"),
+        (("EVAL", "return {err='ERR ' .. redis.call('GET', KEYS[1])}", "1", SECRET), "EVAL", "ERR …"),
+        (("EVAL", "return {err='ERR syntax error ' .. ARGV[1]}", "0", SECRET), "EVAL", "ERR syntax error…"),
+    ],
+)
+def test_failure_has_subcommand_and_message_but_no_data(
+    cluster: Cluster, sent: tuple[str, ...], command: str, error: str
+) -> None:
+    sight = status(cluster, ("SET", SECRET, SECRET), sent)
+    assert [(each["command"], each["error"], each["count"]) for each in sight["failures"]] == [
+        (command, error, 1)
+    ]
+    (span,) = sight["requests"]
+    assert (span["fields"].get("command", span["name"]), span["fields"]["error"]) == (command, error)
+    assert SECRET not in json.dumps([sight["failures"], span]).lower()
+
+
+def test_failures_in_pipelines_and_transactions_are_counted_until_resetstat(cluster: Cluster) -> None:
+    run(cluster, ("SET", "k", "v"), ("MULTI",), ("HSET", "k", "f", "v"), ("EXEC",))
+    cluster.call(1, ("SET", "a", "b"), ("LPUSH", "k", "v"), ("LPUSH", "k", "v"))
+    assert {each["command"]: each["count"] for each in status(cluster)["failures"]} == {"HSET": 1, "LPUSH": 2}
+    assert "failures" not in status(cluster, ("CONFIG", "RESETSTAT"))
+
+
+def test_only_the_latest_kinds_of_failure_are_kept(cluster: Cluster) -> None:
+    names = [name.decode() for name, entry in TABLE.items() if entry.arity == 3][: MAX_KINDS // 2 + 5]
+    names += [name.decode() for name, entry in TABLE.items() if entry.arity == 2][: MAX_KINDS // 2 + 5]
+    cluster.call(1, *[(name,) for name in names])
+    assert [each["command"] for each in status(cluster)["failures"]] == names[::-1][:MAX_KINDS]
+
+
+def test_handshakes_and_tools_are_labelled_and_not_traced(cluster: Cluster) -> None:
+    run(cluster, ("CONFIG", "SET", "comity-trace-one-in", "1"))
+    run(cluster, ("CLIENT", "MAINT_NOTIFICATIONS", "ON"), ("CLIENT", "SETINFO", "LIB-NAME", "redis-py"))
+    run(cluster, ("CLIENT", "SETINFO", "LIB-NAME", "comity-tools"), ("INFO",), ("GET",))
+    run(cluster, ("HELLO", "2", "SETNAME", "comity-probe"), ("INFO",), ("COMITY.STATUS",))
+    sight = status(cluster, ("GET", "k"))
+    assert [span["name"] for span in sight["requests"] if span["name"] != "HELLO"] == ["GET"]
+    assert [(each["command"], each["sender"]) for each in sight["failures"]] == [
+        ("GET", "comity"),
+        ("CLIENT MAINT_NOTIFICATIONS", "handshake"),
+    ]
+    assert (sight["errors"], sight["handshake_errors"]) == ({"ERR": 2}, {"ERR": 1})
+
+
+@pytest.mark.parametrize(
+    ("rules", "sees_arguments", "sees_key"),
+    [
+        ((), False, False),
+        (("+slowlog|get",), True, False),
+        (("+scan", "~large:*"), False, True),
+        (("+scan", "~other:*"), False, False),
+        (("+scan", "~*", "db=1"), False, False),
+    ],
+)
+def test_cluster_status_hides_data_that_the_user_cannot_read(
+    cluster: Cluster, rules: tuple[str, ...], sees_arguments: bool, sees_key: bool
+) -> None:
+    assert run(cluster, ("ACL", "SETUSER", "viewer", "on", ">pw", "+comity.cluster", *rules)) == ["OK"]
+    run(cluster, ("CONFIG", "SET", "slowlog-log-slower-than", "0"), ("SET", "k", SECRET))
+    host = cluster.hosts[1]
+    host.clients.sampler.hot_keys.large_keys[b"large:1"] = 1 << 20, host.context.now_ns
+    sight = status(cluster, ("AUTH", "viewer", "pw"))
+    assert (f"SET k {SECRET}" if sees_arguments else "SET (hidden)") in [
+        slow["words"] for slow in sight["slow"]
+    ]
+    assert [hot["key"] for hot in sight["keys"]] == ["large:1" if sees_key else "(hidden)"]
+
+
+def test_each_known_error_is_described_by_its_own_text() -> None:
+    for text in ERROR_TEXTS:
+        described = describe_error(b"-%b\r\n" % text.replace("…", SECRET).encode())
+        assert SECRET not in described
+        assert described != f"{text.split()[0]} …", text
+
+
+def test_known_errors_cover_nearly_all_errors_in_the_source() -> None:
+    """A missing message only shows as its code, so a few may wait for `python -m tools.error_texts`."""
+    assert len(error_texts() ^ set(ERROR_TEXTS)) <= len(ERROR_TEXTS) // 20
