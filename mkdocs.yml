@@ -62,6 +62,7 @@ nav:
       - Encryption at rest: operating/encryption-at-rest.md
       - Threat model: operating/threat-model.md
       - Monitoring: operating/monitoring.md
+      - Key browser: operating/key-browser.md
       - Runtime configuration: operating/runtime-configuration.md
       - Backup and point-in-time recovery: operating/backup.md
       - Exporting data: operating/exporting-data.md

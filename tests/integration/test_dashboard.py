@@ -112,6 +112,45 @@ def test_client_data_is_html_escaped(cluster: Cluster, browser: webdriver.Chrome
     assert not browser.find_elements(By.CSS_SELECTOR, "main img, main script")
 
 
+def test_key_browser_shows_markup_in_keys_and_values_as_text(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    key, value = "<img src=x onerror=alert(1)>", "<script>alert(2)</script>"
+    with cluster.node(1).client(5.0) as client:
+        client.set(key, value)
+    browser.get_log("browser")  # type: ignore[no-untyped-call]
+    browser.get(f"http://{cluster.node(2).endpoint.admin_address}/#keys")
+    wait_for_text(browser, "on this page")
+    browser.find_element(By.NAME, "match").send_keys("<img*\n")
+    wait_for_text(browser, "1 key on this page")
+    assert not browser.find_elements(By.CSS_SELECTOR, "main img, main script")
+    browser.find_element(By.LINK_TEXT, key).click()
+    wait_for_text(browser, value)
+    assert browser.find_element(By.CSS_SELECTOR, ".keys h2").text == key
+    assert not browser.find_elements(By.CSS_SELECTOR, "main img, main script")
+    assert browser.get_log("browser") == []  # type: ignore[no-untyped-call]
+
+
+def test_failed_commands_are_filtered_and_handshakes_hidden(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    with cluster.node(1).client(5.0) as client, client.pipeline(transaction=False) as commands:
+        commands.execute_command("CLIENT", "MAINT_NOTIFICATIONS", "ON").client_kill("nobody:1")
+        commands.execute_command("GET").execute(raise_on_error=False)
+    for view in ("traces", "commands"):
+        browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#{view}")
+        wait_for_text(browser, "Recent traces" if view == "traces" else "Failed commands")
+        wait_for_text(browser, "wrong number of arguments")
+        assert "MAINT_NOTIFICATIONS" not in browser.find_element(By.ID, "view").text
+        browser.find_element(By.CSS_SELECTOR, ".filters input").send_keys("client ")
+        shown = browser.find_element(By.ID, "view").text
+        assert ("CLIENT KILL" in shown, "ERR No such client" in shown) == (True, True)
+        assert "wrong number of arguments" not in shown
+    browser.find_element(By.CSS_SELECTOR, ".filters button").click()
+    wait_for_text(browser, "CLIENT MAINT_NOTIFICATIONS")
+    browser.refresh()  # Reset the filters.
+
+
 def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browser: webdriver.Chrome) -> None:
     leader = cluster.wait_leader()
     other = next(node for node in cluster.nodes if node is not leader)

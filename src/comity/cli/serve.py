@@ -47,6 +47,10 @@ def serve(
             help="Extra host names that the admin port accepts, such as a proxy's; comma-separated."
         ),
     ] = None,
+    key_browser: Annotated[
+        str | None,
+        typer.Option(help="Where the admin port shows keys: auto, on (also through a proxy) or off."),
+    ] = None,
     members: Annotated[
         str | None, typer.Option(help="Initial members: 1=PEER/REDIS,2=PEER/REDIS,... (each a host:port).")
     ] = None,

@@ -20,6 +20,7 @@ import msgspec
 from comity.node.auth.acl import DEFAULT_USER_NAME
 from comity.node.clients.audit import ADMINISTRATION, DENIED, LOGIN
 from comity.node.runtime.spans import is_trace_id
+from comity.node.status.redaction import hide_data
 from comity.observe.metrics import render
 from comity.replica import (
     AddMember,
@@ -37,6 +38,8 @@ from comity.security.passwords import matches_argon2
 from comity.security.rights import Permissions
 from comity.server.dashboard.pages import pages
 from comity.server.http import HttpServer, Request, Response, error_response, json_response, text_response
+from comity.server.key_browser.exposure import Exposure
+from comity.server.key_browser.routes import KeyBrowser
 from comity.server.listener import split_address
 from comity.server.probes import answer_probe
 from comity.server.tls import Tls
@@ -90,16 +93,20 @@ class AdminPort:
         sockets: list[socket.socket],
         tls: Tls | None = None,
         allowed_hosts: Collection[str] = (),
+        exposure: Exposure | None = None,
     ) -> None:
         self.driver = driver
         self.allowed_hosts = frozenset(map(_host_name, allowed_hosts))
         self.tls = tls
         self._argon2_checks: set[asyncio.Future[bool]] = set()
+        self.key_browser = KeyBrowser(driver, exposure or Exposure(), self.allowed_hosts)
         self.routes = {
             "/health": AdminRoute(self.health),
             "/status": AdminRoute(self.status, required_command=(b"COMITY.STATUS",)),
             "/cluster": AdminRoute(self.cluster, required_command=(b"COMITY.CLUSTER",)),
             "/trace": AdminRoute(self.trace, required_command=(b"COMITY.SPANS",)),
+            "/keys": AdminRoute(self.key_browser.keys, required_command=(b"COMITY.CLUSTER",)),
+            "/key": AdminRoute(self.key_browser.key, required_command=(b"COMITY.CLUSTER",)),
             "/metrics": AdminRoute(self.metrics, required_command=(b"INFO",)),
             "/members": AdminRoute(self.members, WRITE_METHODS, (b"KEYSPACE", b"ALTER", b"default")),
             "/keyspaces": AdminRoute(self.keyspaces, WRITE_METHODS),
@@ -216,6 +223,7 @@ class AdminPort:
         status = status_collector.to_json(
             int(since) if since.isdecimal() and len(since) < MAX_CURSOR_DIGITS else 0
         )
+        hide_data(status, None if self.key_browser.refusal(request, rights) else rights)
         known = "authorization" in request.headers and not rights.user.nopass
         user = rights.name.decode(errors="replace") if known else ""
         return json_response({"user": user, "anybody": rights.user.nopass, **status})

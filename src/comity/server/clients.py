@@ -182,6 +182,11 @@ class ClientPort:
         self.tls = tls
         return self._listen(bind(address, "Redis", "--redis"), clustered=False)
 
+    @property
+    def sockets(self) -> list[socket.socket]:
+        """The listening sockets of the Redis port. Call `listen` first."""
+        return self._listeners[0].sockets
+
     def listen_on_cluster_port(self, address: str) -> int:
         """Listen for Redis Cluster clients, and return the bound port. Call this after `listen`."""
         return self._listen(bind(address, "cluster", "--cluster-port"), clustered=True)
@@ -224,15 +229,16 @@ class ClientPort:
         self._next_connection_id += 1
         return Client(self, number, clustered, role)
 
-    def loopback(self, receive: Callable[[bytes], None], user: bytes = b"") -> Loopback:
+    def loopback(self, receive: Callable[[bytes], None], user: bytes = b"", address: str = "") -> Loopback:
         """Create an in-process client, already authenticated as `user` if that is given.
 
-        `receive` is called on the event loop with its replies.
+        `receive` is called on the event loop with its replies. `address` is that of the remote client for
+        which it acts, if any.
         """
         number = self._next_connection_id
         self._next_connection_id += 1
         client = self.clients[number] = Loopback(self, number, receive)
-        self.driver.deliver(self.driver.host.client_input.on_connect, number, "", user)
+        self.driver.deliver(self.driver.host.client_input.on_connect, number, address, user)
         return client
 
     def on_connect(self, client: Client) -> None:

@@ -68,6 +68,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     admin: str = "127.0.0.1:6579"
     # Further names that the admin port accepts in the Host header, such as that of a reverse proxy.
     admin_hosts: tuple[str, ...] = ()
+    # Who may read keys on the admin port: "auto", "on" or "off". See `comity.server.key_browser.exposure`.
+    key_browser: str = "auto"
     # The initial members, as comma-separated N=peer/redis; empty for a single-node cluster.
     members: str = ""
     # The file with the cluster key; empty to let the cluster generate one.
@@ -452,6 +454,8 @@ def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
         raise SettingsError("charters_only requires charters", "pass their directory with --charters")
     if settings.tls not in ("on", "optional"):
         raise SettingsError(f"tls is {settings.tls!r}; use on, or optional while migrating a cluster to TLS")
+    if settings.key_browser not in ("auto", "on", "off"):
+        raise SettingsError(f"key_browser is {settings.key_browser!r}; use auto, on or off")
     if settings.reserve_bytes < 0:
         raise SettingsError(f"reserve_bytes is {settings.reserve_bytes}; it must be 0 or more")
     for name in ("cache_bytes", "block_cache_bytes"):

@@ -255,8 +255,12 @@ class Node:
         assert self.driver is not None
         await asyncio.get_running_loop().run_in_executor(None, importlib.import_module, "comity.server.admin")
         from comity.server.admin import AdminPort
+        from comity.server.key_browser.exposure import Exposure, listening_addresses
 
-        self._admin = AdminPort(self.driver, self._admin_sockets, self._tls, self.settings.admin_hosts)
+        exposure = Exposure(self.settings.key_browser, listening_addresses(self.driver.clients.sockets))
+        self._admin = AdminPort(
+            self.driver, self._admin_sockets, self._tls, self.settings.admin_hosts, exposure
+        )
         self.admin_port = self._admin.server.listener.port
         self._admin_sockets = []
 

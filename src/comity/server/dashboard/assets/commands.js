@@ -1,18 +1,41 @@
 // The Commands view: traffic by command, hot keys, errors and slow commands.
 
 import { percentile } from "./figures.js";
-import { commandName, element, formatBytes, formatCount, formatMilliseconds, table } from "./page.js";
+import { Filters } from "./filters.js";
+import { commandName, element, formatBytes, formatCount, formatMilliseconds, formatTime, styledText, table } from "./page.js";
 
-export function render({ cluster, clusterRates }) {
+const INTERNAL = commandName("comity.status");
+const SENDERS = { handshake: "client library", comity: "comity" };
+const filters = new Filters("Filter by command, key, error or client", { own: "Show comity's own traffic and handshakes" });
+
+/** Returns the kinds of failure on the chosen nodes, added up and most recent first. */
+function failuresOf(nodes) {
+  const all = nodes.flatMap(({ node, sight }) => (sight?.failures ?? []).map((item) => ({ node, ...item })));
+  const kinds = Map.groupBy(all.sort((a, b) => b.at_ms - a.at_ms), ({ command, error, sender }) => `${command}\n${error}\n${sender}`);
+  return [...kinds.values()].map((items) => ({ ...items[0], count: items.reduce((total, { count }) => total + count, 0) }));
+}
+
+/** Returns [code, count] for each error code of the chosen nodes. */
+function errorTotals(nodes, withHandshakes) {
+  const totals = new Map();
+  for (const { sight } of nodes)
+    for (const [code, count] of Object.entries(sight?.errors ?? {}))
+      totals.set(code, (totals.get(code) ?? 0) + count - (withHandshakes ? 0 : (sight.handshake_errors?.[code] ?? 0)));
+  return [...totals].filter(([, count]) => count > 0);
+}
+
+export function render({ cluster, clusterRates, redraw }) {
   const edges = cluster.edges_ns;
-  const slow = cluster.nodes.flatMap(({ node, sight }) => (sight?.slow ?? []).map((item) => ({ node, ...item })));
+  const nodes = cluster.nodes.filter(({ node }) => filters.hasNode(node));
+  const own = filters.isOn("own");
+  const isShown = (command, ...texts) => (own || command !== INTERNAL) && filters.hasText(command, ...texts);
+  const failures = failuresOf(nodes).filter(({ command, error, sender, client }) => (own || !sender) && filters.hasText(command, error, client));
+  const slow = nodes.flatMap(({ node, sight }) => (sight?.slow ?? []).map((item) => ({ node, ...item })));
   slow.sort((a, b) => b.at_s - a.at_s);
-  const errors = {};
-  for (const { sight } of cluster.nodes)
-    for (const [name, occurrences] of Object.entries(sight?.errors ?? {})) errors[name] = (errors[name] ?? 0) + occurrences;
-  const keys = cluster.nodes.flatMap(({ node, sight }) => (sight?.keys ?? []).map((item) => ({ node, share: 0, bytes: 0, ...item })));
+  const keys = nodes.flatMap(({ node, sight }) => (sight?.keys ?? []).map((item) => ({ node, share: 0, bytes: 0, ...item })));
   keys.sort((a, b) => b.share - a.share || b.bytes - a.bytes);
   return [
+    filters.render(cluster, redraw),
     element("h2", {}, "Current traffic"),
     table(
       [
@@ -22,7 +45,19 @@ export function render({ cluster, clusterRates }) {
         ["p99", ([, { buckets }]) => formatMilliseconds(percentile(buckets, edges, 0.99)), true],
         ["p99.9", ([, { buckets }]) => formatMilliseconds(percentile(buckets, edges, 0.999)), true],
       ],
-      clusterRates.commands(),
+      clusterRates.commands((node) => filters.hasNode(node)).filter(([name]) => isShown(name)),
+    ),
+    element("h2", {}, "Failed commands"),
+    table(
+      [
+        ["Command", ({ command }) => element("code", { class: "command" }, command)],
+        ["Error", ({ error, sender }) => styledText(sender ? "faint" : "bad", error)],
+        ["Count", ({ count }) => formatCount(count), true],
+        ["Latest", ({ at_ms: atMs }) => formatTime(atMs), true],
+        ["Node", ({ node }) => `${node}`, true],
+        ["Client", ({ client, sender }) => [client, sender && styledText("faint", ` (${SENDERS[sender] ?? sender})`)]],
+      ],
+      failures,
     ),
     element("h2", {}, "Hot and large keys"),
     table(
@@ -31,7 +66,7 @@ export function render({ cluster, clusterRates }) {
         ["% of traffic", ({ node, share }) => (share ? `${Math.round(100 * share)} % on node ${node}` : "–"), true],
         ["Size", ({ bytes: size }) => formatBytes(size), true],
       ],
-      keys.slice(0, 20),
+      keys.filter(({ key }) => filters.hasText(key)).slice(0, 20),
     ),
     element("h2", {}, "Errors since node start"),
     table(
@@ -39,7 +74,7 @@ export function render({ cluster, clusterRates }) {
         ["Error", ([name]) => element("code", {}, name)],
         ["Count", ([, occurrences]) => formatCount(occurrences), true],
       ],
-      Object.entries(errors),
+      errorTotals(nodes, own).filter(([code]) => filters.hasText(code)),
     ),
     element("h2", {}, "Slow commands"),
     table(
@@ -50,7 +85,7 @@ export function render({ cluster, clusterRates }) {
         ["Command", ({ words: command }) => element("code", {}, commandName(command))],
         ["Client", ({ client }) => client],
       ],
-      slow.slice(0, 40),
+      slow.filter(({ words, client }) => isShown(commandName(words), client)).slice(0, 40),
     ),
   ];
 }

@@ -31,13 +31,14 @@ function ratesBetween(before, now, seconds) {
     if (sampleCount(buckets)) commands[name] = { rate: sampleCount(buckets) / seconds, buckets };
   }
   const previousCounts = new Map(before.groups.map((group) => [group.number, group.commands ?? 0]));
-  const total = (errors) => Object.values(errors).reduce((accumulated, item) => accumulated + item, 0);
+  const sum = (counts = {}) => Object.values(counts).reduce((accumulated, item) => accumulated + item, 0);
+  const total = (status) => sum(status.errors) - sum(status.handshake_errors);
   return {
     commands,
     rate: Object.values(commands).reduce((accumulated, item) => accumulated + item.rate, 0),
     buckets: sumLists(Object.values(commands).map((item) => item.buckets)),
     sync: delta(now.sync, before.sync).slice(1),
-    errors: Math.max(0, total(now.errors) - total(before.errors)) / seconds,
+    errors: Math.max(0, total(now) - total(before)) / seconds,
     busy: Math.max(0, now.spent_ns - before.spent_ns) / 1e9 / seconds,
     groups: new Map(
       now.groups.map((group) => [
@@ -72,10 +73,11 @@ export class Rates {
     return { rate: add("rate"), errors: add("errors"), buckets: sumLists(nodes.map((item) => item.buckets).filter(sampleCount)), sync: sumLists(nodes.map((item) => item.sync)) };
   }
 
-  /** Returns [name, {rate, buckets}] for each command, summed over all nodes. */
-  commands() {
+  /** Returns [name, {rate, buckets}] for each command, summed over the nodes whose ID `includes` accepts. */
+  commands(includes = () => true) {
     const byName = {};
-    for (const node of this.nodes.values()) {
+    for (const [number, node] of this.nodes) {
+      if (!includes(number)) continue;
       for (const [name, { rate, buckets }] of Object.entries(node.commands)) {
         const entry = (byName[commandName(name)] ??= { rate: 0, buckets: [] });
         entry.rate += rate;

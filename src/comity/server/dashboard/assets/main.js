@@ -13,6 +13,7 @@ import { findProblems } from "./problems.js";
 const ROUTES = [
   ["overview", "Overview", import("./overview.js")],
   ["keyspaces", "Keyspaces", import("./keyspaces.js")],
+  ["keys", "Keys", import("./keys.js")],
   ["commands", "Commands", import("./commands.js")],
   ["traces", "Traces", import("./traces.js")],
   ["events", "Events", import("./events.js")],

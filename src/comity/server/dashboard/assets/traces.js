@@ -1,9 +1,15 @@
 // Renders a trace: a timeline of its spans, and a diagram of the calls between nodes.
 
+import { Filters } from "./filters.js";
 import { formatTime, commandName, element, formatMilliseconds, shownFields, table } from "./page.js";
 
 const MAX_RECENT_TRACES = 60;
 const WAL_WRITE = "WAL write";
+const filters = new Filters("Filter by command, error or client", { failed: "Errors only" });
+
+/** Returns a request's command with its subcommand. Nodes of earlier releases report only the name and the error code. */
+const commandOf = ({ name, fields }) => commandName(fields.command ?? name);
+const errorOf = ({ failed, fields }) => fields.error ?? failed;
 
 /** Returns the spans in tree order, each with its depth. */
 function inTreeOrder(spans) {
@@ -28,11 +34,11 @@ function waterfall(spans) {
       class: failed ? "bar failed" : name === WAL_WRITE ? "bar disk" : "bar",
       style: { "--from": `${(100 * (startUs - from)) / length}%`, "--length": `${(100 * durationUs) / length}%` },
     }));
-  const details = ({ fields, failed }) =>
-    [failed, ...shownFields(fields).map(([name, value]) => `${name} ${value}`)].filter(Boolean).join(", ");
+  const details = (span) =>
+    [errorOf(span), ...shownFields(span.fields).filter(([name]) => name !== "error" && name !== "command").map(([name, value]) => `${name} ${value}`)].filter(Boolean).join(", ");
   return table(
     [
-      ["Span", (span) => element("span", { class: "step", style: { "--depth": `${span.depth}` } }, commandName(span.name))],
+      ["Span", (span) => element("span", { class: "step", style: { "--depth": `${span.depth}` } }, commandOf(span))],
       ["Node", ({ node }) => `${node}`, true],
       ["Start", ({ began_us: startUs }) => formatMilliseconds((startUs - from) / 1000), true],
       ["Duration", ({ took_us: durationUs }) => formatMilliseconds(durationUs / 1000), true],
@@ -92,10 +98,13 @@ export async function load({ argument: name }) {
   if (response.ok) loadedTrace = { name, spans: await response.json() };
 }
 
-export function render({ cluster, argument }) {
+export function render({ redraw, cluster, argument }) {
   const trace = loadedTrace?.name === argument ? loadedTrace : null;
   const requests = cluster.nodes.flatMap(({ sight }) => sight?.requests ?? []).sort((a, b) => b.began_us - a.began_us);
-  const link = ({ trace: id, name }) => element("a", { href: `#traces/${id}` }, element("code", {}, commandName(name)));
+  const matching = requests.filter(
+    (span) => filters.matches(span.node, commandOf(span), errorOf(span), span.fields.client) && (span.failed || !filters.isOn("failed")),
+  );
+  const link = (span) => element("a", { href: `#traces/${span.trace}` }, element("code", {}, commandOf(span)));
   const selected = trace && [
     element("h2", {}, "Trace ", element("code", {}, trace.name)),
     trace.spans.length
@@ -103,18 +112,19 @@ export function render({ cluster, argument }) {
       : element("p", { class: "faint" }, "Trace not found. Each node keeps only its last 4,096 spans."),
   ];
   return [
-    selected,
+    element("div", {}, selected),
     element("h2", {}, "Recent traces"),
+    filters.render(cluster, redraw),
     table(
       [
         ["Command", link],
         ["Time", ({ began_us: startUs }) => formatTime(startUs / 1000)],
         ["Duration", ({ took_us: durationUs }) => formatMilliseconds(durationUs / 1000), true],
         ["Node", ({ node }) => `${node}`, true],
-        ["Error", ({ failed }) => element("span", { class: "bad" }, failed)],
+        ["Error", (span) => element("span", { class: "bad" }, errorOf(span))],
         ["Client", ({ fields }) => fields.client],
       ],
-      requests.slice(0, MAX_RECENT_TRACES),
+      matching.slice(0, MAX_RECENT_TRACES),
     ),
   ];
 }

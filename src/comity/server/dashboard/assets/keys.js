@@ -1,0 +1,142 @@
+// The Keys view: a read-only browser of keys and values.
+//
+// The URL holds the search, as in `#keys/db=0&match=user:*`, so links and the Back button work. The node sends keys and
+// values as escaped text, and this module puts them only into text nodes.
+
+import { element, formatBytes, formatCount, formatDuration, styledText, table } from "./page.js";
+
+/** For each data type, what its length counts and the columns of its value. */
+const TYPES = new Map([
+  ["string", { unit: "byte" }],
+  ["hash", { unit: "field", columns: [["Field", ({ field }) => data(field)], ["Value", ({ value }) => data(value)]] }],
+  ["list", { unit: "element", columns: [["Index", ({ index }) => `${index}`], ["Value", ({ value }) => data(value)]] }],
+  ["set", { unit: "member", columns: [["Member", ({ member }) => data(member)]] }],
+  ["zset", { unit: "member", columns: [["Rank", ({ index }) => `${index}`], ["Member", ({ member }) => data(member)], ["Score", ({ score }) => score, true]] }],
+  ["stream", { unit: "entry", plural: "entries", columns: [["ID", ({ id }) => element("code", { class: "command" }, id)], ["Fields", entryFields]] }],
+]);
+const SEARCH_FIELDS = ["db", "match", "type"];
+const UNAVAILABLE = "–";
+
+/** The latest request: its part of the URL, and its `page` or `error` once it has finished. */
+let current = null;
+
+const linkTo = (parameters) => `#keys/${new URLSearchParams(Object.entries(parameters).filter(([name, value]) => value || name === "key"))}`;
+
+/** Returns the parameters in the URL. `cursor` pages through keys, and `at` through the value of `key`. */
+const parse = (argument) => Object.fromEntries(new URLSearchParams(argument));
+
+/** Reads the page that the URL names. Polls do not repeat this, because each read is work for the cluster. */
+export function load({ argument, redraw }) {
+  if (current?.argument === argument) return;
+  const request = (current = { argument });
+  const { db, match = "", type = "", cursor = "", key, at = "" } = parse(argument);
+  const form = document.querySelector("form.key-search");
+  if (form) for (const [name, value] of Object.entries({ db: db ?? "0", match, type })) form.elements[name].value = value;
+  const [path, query] = key === undefined ? ["keys", { match, type, cursor }] : ["key", { key, cursor: at }];
+  fetch(`${location.origin}/${path}?${new URLSearchParams({ db: db ?? "0", ...query })}`, { headers: { "X-Requested-With": "dashboard" } })
+    .then(async (response) => {
+      const body = await response.json();
+      Object.assign(request, response.ok ? { page: body } : { error: body.error });
+    })
+    .catch((error) => (request.error = `Cannot reach this node: ${error.message}`))
+    .then(redraw);
+}
+
+// Data that was read earlier is not shown again after a visit to another view.
+window.addEventListener("hashchange", () => location.hash.split("/")[0] === "#keys" || (current = null));
+
+function searchForm({ db = "0", match = "", type = "" }, state) {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    const search = Object.fromEntries(SEARCH_FIELDS.map((name) => [name, event.target.elements[name].value]));
+    const link = linkTo(event.submitter?.value === "open" ? { db: search.db, key: search.match } : search);
+    current = null;
+    if (location.hash === link) load({ ...state, argument: link.slice("#keys/".length) });
+    else location.hash = link;
+  };
+  const option = (value, label) => element("option", { value, selected: value === type }, label);
+  return element(
+    "form",
+    { class: "tools key-search", role: "search", onsubmit },
+    element("label", { class: "pattern" }, "Pattern or key", element("input", { name: "match", value: match, placeholder: "user:*", autocomplete: "off", autocapitalize: "off", spellcheck: "false" })),
+    element("label", {}, "Database", element("input", { name: "db", type: "number", min: 0, value: db, required: true })),
+    element("label", {}, "Type", element("select", { name: "type" }, option("", "any"), [...TYPES.keys()].map((name) => option(name, name)))),
+    element("button", { value: "search" }, "Search"),
+    element("button", { value: "open" }, "Open key"),
+  );
+}
+
+/** Shows a key or a value, and says how much of it was left out. */
+function data({ text, omitted_bytes: omitted }) {
+  const shown = text ? element("code", { class: "data" }, text) : styledText("faint", "(empty)");
+  return [shown, omitted > 0 && styledText("faint", ` … ${formatCount(omitted)} more bytes`)];
+}
+
+function entryFields({ fields, omitted_fields: omitted }) {
+  const rows = fields.map(([name, value]) => element("div", {}, data(name), styledText("faint", " = "), data(value)));
+  return [rows, omitted > 0 && styledText("faint", `… ${formatCount(omitted)} more fields`)];
+}
+
+function formatLength({ type, length }) {
+  if (length === null) return UNAVAILABLE;
+  const { unit, plural = `${unit}s` } = TYPES.get(type);
+  return `${formatCount(length)} ${length === 1 ? unit : plural}`;
+}
+
+const formatTtl = ({ ttl_ms: ms }) => (ms === null ? UNAVAILABLE : ms === -1 ? "none" : ms < 0 ? "expired" : formatDuration(ms / 1000));
+
+const DETAILS = [
+  ["Type", ({ type }) => type ?? UNAVAILABLE],
+  ["TTL", formatTtl, true],
+  ["Length", formatLength, true],
+  ["Size", ({ bytes }) => formatBytes(bytes), true],
+];
+
+/** Returns the links to the first and the next page. `name` is the parameter that holds the cursor. */
+function pager(parameters, name, next, summary) {
+  return element(
+    "p",
+    { class: "tools pager" },
+    styledText("faint", summary),
+    parameters[name] && element("a", { href: linkTo({ ...parameters, [name]: "" }) }, "First page"),
+    next !== null && element("a", { href: linkTo({ ...parameters, [name]: next }) }, "Next page"),
+  );
+}
+
+function keyList(parameters, { keys, cursor }) {
+  const name = ({ key }) => (key.omitted_bytes ? data(key) : element("a", { href: linkTo({ ...parameters, key: key.text }) }, data(key)));
+  const count = `${formatCount(keys.length)} ${keys.length === 1 ? "key" : "keys"} on this page.`;
+  const rest = cursor === null ? "The search is complete." : "More keys remain to be searched.";
+  return [pager(parameters, "cursor", cursor, `${count} ${rest}`), table([["Key", name], ...DETAILS], keys)];
+}
+
+function keyValue(parameters, page) {
+  const heading = element("h2", {}, data(page.key));
+  if (page.type === "none") return [heading, element("p", { class: "faint" }, "This key does not exist.")];
+  const facts = element("dl", { class: "key-facts" }, DETAILS.map(([name, format]) => element("div", {}, element("dt", {}, name), element("dd", {}, format(page)))));
+  const { columns } = TYPES.get(page.type);
+  const isWhole = !parameters.at && page.cursor === null;
+  const part = columns ? `${formatLength({ ...page, length: page.rows.length })} on this page.` : `From byte ${formatCount(page.rows[0].offset)}.`;
+  return [
+    heading,
+    facts,
+    !isWhole && pager(parameters, "at", page.cursor, part),
+    columns ? table(columns, page.rows) : element("div", { class: "string-value" }, data(page.rows[0].value)),
+  ];
+}
+
+export function render(state) {
+  const parameters = parse(state.argument);
+  const { key, at, ...search } = parameters;
+  const { page, error } = current?.argument === state.argument ? current : {};
+  const result = page && (key === undefined ? keyList(parameters, page) : keyValue(parameters, page));
+  return [
+    searchForm(parameters, state),
+    element(
+      "div",
+      { class: "keys" },
+      key !== undefined && element("a", { href: linkTo(search) }, "Back to the keys"),
+      error ? element("p", { class: "bad", role: "alert" }, error) : (result ?? element("p", { class: "faint" }, "Loading…")),
+    ),
+  ];
+}

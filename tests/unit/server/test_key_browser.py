@@ -1,0 +1,77 @@
+"""The key browser's text form of bytes, and its rules on which requests may read data."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from comity.server.http import Request
+from comity.server.key_browser.escaping import escape, unescape, unescape_pattern
+from comity.server.key_browser.exposure import Exposure
+from comity.store.glob import matcher
+
+HOME, NODE, OTHER = "127.0.0.1", "192.0.2.1", "192.0.2.9"
+ANY = "0.0.0.0"  # Nothing is bound.
+
+
+@given(st.binary(max_size=20) | st.text(max_size=10).map(str.encode))
+def test_text_form_is_printable_and_reversible(data: bytes) -> None:
+    text = escape(data)
+    assert text.isprintable()
+    assert unescape(text.encode()) == data
+
+
+def test_invisible_and_invalid_bytes_are_escaped() -> None:
+    assert escape("é\u202e\n\\".encode() + b"\xff\0") == r"é\xe2\x80\xae\n\\\xff\x00"
+
+
+def test_escapes_in_a_pattern_match_literally() -> None:
+    matches = matcher(unescape_pattern(rb"\xff\x2a\?\\*"))
+    assert matches(b"\xff*?\\rest")
+    assert not matches(b"\xffa?\\rest")
+
+
+@pytest.mark.parametrize(
+    ("mode", "redis", "local", "remote", "headers", "for_anonymous", "for_password"),
+    [
+        ("auto", HOME, HOME, HOME, {"host": "localhost:6579"}, True, True),
+        ("auto", NODE, "::1", "::1", {"host": "[::1]:6579"}, True, True),
+        ("off", HOME, HOME, HOME, {"host": HOME}, False, False),
+        # The admin port listens on more addresses than the Redis port.
+        ("auto", HOME, NODE, OTHER, {"host": NODE}, False, False),
+        ("auto", HOME, NODE, OTHER, {"host": "localhost"}, False, False),
+        ("auto", ANY, "2001:db8::1", "2001:db8::9", {"host": "[2001:db8::1]"}, False, False),
+        ("on", HOME, NODE, OTHER, {"host": NODE}, True, True),
+        # Both ports listen on the address, but a firewall may tell them apart.
+        ("auto", NODE, NODE, OTHER, {"host": "db.example"}, False, True),
+        ("auto", ANY, f"::ffff:{NODE}", OTHER, {"host": NODE}, False, True),
+        # A reverse proxy.
+        ("auto", HOME, HOME, HOME, {"host": "proxy.example"}, False, False),
+        ("auto", HOME, HOME, HOME, {"host": HOME, "x-forwarded-for": OTHER}, False, False),
+        ("auto", ANY, NODE, OTHER, {"host": NODE, "forwarded": "for=unknown"}, False, False),
+        ("on", HOME, HOME, HOME, {"host": "proxy.example", "via": "1.1 proxy"}, True, True),
+        # DNS rebinding.
+        ("auto", HOME, HOME, HOME, {"host": "intranet"}, False, False),
+        ("auto", HOME, HOME, HOME, {}, False, False),
+        ("on", ANY, NODE, OTHER, {"host": "rebound.example"}, False, True),
+    ],
+)
+def test_data_is_readable_only_where_the_redis_port_is_reachable(
+    mode: str,
+    redis: str,
+    local: str,
+    remote: str,
+    headers: dict[str, str],
+    for_anonymous: bool,
+    for_password: bool,
+) -> None:
+    exposure = Exposure(mode, [ip_address(redis)])
+    request = Request(method="GET", path="/keys", headers=headers, body=b"", local=local, remote=remote)
+    allowed = [
+        not exposure.refusal(request, anonymous=anonymous, allowed_hosts={"proxy.example"})
+        for anonymous in (True, False)
+    ]
+    assert allowed == [for_anonymous, for_password]
