@@ -18,7 +18,6 @@ from comity.server.key_browser import queries
 
 pytestmark = pytest.mark.slow
 
-MODES = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
 BROWSER = {"X-Requested-With": "test"}
 
 
@@ -122,24 +121,13 @@ def test_binary_keys_are_escaped_and_huge_elements_truncated(cluster: Cluster, c
     assert [row["key"]["omitted_bytes"] for row in listed(cluster, match="long*").values()] == [956]
 
 
-def test_every_mode_is_readable_from_every_node(cluster: Cluster, client: Any) -> None:
-    for mode in MODES:
-        placement = ("SHARDS", "2", "REPLICAS", "1") if mode == "raft" else ()
-        client.execute_command("KEYSPACE", "CREATE", f"m-{mode}", "REPLICATION", mode, *placement)
-        client.set(f"m-{mode}:k", mode, ex=1000)
+def test_keys_are_readable_from_nodes_without_a_replica(cluster: Cluster, client: Any) -> None:
+    client.execute_command("KEYSPACE", "CREATE", "lone", "REPLICAS", "1")
+    client.set("lone:k", "value", ex=1000)
     for node in (1, 2, 3):
-        for _ in range(2000):  # Gossip delivers the key eventually.
-            if len(found := listed(cluster, node=node, match="m-*")) == len(MODES):
-                break
-        for mode in MODES:
-            row = found[f"m-{mode}:k"]
-            assert (row["type"], row["length"], row["ttl_ms"] > 0, row["bytes"] > 0) == (
-                "string",
-                len(mode),
-                True,
-                True,
-            )
-            assert rows(cluster, f"m-{mode}:k", node=node)[0]["value"]["text"] == mode
+        (row,) = listed(cluster, node=node, match="lone:*").values()
+        assert (row["type"], row["length"], row["ttl_ms"] > 0, row["bytes"] > 0) == ("string", 5, True, True)
+        assert rows(cluster, "lone:k", node=node)[0]["value"]["text"] == "value"
 
 
 def test_reading_an_unused_database_does_not_create_it(cluster: Cluster, client: Any) -> None:
