@@ -21,6 +21,7 @@ from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.keyspaces.options import is_external, is_lattice
 from comity.node.clients.connection import Connection
 from comity.node.clients.wording import reworded
+from comity.node.control.migration.batch_size import MIN_BATCH, BatchSize
 from comity.node.control.migration.client_export import ClientExport
 from comity.node.control.migration.external_source import ExternalSource
 from comity.node.control.migration.keyed_source import DirtyKeyFeeds, KeyedSource
@@ -41,11 +42,6 @@ from comity.replica import NEVER, KeyedProtocol
 from comity.store.commands.migration import DELETE_MIGRATED, EXPORT_KEY, as_element_commands
 from comity.store.errors import CommandError
 
-MIN_BATCH, MAX_BATCH = 16, 512
-"""The limits of the number of keys per batch. The size adapts to keep a batch within `TARGET_LATENCY_NS`,
-because client requests queue behind it.
-"""
-TARGET_LATENCY_NS = 10 * MILLISECOND_NS
 THROTTLE_LATENCY_NS = 4 * MILLISECOND_NS
 """A batch slower than this indicates a busy target, so the worker pauses for as long as the batch took."""
 MAX_INFLIGHT_BYTES = 1 << 20
@@ -116,7 +112,7 @@ class MigrationWorker:
         copied so far.
         """
         self.inflight_commands = self.inflight_bytes = self.catch_up_rounds = 0
-        self.batch_size = self.min_batch_size = MIN_EXTERNAL_BATCH if self.verifies_copies else MIN_BATCH
+        self.batch_size = BatchSize(MIN_EXTERNAL_BATCH if self.verifies_copies else MIN_BATCH)
         self.inflight_keys: dict[bytes, bool] = {}
         """The keys being copied to targets that may reorder writes. The value is True if the key has changed
         again and must be resent once this copy is acknowledged.
@@ -219,7 +215,7 @@ class MigrationWorker:
             return False
         if self.verifies_copies:  # One batch at a time, so that no key is copied while it is being verified.
             return not self.inflight_commands
-        return self.inflight_commands < 2 * self.batch_size and self.inflight_bytes < MAX_INFLIGHT_BYTES
+        return self.inflight_commands < 2 * self.batch_size.keys and self.inflight_bytes < MAX_INFLIGHT_BYTES
 
     def _copy(self) -> None:
         """Copy the next batch of keys, and mark the stage as finished when none is left.
@@ -273,7 +269,7 @@ class MigrationWorker:
         assert after is not None
         if self._targets_take_patches():
             self.source.enable_patches(self.inflight_keys)
-        found = self.source.next_batch(self.batch_size)
+        found = self.source.next_batch(self.batch_size.keys)
         parts: dict[int, KeyCopies] = {}
         for key, commands in dict(found).items():
             if key in self.inflight_keys:
@@ -410,7 +406,9 @@ class MigrationWorker:
                 self._send(source, [[b"FLUSHALL"]], on_done=self._on_flushed)
         elif self._can_send():
             keys = [
-                key for key, commands in self.source.next_batch(self.batch_size) if commands[0][0] != b"DEL"
+                key
+                for key, commands in self.source.next_batch(self.batch_size.keys)
+                if commands[0][0] != b"DEL"
             ]
             if keys:
                 self._send(source, [[DELETE_MIGRATED, *keys]], keys)
@@ -466,10 +464,7 @@ class MigrationWorker:
         took_ns = self.context.now_ns - sent.sent_ns
         if took_ns > THROTTLE_LATENCY_NS:
             self.paused_until_ns = self.context.now_ns + took_ns
-        if took_ns > TARGET_LATENCY_NS:
-            self.batch_size = max(self.min_batch_size, self.batch_size // 2)
-        else:
-            self.batch_size = min(MAX_BATCH, self.batch_size + MIN_BATCH)
+        self.batch_size.on_answered(took_ns)
         group, connection = sent.target, sent.connection
         failed = [reply for reply in sent.replies if reply[:1] == b"-"]
         if failed and self._may_need_blind_writes(group, failed[0]):
