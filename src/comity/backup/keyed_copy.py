@@ -5,7 +5,7 @@ A periodic scan of all keys makes older backup segments (packs) obsolete.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -67,8 +67,10 @@ class RegisterCopy:
         """Replicas that have lost their list of changed keys since enough replicas last responded."""
         self._read_address = ""
         """The address of the replica through which values are read."""
-        self._pending_keys: dict[bytes, None] = {}
-        """The keys whose values must still be copied, as an ordered set."""
+        self._pending_keys: OrderedDict[bytes, None] = OrderedDict()
+        """The keys whose values must still be copied, as an ordered set. A plain dict would take quadratic
+        time to drain from the front.
+        """
         self.responding_replicas: set[str] = set()
         """The replicas that responded to the last poll for changed keys."""
         self._replicas_with_full_changes: set[str] = set()
@@ -100,7 +102,8 @@ class RegisterCopy:
         if (self._replicas and len(known) < self._required_responses) or len(
             self._pending_keys
         ) > MAX_PENDING_KEYS:
-            self.base, self.snapshot, self._pending_keys = None, FullScan(self.packer.start_pack()), {}
+            self.base, self.snapshot = None, FullScan(self.packer.start_pack())
+            self._pending_keys.clear()
         if changed_keys and (self._read_address not in changed_keys or len(known) < len(changed_keys)):
             self._read_address = (
                 self._read_address if self._read_address in changed_keys else next(iter(changed_keys))
@@ -181,7 +184,7 @@ class RegisterCopy:
             self._replicas = []
             return 0
         end = self.snapshot.position = min((end for _, end in pages if end is not None), default=None)
-        self._pending_keys = {
-            key: None for keys, _ in pages for place, key in keys if end is None or place < end
-        }
+        self._pending_keys = OrderedDict.fromkeys(
+            key for keys, _ in pages for place, key in keys if end is None or place < end
+        )
         return KEY_COST_BYTES

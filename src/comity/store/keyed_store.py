@@ -8,6 +8,7 @@ values with the number of the last record they include. Recovery replays the rec
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 
@@ -152,7 +153,7 @@ class KeyedStore:
 
     def track_writes(self) -> dict[bytes, None]:
         """Start recording the client keys that are written, and return the dict that collects them."""
-        self.written_keys = {}
+        self.written_keys = OrderedDict()  # A plain dict would take quadratic time to drain from the front.
         return self.written_keys
 
     def stop_tracking_writes(self) -> None:

@@ -6,7 +6,7 @@ set at flush time, so tracking adds no cost to individual writes.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
@@ -51,7 +51,10 @@ class MigrationCursor:
         that shows whether its deletion was already sent.
         """
         self._flushed_changes: deque[Iterator[bytes]] = deque()
-        self._queued_keys: dict[bytes, None] = {}
+        self._queued_keys: OrderedDict[bytes, None] = OrderedDict()
+        """Not a plain dict, whose iterators step over every slot emptied at its front: draining one in
+        batches takes quadratic time.
+        """
 
     def on_flush(self) -> None:
         """Remember the keys changed since the last flush, so that they are sent again. Call just before a

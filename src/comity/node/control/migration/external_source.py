@@ -8,6 +8,7 @@ is waited for: the backend rejects late writes from a paused node.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -68,7 +69,7 @@ class ExternalSource(MigrationSource):
         """The value of `_fenced_epoch` when the latest scan for changed keys began, or -1 if none has begun.
         If it equals `_freeze_version`, writes were already fenced off, so that scan misses no change.
         """
-        self._keys_to_read: dict[bytes, None] = {}
+        self._keys_to_read: OrderedDict[bytes, None] = OrderedDict()
         self._markers_to_delete: list[Row] = []
         self._ready_copies: KeyCopies = []
         self._changed_key_count = self._next_call_ns = 0
