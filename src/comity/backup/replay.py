@@ -94,9 +94,12 @@ class Replay:
             case Entries():
                 for entry in piece.entries:
                     if entry.index > machine.applied:
+                        before = machine.dirty_bytes()
                         apply(machine, entry)
                         self._verify_digest(machine)
-                        self._count_dirty_bytes(len(entry.payload) + machine.generated_bytes)
+                        # A short key takes many times more memory than its command takes in the log.
+                        logged = len(entry.payload) + machine.generated_bytes
+                        self._count_dirty_bytes(max(logged, machine.dirty_bytes() - before))
 
     def _verify_digest(self, machine: StateMachine) -> None:
         """Raise `StateError` if the backup has a live replica's digest for this log position and the state

@@ -102,3 +102,14 @@ def test_verify_writes_no_plaintext_of_an_encrypted_backup_to_disk(
     for data in (repr(written).encode(), (tmp_path / "aside").read_bytes()):
         assert len(data) > 20
         assert not data.count(b"a secret")
+
+
+def test_replay_of_short_keys_flushes_by_their_size_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    backup = start_backup(count=1)
+    backup.moment()
+    for start in range(0, 2000, 100):
+        backup.do("MSET", *[word for key in range(start, start + 100) for word in (key, 1)])
+    monkeypatch.setattr("comity.backup.replay.FLUSH_BYTES", 50_000)
+    image = backup.image(backup.moment())
+    assert image.count_keys("default") == 2000
+    assert image.machines[0].dirty_bytes() <= 50_000
