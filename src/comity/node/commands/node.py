@@ -17,6 +17,7 @@ from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.dispatch.local import Commands, Handler
+from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LocalReplica
 from comity.node.runtime.messages import Verdict
 from comity.node.status.cluster import ClusterStatus
@@ -54,9 +55,15 @@ class NodeCommands(Commands):
         """Handle COMITY.DIGEST [keyspace]: return the local replica's applied index and a digest of its
         state.
         """
-        group = self.router.by_name.get(args[1] if len(args) > 1 else b"default")
-        if group is None:
-            return resp.error("ERR no such keyspace")
+        name = args[1] if len(args) > 1 else b"default"
+        group: GroupHandle | None = self.router.by_name.get(name)
+        if group is None:  # The groups that a migration creates have other names than their keyspace.
+            shards = {each.name: each for each in self.router.groups() if each.keyspace_name.encode() == name}
+            if not shards:
+                return resp.error("ERR no such keyspace")
+            if len(shards) > 1:
+                return resp.error("ERR the keyspace has several shards: name one that KEYSPACE INFO lists")
+            (group,) = shards.values()
         # The digest reads every key, so yield to other clients.
         self.clients.read_bytes += READ_BYTES_PER_TURN
         position, digest = group.digest() if isinstance(group, LocalReplica) else (0, b"")
