@@ -32,6 +32,8 @@ from comity.values.addresses import host_in
 WRONG_PASSWORD = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
 LOCKED_OUT = b"-WRONGPASS too many wrong passwords for this user from your address: wait %d s\r\n"
 TOO_MANY_LOGINS = b"-TRYAGAIN too many logins are in progress: nothing was done; try again\r\n"
+USERS_NOT_LOADED = b"-LOADING this node is starting and may not know this user or password yet: try again\r\n"
+"""Replaces `WRONG_PASSWORD`, which clients do not retry, until the node has caught up with the catalogue."""
 FAILURES_BEFORE_LOCKOUT = 20
 """The number of consecutive failed logins that are allowed without a lockout."""
 MIN_LOCKOUT_NS, MAX_LOCKOUT_NS = SECOND_NS, 60 * SECOND_NS
@@ -238,7 +240,7 @@ class Authenticator:
             self.record_attempt(host_of(connection), name, matched=rights is not None)
         if rights is None:
             self.access.acl_log.add(connection, AUTH, "toplevel", b"AUTH", name)
-            return result.rejection or WRONG_PASSWORD
+            return result.rejection or (WRONG_PASSWORD if self.control.ready else USERS_NOT_LOADED)
         self._forget_token_login(connection)
         self.access.log_in(connection, rights)
         if result.token is not None:
