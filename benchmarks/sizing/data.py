@@ -1,0 +1,74 @@
+"""The data set of the sizing benchmark. A value is derived from its key, so checking needs no copy of it."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterator, Sequence
+from hashlib import shake_128
+from typing import Any
+
+import hiredis
+
+from comity.chaos.network import Endpoint
+
+KEYSPACE = "data"
+VALUE_BYTES = 100
+BATCH_KEYS = 2000
+RETRY_TIMEOUT_S = 120.0
+TRANSIENT = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "INDETERMINATE")
+"""The errors after which a batch is sent again. All commands here are idempotent."""
+
+
+class WrongData(RuntimeError):
+    """The cluster rejected the data set, or does not hold exactly that data."""
+
+
+def value_of(key: bytes) -> bytes:
+    """Return a key's value. It cannot be compressed."""
+    return shake_128(key).digest(VALUE_BYTES)
+
+
+def _batches(keys: int) -> Iterator[list[bytes]]:
+    for start in range(0, keys, BATCH_KEYS):
+        yield [f"{KEYSPACE}:{number:010}".encode() for number in range(start, min(start + BATCH_KEYS, keys))]
+
+
+def load(endpoint: Endpoint, keys: int) -> None:
+    """Write the data set with pipelined SET commands over one connection."""
+    with socket.create_connection((endpoint.host, endpoint.redis_port), RETRY_TIMEOUT_S) as connection:
+        for batch in _batches(keys):
+            _execute(connection, [(b"SET", key, value_of(key)) for key in batch])
+
+
+def verify(endpoint: Endpoint, keys: int) -> None:
+    """Read every key through one node. Raise `WrongData` if a value differs or another key exists."""
+    with socket.create_connection((endpoint.host, endpoint.redis_port), RETRY_TIMEOUT_S) as connection:
+        for batch in _batches(keys):
+            (values,) = _execute(connection, [(b"MGET", *batch)])
+            for key, value in zip(batch, values, strict=True):
+                if value != value_of(key):
+                    raise WrongData(f"{key.decode()} is {'missing' if value is None else 'wrong'}")
+        if (found := _execute(connection, [(b"DBSIZE",)])[0]) != keys:
+            raise WrongData(f"found {found:,} keys instead of {keys:,}")
+
+
+def _execute(connection: socket.socket, commands: Sequence[tuple[bytes, ...]]) -> list[Any]:
+    """Send a pipeline until none of its replies is an error, and return the replies."""
+    deadline_s, parser = time.monotonic() + RETRY_TIMEOUT_S, hiredis.Reader()
+    while True:
+        connection.sendall(b"".join(map(hiredis.pack_command, commands)))
+        replies: list[Any] = []
+        while len(replies) < len(commands):
+            if (reply := parser.gets()) is not False:
+                replies.append(reply)
+            elif data := connection.recv(1 << 20):
+                parser.feed(data)
+            else:
+                raise ConnectionError("the node closed the connection")
+        errors = [str(reply) for reply in replies if isinstance(reply, hiredis.ReplyError)]
+        if not errors:
+            return replies
+        if time.monotonic() > deadline_s or not all(error.startswith(TRANSIENT) for error in errors):
+            raise WrongData(f"{commands[0][0].decode()} failed: {min(errors)}")
+        time.sleep(0.1)

@@ -1,0 +1,249 @@
+"""The steps of the sizing benchmark, on real processes with default settings."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import redis
+
+from benchmarks.machine import peak_resident_bytes
+from benchmarks.sizing import data
+from benchmarks.sizing.data import KEYSPACE
+from benchmarks.sizing.report import STEPS, Measurement, Memory
+from comity.backup.replay import CACHE_BYTES as REPLAY_CACHE_BYTES
+from comity.chaos.cluster import Cluster, Node, serve_command
+from comity.chaos.network import Endpoint, Loopback
+from comity.ops.admin_http import post_json
+from comity.ops.keyspace_status import query_keyspaces
+from comity.ops.processes import ProcessFailed, ServerProcess, wait_until
+from comity.server.config import ServerConfig
+from comity.store.engines.rocksdb import BLOCK_CACHE_BYTES
+
+SHARDS = 4
+POLL_S = 0.05
+MIN_TIMEOUT_S, MIN_KEYS_PER_S = 120.0, 1000
+"""A wait fails after this long, plus the time that all keys take at this rate."""
+COMITY = (sys.executable, "-m", "comity")
+
+
+class FixedPorts(Loopback):
+    """Consecutive ports of 127.0.0.1, three for each node."""
+
+    def __init__(self, first: int) -> None:
+        super().__init__(())
+        self._first = first
+
+    def endpoint(self, node: int) -> Endpoint:
+        port = self._first + 3 * (node - 1)
+        return Endpoint(node, "127.0.0.1", port, port + 1, port + 2)
+
+
+def node_cache_bytes(shards: int) -> int:
+    """Return the total size of the caches of a node that holds this many shards with data."""
+    defaults = ServerConfig()
+    return shards * defaults.cache_bytes + defaults.block_cache_bytes
+
+
+def measure(keys: int, directory: Path, base_port: int = 0) -> Iterator[Measurement]:
+    """Run the steps with `keys` keys in the empty `directory`, and yield each result, until one fails."""
+    with ExitStack() as stack:
+        network = FixedPorts(base_port) if base_port else Loopback(range(1, 5))
+        run = Run(stack, stack.enter_context(Cluster(3, network=network, directory=directory)), keys)
+        actions = (run.load, run.restart, run.add_node, run.split, run.back_up, run.restore)
+        step = STEPS[0]
+        try:
+            run.start()
+            for step, action in zip(STEPS, actions, strict=True):
+                yield run.measure(step, action)
+        except (RuntimeError, OSError, redis.RedisError) as error:
+            yield Measurement(keys, step, error=str(error) or type(error).__name__)
+
+
+class Run:
+    """A cluster that goes through the steps. Each step returns the directories whose size it reports."""
+
+    def __init__(self, stack: ExitStack, cluster: Cluster, keys: int) -> None:
+        self._stack, self._cluster, self._keys = stack, cluster, keys
+        self._timeout_s = MIN_TIMEOUT_S + keys / MIN_KEYS_PER_S
+        self._target = cluster.directory / "backup"
+        self._reader = cluster.node(1)
+        """The node through which the data is verified."""
+        self._caches: dict[ServerProcess, int] = {}
+        """The processes of the current step, each with the total size of its caches."""
+        self._peaks: dict[ServerProcess, int] = {}
+
+    def start(self) -> None:
+        """Start three nodes with an empty keyspace."""
+        self._cluster.start()
+        self._call("KEYSPACE", "CREATE", KEYSPACE, "REPLICAS", 3)
+        self._wait("the keyspace", lambda: self._is_settled(shards=1, replicas=3))
+        self._watch_nodes(shards=1)
+
+    def measure(self, step: str, action: Callable[[], list[Path]]) -> Measurement:
+        """Time a step and verify the data. The peak memory covers both."""
+        self._peaks = {}
+        for process in self._caches:
+            with suppress(OSError):  # Without the reset, the peak includes the earlier steps.
+                Path(f"/proc/{process.pid}/clear_refs").write_text("5")
+        began_s = time.perf_counter()
+        directories = action()
+        seconds = time.perf_counter() - began_s
+        data.verify(self._reader.endpoint, self._keys)
+        self._sample()
+        memory = {each.name: Memory(self._peaks[each], size) for each, size in self._caches.items()}
+        return Measurement(self._keys, step, seconds, max(map(_size_of, directories)), memory)
+
+    # -- the steps
+
+    def load(self) -> list[Path]:
+        """Write all keys to one shard."""
+        data.load(self._reader.endpoint, self._keys)
+        return self._data_directories()
+
+    def restart(self) -> list[Path]:
+        """Kill all nodes, start them, and wait until they are healthy and serve a read."""
+        for node in self._cluster.nodes:
+            node.kill()
+        self._cluster.start(self._timeout_s)
+        self._reader = self._cluster.node(2)
+        self._wait("a read", lambda: self._call("DBSIZE"))
+        return self._data_directories()
+
+    def add_node(self) -> list[Path]:
+        """Add a fourth node, and wait until it has a replica of all keys."""
+        cluster, endpoint = self._cluster, self._cluster.network.endpoint(4)
+        added = self._make_node(endpoint, cluster.endpoints, cluster.directory / "node-4", "--joining")
+        cluster.nodes.append(added)
+        added.start()
+        self._watch_nodes(shards=1)
+        self._change_member("add", peer=endpoint.peer_address, redis=endpoint.redis_address)
+        self._change_member("promote")
+        self._call("KEYSPACE", "ALTER", KEYSPACE, "REPLICAS", 4)
+        self._reader = added
+        self._wait("the new replica", lambda: self._is_settled(shards=1, replicas=4))
+        self._wait("the new replica's keys", lambda: self._local_keys() == self._keys)
+        return self._data_directories()
+
+    def split(self) -> list[Path]:
+        """Split the shard. Until the end, the nodes hold both the old shard and the new ones."""
+        self._watch_nodes(shards=1 + SHARDS)
+        self._call("KEYSPACE", "ALTER", KEYSPACE, "SHARDS", SHARDS)
+        self._wait("the split", lambda: self._is_settled(shards=SHARDS, replicas=4))
+        return self._data_directories()
+
+    def back_up(self) -> list[Path]:
+        """Start a backup without a rate limit, and wait for its first complete recovery point."""
+        self._watch_nodes(shards=SHARDS)
+        url = ",".join(node.endpoint.redis_address for node in self._cluster.nodes)
+        options = (f"--url={url}", "--rate=100gb", f"--spool={self._cluster.directory / 'spool'}")
+        backup = self._start("backup", 0, "backup", "run", self._target.as_uri(), *options)
+
+        def has_recovery_point() -> bool:
+            backup.expect_running()
+            return bool((json.loads(self._call("COMITY.BACKUP")) or {}).get("newest_ms"))
+
+        self._wait("a recovery point", has_recovery_point)
+        return [self._target]
+
+    def restore(self) -> list[Path]:
+        """Restore the backup as a new cluster of one node, and wait until it serves a read."""
+        for process in self._caches:
+            process.kill()
+        self._caches = {}
+        restored = self._cluster.directory / "restored"
+        caches = REPLAY_CACHE_BYTES + BLOCK_CACHE_BYTES + node_cache_bytes(SHARDS)
+        restore = self._start("restore", caches, "restore", self._target.as_uri(), f"--data={restored}")
+        self._wait("the restore", lambda: not restore.running)
+        if restore.exit_code:
+            raise ProcessFailed(f"the restore exited with code {restore.exit_code}: {restore.tail(3)}")
+        endpoint = self._cluster.node(1).endpoint
+        self._reader = self._make_node(endpoint, [endpoint], restored / "node-1")
+        self._caches[self._reader] = node_cache_bytes(SHARDS)
+        self._reader.start()
+        self._wait("the restored node", lambda: self._reader.healthy() and self._call("DBSIZE") is not None)
+        return [restored]
+
+    # -- processes
+
+    def _make_node(self, endpoint: Endpoint, members: list[Endpoint], directory: Path, *options: str) -> Node:
+        command = [*serve_command(endpoint, members, directory, "rocksdb"), *options]
+        node = Node(endpoint, command, directory.with_suffix(".log"), directory, self._cluster.login)
+        self._stack.callback(node.kill)
+        return node
+
+    def _start(self, name: str, cache_bytes: int, *words: str) -> ServerProcess:
+        process = ServerProcess(name, [*COMITY, *words], self._cluster.directory / f"{name}.log")
+        self._stack.callback(process.kill)
+        self._caches[process] = cache_bytes
+        process.start()
+        return process
+
+    def _watch_nodes(self, shards: int) -> None:
+        self._caches = dict.fromkeys(self._cluster.nodes, node_cache_bytes(shards))
+
+    def _sample(self) -> None:
+        """Record the peak memory of all processes. Raise `ProcessFailed` if a node has exited."""
+        for process in self._caches:
+            if isinstance(process, Node):
+                process.expect_running()
+            if (pid := process.pid) is not None:
+                self._peaks[process] = max(self._peaks.get(process, 0), peak_resident_bytes(pid))
+
+    def _wait(self, what: str, condition: Callable[[], object]) -> None:
+        def holds() -> object:
+            self._sample()
+            try:
+                return condition()
+            except (redis.RedisError, OSError):
+                return False
+
+        wait_until(holds, self._timeout_s, what, POLL_S)
+
+    def _data_directories(self) -> list[Path]:
+        return [node.data for node in self._cluster.nodes]
+
+    # -- requests
+
+    def _call(self, *command: Any) -> Any:
+        with self._reader.client(30.0) as client:
+            return client.execute_command(*command)  # type: ignore[no-untyped-call]
+
+    def _change_member(self, action: str, **addresses: str) -> None:
+        body = {"action": action, "node": 4, "keyspace": "default", **addresses}
+
+        def accepted() -> bool:
+            leader = self._cluster.leader()
+            return leader is not None and post_json(leader.endpoint.admin_address, "/members", body)[0] == 200
+
+        self._wait(f"`member {action}`", accepted)
+
+    def _is_settled(self, shards: int, replicas: int) -> bool:
+        """Return whether the keyspace has this shape, and nothing is still being copied."""
+        time.sleep(3 * POLL_S)  # KEYSPACE INFO samples keys, so frequent calls would slow the node down.
+        (status,) = query_keyspaces(self._reader.endpoint.redis_address, KEYSPACE)
+        if trouble := status.state == "active" and status.info.get("trouble"):
+            raise ProcessFailed(f"the keyspace was not changed: {trouble}")
+        shape = [len(shard["nodes"]) for shard in status.shards]
+        return (
+            status.state == "active" and shape == [replicas] * shards and not status.info["view"]["joining"]
+        )
+
+    def _local_keys(self) -> int:
+        """Return the number of keys in the replicas of the node that verifies."""
+        with self._reader.client(30.0) as client:
+            info: Any = client.info("keyspace")
+        return int(info.get("db0", {}).get("keys", 0))
+
+
+def _size_of(directory: Path) -> int:
+    total = 0
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):
+            total += path.stat().st_size
+    return total

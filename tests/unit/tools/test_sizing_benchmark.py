@@ -1,0 +1,35 @@
+"""The sizing benchmark reports each missed goal, and never reports an incomplete run as a success."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from benchmarks.sizing.report import MIB, OVERHEAD_BYTES, STEPS, Measurement, Memory, markdown, missed_goals
+
+MACHINE = {"cores": 2, "processor": "test", "memory_gib": 8, "python": "3.11"}
+AT_LIMIT = {"node 1": Memory(64 * MIB + OVERHEAD_BYTES, 64 * MIB), "node 2": Memory(MIB, 64 * MIB)}
+RESULTS = [
+    Measurement(keys, step, seconds, MIB, AT_LIMIT)
+    for keys, seconds in ((100, 1.0), (1000, 12.0))
+    for step in STEPS
+]
+
+
+def test_results_at_the_limits_meet_the_goals() -> None:
+    page = markdown(RESULTS, [100, 1000], MACHINE)
+    assert "| split | 1.0 s | 12.0 s | 12.0 |" in page
+    assert "| split | nodes | 64 MiB | 576 MiB | 576 MiB |" in page
+    assert "All goals were met." in page
+
+
+def test_slow_large_or_failed_step_misses_a_goal() -> None:
+    too_large = {"restore": Memory(OVERHEAD_BYTES + 1, 0)}
+    for change in ({"seconds": 12.1}, {"memory": too_large}, {"error": "data:7 is missing"}):
+        (missed,) = missed_goals([*RESULTS[:-1], replace(RESULTS[-1], **change)])
+        assert missed.startswith("restore")
+
+
+def test_page_of_an_interrupted_run_says_so() -> None:
+    page = markdown(RESULTS[:7], [100, 1000], MACHINE)
+    assert "| split | 1.0 s | - | - |" in page
+    assert "The run is incomplete." in page
