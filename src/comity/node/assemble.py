@@ -312,7 +312,9 @@ class Components:
         updates = CatalogueUpdates(*common, control)
         self.sentinel = SentinelCommands(*common, locator, self.slots, self.pubsub, self.sentinel_ports)
         roles = PortRoles(locator, self.sentinel)
-        self.authenticator = Authenticator(self.context, self.clients, self.admission, self.access, control)
+        self.authenticator = Authenticator(
+            self.context, self.clients, self.admission, self.access, control, not self.config.charters_only
+        )
         self.client_commands = ClientCommands(*common, self.blocked_clients, peers)
         users = UserCommands(*common, updates, self.authenticator)
         statistics = Statistics(*common, self.traffic)

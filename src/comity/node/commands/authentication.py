@@ -83,6 +83,8 @@ class Authenticator:
     access: AccessControl
     control: MetadataGroup
     """The metadata group, whose catalogue has the token signing key and the revocations."""
+    loads_users: bool = True
+    """False on a node that serves only Byzantine keyspaces, and so never receives the catalogue."""
     _failures: dict[tuple[str, bytes], LoginFailures] = field(default_factory=dict)
     """The failed logins by (client host, user name), least recently failed first."""
     _pending_verifications: dict[tuple[bytes, tuple[str, ...], bytes], list[Callable[[bool], None]]] = field(
@@ -240,7 +242,8 @@ class Authenticator:
             self.record_attempt(host_of(connection), name, matched=rights is not None)
         if rights is None:
             self.access.acl_log.add(connection, AUTH, "toplevel", b"AUTH", name)
-            return result.rejection or (WRONG_PASSWORD if self.control.ready else USERS_NOT_LOADED)
+            loading = self.loads_users and not self.control.ready
+            return result.rejection or (USERS_NOT_LOADED if loading else WRONG_PASSWORD)
         self._forget_token_login(connection)
         self.access.log_in(connection, rights)
         if result.token is not None:
