@@ -179,6 +179,8 @@ class AccessControl:
         """Return whether a command is allowed without an ACL lease: either the node answers it itself and its
         flags exempt it, or its keyspace stays available during a network partition.
         """
+        if info.name in ("multi", "discard"):
+            return True  # Otherwise the commands after a rejected MULTI could run one by one.
         if info.kind == LOCAL:
             return "no_auth" in info.command.flags or "no_acl_lease" in info.command.flags
         group = self.router.tables[connection.database].route_command(info, args)
@@ -194,7 +196,8 @@ class AccessControl:
         rights = connection.permissions
         if denied.missing == READY_REPLY:
             return denied.name
-        if denied.missing == SLOT and info.name == "exec":
+        once = info.name == "client" and [*map(bytes.upper, args[1::3])] == [b"ONCE", b"EXEC"]
+        if info.name == "exec" or once:  # Clients take any reply to EXEC for the end of the transaction.
             connection.discard_transaction()
         if rights is None or denied.missing in (AUTH, SLOT):
             return replies.error(denied.text.encode())

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.formats.reply_arrays import split_array
+from comity.node.auth.acl import LEASE_EXPIRED
 from comity.node.clients.command_info import LOCAL, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.dispatch.local import Commands
@@ -125,7 +126,9 @@ class NestedNodeCommands(Commands):
     ) -> bytes | None:
         """Run one command of a committed transaction. Return its reply, or None if that comes later."""
         access = self.admission.access
-        if connection.needs_acl_check and (denied := access.denial(connection, info, args)) is not None:
+        denied = access.denial(connection, info, args) if connection.needs_acl_check else None
+        # The commands after a SELECT have already run in its database, so it needs no lease any more.
+        if denied is not None and not (denied is LEASE_EXPIRED and info.name == "select"):
             return access.reject(connection, info, args, denied, "multi")
         if info.command.name in _STREAMING_COMMANDS:
             return NEEDS_OWN_REPLY_STREAM % info.command.name
