@@ -1,16 +1,51 @@
-"""Container health check: exit with 0 if the node is ready, otherwise print the reason and exit with 1.
+"""Container health check: exit with 0 if the node's /readyz passes, otherwise print why and exit with 1.
 
-On a secure node, the check logs in as the user in COMITY_URL and verifies the certificate against COMITY_CA.
+The optional argument names a keyspace to check. The check needs no user, and imports only the standard
+library so that it starts quickly.
 """
 
+import http.client
 import os
+import ssl
 import sys
+from contextlib import closing
+from urllib.parse import urlencode
 
-from comity.ops.admin_http import ask
-from comity.ops.login import login_in, use
+TIMEOUT_S = 4.0
 
-use(login_in(os.environ["COMITY_URL"])[0])
-status = ask("127.0.0.1:" + os.environ["COMITY_ADMIN"].rpartition(":")[2], "/status")
-if status is None:
-    sys.exit("the admin port is unreachable, or it rejected the user in COMITY_URL")
-sys.exit(0 if status["ready"] else status["health"])
+
+def status_of(connection: http.client.HTTPConnection, target: str) -> int:
+    with closing(connection):
+        connection.request("GET", target)
+        return connection.getresponse().status
+
+
+def probe(host: str, port: int, target: str) -> int:
+    """Return the HTTP status. Try HTTPS and then HTTP, because the flags of the node are unknown here."""
+    # As with kubelet, the certificate is not verified: the request carries no secret.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    try:
+        return status_of(http.client.HTTPSConnection(host, port, timeout=TIMEOUT_S, context=context), target)
+    except ssl.SSLError:
+        return status_of(http.client.HTTPConnection(host, port, timeout=TIMEOUT_S), target)
+
+
+def main() -> str | None:
+    """Return why the node is not ready, or None if it is."""
+    address = os.environ.get("COMITY_ADMIN", "127.0.0.1:6579")
+    host, _, port = address.rpartition(":")
+    if not port.isdecimal():
+        return f"COMITY_ADMIN is {address!r}; the health check needs an admin port at host:port"
+    # A listener on [::] also accepts IPv4, and a container may have no IPv6 loopback address.
+    host = "127.0.0.1" if host in ("", "0.0.0.0", "[::]") else host.strip("[]")  # noqa: S104
+    query = "?" + urlencode({"keyspace": sys.argv[1]}) if sys.argv[1:] else ""
+    try:
+        status = probe(host, int(port), "/readyz" + query)
+    except (OSError, http.client.HTTPException) as error:
+        return f"the admin port {address} does not answer: {error}"
+    return None if status == 200 else f"not ready (HTTP {status}); `comity status` gives the reason"
+
+
+if __name__ == "__main__":
+    sys.exit(main())

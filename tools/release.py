@@ -20,6 +20,9 @@ VERSION = rf"{NUMBER}\.{NUMBER}\.{NUMBER}"
 VERSIONED = {
     Path("src/comity/version.py"): '__version__ = "',
     Path("deploy/kubernetes/comity.yaml"): "/comity:",
+    Path("deploy/kubernetes/backup.yaml"): "/comity:",
+    Path("deploy/kubernetes/tasks/admin.yaml"): "/comity:",
+    Path("deploy/kubernetes/tasks/rebuild.yaml"): "/comity:",
 }
 """The files that contain the version, each with the text that precedes it."""
 

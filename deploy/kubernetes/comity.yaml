@@ -1,10 +1,12 @@
-# Three nodes: pod comity-0 is node 1, and so on. To scale or secure them, see docs/operating/kubernetes.md.
+# Three nodes with TLS, users and encryption at rest: pod comity-0 is node 1, and so on.
+# The pods wait for the Secrets of deploy/create_secrets.py. See docs/operating/kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata:
   name: comity-nodes
 spec:
   clusterIP: None
+  ipFamilyPolicy: PreferDualStack
   publishNotReadyAddresses: true  # Nodes must resolve each other before they can become ready.
   selector: {app.kubernetes.io/name: comity}
   ports:
@@ -15,6 +17,7 @@ kind: Service
 metadata:
   name: comity
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector: {app.kubernetes.io/name: comity}
   ports:
     - {name: redis, port: 6379}
@@ -29,7 +32,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: comity}
 ---
-# Without authentication and TLS, this policy is the only access control. The network plugin must enforce it.
+# This policy has an effect only if the network plugin enforces it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -78,9 +81,34 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app.kubernetes.io/name: comity}
+      # All pods of a StatefulSet mount the same Secret. This step keeps the other nodes' private keys out of the node.
+      initContainers:
+        - name: secrets
+          image: localhost/comity:0.1.0
+          command:
+            - sh
+            - -ec
+            - |
+              umask 077
+              cd /all-secrets
+              cp -f ca.crt cluster.key users.acl encryption.key /secrets
+              if [ -e revoked.crl ]; then cp -f revoked.crl /secrets; fi
+              cp -f "$POD.crt" /secrets/node.crt
+              cp -f "$POD.key" /secrets/node.key
+          env:
+            - name: POD
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: all-secrets, mountPath: /all-secrets, readOnly: true}
+            - {name: secrets, mountPath: /secrets}
       containers:
         - name: comity
-          image: localhost/comity:0.1.0  # Build deploy/Dockerfile, push it to your registry, and set its name here.
+          image: localhost/comity:0.1.0
           command:
             - sh
             - -ec
@@ -91,26 +119,32 @@ spec:
               if [ "$node" -le 3 ]; then
                 exec comity serve --node "$node" --members "$members"
               fi
+              export COMITY_JOIN_TOKEN="$JOIN_TOKEN"
               exec comity serve --node "$node" --joining --members "$members,$(member "$node" "$POD")"
           env:
             - name: POD
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            - {name: COMITY_INSECURE, value: "true"}
+            - name: JOIN_TOKEN  # Only a fourth or later pod needs it, at its first start.
+              valueFrom:
+                secretKeyRef: {name: comity-join, key: token, optional: true}
+            - {name: COMITY_SECRETS, value: /secrets}
+            - {name: COMITY_ENCRYPTION_KEY, value: "file:/secrets/encryption.key"}
           ports:
             - {name: redis, containerPort: 6379}
             - {name: peer, containerPort: 6479}
             - {name: admin, containerPort: 6579}
           startupProbe:
-            tcpSocket: {port: admin}
-            periodSeconds: 2
-            failureThreshold: 300
-          readinessProbe:
-            httpGet: {path: /health, port: admin}
+            httpGet: {path: /livez, port: admin, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 2
-          livenessProbe:  # Not /health: a restart does not help a node that has no quorum.
-            httpGet: {path: /, port: admin}
+            failureThreshold: 300
+          readinessProbe:
+            httpGet: {path: /readyz, port: admin, scheme: HTTPS}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          livenessProbe:  # Not /readyz: a restart does not help a node that has no quorum.
+            httpGet: {path: /livez, port: admin, scheme: HTTPS}
             timeoutSeconds: 5
             failureThreshold: 6
           resources:
@@ -121,6 +155,12 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: secrets, mountPath: /secrets, readOnly: true}
+      volumes:
+        - name: all-secrets
+          secret: {secretName: comity-nodes, defaultMode: 288}  # 0440
+        - name: secrets
+          emptyDir: {medium: Memory, sizeLimit: 16Mi}
   volumeClaimTemplates:
     - metadata:
         name: data

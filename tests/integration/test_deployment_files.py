@@ -1,4 +1,4 @@
-"""The commands and variables of deploy/, on real processes that have a network namespace each."""
+"""The commands, variables and probes of deploy/, on real processes in network namespaces."""
 
 from __future__ import annotations
 
@@ -7,116 +7,248 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.real_nodes import TIMEOUT_S
+from tests.support.containers import Engine
+from tests.support.orchestrators import Compose, Kubernetes, Pod, manifests
 from tests.support.waiting import until
 
-DEPLOY = Path(__file__).parents[2] / "deploy"
-MANIFESTS = DEPLOY / "kubernetes/comity.yaml"
 pytestmark = pytest.mark.soak
 
+TIMEOUT_S = 60
+PROBE_PERIOD_S = 0.3
+CLIENT = """
+import sys, redis
+password = open("/secrets/password").read()
+client = redis.Redis(
+    "comity", username="admin", password=password, decode_responses=True,
+    ssl=True, ssl_ca_certs="/secrets/ca.crt", ssl_check_hostname=True,
+)
+for command in sys.argv[1:]:
+    try:
+        print(client.execute_command(*command.split()))
+    except redis.ResponseError as error:
+        print(type(error).__name__)
+"""
+"""An ordinary client of the Service `comity`, which checks that name against the certificate."""
 
-class Containers:
-    """Four hosts on a bridge, with the names of compose and of Kubernetes and the variables of the image."""
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.spaces = [f"comity-{os.getpid()}-{number}" for number in range(5)]
-        """Network namespace names. The first namespace holds the bridge."""
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+def wait_for(what: str, condition: Callable[[], bool]) -> None:
+    """Like `until`, at a pace that suits conditions that start processes."""
 
-    def connect(self) -> None:
-        hub, names = self.spaces[0], "127.0.0.1 localhost\n"
-        steps = [*(f"netns add {space}" for space in self.spaces), f"-n {hub} link add hub up type bridge"]
-        for host, space in enumerate(self.spaces[1:], 1):
-            names += f"10.0.0.{host} node{host} comity-{host - 1}.comity-nodes\n"
-            steps += [
-                f"-n {hub} link add port{host} up master hub type veth peer eth0 netns {space}",
-                f"-n {space} address add 10.0.0.{host}/24 dev eth0",
-                *(f"-n {space} link set {link} up" for link in ("lo", "eth0")),
-            ]
-        (self.directory / "hosts").write_text(names)
-        for step in steps:
-            subprocess.run(["ip", *step.split()], check=True)
+    def paced() -> bool:
+        time.sleep(PROBE_PERIOD_S)
+        return condition()
 
-    def _inside(self, host: int) -> list[str]:
-        image = re.findall(r"^ +(COMITY_\w+=\S+)", (DEPLOY / "Dockerfile").read_text(), re.MULTILINE)
-        own = [f"COMITY_DATA={self.directory}/{host}", f"PATH={Path(sys.executable).parent}:{os.defpath}"]
-        named = ["sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', str(self.directory / "hosts")]
-        return ["ip", "netns", "exec", self.spaces[host], *named, "env", *image, *own]
-
-    def start(self, host: int, *words: str) -> None:
-        self.processes[host] = subprocess.Popen([*self._inside(host), *words])
-
-    def succeeds(self, host: int, command: str) -> bool:
-        return not subprocess.call([*self._inside(host), *command.split()], timeout=TIMEOUT_S)
-
-    def answers(self, host: int, path: str) -> bool:
-        """Return whether an HTTP probe of `path`, sent from another host, succeeds."""
-        return self.succeeds(host % 4 + 1, f"curl --fail --silent -o /dev/null 10.0.0.{host}:6579{path}")
+    until(what, paced, TIMEOUT_S)
 
 
 @pytest.fixture
-def containers(tmp_path: Path) -> Iterator[Containers]:
-    if os.geteuid() or not all(map(shutil.which, ("ip", "curl"))):
+def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
+    if os.geteuid() or not all(map(shutil.which, ("ip", "curl", "chroot"))):
         pytest.skip("needs root, iproute2 and curl")
-    made = Containers(tmp_path)
+    made = Engine(tmp_path, ipv6=getattr(request, "param", "IPv4") == "IPv6")
     try:
-        made.connect()
+        made.open()
         yield made
     finally:
-        for process in made.processes.values():
-            process.kill()
-            process.wait()
-        for space in made.spaces:
-            subprocess.call(["ip", "netns", "delete", space])
+        made.close()
+
+
+class Deployment:
+    """The StatefulSet, the Service in front of it, and the admin pod."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.kubernetes = Kubernetes(engine)
+        self.kubernetes.apply_secrets("--namespace", "shop")
+        self.admin = self.kubernetes.create_pod("Pod", "comity-admin")
+        self.pods: dict[int, Pod] = {}
+
+    def create(self, ordinal: int) -> Pod:
+        """Create a pod at a new address. Its name resolves only after it has started."""
+        pod = self.pods[ordinal] = self.kubernetes.create_pod("StatefulSet", "comity", ordinal)
+        wait_for(f"{pod.name} has started", lambda: pod.passes("startupProbe"))
+        return pod
+
+    def start(self) -> None:
+        for ordinal in range(3):
+            self.create(ordinal)
+        assert all(pod.passes("livenessProbe") for pod in self.pods.values())
+        assert not self.endpoints()
+        for pod in self.pods.values():
+            pod.publish_name()
+        self.wait_until_all_are_ready()
+
+    def endpoints(self) -> list[Pod]:
+        running = [pod for pod in self.pods.values() if pod.process.poll() is None]
+        return [pod for pod in running if pod.passes("readinessProbe")]
+
+    def wait_until_all_are_ready(self) -> None:
+        wait_for("all pods are ready", lambda: len(self.endpoints()) == len(self.pods))
+
+    def call(self, *commands: str) -> list[str]:
+        """Send commands to the last pod whose readiness probe passes, and return the replies."""
+        self.kubernetes.engine.publish("comity", until("an endpoint", self.endpoints)[-1].sandbox.address)
+        return self.admin.exec("python", "-c", CLIENT, *commands).splitlines()
 
 
 def test_manifests_validate_against_kubernetes_schemas() -> None:
-    yaml, schemas = pytest.importorskip("yaml"), pytest.importorskip("kubernetes_validate")
-    for manifest in yaml.safe_load_all(MANIFESTS.read_text()):
+    schemas = pytest.importorskip("kubernetes_validate")
+    for manifest in manifests().values():
         schemas.validate(manifest, "1.33", strict=True)
 
 
-def test_pods_bootstrap_then_add_rebuild_and_remove_a_member(containers: Containers) -> None:
-    *_, pods = pytest.importorskip("yaml").safe_load_all(MANIFESTS.read_text())
-    (pod,) = pods["spec"]["template"]["spec"]["containers"]
-    variables = [f"{each['name']}={each['value']}" for each in pod["env"] if "value" in each]
-    alive, ready = (pod[probe]["httpGet"]["path"] for probe in ("livenessProbe", "readinessProbe"))
-    for host in (1, 2, 3, 4):
-        containers.start(host, f"POD=comity-{host - 1}", *variables, *pod["command"])
-    until("three ready", lambda: all(containers.answers(host, ready) for host in (1, 2, 3)))
-    until("the fourth alive", lambda: containers.answers(4, alive))
-    assert not containers.answers(4, ready)
-    assert containers.succeeds(1, "comity member add 4 comity-3.comity-nodes:6479 comity-3.comity-nodes:6379")
-    until("the fourth ready", lambda: containers.answers(4, ready))
-    assert containers.succeeds(1, "comity member promote 4")
+@pytest.mark.parametrize("engine", ["IPv4", "IPv6"], indirect=True)
+def test_secure_pods_survive_a_rolling_restart_and_serve_gossip_without_a_majority(engine: Engine) -> None:
+    deployment = Deployment(engine)
+    deployment.start()
+    pods = deployment.pods
+    assert pods[0].status("readinessProbe", "/health") == 401
+    assert pods[0].exec("ls", "/secrets").split() == [
+        *("ca.crt", "cluster.key", "encryption.key", "node.crt", "node.key", "users.acl")
+    ]
+    assert deployment.call("KEYSPACE CREATE carts REPLICATION gossip", "SET order paid") == ["OK", "True"]
+    backup = deployment.kubernetes.create_pod("Deployment", "comity-backup")
+    wait_for("the backup is ready", lambda: backup.passes("readinessProbe"))
 
-    containers.processes[3].terminate()
-    assert containers.processes[3].wait(TIMEOUT_S) == 0
-    shutil.rmtree(containers.directory / "3")
-    containers.start(3, "POD=comity-2", *variables, *pod["command"])
-    until("the third alive with a new volume", lambda: containers.answers(3, alive))
-    rebuild = f"comity rebuild 3 --data {containers.directory}/3"
-    assert not containers.succeeds(3, f"{rebuild} --seconds 0")
-    containers.processes[3].wait(TIMEOUT_S)
-    containers.start(3, "POD=comity-2", *variables, *pod["command"])
-    until("the third ready", lambda: containers.answers(3, ready))
-    assert containers.succeeds(3, rebuild)
-    assert containers.succeeds(1, "comity member remove 4")
-    assert containers.succeeds(1, "COMITY_INSECURE=true comity doctor")
+    for ordinal in (2, 1, 0):
+        pods[ordinal].delete()
+        assert deployment.call(f"SET while-down-{ordinal} {ordinal}") == ["True"]
+        deployment.create(ordinal).publish_name()
+        deployment.wait_until_all_are_ready()
+    assert deployment.call(*(f"GET while-down-{ordinal}" for ordinal in range(3))) == ["0", "1", "2"]
+
+    verify = [
+        "comity",
+        "backup",
+        "verify",
+        "file:///data/archive",
+        "--encryption-key",
+        "file:/secrets/backup.key",
+    ]
+    wait_for(
+        "the backup has all keys",
+        lambda: " 4 keys match" in backup.exec("env", "TMPDIR=/data/spool", *verify),
+    )
+    backup.delete()
+
+    pods[1].crash()
+    pods[2].crash()
+    wait_for(
+        "the quorum is lost", lambda: pods[0].status("readinessProbe", "/readyz?keyspace=default") == 503
+    )
+    wait_for("the ACL lease has expired", lambda: deployment.call("DBSIZE") == ["ClusterDownError"])
+    assert deployment.endpoints() == [pods[0]]
+    assert pods[0].passes("livenessProbe")
+    assert pods[0].status("readinessProbe", "/readyz?keyspace=carts") == 200
+    replies = deployment.call("SET carts:7 milk", "GET carts:7", "SET order lost")
+    assert replies == ["True", "milk", "ClusterDownError"]
+
+    for ordinal in (1, 2):
+        deployment.create(ordinal).publish_name()
+    deployment.wait_until_all_are_ready()
+    wait_for("the write has spread", lambda: deployment.call("GET carts:7", "GET order") == ["milk", "paid"])
 
 
-def test_compose_services_become_healthy_once_majority_is_up(containers: Containers) -> None:
-    services = pytest.importorskip("yaml").safe_load((DEPLOY / "compose.yaml").read_text())["services"]
-    check = f"python {DEPLOY}/healthy.py"
-    for host in (1, 2, 3):
-        service = services[f"node{host}"]
-        containers.start(host, *map("=".join, service["environment"].items()), "comity", *service["command"])
-        if host == 1:
-            until("the first alive", lambda: containers.answers(1, "/"))
-            assert not containers.succeeds(1, check)
-    until("all healthy", lambda: all(containers.succeeds(host, check) for host in (1, 2, 3)))
+def test_pod_with_a_lost_volume_gets_no_clients_until_it_is_rebuilt(engine: Engine) -> None:
+    deployment = Deployment(engine)
+    deployment.start()
+    kubernetes, pods = deployment.kubernetes, deployment.pods
+    assert deployment.call("SET order paid") == ["True"]
+
+    pods[2].crash()
+    shutil.rmtree(pods[2].volumes["data"])
+    deployment.create(2).publish_name()
+    status = ["sh", "-c", 'comity status --json --url "${COMITY_URL%@*}@comity-2.comity-nodes:6379" || true']
+    wait_for("the peers reject the empty node", lambda: "comity rebuild" in deployment.admin.exec(*status))
+    assert pods[2].passes("livenessProbe")
+    assert deployment.endpoints() == [pods[0], pods[1]]
+
+    kubernetes.apply_secrets("--namespace", "shop", "--node", "1003")
+    pods[2].delete()
+    pod = pods[2] = kubernetes.create_pod("StatefulSet", "comity", 2)
+    pod.publish_name()
+    assert pod.process.wait(TIMEOUT_S) != 0, "the certificate is for a node that does not exist yet"
+    rebuild = kubernetes.create_pod("Pod", "comity-rebuild")
+
+    def is_rebuilt() -> bool:
+        pod.restart_if_exited()
+        return rebuild.process.poll() is not None
+
+    wait_for("the rebuild has ended", is_rebuilt)
+    assert rebuild.process.returncode == 0
+    deployment.wait_until_all_are_ready()
+
+    revoke = ["certs", "revoke", "node 3", "--secrets", str(kubernetes.authority)]
+    subprocess.run([sys.executable, "-m", "comity", *revoke], check=True)
+    kubernetes.apply_secrets("--namespace", "shop")
+    pods[0].delete()
+    deployment.create(0).publish_name()
+    deployment.wait_until_all_are_ready()
+    assert pods[0].succeeds("test", "-e", "/secrets/revoked.crl")
+    pods[1].delete()
+    assert deployment.call("GET order", "SET order sent") == ["paid", "True"]
+
+
+def test_fourth_pod_joins_with_its_token_and_is_removed(engine: Engine) -> None:
+    deployment = Deployment(engine)
+    deployment.start()
+    kubernetes, admin = deployment.kubernetes, deployment.admin
+    kubernetes.apply_secrets("--namespace", "shop", "--node", "4")
+    added = admin.exec(
+        "comity", "member", "add", "4", "comity-3.comity-nodes:6479", "comity-3.comity-nodes:6379"
+    )
+    kubernetes.secrets["comity-join"] = {"token": re.findall(r"--join-token (\S+)", added)[0].encode()}
+    deployment.create(3).publish_name()
+    deployment.wait_until_all_are_ready()
+    admin.exec("comity", "member", "promote", "4")
+    assert deployment.call("SET order paid") == ["True"]
+
+    del kubernetes.secrets["comity-join"]
+    deployment.pods[3].delete()
+    deployment.create(3).publish_name()
+    deployment.wait_until_all_are_ready()
+
+    admin.exec("comity", "member", "remove", "4")
+    wait_for("the removed pod gets no clients", lambda: not deployment.pods[3].passes("readinessProbe"))
+    assert deployment.call("GET order") == ["paid"]
+
+
+def test_compose_services_become_healthy_and_rebuild_a_lost_volume(engine: Engine) -> None:
+    compose, nodes = Compose(engine), ("node1", "node2", "node3")
+    compose.run("setup")
+    compose.start("node1")
+    first = compose.sandboxes["node1"]
+    wait_for("node1 is alive", lambda: engine.http_status(first, "https", 6579, "/livez", 2) == 200)
+    assert not compose.is_healthy("node1")
+    compose.start("node2")
+    compose.start("node3")
+    wait_for("all nodes are healthy", lambda: all(map(compose.is_healthy, nodes)))
+    assert not compose.is_healthy("backup")
+    compose.start("backup")
+    wait_for("the backup is healthy", lambda: compose.is_healthy("backup"))
+
+    certificate = engine.directory / "volumes/node1-secrets/node.crt"
+    old_certificate = certificate.read_bytes()
+    compose.run("setup", "certs", "renew", "--within", "400", entrypoint="comity")
+    compose.run("setup")
+    assert certificate.read_bytes() != old_certificate
+
+    compose.processes["node3"].kill()
+    compose.processes["node3"].wait()
+    shutil.rmtree(engine.directory / "volumes/node3")
+    compose.run("setup", "--node", "1003")
+    rebuild = compose.start("admin", "node3:/data", command=("rebuild", "3", "--data", "/data"))
+
+    def is_rebuilt() -> bool:
+        if compose.processes["node3"].poll() is not None:
+            compose.start("node3")
+        return rebuild.poll() is not None
+
+    wait_for("the rebuild has ended", is_rebuilt)
+    assert rebuild.returncode == 0
+    assert compose.is_healthy("node3")
+    assert "1003" in compose.run("admin", "member", "list")

@@ -25,6 +25,8 @@ ENTRY_POINTS = (
     "comity.explorer.models:synod",
 )
 """Names that users reach through packaging metadata or the command line, without an import statement."""
+HEALTH_CHECK_NAMES = ("comity.ops.admin_http:ask", "comity.ops.login:login_in", "comity.ops.login:use")
+"""Names that the released deploy/healthy.py imports. Users may have copies of that script."""
 CONTRACT_MODULES = ("comity", "comity.protocols.engine.contract")
 """Modules that are public even if no document imports from them."""
 
@@ -90,7 +92,8 @@ def public_paths():
     modules = {path.partition(":")[0] for path in paths}
     modules |= {name for name in CONTRACT_MODULES if exists(f"{name}:__name__")}
     paths |= {f"{module}:{name}" for module in modules for name in _exports(module)}
-    return sorted({*paths, *_imports((CHECKOUT / "deploy").rglob("*.py")), *filter(exists, ENTRY_POINTS)})
+    paths |= {*_imports((CHECKOUT / "deploy").rglob("*.py")), *HEALTH_CHECK_NAMES}
+    return sorted({*paths, *filter(exists, ENTRY_POINTS)})
 
 
 def _members(cls):

@@ -35,7 +35,7 @@ def test_a_release_is_tagged_only_when_all_checks_pass(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     for path in VERSIONED:
-        path.parent.mkdir(parents=True)
+        path.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / path, path)
     CHANGELOG.write_text("## Unreleased\n\n- new\n")
     Path("Makefile").write_text("lint test-all test-install dist:\n\tgrep -q 77.0.0 src/comity/version.py\n")

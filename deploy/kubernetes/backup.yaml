@@ -1,0 +1,61 @@
+# A continuous, encrypted backup to a volume of its own. To survive the loss of the site, use a bucket instead: see
+# docs/operating/kubernetes.md.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: comity-backup
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests: {storage: 50Gi}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: comity-backup
+spec:
+  replicas: 1
+  strategy: {type: Recreate}  # A cluster has one backup process at a time.
+  selector:
+    matchLabels: {app.kubernetes.io/name: comity-backup}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: comity-backup, comity-client: "true"}
+    spec:
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: backup
+          image: localhost/comity:0.1.0
+          args: [backup, run, "file:///data/archive", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key"]
+          env:
+            - name: COMITY_URL
+              valueFrom:
+                secretKeyRef: {name: comity-backup, key: url}
+            - {name: COMITY_CA, value: /secrets/ca.crt}
+          readinessProbe:  # Fails while the latest recovery point is too old.
+            exec:
+              command: [comity, backup, status]
+            periodSeconds: 30
+            timeoutSeconds: 15
+          resources:
+            requests: {cpu: 250m, memory: 512Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: secrets, mountPath: /secrets, readOnly: true}
+      volumes:
+        - name: data
+          persistentVolumeClaim: {claimName: comity-backup}
+        - name: secrets
+          secret: {secretName: comity-backup, defaultMode: 288}  # 0440
