@@ -21,6 +21,7 @@ from comity.protocols.engine.contract import (
     ABSENT,
     ANSWER_BYTES,
     ANY,
+    ERASED,
     PATIENCE_S,
     Abilities,
     EngineError,
@@ -63,6 +64,7 @@ REJECTED_ERRORS = (
 """`NOT_EXECUTED_ERRORS`, `STALE_TOKEN_ERRORS` and this tuple hold the message prefixes of errors that
 guarantee that the request was not executed.
 """
+FULL_ADVICE = "compact and defragment etcd, or raise --quota-backend-bytes, then run `etcdctl alarm disarm`"
 MIN_BATCH_ROWS, MAX_BATCH_ROWS, MAX_BATCH_SIZES = 3, 256, 10_000
 """The range of rows per read request, and the most batch sizes that are remembered."""
 MAX_CHANGES = 10_000
@@ -71,6 +73,10 @@ MAX_CHANGES = 10_000
 
 class ResponseTooLarge(EngineError):
     """The response exceeds the gRPC message size limit."""
+
+
+class DatabaseFull(EngineError):
+    """etcd has reached its space quota. The write may still have been applied."""
 
 
 class Member:
@@ -138,6 +144,8 @@ class Etcd:
         self._token = ""
         self._batch_sizes: dict[str, int] = {}
         self._watches: dict[str, Watch] = {}
+        self._deleted_fences: set[str] = set()
+        """The erased namespaces whose fence was deleted, because etcd was too full to raise it."""
 
     def _metadata(self) -> list[tuple[str, str]]:
         return [("hasleader", "true"), *([("token", self._token)] if self._token else [])]
@@ -157,6 +165,8 @@ class Etcd:
         message = f"{member.address}: {details}"[:300]
         if "message larger than max" in message:
             raise ResponseTooLarge(message)
+        if "database space exceeded" in details:
+            raise DatabaseFull(f"{message}; {FULL_ADVICE}")
         if details.startswith(REJECTED_ERRORS):
             raise Rejected(message)
         if details.startswith(STALE_TOKEN_ERRORS):
@@ -166,9 +176,7 @@ class Etcd:
             for watch in list(self._watches.values()):
                 watch.stream.cancel()
             if not details.startswith(NOT_EXECUTED_ERRORS):
-                raise EngineError(
-                    message
-                )  # "database space exceeded" too: such a write may have been applied.
+                raise EngineError(message)
         if tries == len(self.members):
             raise Unavailable(message)
         return self._call(method, request, tries + 1)
@@ -191,15 +199,32 @@ class Etcd:
         return answer.responses
 
     def fence(self, space: Space) -> None:
-        """Raise the namespace's fencing epoch.
+        """Raise the namespace's fencing epoch. Raises `DatabaseFull` if that needs a put that etcd rejects.
 
-        The put is in a nested transaction, which etcd's quota check ignores, so that a keyspace can still be
-        migrated away from a full etcd.
+        A namespace can be erased even then, which is a way to free space. Deleting its fence also makes every
+        read and write fail, and `erase` stores the final fence before it reports the namespace as empty.
         """
+        try:
+            self._raise_fence(space)
+        except DatabaseFull:
+            if space.epoch != ERASED:
+                raise
+            self._deleted_fences.add(space.name)
+            request = rpc.DeleteRangeRequest(key=self._fence_key(space.name))
+            self._call(lambda member: member.kv_stub.DeleteRange, request)
+
+    def _raise_fence(self, space: Space) -> None:
         fence, value, request = self._fence_key(space.name), b"%020d" % space.epoch, rpc.TxnRequest()
         request.compare.add(key=fence, target=rpc.Compare.VALUE, result=rpc.Compare.GREATER, value=value)
+        # Before 3.5.33 and 3.6.14, a full etcd accepts a nested put, which spares the operator a step.
         request.failure.add().request_txn.success.add(request_put=rpc.PutRequest(key=fence, value=value))
-        self._call(lambda member: member.kv_stub.Txn, request)
+        try:
+            self._call(lambda member: member.kv_stub.Txn, request)
+        except DatabaseFull:
+            # etcd also reports this for a put that it has applied, or that the comparison made unnecessary.
+            stored = self._call(lambda member: member.kv_stub.Range, rpc.RangeRequest(key=fence)).kvs
+            if not stored or stored[0].value < value:
+                raise
 
     def _fetch_adaptively(self, what: str, ask: Callable[[int], list[Row]]) -> list[Row]:
         """Fetch rows with an adaptive batch size.
@@ -271,7 +296,7 @@ class Etcd:
                 put = operation.request_put
                 put.key, put.value = key, row.value
         if any(row.value and row.version != ANY for row in rows):
-            # etcd's quota check ignores nested puts, so add a top-level one.
+            # Before 3.5.33 and 3.6.14, etcd's quota check ignores nested puts, so add a top-level one.
             request.success.add().request_put.key = prefix + b"quota"
         answers = zip(rows, self._run_fenced_txn(space, request), strict=False)
         return [row.version == ANY or answer.response_txn.succeeded for row, answer in answers]
@@ -306,18 +331,29 @@ class Etcd:
         found = self._call(lambda member: member.kv_stub.Range, request)
         request = rpc.DeleteRangeRequest(key=start, range_end=found.kvs[-1].key if found.more else end)
         self._call(lambda member: member.kv_stub.DeleteRange, request)
+        if not found.more and name in self._deleted_fences:
+            self._raise_fence(Space(name, ERASED))
+            self._deleted_fences.discard(name)
         return not found.more
 
     def inspect(self) -> Findings:
         """Report etcd's members and alarms. Its command-line flags are not available."""
         self._call(lambda member: member.kv_stub.Range, rpc.RangeRequest(key=self._fence_key("")))
-        status = self._call(lambda member: rpc.MaintenanceStub(member.channel).Status, rpc.StatusRequest())
         listed = self._call(
             lambda member: rpc.ClusterStub(member.channel).MemberList, rpc.MemberListRequest()
         )
         voters = sum(not member.isLearner for member in listed.members)
         spare = (voters - 1) // 2
-        remarks = [f"etcd reports: {error}" for error in status.errors]
+        product, settings = "etcd", {"voting members": str(voters)}
+        try:
+            status = self._call(
+                lambda member: rpc.MaintenanceStub(member.channel).Status, rpc.StatusRequest()
+            )
+        except Rejected:  # etcd 3.6.0 to 3.6.11 require the root role.
+            remarks = ["etcd shows its version, size and alarms only to the root role"]
+        else:
+            product, settings["database bytes"] = f"etcd {status.version}", str(status.dbSize)
+            remarks = [f"etcd reports: {error}" for error in status.errors]
         remarks.append(f"etcd stays available while {voters - spare} of its {voters} voting members are up")
         if len(self.members) < voters:
             remarks.append(
@@ -332,8 +368,7 @@ class Etcd:
             else "nothing in a crash; all data if a member's disk is lost"
         )
         loss += ". comity cannot detect whether etcd runs with --unsafe-no-fsync"
-        settings = {"voting members": str(voters), "database bytes": str(status.dbSize)}
-        return Findings(f"etcd {status.version}", settings, False, loss, remarks)
+        return Findings(product, settings, False, loss, remarks)
 
     def close(self) -> None:
         """Close the gRPC channels, which ends all calls and watches."""
