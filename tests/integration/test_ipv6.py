@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import socket
@@ -26,6 +27,11 @@ def test_ipv6_wildcard_accepts_both_families_without_mapped_addresses() -> None:
             assert remote[0] == host
 
 
+async def get_asynchronously(url: str, authority: str) -> object:
+    async with comity.AsyncClient.from_url(url, ssl_ca_certs=authority, ssl_check_hostname=True) as client:
+        return await client.get("key")
+
+
 @pytest.mark.slow
 def test_secure_cluster_on_ipv6_serves_the_client_and_the_command_line(tmp_path: Path) -> None:
     command, (port,) = [sys.executable, "-m", "comity"], free_ports(1)
@@ -45,6 +51,7 @@ def test_secure_cluster_on_ipv6_serves_the_client_and_the_command_line(tmp_path:
             with comity.Client.from_url(f"{url},[::1]:{port + 1}", ssl_ca_certs=authority) as client:
                 assert client.set("key", "value")
                 assert all(each["addr"].startswith("[::1]:") for each in client.client_list())
+            assert asyncio.run(get_asynchronously(url, authority)) == b"value"
             environment = os.environ | {"COMITY_CA": authority, "COMITY_URL": url}
             status = subprocess.check_output([*command, "status"], env=environment, text=True)
             assert f"[::1]:{port + 1}" in status

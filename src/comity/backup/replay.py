@@ -20,6 +20,7 @@ from comity.store.engines import Engine
 from comity.store.errors import SnapshotError, StateError
 from comity.store.limits import StoreLimits
 from comity.store.state_machine import StateMachine
+from comity.system.limits import scaled_cache_bytes
 
 CACHE_BYTES = 128 << 20
 """The total cache size, divided among all groups."""
@@ -42,7 +43,7 @@ class Replay:
         self._deferred_file, self._cipher = aside, ephemeral_cipher()
         self._expected_digests: dict[tuple[int, Position], bytes] = {}
         self._dirty_bytes = 0
-        limits = StoreLimits(cache_bytes=CACHE_BYTES // len(moment.groups))
+        limits = StoreLimits(cache_bytes=scaled_cache_bytes(CACHE_BYTES) // len(moment.groups))
         for number in self.bases:
             group = self.image.groups[number]
             self.image.machines[number] = (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
@@ -14,6 +13,7 @@ from comity.checkers.errors import CheckerError
 from comity.checkers.history import History, Operation
 from comity.checkers.linearizability.decision import KeyResult, Objects, decide_each
 from comity.checkers.verdict import Limits, Report
+from comity.system.limits import usable_cpus
 from comity.workers import BackendMissing, Notify, Unfinished, Workers, silent, spread_over, workers_of
 
 CHUNKS_PER_JOB = 4
@@ -27,7 +27,7 @@ def check_in_parallel(
     history: History, data_type: DataType, limits: Limits, jobs: int, backend: str = "loky"
 ) -> Report:
     """Run `linearizability.check` with the keys spread over `jobs` processes (0 means one per core)."""
-    jobs = jobs or os.cpu_count() or 1
+    jobs = jobs or usable_cpus()
 
     def decide_on_workers(
         data_type: DataType, objects: Objects, limits: Limits

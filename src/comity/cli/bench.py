@@ -50,7 +50,7 @@ def bench(
     try:
         measured = [_run(load.run(name, requests)) for name in chosen]
     except (OSError, TimeoutError) as error:
-        typer.echo(f"comity bench: {host}:{port}: {error or 'no answer'}", err=True)
+        typer.echo(f"comity bench: {host}:{port}: {str(error) or 'no answer'}", err=True)
         raise typer.Exit(2) from None
     if as_json:
         typer.echo(json.dumps([_to_json(one) for one in measured], indent=2))

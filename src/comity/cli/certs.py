@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -62,9 +63,12 @@ def issue(
             return
     except ValueError as error:
         fail("certs", str(error).replace("--at ", ""), 2)
-    if not who.isprintable() or "/" in who or len(who) > 200:
+    if not who.isprintable() or "/" in who or len(who) > 200 or len(who.encode()) > 240:
         fail(
-            "certs", f"{who!r} is not a valid user name; use at most 200 printable characters, without '/'", 2
+            "certs",
+            f"{who!r} is not a valid user name; use at most 200 printable characters "
+            "(240 bytes), without '/'",
+            2,
         )
     path = pki.issue_user(who, days)
     typer.echo(
@@ -79,6 +83,14 @@ def renew(
         int,
         duration_option("Renew certificates that expire within this many days.", "d", least=0, whole=True),
     ] = 30,
+    portable_names: Annotated[
+        bool,
+        typer.Option(
+            "--portable-names",
+            help="Reissue all certificates so that Go can parse them whatever the cluster's name. "
+            "Upgrade every node first.",
+        ),
+    ] = False,
 ) -> None:
     """Renew the certificates that expire soon.
 
@@ -88,7 +100,9 @@ def renew(
     Example:
       comity certs renew --within 30
     """
-    renewed = _open_pki(secrets).renew(within)
+    pki = _open_pki(secrets)
+    pki.portable_names |= portable_names
+    renewed = pki.renew(sys.maxsize if portable_names else within)
     for each in renewed:
         typer.echo(f"renewed: {each.kind} {each.name}")
     if not renewed:

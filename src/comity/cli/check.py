@@ -17,6 +17,7 @@ from comity.chaos import exit_codes
 from comity.cli.options import Address, AsJson, Backend, Jobs
 from comity.cli.progress import progress_with_eta
 from comity.cli.value_options import duration_option, size_option
+from comity.system.limits import usable_cpus
 from comity.text_input import TOO_DEEP, is_json_too_deep
 
 if TYPE_CHECKING:
@@ -210,7 +211,7 @@ def _check_by_key(file: Path, request: _CheckOptions) -> tuple[Reading, Analysis
                 with bar:
                     yield from batches
 
-            semantics, jobs = _semantics(reading, request.options), request.jobs or os.cpu_count() or 1
+            semantics, jobs = _semantics(reading, request.options), request.jobs or usable_cpus()
             judge = ByKey(_data_type_of(reading, request), semantics, request.models, request.limits, jobs)
             return reading, judge.run(until_read(), request.backend, _warn, progress), judge.outcomes
 

@@ -26,11 +26,11 @@ from comity.explorer.cores import CoreModel
 from comity.explorer.models import MODELS
 from comity.keyspaces.catalogue import KeyspaceError
 from comity.keyspaces.options import AnyProtocol, checked_options, chosen_level, find_protocol
-from comity.observe.process import resident_bytes
 from comity.ops.redis_connection import parse_options
 from comity.protocols import load, plugins
 from comity.replica import LINEARIZABLE
 from comity.simulator.mutants import MUTANTS, Mutant, inserted
+from comity.system.calls import resident_bytes
 
 app = typer.Typer(add_completion=False)
 

@@ -65,11 +65,15 @@ to start from a backup, run this on node {first} before any node starts:
 
 def hosts_of(words: list[str]) -> dict[int, list[str]]:
     """Parse `NODE=HOST,HOST` arguments into hosts by node ID. Raise `ValueError` for invalid input."""
+    from comity.server.certificates import check_host
+
     found: dict[int, list[str]] = {}
     for word in words:
         number, equals, hosts = word.partition("=")
         named = [host.strip() for host in hosts.split(",") if host.strip()]
         if not equals or not number.isdigit() or not int(number) or not named:
             raise ValueError(f"--at {word!r} must be N=HOST, such as 1=db1.example.com,10.0.0.1")
+        for host in named:
+            check_host(host)
         found[int(number)] = named
     return found

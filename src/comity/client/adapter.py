@@ -80,11 +80,19 @@ class AsyncConnection(redis.asyncio.Connection):
             self._reader = self._writer = None
 
     @abstractmethod
-    async def open_socket(self, connect: Callable[[], Awaitable[None]]) -> None:
-        """Open each new socket. `connect` opens one to `self.host` and `self.port`."""
+    async def open_socket(self, connect: Callable[[str], Awaitable[None]]) -> None:
+        """Open each new socket. `connect` opens one to an IP address of `self.host`, and `self.port`."""
 
     async def _connect(self) -> None:
-        await self.open_socket(super()._connect)
+        await self.open_socket(self._connect_to)
+
+    async def _connect_to(self, ip_address: str) -> None:
+        self._ip_address = ip_address
+        await super()._connect()  # type: ignore[no-untyped-call]
+
+    def _connection_arguments(self) -> Mapping[str, Any]:
+        arguments = {**super()._connection_arguments(), "host": self._ip_address}
+        return arguments | {"server_hostname": self.host} if arguments.get("ssl") else arguments
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from comity.client.executor import CommandExecutor
 from comity.client.failover import FailoverMixin
 from comity.client.options import Options
 from comity.client.sessions import Session
+from comity.system.dialing import connect_to_any, resolve
 
 
 class _Waiter:
@@ -92,10 +93,13 @@ class _TcpConnection(FailoverMixin, adapter.AsyncConnection):
             self.drop()  # Otherwise redis-py would wait for a silent node to confirm the close.
             raise
 
-    async def open_socket(self, connect: Callable[[], Awaitable[None]]) -> None:
+    async def open_socket(self, connect: Callable[[str], Awaitable[None]]) -> None:
         self.select_address()
         try:
-            await connect()
+            # redis-py would count the DNS lookup against the connection timeout.
+            async with asyncio.timeout(self.lookup_timeout_s):
+                addresses = await resolve(self.host)
+            await connect_to_any(addresses, connect, self.socket_connect_timeout)
         except OSError:
             self.members.mark_unreachable(self.member)
             raise

@@ -38,6 +38,8 @@ class FailoverMixin:
     """The database that redis-py selects on each new socket."""
     pack_commands: Any
     socket_connect_timeout: Any
+    lookup_timeout_s: float | None = None
+    """The time that the call which opens the connection has left for a DNS lookup; None outside a call."""
 
     def __init__(
         self, *, members: ClusterTopology, level: str, near: NearCache | None = None, **options: Any
@@ -140,11 +142,12 @@ class FailoverMixin:
             MIN_TIMEOUT_S, min(CONNECT_TIMEOUT_S, retry_state.remaining_s(), usual or CONNECT_TIMEOUT_S)
         )
         self.socket_connect_timeout = within_s
+        self.lookup_timeout_s = max(MIN_TIMEOUT_S, retry_state.remaining_s())
         try:
             with adapter.single_attempt(self):
                 await self.dial()
         finally:
-            self.socket_connect_timeout = usual
+            self.socket_connect_timeout, self.lookup_timeout_s = usual, None
         greeting: list[CommandArgs] = [("COMITY.CONSISTENCY", self.level)] if self.level else []
         if self.near is not None:
             self.near.clear()

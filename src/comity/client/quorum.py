@@ -13,6 +13,7 @@ from comity.client.topology import parse_address
 from comity.formats import resp
 from comity.protocols.byzantine.charter import Charter
 from comity.protocols.byzantine.client import BftClient, SignedReply
+from comity.system.dialing import open_stream
 
 MAX_BATCH_COMMANDS = 1024
 """The maximum number of commands in one signed request."""
@@ -153,10 +154,8 @@ class Quorum:
                 self._send_due_by_node[node].clear()
 
     async def _run_connection(self, node: int) -> None:
-        async with asyncio.timeout(self.call_s):
-            reader, writer = await asyncio.open_connection(
-                *parse_address(self.charter.replicas[node].redis), ssl=self.tls
-            )
+        host, port = parse_address(self.charter.replicas[node].redis)
+        reader, writer = await open_stream(host, port, self.tls, self.call_s)
 
         async def call(data: bytes) -> bytes:
             async with asyncio.timeout(self.call_s):

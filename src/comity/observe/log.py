@@ -61,6 +61,11 @@ def level_of(event: str, fields: Mapping[str, Any] | None = None) -> str:
     return "error" if "failed" in event else "info"
 
 
+def error_text(error: BaseException) -> str:
+    """Return an error's message, or a description of its type if it has none, as is common in asyncio."""
+    return str(error) or ("timed out" if isinstance(error, TimeoutError) else type(error).__name__)
+
+
 class EventRateLimiter:
     """Limits each kind of event to 20 per 10 seconds, so that a misbehaving peer cannot flood the log."""
 
@@ -126,6 +131,8 @@ class EventLog:
     def _write(self, level: str, event: str, fields: dict[str, Any], held_back: int) -> None:
         error = fields.pop("exc_info", None)
         own: dict[str, Any] = {"held_back": held_back} if held_back else {}
+        if fields.get("error") == "":
+            fields["error"] = "an error without a message" if error is None else error_text(error)
         if error is not None:
             own["exception"] = "".join(traceback.format_exception(error)).rstrip()
         when = datetime.now(UTC).isoformat().replace("+00:00", "Z")

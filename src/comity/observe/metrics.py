@@ -14,7 +14,7 @@ from prometheus_client.core import (
     Metric,
 )
 
-from comity.observe.process import resident_bytes
+from comity.system.calls import peak_resident_bytes, resident_bytes
 
 LEADER_ROLES = frozenset({"leader", "primary", "head"})
 """The role names that protocols give to the replica that accepts writes."""
@@ -289,7 +289,7 @@ class _Collector:
         )
         yield GaugeMetricFamily("process_resident_memory_bytes", "Resident memory.", value=resident_bytes())
         yield GaugeMetricFamily(
-            "process_max_resident_memory_bytes", "Peak resident memory.", value=usage.ru_maxrss * 1024
+            "process_max_resident_memory_bytes", "Peak resident memory.", value=peak_resident_bytes()
         )
 
 

@@ -10,12 +10,14 @@ import asyncio
 import random
 import time
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, cast
 
 import hiredis
 
 from comity.ops.login import Login, current
 from comity.ops.redis_connection import explain_error
+from comity.system.dialing import connect_to_any, resolve
 
 CONNECT_TIMEOUT_S = 5.0
 REPLY_TIMEOUT_S = 30.0
@@ -87,19 +89,20 @@ class LoadGenerator:
         loop, login = asyncio.get_running_loop(), current()
         rounds = max(1, requests // (self._client_count * self._pipeline_depth))
         prepared = self._encode_pipelines(test)
-        connections = []
+        addresses, connections = await resolve(self._host), []
         try:
             for number in range(self._client_count):
                 connection = _Connection(
                     prepared, number * 37, rounds, self._pipeline_depth, loop.create_future()
                 )
-                connecting = loop.create_connection(
+                connect = partial(
+                    loop.create_connection,
                     lambda connection=connection: connection,
-                    self._host,
-                    self._port,
+                    port=self._port,
                     ssl=login.context,
+                    server_hostname=self._host if login.context else None,
                 )
-                await asyncio.wait_for(connecting, CONNECT_TIMEOUT_S)
+                await connect_to_any(addresses, connect, CONNECT_TIMEOUT_S)
                 if login.password:
                     await asyncio.wait_for(connection.log_in(login), REPLY_TIMEOUT_S)
                 connections.append(connection)

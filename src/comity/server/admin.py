@@ -12,6 +12,7 @@ import binascii
 import ipaddress
 import socket
 from collections.abc import Awaitable, Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import hiredis
@@ -44,6 +45,7 @@ from comity.server.listener import split_address
 from comity.server.probes import answer_probe
 from comity.server.tls import Tls
 from comity.store.command_table import find
+from comity.system.limits import usable_cpus
 from comity.text_input import TOO_DEEP, UnreadableText, is_json_too_deep
 from comity.text_input.decoding import to_utf8
 from comity.values.addresses import join_address
@@ -98,6 +100,8 @@ class AdminPort:
         self.driver = driver
         self.allowed_hosts = frozenset(map(_host_name, allowed_hosts))
         self.tls = tls
+        self._argon2_pool = ThreadPoolExecutor(usable_cpus(), "comity-argon2")
+        """Each running check takes 32 MiB, so no more run than there are CPUs for."""
         self._argon2_checks: set[asyncio.Future[bool]] = set()
         self.key_browser = KeyBrowser(driver, exposure or Exposure(), self.allowed_hosts)
         self.routes = {
@@ -116,6 +120,7 @@ class AdminPort:
     def close(self) -> None:
         """Stop serving."""
         self.server.close()
+        self._argon2_pool.shutdown(wait=False, cancel_futures=True)
 
     async def respond(self, request: Request) -> Response:
         """Authenticate, authorize and dispatch one request."""
@@ -172,7 +177,7 @@ class AdminPort:
             if len(self._argon2_checks) >= MAX_ARGON2_CHECKS:
                 return None
             checked = asyncio.get_running_loop().run_in_executor(
-                None, matches_argon2, found.argon2_hashes, password
+                self._argon2_pool, matches_argon2, found.argon2_hashes, password
             )
             self._argon2_checks.add(checked)
             checked.add_done_callback(self._argon2_checks.discard)

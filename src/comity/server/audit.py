@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from comity.security.chain import INITIAL_DIGEST, ChainedLine, Line, append_to_chain, read
 from comity.security.ciphers import Cipher
+from comity.system.calls import file_calls
 
 MAX_FILE_BYTES = 16 << 20
 TAIL_READ_BYTES = 1 << 16
@@ -47,7 +48,7 @@ class AuditLog:
         try:
             while data:
                 data = data[os.write(self._fd, data) :]
-            os.fdatasync(self._fd)
+            file_calls.fdatasync(self._fd)
         except OSError:
             os.ftruncate(self._fd, begins)
             raise

@@ -8,6 +8,8 @@ from __future__ import annotations
 import os
 import threading
 
+from comity.system.calls import file_calls
+
 RESERVE_BYTES = 32 << 20
 DISK_DIVISOR = 16
 """The ballast takes at most 1/16 of the disk."""
@@ -59,7 +61,7 @@ class BallastFile:
                 if disk.f_bavail * disk.f_frsize < 2 * self._full_size - size:
                     return False
                 try:
-                    os.posix_fallocate(fd, 0, self._full_size)
+                    file_calls.posix_fallocate(fd, 0, self._full_size)
                 except OSError:
                     os.ftruncate(fd, size)  # A failed fallocate may still have extended the file.
                     return False

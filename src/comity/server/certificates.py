@@ -2,11 +2,15 @@
 
 The identity is a URI in the subject alternative name: `comity://CLUSTER/node/3` or
 `comity://CLUSTER/user/ann`. Host names are included too, for clients that verify them.
+
+Go rejects a whole certificate if the host of such a URI is not like a domain name. Any other cluster name
+therefore goes in the path: `comity:///prod%20eu/node/3`.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import NamedTuple
@@ -23,6 +27,9 @@ AUTHORITY_VALIDITY_DAYS = 3650
 DEFAULT_VALIDITY_DAYS = 365
 VALIDITY_BACKDATE = timedelta(minutes=5)
 """Certificates are valid from this long before their creation, to tolerate clock skew."""
+MAX_COMMON_NAME_BYTES = 64
+_URI_HOST = re.compile(r"[\w~-]+(?:\.[\w~-]+)*", re.ASCII)
+_DNS_NAME = re.compile(r"(?:\*\.)?[\w-]{1,63}(?:\.[\w-]{1,63})*\.?", re.ASCII)
 
 
 class CertificatePair(NamedTuple):
@@ -43,7 +50,7 @@ class Identity(NamedTuple):
 def create_authority(cluster: str, now: datetime) -> CertificatePair:
     """Create a self-signed CA for a cluster."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"comity cluster {cluster}"[:64])])
+    name = _common_name(f"comity cluster {cluster}")
     builder = _new_builder(name, name, key, now, AUTHORITY_VALIDITY_DAYS)
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(_usage(signs=True), critical=True)
@@ -59,15 +66,16 @@ def issue(
     now: datetime,
     days: int = DEFAULT_VALIDITY_DAYS,
     hosts: Sequence[str] = (),
+    portable: bool = True,
 ) -> CertificatePair:
     """Issue a certificate for `identity`, signed by the CA `by`.
 
-    `hosts` are a node's DNS names and addresses.
+    `hosts` are a node's DNS names and addresses. For `portable`, see `identity_uri`.
     """
     issuer, issuer_key = x509.load_pem_x509_certificate(by.certificate), _load_private_key(by.key)
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{identity.kind} {identity.name}"[:64])])
-    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity_uri(identity))]
+    subject = _common_name(f"{identity.kind} {identity.name}")
+    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity_uri(identity, portable))]
     names += [_host(host) for host in dict.fromkeys(hosts)]
     uses = [
         ExtendedKeyUsageOID.CLIENT_AUTH,
@@ -82,6 +90,11 @@ def issue(
         x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()), critical=False
     )
     return _signed(builder, issuer_key, key)
+
+
+def _common_name(text: str) -> x509.Name:
+    short = text.encode()[:MAX_COMMON_NAME_BYTES].decode(errors="ignore")
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, short)])
 
 
 def _new_builder(
@@ -127,23 +140,38 @@ def _host(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host.strip("[]")))
     except ValueError:
-        return x509.DNSName(host)
+        return x509.DNSName(host if host.isascii() else host.encode("idna").decode())
+
+
+def check_host(host: str) -> None:
+    """Raise `ValueError` unless `host` is an IP address or a DNS name that a client can match."""
+    try:
+        name = _host(host)
+        if isinstance(name, x509.IPAddress) or _DNS_NAME.fullmatch(name.value):
+            return
+    except ValueError:
+        pass
+    raise ValueError(f"{host!r} is not a host name or an IP address; write it without a scheme or a port")
 
 
 # -- identities
 
 
-def identity_uri(identity: Identity) -> str:
-    """Return the `comity://` URI for an identity."""
-    return "comity://" + "/".join(quote(part, safe="") for part in identity)
+def identity_uri(identity: Identity, portable: bool = True) -> str:
+    """Return the `comity://` URI for an identity.
+
+    Without `portable`, the cluster name is always the URI's host, which is all that earlier releases read.
+    """
+    in_path = portable and identity.cluster and not _URI_HOST.fullmatch(identity.cluster)
+    return ("comity:///" if in_path else "comity://") + "/".join(quote(part, safe="") for part in identity)
 
 
 def identity_in(addresses: Iterable[str]) -> Identity | None:
     """Return the identity in a certificate's URIs, or None if it has no `comity://` URI."""
     for address in addresses:
         parts = address.removeprefix("comity://").split("/")
-        if address.startswith("comity://") and len(parts) == 3:
-            return Identity(*map(unquote, parts))
+        if address.startswith("comity://") and len(parts) >= 3 and parts[:-3] in ([], [""]):
+            return Identity(*map(unquote, parts[-3:]))
     return None
 
 

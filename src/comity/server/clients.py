@@ -19,8 +19,8 @@ from comity.node.clients.connection import MASTER
 from comity.server.host_loop import HostLoop
 from comity.server.lingering_close import close_after_input
 from comity.server.listener import Listener, bind
-from comity.server.peer_client import keep_alive
 from comity.server.tls import Tls
+from comity.system.calls import tune_connection
 from comity.values.addresses import join_address
 
 HIGH_WATER_BYTES = 1 << 20
@@ -248,8 +248,7 @@ class ClientPort:
         self._writers[client.number] = client.transport.write
         connection = client.transport.get_extra_info("socket")
         if connection is not None and connection.family != socket.AF_UNIX:
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            keep_alive(connection, KEEPALIVE_IDLE_S)
+            tune_connection(connection, KEEPALIVE_IDLE_S)
         address = client.transport.get_extra_info("peername")
         name = join_address(address[0], address[1]) if address else ""
         user = self.tls.certificate_user(client.transport) if self.tls is not None else b""

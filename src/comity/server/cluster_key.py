@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 
 from comity.server.errors import SettingsError
+from comity.system.calls import file_calls
 from comity.text_input import MAX_KEY_BYTES, read_utf8
 
 KEY_FILE_NAME = "cluster.key"
@@ -48,11 +49,11 @@ class ClusterKeyFile:
         with open(descriptor, "w", encoding="ascii") as file:
             file.write(text + "\n")
             file.flush()
-            os.fsync(file.fileno())
+            file_calls.fsync(file.fileno())
         os.replace(draft, self.path)
         directory = os.open(os.path.dirname(self.path), os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(directory)
+            file_calls.fsync(directory)
         finally:
             os.close(directory)
 

@@ -28,6 +28,7 @@ from comity.server.keyspace_config import keyspace_spec, parse_keyspace_tables
 from comity.server.listener import split_address
 from comity.server.replacement import read_replacement
 from comity.server.tls import CLUSTER_KEY_FILE, USERS_FILE
+from comity.system.limits import scaled_cache_bytes
 from comity.text_input import MAX_LIST_FILE_BYTES, read_utf8
 from comity.values.addresses import host_in
 from comity.values.fields import parse_field
@@ -112,8 +113,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     log_format: str = "auto"
     # The time limit for a graceful shutdown.
     stop_timeout_s: float = 10.0
-    cache_bytes: int = 64 << 20
-    block_cache_bytes: int = 128 << 20
+    cache_bytes: int = msgspec.field(default_factory=lambda: scaled_cache_bytes(64 << 20))
+    block_cache_bytes: int = msgspec.field(default_factory=lambda: scaled_cache_bytes(128 << 20))
     # The size of the ballast file.
     reserve_bytes: int = RESERVE_BYTES
     bounds: dict[str, Any] = {}

@@ -30,6 +30,7 @@ from comity.node import NodeLimits
 from comity.server.errors import CorruptDataError, DataDirectoryError
 from comity.server.replacement import read_replacement, sync_directory
 from comity.store.errors import REBUILD_ADVICE
+from comity.system.calls import file_calls, holds_lock_file
 
 FORMAT = 1
 """The version of the data directory's layout, which its identity file records."""
@@ -111,18 +112,9 @@ def lock_holder(path: str, lock_name: str = _LOCK) -> int:
     try:
         with open(lock, encoding="ascii") as file:
             process = int(file.read())
-            mine = os.fstat(file.fileno())
-        files = f"/proc/{process}/fd"
-        return process if any(_is_same_file(f"{files}/{name}", mine) for name in os.listdir(files)) else 0
+            return process if holds_lock_file(process, file.fileno()) else 0
     except (OSError, ValueError):
         return 0
-
-
-def _is_same_file(path: str, file: os.stat_result) -> bool:
-    try:
-        return os.path.samestat(os.stat(path), file)
-    except OSError:
-        return False
 
 
 class DataDirectory:
@@ -201,7 +193,7 @@ class DataDirectory:
             try:
                 before = os.fstat(fd).st_size
                 os.ftruncate(fd, length)
-                os.fsync(fd)
+                file_calls.fsync(fd)
             finally:
                 os.close(fd)
         except OSError as error:
@@ -222,7 +214,7 @@ class DataDirectory:
             for name in self.segment_names()[-1:]:
                 path = os.path.join(self.wal_path, name)
                 with open(path, "rb") as file:
-                    os.fsync(file.fileno())
+                    file_calls.fsync(file.fileno())
             sync_directory(self.wal_path)
         except OSError as error:
             raise self._unusable_error(path, error) from error
@@ -396,7 +388,7 @@ class DataDirectory:
             with open(draft, "w", encoding="utf-8") as file:
                 file.write(json.dumps(identity) + "\n")
                 file.flush()
-                os.fsync(file.fileno())
+                file_calls.fsync(file.fileno())
             os.replace(draft, path)
             sync_directory(self.path)
         except OSError as error:

@@ -20,6 +20,7 @@ from typing import Any
 from comity.security.ciphers import KEY_BYTES, MAX_KEYS, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
 from comity.server.errors import DataDirectoryError, SettingsError, StartError
 from comity.server.replacement import sync_directory
+from comity.system.calls import file_calls
 from comity.text_input import MAX_KEY_BYTES, read_text
 
 KEYS_FILE = "keys.json"
@@ -121,7 +122,7 @@ class DataKeys:
         ) as file:
             file.write(json.dumps(encrypted) + "\n")
             file.flush()
-            os.fsync(file.fileno())
+            file_calls.fsync(file.fileno())
         os.replace(draft, self.path)
         sync_directory(os.path.dirname(self.path) or os.curdir)
 

@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import resource
 import socket
 import ssl
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from comity.observe.log import error_text
 from comity.server.errors import AddressError, StartError
+from comity.system.calls import raise_open_file_limit
 from comity.values.addresses import host_error
 from comity.values.urls import reject_bare_number
 
@@ -72,12 +73,9 @@ def allocate_descriptors(clients: int) -> FdBudget:
 
     Raises `StartError` if too few remain for clients.
     """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = descriptors_for(clients)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    if soft == resource.RLIM_INFINITY or soft >= wanted:
+    soft = raise_open_file_limit(wanted)
+    if soft >= wanted:
         return FdBudget(wanted, clients)
     free = soft - RESERVED_DESCRIPTORS
     tables = min(MAX_OPEN_TABLE_FILES, max(MIN_OPEN_TABLE_FILES, free // 4))
@@ -196,7 +194,8 @@ class Listener:
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                self._log_event("connections are not accepted for now", port=self.port, error=error.strerror)
+                reason = error.strerror or error_text(error)
+                self._log_event("connections are not accepted for now", port=self.port, error=reason)
                 self._pause_accepting(ERROR_PAUSE_S)
                 return
             accepted.setblocking(False)

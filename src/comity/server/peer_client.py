@@ -13,7 +13,6 @@ import hmac
 import os
 import random
 import secrets
-import socket
 import ssl
 from collections.abc import Sequence
 from typing import cast
@@ -35,8 +34,11 @@ from comity.formats.handshake import (
     prove,
 )
 from comity.formats.versions import UNANNOUNCED_FORMATS
+from comity.observe.log import error_text
 from comity.server.listener import split_address
 from comity.server.peer_auth import PeerAuthenticator
+from comity.system.calls import set_ack_timeout, tune_connection
+from comity.system.dialing import connect_to_any, resolve
 
 MAX_WRITE_BUFFER_BYTES = 64 << 20
 """Frames are dropped when a connection's write buffer exceeds this."""
@@ -47,6 +49,7 @@ LARGE_MESSAGE_BUFFER_BYTES = 1 << 20
 FIRST_RETRY_S = 0.02
 MAX_RETRY_S = 1.0
 DIAL_TIMEOUT_S = 2.0
+"""The time limit for connecting to one IP address. It excludes the DNS lookup."""
 HANDSHAKE_TIMEOUT_S = 5.0
 ACK_TIMEOUT_S = 5
 """A connection without TCP acknowledgements for this long is closed. Reconnecting finds a returning peer
@@ -58,19 +61,8 @@ def tune_peer_socket(transport: asyncio.Transport) -> None:
     """Disable Nagle's algorithm, and enable fast detection of a dead peer."""
     connection = transport.get_extra_info("socket")
     if connection is not None:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        keep_alive(connection, ACK_TIMEOUT_S)
-        if hasattr(socket, "TCP_USER_TIMEOUT"):
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, ACK_TIMEOUT_S * 1000)
-
-
-def keep_alive(connection: socket.socket, idle_s: int) -> None:
-    """Enable TCP keepalive, which detects a dead peer within about twice `idle_s` seconds."""
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if hasattr(socket, "TCP_KEEPIDLE"):
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle_s)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, max(1, idle_s // 3))
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
+        tune_connection(connection, ACK_TIMEOUT_S)
+        set_ack_timeout(connection, ACK_TIMEOUT_S)
 
 
 def _plaintext_fd(transport: asyncio.Transport | None) -> int:
@@ -192,6 +184,8 @@ class PeerLink:
         self.peer = peer
         self.address = address
         """The peer's address in the cluster membership."""
+        self.resolved: Sequence[str] = ()
+        """The IP addresses that the last lookup of `address` returned; empty if it failed."""
         self.nonce = b""
         """The nonce of the last `Hello` sent to the peer. If the peer calls back to verify this node's
         address, the nonce shows that the `Hello` came from here.
@@ -226,7 +220,7 @@ class PeerLink:
             except HandshakeRejected as error:
                 self.auth.on_rejected(self.peer, str(error))
             except (OSError, TimeoutError, ValueError) as error:
-                self.auth.driver.log_event("peer cannot be reached", peer=self.peer, error=str(error))
+                self.auth.driver.log_event("peer cannot be reached", peer=self.peer, error=error_text(error))
             except Exception as error:  # noqa: BLE001  # Keep reconnecting even after a bug.
                 self.auth.driver.log_event("link failed", peer=self.peer, exc_info=error)
             self.auth.on_link_down(self.peer, refused)
@@ -251,14 +245,22 @@ class PeerLink:
         """Run one connection until it closes, and return how many seconds it was usable."""
         loop = self.auth.driver.loop
         host, port = split_address(address)
+        resolved: Sequence[str] = ()
+        try:
+            resolved = await resolve(host)
+        finally:
+            if address == self.address:
+                self.resolved = resolved
         self.nonce = secrets.token_bytes(NONCE_BYTES)
         outbound = Outbound(self.auth, self.peer, self.auth.hello(nonce=self.nonce))
         sending = None
         try:
-            async with asyncio.timeout(DIAL_TIMEOUT_S):
-                await self._dial(outbound, host, port)
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-                reason = await outbound.handshake
+            await self._dial(outbound, host, resolved, port)
+            try:
+                async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                    reason = await outbound.handshake
+            except TimeoutError:
+                raise TimeoutError(f"{address} sent no handshake within {HANDSHAKE_TIMEOUT_S:g} s") from None
             if reason:
                 raise HandshakeRejected(reason)
             self.transport, self._plaintext_fd = outbound.transport, _plaintext_fd(outbound.transport)
@@ -274,18 +276,22 @@ class PeerLink:
                 sending.cancel()
             outbound.abort()
 
-    async def _dial(self, outbound: Outbound, host: str, port: int) -> None:
+    async def _dial(self, outbound: Outbound, host: str, resolved: Sequence[str], port: int) -> None:
         """Open the connection, with TLS if configured. If optional TLS fails, the next attempt omits it."""
         loop, tls = self.auth.driver.loop, self.auth.tls
-        if tls is not None and not self._try_plaintext:
-            try:
-                await loop.create_connection(lambda: outbound, host, port, ssl=tls.outgoing_context)
-                return
-            except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
-                self._try_plaintext = tls.optional
-                raise
-        self._try_plaintext = False
-        await loop.create_connection(lambda: outbound, host, port)
+        context = tls.outgoing_context if tls is not None and not self._try_plaintext else None
+        name, self._try_plaintext = host if context is not None else None, False
+        try:
+            await connect_to_any(
+                resolved,
+                lambda ip: loop.create_connection(
+                    lambda: outbound, ip, port, ssl=context, server_hostname=name
+                ),
+                DIAL_TIMEOUT_S,
+            )
+        except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
+            self._try_plaintext = tls is not None and context is not None and tls.optional
+            raise
 
     def write(self, frame: bytes, at_once: bool = False) -> bool:
         """Write an encoded frame, or drop it if the connection is down or full. Return whether the transport

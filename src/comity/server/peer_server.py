@@ -41,6 +41,7 @@ from comity.formats.handshake import (
     prove,
 )
 from comity.node import Envelope
+from comity.observe.log import error_text
 from comity.server.cluster_key import ClusterKeyFile
 from comity.server.host_loop import HostLoop
 from comity.server.listener import MAX_HANDSHAKES, Listener, PendingConnections, bind, split_address
@@ -48,6 +49,7 @@ from comity.server.peer_auth import PeerAuthenticator, not_added_reason
 from comity.server.peer_client import DIAL_TIMEOUT_S, HANDSHAKE_TIMEOUT_S, PeerLink, tune_peer_socket
 from comity.server.tls import Tls
 from comity.store.limits import MAX_STORED_BYTES
+from comity.system.dialing import open_stream
 
 MAX_UNAUTHENTICATED_CONNECTIONS = 24
 """The limit on incoming connections that have not completed the peer handshake."""
@@ -312,29 +314,32 @@ class PeerPort:
         if link is None:
             return not_added_reason(node, own)
         try:
-            challenge = await asyncio.wait_for(
-                self._request_challenge(link.address, hello.nonce), DIAL_TIMEOUT_S
-            )
+            challenge = await self._request_challenge(link, hello.nonce)
         except (OSError, TimeoutError, ValueError, FrameError) as error:
-            return f"node {node} presented no cluster key, and cannot be verified at {link.address}: {error}"
+            return (
+                f"node {node} presented no cluster key, and cannot be verified at {link.address}: "
+                f"{error_text(error)}"
+            )
         if challenge.node == node and challenge.sent:
             return ""
         return f"node {node} at {link.address} did not send this handshake"
 
-    async def _request_challenge(self, address: str, nonce: bytes) -> Challenge:
-        """Connect to `address`, ask whether that node sent the `Hello` with this nonce, and return its
-        answer.
+    async def _request_challenge(self, link: PeerLink, nonce: bytes) -> Challenge:
+        """Connect to a peer's address, ask if it sent the `Hello` with this nonce, and return its answer.
+
+        This reuses the link's last DNS lookup, because a slow one would outlast the peer's handshake.
         """
         context = self.tls.outgoing_context if self.tls is not None else None
-        reader, writer = await asyncio.open_connection(
-            *split_address(address), limit=MAX_HANDSHAKE_BYTES, ssl=context
+        reader, writer = await open_stream(
+            *split_address(link.address), context, DIAL_TIMEOUT_S, link.resolved
         )
         try:
             writer.write(encode_hello(self.auth.hello(asks=nonce)))
             parser = FrameParser(MAX_HANDSHAKE_BYTES)
-            while data := await reader.read(MAX_HANDSHAKE_BYTES):
-                if frames := parser.feed(data):
-                    return decode_challenge(frames[0])
+            async with asyncio.timeout(DIAL_TIMEOUT_S):
+                while data := await reader.read(MAX_HANDSHAKE_BYTES):
+                    if frames := parser.feed(data):
+                        return decode_challenge(frames[0])
             raise FrameError("the peer closed the connection during the handshake")
         finally:
             writer.close()

@@ -24,6 +24,7 @@ from comity.server import certificates, tls
 from comity.server.certificates import DEFAULT_VALIDITY_DAYS, NODE, USER, CertificatePair, Identity
 from comity.server.errors import SettingsError
 from comity.server.replacement import sync_directory
+from comity.system.calls import file_calls
 from comity.text_input import MAX_LIST_FILE_BYTES, read_json, read_pem
 
 CA_KEY_FILE = "ca.key"
@@ -61,6 +62,10 @@ class PkiDirectory:
             )
             found = json.loads(read_json(path / ISSUED_FILE, MAX_LIST_FILE_BYTES))
             self.cluster = str(found["cluster"])
+            self.portable_names = bool(found.get("portable_names"))
+            """Whether Go can parse new certificates whatever the cluster's name. It is off in a directory of
+            an earlier release, whose nodes could not read them.
+            """
             self.issued = [
                 IssuedCertificate(kind, name, serial, ends_s, revoked, tuple(hosts))
                 for kind, name, serial, ends_s, revoked, hosts in found["certificates"]
@@ -74,7 +79,7 @@ class PkiDirectory:
     def _sign(self, identity: Identity, days: int, hosts: Sequence[str]) -> CertificatePair:
         """Issue a certificate and key, and record the certificate in issued.json."""
         now = datetime.fromtimestamp(time.time(), UTC)
-        signed = certificates.issue(self.authority, identity, now, days, hosts)
+        signed = certificates.issue(self.authority, identity, now, days, hosts, self.portable_names)
         found = certificates.describe(signed.certificate)
         entry = IssuedCertificate(
             identity.kind, identity.name, found.serial, int(found.ends.timestamp()), hosts=tuple(hosts)
@@ -84,7 +89,10 @@ class PkiDirectory:
         return signed
 
     def _write_issued(self) -> None:
-        text = json.dumps({"cluster": self.cluster, "certificates": self.issued}, indent=1)
+        text = json.dumps(
+            {"cluster": self.cluster, "portable_names": self.portable_names, "certificates": self.issued},
+            indent=1,
+        )
         write_private_file(self.path / ISSUED_FILE, text.encode())
 
     def issue_node(self, node: int, hosts: Sequence[str], days: int = DEFAULT_VALIDITY_DAYS) -> Path:
@@ -166,7 +174,10 @@ def create_pki_directory(
     password = secrets.token_urlsafe(18)
     users = f"user default off resetpass -@all\nuser {ADMIN} on {argon2_hash(password)} ~* &* +@all\n"
     write_private_file(path / CA_KEY_FILE, authority.key)
-    write_private_file(path / ISSUED_FILE, json.dumps({"cluster": cluster, "certificates": []}).encode())
+    write_private_file(
+        path / ISSUED_FILE,
+        json.dumps({"cluster": cluster, "portable_names": True, "certificates": []}).encode(),
+    )
     write_private_file(path / tls.CLUSTER_KEY_FILE, secrets.token_hex(32).encode() + b"\n")
     write_private_file(path / tls.USERS_FILE, users.encode())
     write_private_file(path / tls.CA_CERTIFICATE_FILE, authority.certificate)
@@ -183,6 +194,6 @@ def write_private_file(path: Path, data: bytes) -> None:
     with open(descriptor, "wb") as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        file_calls.fsync(file.fileno())
     os.replace(draft, path)
     sync_directory(path.parent)

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 
 from comity.server.errors import CorruptDataError
+from comity.system.calls import file_calls
 
 REPLACEMENT_FILE = "successor.json"
 DAMAGED_DIR_PREFIX = "damaged-"
@@ -49,7 +50,7 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
                 os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
             file.write(msgspec.json.encode(self) + b"\n")
             file.flush()
-            os.fsync(file.fileno())
+            file_calls.fsync(file.fileno())
         draft.replace(directory / REPLACEMENT_FILE)
         sync_directory(directory)
 
@@ -87,6 +88,6 @@ def sync_directory(path: str | Path) -> None:
     """Fsync a directory, to make its entries durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        file_calls.fsync(descriptor)
     finally:
         os.close(descriptor)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 from comity.node.status.cluster import Resources
-from comity.observe.process import resident_bytes
+from comity.system.calls import cpu_wait_ns, resident_bytes
 
 
 def resource_reader(path: str, ends_s: Callable[[], float]) -> Callable[[], Resources]:
@@ -24,7 +24,7 @@ def resource_reader(path: str, ends_s: Callable[[], float]) -> Callable[[], Reso
             disk = None
         return Resources(
             spent_ns=time.process_time_ns(),
-            lacked_ns=_cpu_wait_ns(),
+            lacked_ns=cpu_wait_ns(),
             memory_bytes=resident_bytes(),
             disk_bytes=disk.total if disk is not None else 0,
             disk_free_bytes=disk.free if disk is not None else 0,
@@ -32,12 +32,3 @@ def resource_reader(path: str, ends_s: Callable[[], float]) -> Callable[[], Reso
         )
 
     return read
-
-
-def _cpu_wait_ns() -> int:
-    """Return the total time that the main thread was runnable but waiting for a CPU, or 0 if unknown."""
-    try:
-        with open("/proc/self/schedstat", encoding="ascii") as file:
-            return int(file.read().split()[1])
-    except (OSError, IndexError, ValueError):
-        return 0

@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 from comity.node.runtime.messages import Span
 from comity.node.runtime.spans import parse_traceparent
+from comity.observe.log import error_text
 from comity.server.host_loop import HostLoop
 from comity.server.http_client import post_json
 from comity.server.threads import Worker
@@ -80,7 +81,7 @@ class Exporter:
                 self.driver.host.context.tracer.dropped += len(spans)
                 if not self._failing:
                     host = urlsplit(address).hostname
-                    self.driver.log_event("traces failed to be sent", to=host, error=f"{error}")
+                    self.driver.log_event("traces failed to be sent", to=host, error=error_text(error))
             self._failing = error is not None
 
         self._worker.submit(lambda: post(address, encode(spans, self.cluster, node)), sent)

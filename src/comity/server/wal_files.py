@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from comity.node.runtime.turn import WalWrite
 from comity.server.ballast import BallastFile
 from comity.server.wal_mark import WalMark
+from comity.system.calls import file_calls
 
 _DISK_FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})
 _RESOURCE_ERRORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
@@ -91,9 +92,9 @@ class WalFiles:
             self._on_write_error(write, "write", error, _DISK_FULL_ERRORS | _RESOURCE_ERRORS)
             return
         try:
-            os.fdatasync(self._fd)
+            file_calls.fdatasync(self._fd)
             if write.creates:
-                os.fsync(self._directory_fd)
+                file_calls.fsync(self._directory_fd)
         except OSError as error:
             self._on_write_error(write, "fdatasync", error, _DISK_FULL_ERRORS)
             return
@@ -205,14 +206,14 @@ class WalFiles:
                     self._allocate(fd)
                 else:
                     self._file_bytes += os.pwrite(fd, bytes(PREALLOCATE_BYTES), self._file_bytes)
-                os.fdatasync(fd)
+                file_calls.fdatasync(fd)
             finally:
                 os.close(fd)
 
     def _allocate(self, fd: int) -> None:
         """Reserve `PREALLOCATE_BYTES` with fallocate, without writing zeros."""
         try:
-            os.posix_fallocate(fd, self._file_bytes, PREALLOCATE_BYTES)
+            file_calls.posix_fallocate(fd, self._file_bytes, PREALLOCATE_BYTES)
         finally:
             # A failed fallocate may still have extended the file.
             self._file_bytes = max(self._file_bytes, os.fstat(fd).st_size)
@@ -232,7 +233,7 @@ class WalFiles:
         """Durably truncate the open segment to its real length. Only the last segment may end in zeros."""
         if self._fd >= 0 and self._file_bytes > self._data_bytes:
             os.ftruncate(self._fd, self._data_bytes)
-            os.fsync(self._fd)
+            file_calls.fsync(self._fd)
             self._file_bytes = self._data_bytes
 
     def _write_rest(self, data: bytes, written: int) -> None:

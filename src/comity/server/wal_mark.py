@@ -7,11 +7,12 @@ number may be too low after a power failure.
 
 from __future__ import annotations
 
-import contextlib
 import mmap
 import os
 import sys
 from threading import get_ident
+
+from comity.system.calls import file_calls, file_system_type
 
 MARK_FORMAT = b"%020d\n"
 MARK_BYTES = len(MARK_FORMAT % 0)
@@ -57,7 +58,7 @@ class WalMark:
 
     def _map(self) -> None:
         # Allocate the block first: ext4 may keep a small file in its inode, and move it at the first store.
-        os.posix_fallocate(self._fd, 0, MARK_BYTES)
+        file_calls.posix_fallocate(self._fd, 0, MARK_BYTES)
         self._last_digits = memoryview(mmap.mmap(self._fd, MARK_BYTES))[-3:-1].cast("H")
 
     def close(self) -> None:
@@ -65,18 +66,3 @@ class WalMark:
         self._mapped_until, self._mappable = 0, False
         self._last_digits.release()  # This drops the only reference to the mapping.
         os.close(self._fd)
-
-
-def file_system_type(fd: int) -> str:
-    """Return the type of the file system that holds an open file, or "" if it is unknown."""
-    device = os.fstat(fd).st_dev
-    wanted = f"{os.major(device)}:{os.minor(device)}"
-    with (
-        contextlib.suppress(OSError),
-        open("/proc/self/mountinfo", encoding="ascii", errors="replace") as file,
-    ):
-        for line in file:
-            mount, _, source = line.partition(" - ")
-            if mount.split(" ")[2:3] == [wanted]:
-                return source.partition(" ")[0]
-    return ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import os
 import time
 from collections.abc import Iterator, Sequence
 from functools import cache, partial
@@ -20,6 +19,7 @@ from comity.simulator.scenario import Choice
 from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import Trial, trial_of
 from comity.simulator.simulation import Result
+from comity.system.limits import usable_cpus
 from comity.workers import Notify, silent, spread
 
 COLLECT_EVERY = 50_000
@@ -183,7 +183,7 @@ def _sum(total: dict[str, int], more: dict[str, int]) -> dict[str, int]:
 
 def cores() -> int:
     """Return the number of CPUs available to this process."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return usable_cpus()
 
 
 @cache

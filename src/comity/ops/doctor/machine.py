@@ -18,6 +18,7 @@ from comity.server.datadir import durable_sequence_in, identity_of, lock_holder
 from comity.server.encryption import is_encrypted
 from comity.server.listener import descriptors_for, split_address
 from comity.server.replacement import DAMAGED_DIR_PREFIX, read_replacement
+from comity.system.calls import file_calls, file_limits, mount_types
 
 MAX_FSYNC_SAMPLES = 50
 FSYNC_TEST_S = 1.0
@@ -41,15 +42,12 @@ def check_limits(process: int, clients: int) -> Iterator[Finding]:
     """Check the open-file and file-size limits of the process with this ID. ID 0 means the limits that a new
     node would inherit.
     """
-    lines = Path(f"/proc/{process or 'self'}/limits").read_text(encoding="ascii").splitlines()
-    limits_by_name = {line[:26].strip(): line[26:].split() for line in lines}
-    max_files, size = int(limits_by_name["Max open files"][1]), limits_by_name["Max file size"][0]
-    wanted = descriptors_for(clients)
-    text = f"the open file limit is {max_files:,}; a node needs {wanted:,} for {clients:,} clients"
-    yield check_result(
-        max_files < wanted, WARNING, "limits", text, "raise `ulimit -Hn`, or LimitNOFILE= of systemd"
-    )
-    if size != "unlimited":
+    (max_files, size), wanted = file_limits(process), descriptors_for(clients)
+    shown = "unlimited" if max_files is None else f"{max_files:,}"
+    text = f"the open file limit is {shown}; a node needs {wanted:,} for {clients:,} clients"
+    too_low = max_files is not None and max_files < wanted
+    yield check_result(too_low, WARNING, "limits", text, "raise `ulimit -Hn`, or LimitNOFILE= of systemd")
+    if size is not None:
         yield Finding(PROBLEM, "limits", f"the file size limit is {size} bytes", "set `ulimit -f unlimited`")
 
 
@@ -67,8 +65,7 @@ def check_disk(data: Path) -> Iterator[Finding]:
         text,
         "free up space; a node rejects writes when its disk is full",
     )
-    mounts = [line.split() for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines()]
-    kinds = {Path(columns[1]): columns[2] for columns in mounts}
+    kinds = {Path(path): kind for path, kind in mount_types().items()}
     kind = next((kinds[path] for path in (there, *there.parents) if path in kinds), "")
     if kind in VOLATILE_FILE_SYSTEMS:
         text = f"{there} is on {kind}, which loses its data with the machine or container"
@@ -78,7 +75,7 @@ def check_disk(data: Path) -> Iterator[Finding]:
         while len(took_ms) < MAX_FSYNC_SAMPLES and sum(took_ms) < 1000 * FSYNC_TEST_S:
             began_s = time.monotonic()
             file.write(os.urandom(4096))
-            os.fdatasync(file.fileno())
+            file_calls.fdatasync(file.fileno())
             took_ms.append(1000 * (time.monotonic() - began_s))
     usual_ms = statistics.median(took_ms)
     text = f"fsync latency: median {usual_ms:.1f} ms, max {max(took_ms):.1f} ms ({len(took_ms)} samples)"

@@ -21,6 +21,7 @@ from comity.store.scripts.libraries import FUNCTION_OPCODE
 from comity.store.types.streams.dumping import encode_stream_chunks
 from comity.store.values.field_ttl import last_expiry_ms
 from comity.store.values.value import HASH, STREAM
+from comity.system.calls import file_calls
 from comity.version import __version__
 
 GZIP_LEVEL = 6
@@ -75,7 +76,7 @@ class RdbFile:
                 else:
                     file.writelines(self.parts())
                 file.flush()
-                os.fsync(descriptor)
+                file_calls.fsync(descriptor)
             os.replace(draft, path)
         finally:
             Path(draft).unlink(missing_ok=True)

@@ -8,6 +8,7 @@ DATA/up.log     the output of `comity up --detach`
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 from collections.abc import Iterator
@@ -58,6 +59,8 @@ def register_supervisor(data: Path, url: str) -> Iterator[None]:
         yield
         return
     with (data / LOCK).open("wb", buffering=0) as lock:
+        with suppress(BlockingIOError):  # Without /proc, only the lock shows that the process is alive.
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         lock.write(b"%d\n" % os.getpid())
         (data / URL).write_text(url, encoding="utf-8")
         yield

@@ -33,6 +33,8 @@ from rocksdict import (
 )
 
 from comity.store.errors import REBUILD_ADVICE, EngineError
+from comity.system.calls import file_calls, flush_drive_cache, set_thread_priority
+from comity.system.limits import scaled_cache_bytes
 
 BLOCK_CACHE_BYTES = 128 << 20
 MEMORY_TABLE_FLUSH_BYTES = 64 << 20
@@ -136,11 +138,15 @@ class RocksEngine:
     def __init__(
         self,
         path: str,
-        block_cache_bytes: int = BLOCK_CACHE_BYTES,
-        flush_bytes: int = MEMORY_TABLE_FLUSH_BYTES,
+        block_cache_bytes: int | None = None,
+        flush_bytes: int | None = None,
         open_tables: int = OPEN_TABLE_FILES,
     ) -> None:
         self.path = path
+        if block_cache_bytes is None:
+            block_cache_bytes = scaled_cache_bytes(BLOCK_CACHE_BYTES)
+        if flush_bytes is None:
+            flush_bytes = scaled_cache_bytes(MEMORY_TABLE_FLUSH_BYTES)
         self._block_cache_bytes = block_cache_bytes
         self._open_tables = open_tables
         """The limit on the number of open SST files."""
@@ -336,6 +342,7 @@ class RocksEngine:
         database = self._writable_database()
         try:
             database.flush(wait=True)
+            flush_drive_cache(self.path)
         except Exception as error:
             raise self._enter_read_only(error) from error
         self._written_bytes = 0
@@ -432,7 +439,7 @@ def _check_free_space(path: str, size: int) -> None:
     fd = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
         os.unlink(name)
-        os.posix_fallocate(fd, 0, size)
+        file_calls.posix_fallocate(fd, 0, size)
     finally:
         os.close(fd)
 
@@ -478,13 +485,7 @@ def _lower_thread_priority() -> None:
 
     One flush can use half a second of CPU time.
     """
-    tasks = "/proc/self/task"
-    if not os.path.isdir(tasks):
-        return  # Only Linux has threads with priorities of their own.
-    for thread in os.listdir(tasks):
-        with contextlib.suppress(OSError), open(f"{tasks}/{thread}/comm") as name:
-            if name.read().startswith("rocksdb:"):
-                os.setpriority(os.PRIO_PROCESS, int(thread), THREADS_NICE)
+    set_thread_priority("rocksdb:", THREADS_NICE)
 
 
 def _engine_error(error: Exception, path: str) -> EngineError:

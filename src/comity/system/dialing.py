@@ -1,0 +1,105 @@
+"""Opens outgoing asyncio connections in two steps: the DNS lookup, and then a timed attempt per address.
+
+asyncio does both in one call, so a timeout around it never lets a slow lookup finish. A resolver waits 5 s by
+default before it tries its second server, which is longer than a useful connection timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import os
+import socket
+import ssl
+import threading
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
+from typing import TypeVar
+
+Connection = TypeVar("Connection")
+
+LOOKUP_TIMEOUT_S = 60.0
+
+_lookups: dict[str, Future[list[str]]] = {}
+"""The lookups in progress, by name. Callers share them, so a hanging resolver costs one thread a name."""
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_lookups.clear)  # Their threads do not exist in the child.
+
+
+async def resolve(host: str) -> list[str]:
+    """Return the IP addresses of a host, in the order to try them. Raises `OSError`."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        pass
+    else:
+        return [host]
+    try:
+        async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+            return await asyncio.wrap_future(_start_lookup(host))
+    except TimeoutError:
+        raise TimeoutError(f"the DNS lookup of {host} took more than {LOOKUP_TIMEOUT_S:g} s") from None
+
+
+def _start_lookup(host: str) -> Future[list[str]]:
+    """Return the lookup of this name that is in progress, or start one."""
+    new: Future[list[str]] = Future()
+    new.set_running_or_notify_cancel()  # A caller that gives up must not cancel it for the others.
+    if (lookup := _lookups.setdefault(host, new)) is new:
+        # In the loop's small thread pool, names that hang would delay all others, and the process's exit.
+        try:
+            threading.Thread(target=_look_up, args=(host, new), name="comity-dns", daemon=True).start()
+        except RuntimeError as error:
+            del _lookups[host]
+            new.set_exception(OSError(f"the DNS lookup of {host} failed: {error}"))
+    return lookup
+
+
+def _look_up(host: str, lookup: Future[list[str]]) -> None:
+    try:
+        try:
+            found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM)
+        finally:
+            del _lookups[host]
+        lookup.set_result(list(dict.fromkeys(_ip_address(entry[4]) for entry in found)))
+    except (OSError, ValueError) as error:
+        lookup.set_exception(OSError(f"the DNS lookup of {host} failed: {error}"))
+
+
+def _ip_address(place: Sequence[object]) -> str:
+    """Return the IP address in a socket address, with the zone that a link-local IPv6 address needs."""
+    return f"{place[0]}%{place[3]}" if len(place) == 4 and place[3] else str(place[0])
+
+
+async def connect_to_any(
+    addresses: Sequence[str], connect: Callable[[str], Awaitable[Connection]], timeout_s: float | None
+) -> Connection:
+    """Call `connect` with each IP address until one call succeeds within `timeout_s`. Raises `OSError`.
+
+    The error is `ConnectionRefusedError` only if every address refused, because callers take that as proof
+    that the process is down.
+    """
+    errors: list[OSError] = []
+    for address in addresses:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await connect(address)
+        except TimeoutError:
+            errors.append(TimeoutError(f"the connection to {address} timed out"))
+        except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
+            raise  # The host was reached.
+        except OSError as error:
+            errors.append(error)
+    raise next((error for error in errors if not isinstance(error, ConnectionRefusedError)), errors[0])
+
+
+async def open_stream(
+    host: str, port: int, tls: ssl.SSLContext | None, timeout_s: float, addresses: Sequence[str] = ()
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Like `asyncio.open_connection`, with a timeout that excludes the lookup. `addresses` replaces that."""
+    name = host if tls is not None else None
+    return await connect_to_any(
+        addresses or await resolve(host),
+        lambda address: asyncio.open_connection(address, port, ssl=tls, server_hostname=name),
+        timeout_s,
+    )

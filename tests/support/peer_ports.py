@@ -1,0 +1,139 @@
+"""Real peer ports on fake nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+import uvloop
+
+from comity.formats.frames import Message
+from comity.formats.versions import SUPPORTED, Formats
+from comity.node import NodeLimits
+from comity.server.cluster_key import ClusterKeyFile
+from comity.server.host_loop import HostLoop
+from comity.server.peer_server import PeerPort
+
+KEY = "0123456789abcdef0123456789abcdef"
+
+
+class FakePeers:
+    """A fake for a node's peer state that records the callbacks it receives."""
+
+    def __init__(self) -> None:
+        self.up: set[int] = set()
+        self.received: list[tuple[int, Sequence[Message]]] = []
+        self.rejections: dict[int, str] = {}
+        self.format = 1
+        self.rejection_reason = ""
+        self.rejected: dict[int, str] = {}
+
+    def directory_rejection(self, peer: int, incarnation: int, directory: str) -> str:
+        return self.rejection_reason
+
+    def on_handshake(
+        self,
+        peer: int,
+        address: str,
+        incarnation: int,
+        directory: str,
+        formats: Formats,
+        invitation: str = "",
+    ) -> str:
+        return self.rejection_reason or self.format_rejection(peer, formats)
+
+    def format_rejection(self, peer: int, formats: Formats) -> str:
+        return formats.unsupported_reason(self.format, "the cluster", f"node {peer}")
+
+    def link_up(self, peer: int, formats: Formats) -> None:
+        self.up.add(peer)
+
+    def link_down(self, peer: int, refused: bool) -> None:
+        self.up.discard(peer)
+
+    def on_handshake_rejected(self, peer: int, reason: str) -> None:
+        self.rejections[peer] = reason
+
+    def on_frame(self, peer: int, messages: Sequence[Message]) -> None:
+        self.received.append((peer, messages))
+
+
+class Node:
+    """A listening peer port with a minimal fake I/O driver."""
+
+    def __init__(
+        self,
+        number: int,
+        key: str = "",
+        *,
+        directory: str = "",
+        given: bool = False,
+        address: str = "127.0.0.1:0",
+        formats: Formats = SUPPORTED,
+    ) -> None:
+        self.peers = FakePeers()
+        self.peers.own_formats = formats
+        self.logged: list[tuple[str, dict[str, Any]]] = []
+        config = SimpleNamespace(
+            cluster="test",
+            node=number,
+            members=(),
+            directory=directory,
+            invitation="",
+            bounds=NodeLimits(frame_bytes=1 << 20),
+            formats=formats,
+        )
+        driver = SimpleNamespace(
+            loop=asyncio.get_running_loop(),
+            log_event=lambda event, **fields: self.logged.append((event, fields)),
+            host=SimpleNamespace(
+                config=config, incarnation=1, peers=self.peers, peer_input=self.peers, fast_path=self.peers
+            ),
+            deliver_collected=None,
+            step=lambda handler, *args: handler(*args),
+            deliver=lambda handler, *args: handler(*args),
+        )
+        secret = ClusterKeyFile()
+        secret.text, secret.is_from_settings = key, given
+        self.port = PeerPort(cast("HostLoop", driver), secret, "")
+        self.number = number
+        self.address = f"127.0.0.1:{self.port.listen(address)}"
+
+    def add_peers(self, *others: Node) -> None:
+        self.port.set_peers({other.number: other.address for other in others})
+
+    def last_rejection(self) -> str:
+        """Return the reason that this node last rejected an inbound connection, or ""."""
+        return next(
+            (str(f["reason"]) for event, f in reversed(self.logged) if event == "peer link refused"), ""
+        )
+
+
+async def until(probe: Callable[[], object]) -> None:
+    async with asyncio.timeout(10):
+        while not probe():
+            await asyncio.sleep(0.001)
+
+
+def run(body: Callable[[], Awaitable[None]]) -> None:
+    async def main() -> None:
+        made: list[Node] = []
+        original = Node.__init__
+
+        def remembered(node: Node, *given: Any, **named: Any) -> None:
+            original(node, *given, **named)
+            made.append(node)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Node, "__init__", remembered)
+            try:
+                await body()
+            finally:
+                for node in made:
+                    node.port.shut_down()
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:  # Servers use uvloop too.
+        runner.run(main())
