@@ -80,9 +80,11 @@ from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.export_messages import ExportLauncher
+from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
 from comity.node.runtime.process_info import ProcessInfo
 from comity.node.status.alert_manager import AlertManager
 from comity.node.status.cluster import ClusterStatus, Resources
+from comity.node.status.history.keeper import HistoryKeeper
 from comity.node.status.local import LocalStatus
 from comity.node.status.readiness import Readiness
 from comity.node.status.trace_collector import TraceCollector
@@ -303,7 +305,8 @@ class Components:
             self.backup.progress,
         )
         self.trace_collector = TraceCollector(context, peers.up)
-        self.alerts = AlertManager(context, control, self.cluster_status, hooks.send_alert)
+        self.history = HistoryKeeper(context, self.cluster_status)
+        self.alerts = AlertManager(context, control, self.cluster_status, hooks.send_alert, self.history.tick)
 
     def _build_commands(self, upcalls: _Upcalls, process: ProcessInfo | None) -> None:
         """Build the table of the commands that the node answers itself."""
@@ -438,6 +441,8 @@ class Components:
                 messages.StatusRequest, self.cluster_status.on_status_request
             ),
             messages.KIND_STATUS: decoding_handler(messages.NodeStatus, self.cluster_status.on_status),
+            messages.KIND_HISTORY_REQUEST: decoding_handler(HistoryRequest, self.history.on_request),
+            messages.KIND_HISTORY_SAMPLES: decoding_handler(HistorySamples, self.history.on_samples),
             messages.KIND_SPANS_REQUEST: decoding_handler(
                 messages.SpansRequest, self.trace_collector.on_request
             ),

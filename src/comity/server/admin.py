@@ -108,6 +108,7 @@ class AdminPort:
             "/health": AdminRoute(self.health),
             "/status": AdminRoute(self.status, required_command=(b"COMITY.STATUS",)),
             "/cluster": AdminRoute(self.cluster, required_command=(b"COMITY.CLUSTER",)),
+            "/history": AdminRoute(self.history, required_command=(b"COMITY.CLUSTER",)),
             "/trace": AdminRoute(self.trace, required_command=(b"COMITY.SPANS",)),
             "/keys": AdminRoute(self.key_browser.keys, required_command=(b"COMITY.CLUSTER",)),
             "/key": AdminRoute(self.key_browser.key, required_command=(b"COMITY.CLUSTER",)),
@@ -231,7 +232,21 @@ class AdminPort:
         hide_data(status, None if self.key_browser.refusal(request, rights) else rights)
         known = "authorization" in request.headers and not rights.user.nopass
         user = rights.name.decode(errors="replace") if known else ""
+        last_seen_s = self.driver.host.history.last_seen_s()
+        for row in status["nodes"]:
+            row["last_seen_s"] = last_seen_s.get(row["node"])
         return json_response({"user": user, "anybody": rights.user.nopass, **status})
+
+    async def history(self, request: Request, rights: Permissions) -> Response:
+        """Respond with the samples of all nodes between the Unix times `?from=` and `?to=`, in seconds."""
+        bounds = {"from": 0, "to": 10**MAX_CURSOR_DIGITS}
+        for name, _, value in (part.partition("=") for part in request.query.split("&") if part):
+            if name not in bounds or not value.isdecimal() or len(value) >= MAX_CURSOR_DIGITS:
+                return error_response(400, "the parameters are ?from= and ?to=, in whole Unix seconds")
+            bounds[name] = int(value)
+        history = self.driver.host.history
+        self.driver.deliver(history.catch_up)
+        return Response(200, history.to_json(bounds["from"], bounds["to"]), JSON)
 
     async def trace(self, request: Request, rights: Permissions) -> Response:
         """Respond with the spans of the trace `?id=`, collected from all nodes."""

@@ -7,6 +7,7 @@ from typing import Annotated, Any, TypeVar, cast
 import msgspec
 
 from comity.node.runtime.backup_messages import Progress
+from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
 from comity.placement import UNLABELLED, Machine
 
 Natural = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
@@ -85,6 +86,10 @@ KIND_EXPORT_REQUEST = 80
 """An `ExportRequest`, since cluster format 9."""
 KIND_EXPORT_RESPONSE = 81
 """An `ExportResponse`, since cluster format 9."""
+KIND_HISTORY_REQUEST = 90
+"""A `HistoryRequest`. Only for nodes that announce `NodeStatus.keeps_history`, like the next one."""
+KIND_HISTORY_SAMPLES = 91
+"""Samples for the dashboard's charts: a `HistorySamples`."""
 KIND_NOT_A_MEMBER = 6
 """A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
@@ -434,6 +439,9 @@ class GroupStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     trouble: str = msgspec.field(name="trouble", default="")
     ahead_ms: int = msgspec.field(name="ahead_ms", default=0)
     """How far the log's time is ahead of the node's, if that is enough to delay expiry."""
+    keys: int | None = msgspec.field(name="keys", default=None)
+    """The number of keys, or None if it is unknown."""
+    keys_estimated: bool = msgspec.field(name="keys_estimated", default=False)
 
 
 class SlowCommand(msgspec.Struct, frozen=True):
@@ -567,6 +575,10 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     backup: Progress | None = msgspec.field(name="backup", default=None)
     failures: tuple[Failure, ...] = msgspec.field(name="failures", default=())
     handshake_errors: dict[Word, Natural] = msgspec.field(name="handshake_errors", default_factory=dict)
+    admin: Word = msgspec.field(name="admin", default="")
+    """The address of the admin port."""
+    keeps_history: bool = msgspec.field(name="keeps_history", default=False)
+    """Whether the node understands the messages of `history_messages`."""
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True):
@@ -613,6 +625,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(SystemClockRequest, SystemClockReply),
         *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts),
         LargeRequest,
+        *(HistoryRequest, HistorySamples),
         *(ExportRequest, ExportResponse),
         *(
             DirtyKeysRequest,

@@ -41,6 +41,8 @@ class AlertManager:
     cluster_status: ClusterStatus
     send_alert: Callable[[str, bytes, Callable[[bool], None]], None]
     """Sends a notification, see `DriverHooks.send_alert`."""
+    on_tick: Callable[[], None] = lambda: None
+    """Called on every node at each evaluation, for periodic work that needs no wake-up of its own."""
     _detected_ns: dict[str, tuple[int, int]] = field(default_factory=dict)
     """The first and the latest time at which each alert's condition was detected."""
     _status_samples: dict[int, tuple[NodeStatus, ...]] = field(default_factory=dict)
@@ -75,6 +77,7 @@ class AlertManager:
         """
         now_ns = self.context.now_ns
         self.timer.set(now_ns + EVALUATION_INTERVAL_NS)
+        self.on_tick()
         self._check_leader(now_ns)
         if not self.metadata.is_leader:
             self._detected_ns.clear()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -32,7 +32,8 @@ from comity.node.runtime.messages import Event, GroupStatus, NodeStatus, SlowCom
 from comity.node.runtime.metrics import BUCKETS_NS, Histogram
 from comity.node.status.ineffective_settings import ineffective_settings
 from comity.observe.messages import message_of
-from comity.placement import HASH, WHOLE, Shards
+from comity.placement import HASH, UNLABELLED, WHOLE, Shards
+from comity.store.errors import EngineError
 
 POLL_INTERVAL_NS = 700 * MILLISECOND_NS
 """The minimum interval between status requests to the same peer."""
@@ -45,6 +46,9 @@ MAX_TRACED_REQUESTS = 20
 MAX_COMMAND_CHARS = 200
 """Slow commands are truncated to this many characters."""
 MAX_PROBE_VERDICTS = 1000
+SAMPLED_KEYS = 256
+"""The number of stored values, over all leaderless replicas, from which their key counts are estimated."""
+KEY_COUNT_TTL_NS = 10_000 * MILLISECOND_NS
 ALERT_REMEDIES = {rule.name: re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", rule.remedy) for rule in RULES}
 """The remedy for each alert rule, as plain text without Markdown links."""
 HISTOGRAM_LENGTH = len(BUCKETS_NS) + 2
@@ -93,6 +97,9 @@ class ClusterStatus:
     _newest_event: dict[int, int] = field(default_factory=dict)
     """The timestamp of the newest collected event of each node."""
     _polled_ns: dict[int, int] = field(default_factory=dict)
+    _key_counts: dict[int, tuple[int | None, bool]] = field(default_factory=dict)
+    """The number of keys in each local replica, and whether it is exact. Counting reads the disk."""
+    _keys_counted_ns: int = 0
 
     # -- this node
 
@@ -118,15 +125,26 @@ class ClusterStatus:
             handshake_errors=dict(self.clients.failures.handshake_errors),
             latency={name: _encode_histogram(each) for name, each in metrics.latency.items() if each.count},
             sync=_encode_histogram(metrics.sync),
-            groups=tuple(_group_status(group) for group in self.router.replicas.values()),
+            groups=self.group_statuses(),
             slow=tuple(self._slow_commands()),
             events=tuple(context.events.events_since(since)[-MAX_EVENTS:]),
             verdicts=tuple(self.verdicts.values()),
             backup=self.backup(),
             keys=tuple(self.clients.sampler.hot_keys.report()),
             requests=tuple(context.tracer.latest_request_spans(MAX_TRACED_REQUESTS)),
+            admin=self.peers.config.admin,
+            keeps_history=True,
             **msgspec.structs.asdict(resources),
         )
+
+    def group_statuses(self) -> tuple[GroupStatus, ...]:
+        """Return the status of each local replica. Key counts are up to `KEY_COUNT_TTL_NS` old."""
+        replicas, now_ns = self.router.replicas, self.context.now_ns
+        if now_ns - self._keys_counted_ns >= KEY_COUNT_TTL_NS or self._key_counts.keys() != replicas.keys():
+            limit = max(10, SAMPLED_KEYS // max(1, sum(group.keyed for group in replicas.values())))
+            self._key_counts = {number: _count_keys(group, limit) for number, group in replicas.items()}
+            self._keys_counted_ns = now_ns
+        return tuple(_group_status(group, *self._key_counts[number]) for number, group in replicas.items())
 
     def _slow_commands(self) -> Iterable[SlowCommand]:
         for slow in list(self.clients.monitor.slow_log)[:MAX_SLOW_COMMANDS]:
@@ -159,8 +177,12 @@ class ClusterStatus:
 
     def poll_peers(self) -> None:
         """Request the status of each connected peer, at most once per `POLL_INTERVAL_NS`."""
+        self.poll(self.peers.up)
+
+    def poll(self, peers: Iterable[int]) -> None:
+        """Request the status of these peers, at most once per `POLL_INTERVAL_NS`."""
         now_ns = self.context.now_ns
-        for peer in self.peers.up:
+        for peer in peers:
             if now_ns - self._polled_ns.get(peer, -POLL_INTERVAL_NS) >= POLL_INTERVAL_NS:
                 self._polled_ns[peer] = now_ns
                 request = StatusRequest(self._newest_event.get(peer, 0))
@@ -186,6 +208,11 @@ class ClusterStatus:
             self._newest_event[node] = new[-1].at
             self._events += new
             self._event_count += len(new)
+
+    def status_since(self, peer: int, since_ns: int) -> NodeStatus | None:
+        """Return a peer's latest status, unless it arrived before the monotonic time `since_ns`."""
+        cached = self._peer_statuses.get(peer)
+        return cached[1] if cached is not None and cached[0] >= since_ns else None
 
     def recent_statuses(self) -> dict[int, tuple[int, NodeStatus]]:
         """Return the arrival time and status of each peer with a recent status, and this node's current
@@ -222,6 +249,7 @@ class ClusterStatus:
             },
             "nodes": [
                 {"node": node, **addresses, **_status_json(statuses.get(node), now_ns)}
+                | {"labels": catalogue.machines.get(node, UNLABELLED).labels}
                 for node, addresses in self.peers.addresses().items()
             ],
             "edges_ns": BUCKETS_NS,
@@ -265,6 +293,7 @@ class ClusterStatus:
                 "partition": shards.partition,
                 "shards": [
                     {"number": number, "start": shard_start(shards, start)}
+                    | _placement_json(groups.get(number), default.core.members.voters)
                     for start, number in zip(shards.starts, shards.groups, strict=True)
                 ],
             }
@@ -280,7 +309,10 @@ class ClusterStatus:
                     f"node {node} sent conflicting votes" for node in replica.core.block_store.double_votes
                 ),
                 "partition": WHOLE,
-                "shards": [{"number": replica.number, "start": ""}],
+                "shards": [
+                    {"number": replica.number, "start": ""}
+                    | _placement_json(None, replica.core.members.voters)
+                ],
             }
 
 
@@ -305,7 +337,22 @@ def _status_json(cached: tuple[int, NodeStatus] | None, now_ns: int) -> dict[str
     return {"age_ms": (now_ns - at_ns) // MILLISECOND_NS, "sight": fields}
 
 
-def _group_status(group: Replica) -> GroupStatus:
+def _placement_json(spec: definition.GroupSpec | None, voters: Sequence[int]) -> dict[str, Any]:
+    """Return the nodes that hold a shard, and how many should. A group without a `spec` is on its voters."""
+    if spec is None:
+        return {"nodes": list(voters), "replicas": len(voters)}
+    return {"nodes": list(spec.view.nodes), "replicas": len(spec.nodes)}
+
+
+def _count_keys(group: Replica, limit: int) -> tuple[int | None, bool]:
+    """Count a replica's keys. A failed disk must not prevent the status that reports it."""
+    try:
+        return group.count_keys(limit)
+    except EngineError:
+        return None, False
+
+
+def _group_status(group: Replica, keys: int | None, is_exact: bool) -> GroupStatus:
     """Return the status of a local replica."""
     status = group.status()
     last, peers = status.get("last", 0), status.get("peers", {})
@@ -321,6 +368,8 @@ def _group_status(group: Replica) -> GroupStatus:
         commands=group.submitted_commands,
         trouble=group.health(),
         ahead_ms=group.clock_lead_ms(),
+        keys=keys,
+        keys_estimated=keys is not None and not is_exact,
     )
 
 
