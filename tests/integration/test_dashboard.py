@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from urllib.parse import quote
@@ -20,10 +21,30 @@ pytestmark = [*REQUIRES_BROWSER, pytest.mark.slow]
 
 VIEWS = {
     "overview": "WAL fsync p99",
+    "nodes": "Peer address",
+    "nodes/2": "Admin address",
     "keyspaces": "linearizable",
+    "keyspaces/default": "Events in this range",
     "commands": "set",
     "events": "Connected to a quorum",
 }
+LOW_CONTRAST_TEXTS = """
+const channels = (colour) => colour.match(/[\\d.]+/g).map(Number);
+const linear = (value) => (value <= 10 ? value / 3294.6 : ((value / 255 + 0.055) / 1.055) ** 2.4);
+const luminance = ([r, g, b]) => 0.2126 * linear(r) + 0.7152 * linear(g) + 0.0722 * linear(b) + 0.05;
+const ground = (element) => {
+  const colour = channels(getComputedStyle(element).backgroundColor);
+  return colour[3] === 0 ? ground(element.parentElement) : colour;
+};
+return [...document.querySelectorAll("body *")]
+  .filter((each) => each.checkVisibility() && [...each.childNodes].some((child) => child.data?.trim()))
+  .filter((each) => {
+    const ratio = luminance(channels(getComputedStyle(each).color)) / luminance(ground(each));
+    return Math.max(ratio, 1 / ratio) < 4.5;
+  })
+  .map((each) => each.textContent);
+"""
+"""A script that returns the texts with less contrast than the 4.5:1 of WCAG level AA."""
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +84,40 @@ def test_every_view_renders_and_refreshes_without_console_errors(
             wait_for_text(browser, "3 of 3 nodes healthy")
             wait_for_text(browser, word, meanwhile=partial(client.set, "key", "value"))
     assert browser.get_log("browser") == []  # type: ignore[no-untyped-call]
+
+
+@pytest.mark.parametrize("theme", ["light", "dark"])
+def test_views_are_legible_on_a_narrow_screen(
+    cluster: Cluster, browser: webdriver.Chrome, theme: str
+) -> None:
+    metrics = {"width": 400, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+    browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+    try:
+        for view in VIEWS:
+            browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#{view}")
+            browser.execute_script(f"document.documentElement.dataset.theme = '{theme}'")
+            wait_for_text(browser, "Served by node 1")
+            assert browser.execute_script("return document.documentElement.scrollWidth") <= 400, view
+            assert browser.execute_script(LOW_CONTRAST_TEXTS) == [], view
+            active = browser.find_element(By.CSS_SELECTOR, "nav [aria-current]")
+            assert active.text.lower() == view.partition("/")[0]
+    finally:
+        browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+
+
+def test_times_are_in_the_browsers_zone_or_in_utc(cluster: Cluster, browser: webdriver.Chrome) -> None:
+    def oldest_event() -> datetime:
+        script = "return [...document.querySelectorAll('time')].at(-1).textContent"
+        return datetime.fromisoformat(browser.execute_script(script))
+
+    browser.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Kolkata"})
+    browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#events")
+    wait_for_text(browser, "3 of 3 nodes healthy")
+    wait_for_text(browser, "Times are in UTC+5:30.")
+    local = oldest_event()
+    browser.find_element(By.ID, "zone").click()
+    wait_for_text(browser, "Times are in UTC.")
+    assert local - oldest_event() == timedelta(hours=5, minutes=30)
 
 
 def test_trace_view_shows_spans_from_every_node(cluster: Cluster, browser: webdriver.Chrome) -> None:
@@ -159,5 +214,12 @@ def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browse
     leader.kill()
     wait_for_text(browser, f"Node {leader.number} is unreachable.")
     wait_for_text(browser, "Lost the connection to a peer")
+    browser.get(f"http://{other.endpoint.admin_address}/#overview")
+    wait_for_text(browser, "Last seen")
+    assert "Leads" not in browser.find_element(By.CSS_SELECTOR, ".node.down").text
+    assert "Under-replicated\n1 of 1" in browser.find_element(By.CSS_SELECTOR, ".tiles").text
+    browser.get(f"http://{other.endpoint.admin_address}/#nodes/{leader.number}")
+    wait_for_text(browser, "The charts show what it reported until then.")
+    assert "Uptime" not in browser.find_element(By.ID, "view").text
     leader.start()
     wait_for_text(browser, "3 of 3 nodes healthy", within_s=30.0)

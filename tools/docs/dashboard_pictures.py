@@ -1,7 +1,11 @@
-"""Take the dashboard screenshots, on three lightly loaded nodes whose leader is killed and restarted."""
+"""Take the dashboard screenshots, on three lightly loaded nodes whose leader is killed and restarted.
+
+`--review DIRECTORY` also saves every view at full length: in light, in dark and on a narrow screen.
+"""
 
 from __future__ import annotations
 
+import argparse
 import random
 import shutil
 import subprocess
@@ -23,15 +27,18 @@ KEYSPACES = {
     "sessions": ("REPLICATION", "chain"),
     "stock": ("REPLICATION", "paxos"),
 }
-WATCHED_S = 45.0
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 PICTURES = {
-    "dashboard": (1280, 900, "light", "overview"),
-    "dashboard-keyspaces": (1280, 1100, "light", "keyspaces"),
-    "dashboard-traces": (1280, 1000, "light", f"traces/{TRACE}"),
-    "dashboard-events": (1280, 700, "dark", "events"),
-    "dashboard-narrow": (400, 860, "dark", "overview"),
+    "dashboard": (1280, 1160, "light", "overview"),
+    "dashboard-keyspaces": (1280, 1000, "light", "keyspaces"),
+    "dashboard-node": (1280, 900, "dark", "nodes/1"),
+    "dashboard-traces": (1280, 900, "light", f"traces/{TRACE}"),
+    "dashboard-events": (1280, 600, "dark", "events"),
+    "dashboard-narrow": (400, 1400, "dark", "overview"),
 }
+REVIEWED_VIEWS = ("overview", "nodes", "nodes/1", "keyspaces", "keyspaces/orders", "events")
+REVIEWED_LOOKS = ((1280, "light"), (1280, "dark"), (400, "light"), (400, "dark"))
+MAX_HEIGHT = 5000
 
 
 def load(cluster: Cluster, ended: threading.Event, number: int) -> None:
@@ -53,12 +60,34 @@ def load(cluster: Cluster, ended: threading.Event, number: int) -> None:
             ended.wait(0.2)
 
 
+def capture(browser: webdriver.Chrome, path: Path, width: int, height: int, theme: str, view: str) -> None:
+    """Save a screenshot of a view. A height of 0 fits the page."""
+
+    def resize(pixels: int) -> None:
+        metrics = {"width": width, "height": pixels, "deviceScaleFactor": 1, "mobile": False}
+        browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+
+    resize(height or 600)
+    script = f"if (document.documentElement.dataset.theme !== '{theme}') theme.click();"
+    browser.execute_script(f"{script} location.hash = '{view}'")
+    time.sleep(1.0 if height else 0.2)
+    if not height:
+        resize(min(MAX_HEIGHT, browser.execute_script("return document.body.scrollHeight")))
+    browser.save_screenshot(str(path))
+
+
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seconds", type=float, default=180.0, help="how much history to collect")
+    parser.add_argument("--review", type=Path, metavar="DIRECTORY")
+    args = parser.parse_args()
     options = webdriver.ChromeOptions()
     for flag in ("--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars"):
         options.add_argument(flag)
     ended = threading.Event()
     with Cluster(3) as cluster:
+        for node, zone in zip(cluster.nodes, "abc", strict=True):
+            node.command += ["--labels", f"zone={zone}"]
         cluster.start()
         with cluster.node(1).client(10.0) as client:
             for name, words in KEYSPACES.items():
@@ -74,20 +103,20 @@ def main() -> None:
         other = next(node for node in cluster.nodes if node is not leader)
         try:
             browser.get(f"http://{other.endpoint.admin_address}/")
-            time.sleep(WATCHED_S / 2)
+            time.sleep(args.seconds * 0.4)
             leader.kill()
-            time.sleep(3.0)
+            time.sleep(args.seconds * 0.3)
             leader.start()
-            time.sleep(WATCHED_S / 2)
+            time.sleep(args.seconds * 0.3)
             with other.client(10.0) as client, client.pipeline(transaction=False) as commands:
                 commands.execute_command("COMITY.TRACE", f"00-{TRACE}-b7ad6b7169203331-01")
                 commands.mset({"orders:17": "paid", "sessions:17": "bought"}).execute()
-            for name, (width, height, theme, view) in PICTURES.items():
-                browser.set_window_size(width, height)
-                script = f"if (document.documentElement.dataset.theme !== '{theme}') theme.click();"
-                browser.execute_script(f"{script} location.hash = '{view}'")
-                time.sleep(1.5)
-                browser.save_screenshot(str(IMAGES / f"{name}.png"))
+            for name, picture in PICTURES.items():
+                capture(browser, IMAGES / f"{name}.png", *picture)
+            for view in REVIEWED_VIEWS if args.review else ():
+                for width, theme in REVIEWED_LOOKS:
+                    path = args.review / f"{view.replace('/', '-')}-{theme}-{width}.png"
+                    capture(browser, path, width, 0, theme, view)
         finally:
             browser.quit()
             ended.set()

@@ -41,7 +41,7 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
     span_s: Whole
     traffic: Traffic = Traffic()
     fsync_p99_ms: Amount | None = None
-    cpu_percent: Amount = 0
+    cpu_percent: Amount | None = None
     memory_bytes: Whole = 0
     disk_free_bytes: Whole = 0
     data_bytes: Whole = 0

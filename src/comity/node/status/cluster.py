@@ -137,10 +137,13 @@ class ClusterStatus:
             **msgspec.structs.asdict(resources),
         )
 
-    def group_statuses(self) -> tuple[GroupStatus, ...]:
-        """Return the status of each local replica. Key counts are up to `KEY_COUNT_TTL_NS` old."""
+    def group_statuses(self, recount: bool = False) -> tuple[GroupStatus, ...]:
+        """Return the status of each local replica. Without `recount`, key counts are up to
+        `KEY_COUNT_TTL_NS` old.
+        """
         replicas, now_ns = self.router.replicas, self.context.now_ns
-        if now_ns - self._keys_counted_ns >= KEY_COUNT_TTL_NS or self._key_counts.keys() != replicas.keys():
+        is_old = now_ns - self._keys_counted_ns >= KEY_COUNT_TTL_NS
+        if recount or is_old or self._key_counts.keys() != replicas.keys():
             limit = max(10, SAMPLED_KEYS // max(1, sum(group.keyed for group in replicas.values())))
             self._key_counts = {number: _count_keys(group, limit) for number, group in replicas.items()}
             self._keys_counted_ns = now_ns

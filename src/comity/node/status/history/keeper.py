@@ -66,7 +66,8 @@ class HistoryKeeper:
                 del self.timelines[node]
 
     def _sample(self) -> None:
-        at_s, node = self._now_s // FINE_S * FINE_S, self.context.node
+        # The time is rounded up, so that a chart never shows an effect before the event that caused it.
+        at_s, node = (self._now_s // FINE_S + 1) * FINE_S, self.context.node
         if at_s == self._sampled_s:
             return
         self._sampled_s = at_s
@@ -161,7 +162,11 @@ class HistoryKeeper:
             "coarse_s": COARSE_S,
             "columns": {kind.__name__.lower(): kind.__struct_fields__ for kind in (Sample, Traffic, Marker)},
             "events": {
-                name: {"message": message_of(name, {}), "level": level_of(name)} for name in MARKED_EVENTS
+                name: {
+                    "message": message_of(name, {}),
+                    "level": "warning" if name == "alert" else level_of(name),
+                }
+                for name in MARKED_EVENTS
             },
             "nodes": {
                 node: [msgspec.Raw(data) for data in timeline.between(from_s, to_s)]
@@ -171,5 +176,9 @@ class HistoryKeeper:
         return msgspec.json.encode(document)
 
     def last_seen_s(self) -> dict[int, int]:
-        """Return the time of each node's newest sample."""
-        return {node: max(each.samples) for node, each in self.timelines.items() if each.samples}
+        """Return the latest Unix time at which each node is known to have been running."""
+        seen = {node: max(each.samples) - FINE_S for node, each in self.timelines.items() if each.samples}
+        for node, contact_ns in self.peers.last_contact_ns.items():
+            contact_s = self._now_s - (self.context.now_ns - contact_ns) // SECOND_NS
+            seen[node] = max(seen.get(node, 0), contact_s)
+        return seen

@@ -77,7 +77,7 @@ class Sampler:
         context, metrics = self.context, self.context.metrics
         since_ns = context.started_ns if self._sampled_ns is None else self._sampled_ns
         seconds = max(context.now_ns - since_ns, MILLISECOND_NS) / SECOND_NS
-        resources, groups = self.cluster_status.resources(), self.cluster_status.group_statuses()
+        resources, groups = self.cluster_status.resources(), self.cluster_status.group_statuses(recount=True)
         buckets = _total([Counts(each.buckets) for each in metrics.latency.values()]).buckets
         commands, fsyncs = Counts(buckets, sum(metrics.errors.values())), Counts(tuple(metrics.sync.buckets))
         lag: dict[int, int] = {}
@@ -85,13 +85,13 @@ class Sampler:
             for node, entries in group.lacks.items():
                 lag[node] = max(lag.get(node, 0), entries)
         # The first reading of the CPU time includes the start of the process, before `started_ns`.
-        cpu_ns = 0 if self._sampled_ns is None else resources.spent_ns - self._cpu_ns
+        cpu_percent = round(100 * (resources.spent_ns - self._cpu_ns) / SECOND_NS / seconds, 1)
         sample = Sample(
             at_s=at_s,
             span_s=FINE_S,
             traffic=commands.since(self._commands).traffic(seconds),
             fsync_p99_ms=fsyncs.since(self._fsyncs).percentile_ms(0.99),
-            cpu_percent=round(100 * cpu_ns / SECOND_NS / seconds, 1),
+            cpu_percent=None if self._sampled_ns is None else cpu_percent,
             memory_bytes=resources.memory_bytes,
             disk_free_bytes=resources.disk_free_bytes,
             data_bytes=sum(group.bytes for group in groups),

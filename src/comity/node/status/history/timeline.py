@@ -99,7 +99,7 @@ def merge(at_s: int, samples: Sequence[Sample]) -> Sample:
     """Return a coarse sample with the mean of each rate, the worst latency, lag and resource use, and the
     last value of each count.
     """
-    count = len(samples)
+    cpu = [each.cpu_percent for each in samples if each.cpu_percent is not None]
     names = dict.fromkeys(name for each in samples for name in each.keyspaces)
     return replace(
         samples[-1],
@@ -107,7 +107,7 @@ def merge(at_s: int, samples: Sequence[Sample]) -> Sample:
         span_s=COARSE_S,
         traffic=_merge_traffic([each.traffic for each in samples]),
         fsync_p99_ms=_highest(each.fsync_p99_ms for each in samples),
-        cpu_percent=round(sum(each.cpu_percent for each in samples) / count, 1),
+        cpu_percent=round(sum(cpu) / len(cpu), 1) if cpu else None,
         memory_bytes=max(each.memory_bytes for each in samples),
         disk_free_bytes=min(each.disk_free_bytes for each in samples),
         clients=max(each.clients for each in samples),

@@ -1,6 +1,6 @@
 // The Events view: the recent log events of all nodes.
 
-import { element, formatCount, formatTime, shownFields, styledText, table } from "./page.js";
+import { element, formatCount, formatDateTime, shownFields, styledText, table } from "./page.js";
 
 const filter = { text: "", level: false };
 
@@ -18,7 +18,7 @@ function eventFilters(redraw) {
 
 /** Returns an event's displayed text, for searching. */
 const searchText = ({ at, node, name, message, fields }) =>
-  [formatTime(at / 1e6), `node ${node}`, message, name, ...shownFields(fields).flat()].join(" ").toLowerCase();
+  [formatDateTime(at / 1e6), `node ${node}`, message, name, ...shownFields(fields).flat()].join(" ").toLowerCase();
 
 export function render({ events: allEvents, redraw }) {
   const fields = ({ fields: eventFields }) =>
@@ -37,7 +37,7 @@ export function render({ events: allEvents, redraw }) {
     ),
     table(
       [
-        ["Time", ({ at }) => formatTime(at / 1e6)],
+        ["Time", ({ at }) => element("time", {}, formatDateTime(at / 1e6))],
         ["Node", ({ node }) => `${node}`, true],
         ["Event", ({ level, message }) => styledText(level, message)],
         ["Details", fields],

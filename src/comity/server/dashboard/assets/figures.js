@@ -31,14 +31,11 @@ function ratesBetween(before, now, seconds) {
     if (sampleCount(buckets)) commands[name] = { rate: sampleCount(buckets) / seconds, buckets };
   }
   const previousCounts = new Map(before.groups.map((group) => [group.number, group.commands ?? 0]));
-  const sum = (counts = {}) => Object.values(counts).reduce((accumulated, item) => accumulated + item, 0);
-  const total = (status) => sum(status.errors) - sum(status.handshake_errors);
   return {
     commands,
     rate: Object.values(commands).reduce((accumulated, item) => accumulated + item.rate, 0),
     buckets: sumLists(Object.values(commands).map((item) => item.buckets)),
     sync: delta(now.sync, before.sync).slice(1),
-    errors: Math.max(0, total(now) - total(before)) / seconds,
     busy: Math.max(0, now.spent_ns - before.spent_ns) / 1e9 / seconds,
     groups: new Map(
       now.groups.map((group) => [
@@ -58,7 +55,7 @@ export class Rates {
     for (const { node, sight: status, age_ms: age } of cluster.nodes) {
       const atMs = cluster.at_ms - age;
       const before = this.#before.get(node);
-      if (!status || age > 5000) this.nodes.delete(node);
+      if (!status) this.nodes.delete(node);
       if (!status || (before && atMs - before.atMs < 200)) continue;
       this.#before.set(node, { atMs, status });
       if (before?.status.incarnation === status.incarnation)
@@ -66,11 +63,9 @@ export class Rates {
     }
   }
 
-  /** Returns the totals over all nodes. */
-  totals() {
-    const nodes = [...this.nodes.values()];
-    const add = (field) => nodes.reduce((total, item) => total + item[field], 0);
-    return { rate: add("rate"), errors: add("errors"), buckets: sumLists(nodes.map((item) => item.buckets).filter(sampleCount)), sync: sumLists(nodes.map((item) => item.sync)) };
+  /** Returns the commands per second of all nodes. */
+  totalRate() {
+    return [...this.nodes.values()].reduce((total, node) => total + node.rate, 0);
   }
 
   /** Returns [name, {rate, buckets}] for each command, summed over the nodes whose ID `includes` accepts. */

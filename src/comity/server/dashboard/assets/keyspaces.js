@@ -1,24 +1,10 @@
-// The Keyspaces view.
+// The Keyspaces view, and the page of one keyspace.
 
-import { element, formatBytes, formatCount, formatDuration, formatMilliseconds, styledText, table } from "./page.js";
+import { formatKeys, keyspaceLabel, keyspaceLink, sumOf } from "./cluster.js";
+import { element, facts, formatBytes, formatCount, formatDuration, formatMilliseconds, styledText, table, tiles } from "./page.js";
 import { latestVerdicts } from "./problems.js";
-
-const LEADER_ROLES = new Set(["leader", "primary", "head"]);
-const MAX_SHARDS = 200;
-
-/** Returns a group's leader and its known replicas. */
-function groupPlacement(cluster, number) {
-  const replicas = cluster.nodes.flatMap(({ node, sight }) =>
-    (sight?.groups ?? []).filter((group) => group.number === number).map((group) => ({ node, ...group })),
-  );
-  const leader = replicas.find((item) => LEADER_ROLES.has(item.role));
-  const lagOf = (node) => Math.max(0, ...replicas.map((item) => item.lacks?.[node] ?? 0));
-  return {
-    replicas: replicas.map((item) => ({ ...item, behind: lagOf(item.node) })),
-    leader: leader?.node,
-    size: Math.max(0, ...replicas.map((item) => item.bytes ?? 0)),
-  };
-}
+import { shardTable } from "./shards.js";
+import { topology } from "./topology.js";
 
 function guaranteeCell(cluster, { name, level }) {
   const verdict = latestVerdicts(cluster).get(name);
@@ -33,59 +19,87 @@ function guaranteeCell(cluster, { name, level }) {
   ];
 }
 
-/** Returns how to call a keyspace: by its database's number, or else by its name. */
-const keyspaceLabel = ({ name, database }) => (database || name.startsWith(":") ? `database ${database} (${name})` : name);
+const stateCell = ({ state, stage }) => (stage ? styledText("warn", `${state}: ${stage}`) : state);
+const rateOf = ({ shards }, clusterRates) => shards.reduce((all, { number }) => all + clusterRates.groupRate(number), 0);
+const shardsOf = (keyspace, shards) => shards.filter((shard) => shard.keyspace === keyspace);
+const hasHeatMap = ({ partition, shards }) => partition === "hash" && shards.length > 1;
 
-export function render({ cluster, clusterRates, keyspaceActions }) {
-  const rate = ({ shards }) => shards.reduce((all, { number }) => all + clusterRates.groupRate(number), 0);
-  const placementOf = (shard) => groupPlacement(cluster, shard.number);
-  const actions = ({ name, partition, replication, shards }) =>
-    element("span", { class: "tools" }, [
-      partition && element("button", { type: "button", onclick: () => keyspaceActions.reshard(name, shards.length) }, "Reshard"),
-      replication === "raft" && name !== "default" && element("button", { type: "button", onclick: () => keyspaceActions.transferLeader(name) }, "Transfer leader"),
-      name !== "default" && element("button", { type: "button", onclick: () => keyspaceActions.drop(name) }, "Drop"),
-    ]);
+function actionButtons({ name, partition, replication, shards }, keyspaceActions) {
+  return element("span", { class: "tools" }, [
+    partition && element("button", { type: "button", onclick: () => keyspaceActions.reshard(name, shards.length) }, "Reshard"),
+    replication === "raft" && name !== "default" && element("button", { type: "button", onclick: () => keyspaceActions.transferLeader(name) }, "Transfer leader"),
+    name !== "default" && element("button", { type: "button", onclick: () => keyspaceActions.drop(name) }, "Drop"),
+  ]);
+}
+
+function keyspaceTable({ cluster, shards, clusterRates, keyspaceActions }) {
   const columns = [
-    ["Keyspace", (row) => element("strong", {}, keyspaceLabel(row))],
+    ["Keyspace", keyspaceLink],
     ["Replication mode", ({ replication }) => replication],
     ["Guarantee", (row) => guaranteeCell(cluster, row)],
-    ["State", ({ state, stage }) => (stage ? styledText("warn", `${state}: ${stage}`) : state)],
-    ["Shards", ({ shards }) => formatCount(shards.length), true],
-    ["ops/s", (row) => formatCount(rate(row)), true],
-    ["Size", ({ shards }) => formatBytes(shards.reduce((all, shard) => all + placementOf(shard).size, 0)), true],
+    ["State", stateCell],
+    ["Shards", (row) => formatCount(row.shards.length), true],
+    ["ops/s", (row) => formatCount(rateOf(row, clusterRates)), true],
+    ["Keys", (row) => formatKeys(shardsOf(row, shards)), true],
+    ["Size", (row) => formatBytes(sumOf(shardsOf(row, shards), "bytes")), true],
   ];
-  if (cluster.user) columns.push(["", actions]);
-  const hashPartitioned = cluster.keyspaces.filter(({ partition, shards }) => partition === "hash" && shards.length > 1);
-  const all = cluster.keyspaces.flatMap((item) => item.shards.map((shard) => ({ keyspace: item, ...shard })));
-  const cutoffRate = all.map(({ number }) => clusterRates.groupRate(number)).sort((a, b) => b - a)[MAX_SHARDS] ?? -1;
-  const busiest = all.filter(({ number }) => clusterRates.groupRate(number) > cutoffRate);
+  if (cluster.user) columns.push(["", (row) => actionButtons(row, keyspaceActions)]);
   return [
     element("h2", {}, "Keyspaces"),
     table(columns, cluster.keyspaces),
-    hashPartitioned.map((item) => [element("h2", {}, `Load by shard: ${keyspaceLabel(item)} (ops/s)`), heatMap(item, clusterRates)]),
-    element("h2", {}, all.length > MAX_SHARDS ? `The ${MAX_SHARDS} busiest of ${all.length} shards` : "Shards"),
-    table(
-      [
-        ["Keyspace", ({ keyspace }) => keyspaceLabel(keyspace)],
-        ["Key range", ({ keyspace, start }) => keyRangeLabel(keyspace, start)],
-        ["Leader", (shard) => (placementOf(shard).leader ? `node ${placementOf(shard).leader}` : "–")],
-        ["ops/s", ({ number }) => formatCount(clusterRates.groupRate(number)), true],
-        ["Replicas", (shard) => element("div", {}, placementOf(shard).replicas.map(replicaCell))],
-      ],
-      busiest,
-    ),
+    cluster.keyspaces.filter(hasHeatMap).map((item) => [element("h2", {}, `Load by shard: ${keyspaceLabel(item)} (ops/s)`), heatMap(item, clusterRates)]),
+    shardTable(shards, clusterRates),
   ];
 }
 
-function keyRangeLabel({ partition, shards }, start) {
-  if (shards.length === 1) return "all";
-  if (partition === "hash") return `from slot ${start}`;
-  return start === "" ? "from the first key" : `from ${start}`;
+function keyspacePage({ cluster, shards, clusterRates, keyspaceActions }, keyspace) {
+  const own = shardsOf(keyspace, shards);
+  const underReplicated = own.filter((shard) => shard.isUnderReplicated).length;
+  return [
+    element("div", { class: "split" }, element("h2", { class: "title" }, `Keyspace ${keyspaceLabel(keyspace)}`), cluster.user && actionButtons(keyspace, keyspaceActions)),
+    tiles([
+      ["Throughput", `${formatCount(rateOf(keyspace, clusterRates))} ops/s`],
+      ["Keys", formatKeys(own)],
+      ["Data size", formatBytes(sumOf(own, "bytes")), "without replicas"],
+      ["Under-replicated", styledText(underReplicated > 0 && "warn", `${formatCount(underReplicated)} of ${formatCount(own.length)}`), "shards"],
+    ]),
+    facts([
+      ["Replication mode", keyspace.replication],
+      ["Guarantee", guaranteeCell(cluster, keyspace)],
+      ["State", stateCell(keyspace)],
+    ]),
+    element("h2", {}, "Topology"),
+    topology(cluster, own),
+  ];
 }
 
-function replicaCell({ node, behind, trouble, role }) {
-  if (trouble) return element("div", { class: "bad" }, `node ${node}: ${trouble}`);
-  return element("div", {}, `node ${node} `, styledText("faint", `${role}${behind ? `, ${formatCount(behind)} ${behind === 1 ? "entry" : "entries"} behind` : ""}`));
+/** Returns the keyspace that the URL names, if it exists. */
+function selectedKeyspace({ cluster, argument }) {
+  try {
+    return cluster.keyspaces.find(({ name }) => name === decodeURIComponent(argument));
+  } catch {
+    return undefined; // The URL is not percent-encoded correctly.
+  }
+}
+
+export function render(state) {
+  if (!state.argument) return keyspaceTable(state);
+  const keyspace = selectedKeyspace(state);
+  return keyspace ? keyspacePage(state, keyspace) : element("p", {}, `There is no keyspace ${state.argument}.`);
+}
+
+export function historyScope(state) {
+  const keyspace = selectedKeyspace(state);
+  return keyspace ? { keyspace: keyspace.name } : null;
+}
+
+export function renderBelowHistory(state) {
+  const keyspace = selectedKeyspace(state);
+  if (!keyspace) return null;
+  return [
+    hasHeatMap(keyspace) && [element("h2", {}, "Load by shard (ops/s)"), heatMap(keyspace, state.clusterRates)],
+    shardTable(shardsOf(keyspace, state.shards), state.clusterRates),
+  ];
 }
 
 /** Draws a heat map of the load across hash slots. */
@@ -97,7 +111,7 @@ function heatMap({ shards }, clusterRates) {
     { class: "slots", role: "img", "aria-label": "Operations per second by slot range" },
     shards.map(({ start }, at) => {
       const end = shards[at + 1]?.start ?? 16384;
-      const style = { "flex-grow": `${end - start}`, "--heat": `${Math.round((100 * rates[at]) / maxRate)}%` };
+      const style = { "flex-grow": `${end - start}`, "--heat": `${Math.round((45 * rates[at]) / maxRate)}%` };
       return element("span", { style, title: `slots ${start} to ${end - 1}: ${formatCount(rates[at])} ops/s` }, formatCount(rates[at]));
     }),
   );

@@ -1,17 +1,19 @@
 // Polls a node for the cluster's status and renders it.
 
-import { Charts } from "./charts.js";
-import { Rates, percentile } from "./figures.js";
-import { element, patchChildren } from "./page.js";
+import { describeShards, markUnreachable } from "./cluster.js";
+import { Rates } from "./figures.js";
+import { HistorySection } from "./history.js";
+import { element, patchChildren, zoneName } from "./page.js";
 import { findProblems } from "./problems.js";
 
 /** The route table: [name in the URL, title of the tab, module]. The URL of a view is `#name` or `#name/argument`.
  *
  * A module exports `render(state)`, which returns its elements. It may also export `async load(state)`, which fetches
  * further data, and runs after each poll and each change of the URL. Both get `state.argument`, and `state.redraw()`
- * renders the page again. */
+ * renders the page again. A view with charts exports `historyScope(state)` and `renderBelowHistory(state)`. */
 const ROUTES = [
   ["overview", "Overview", import("./overview.js")],
+  ["nodes", "Nodes", import("./nodes.js")],
   ["keyspaces", "Keyspaces", import("./keyspaces.js")],
   ["keys", "Keys", import("./keys.js")],
   ["commands", "Commands", import("./commands.js")],
@@ -22,12 +24,15 @@ const views = new Map(await Promise.all(ROUTES.map(async ([name, , module]) => [
 
 const POLL_INTERVAL_MS = 1000;
 const MAX_EVENTS = 3000;
-const CHART_EVENTS = new Set(["peer lost", "quorum lost", "promise broken"]);
+/** After a longer pause between polls, the serving node needs a few polls to hear from its peers again. */
+const MAX_PAUSE_MS = 4000;
+const SETTLING_POLLS = 4;
 
-const state = { cluster: null, clusterRates: new Rates(), events: [], error: "" };
+const state = { cluster: null, shards: [], clusterRates: new Rates(), events: [], error: "" };
 const $ = (id) => document.getElementById(id);
-const charts = new Charts($("charts"));
+const historySection = new HistorySection($("history"));
 let eventCursor = 0;
+let unsettledPolls = SETTLING_POLLS;
 
 // -- rendering
 
@@ -47,26 +52,31 @@ function render() {
     if (link.hash === `#${name}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
-  $("charts").hidden = name !== "overview";
+  patchChildren($("zone"), zoneName());
   if (!state.cluster) return;
+  document.body.classList.toggle("stale", Boolean(state.error));
   const problems = findProblems(state);
   const worst = problems.some(({ kind }) => kind === "bad") ? "bad" : problems.length ? "warn" : "";
   const size = state.cluster.nodes.length;
   $("state").className = worst;
-  patchChildren($("state"), problems.length ? problems[0].text : `${size} of ${size} ${size > 1 ? "nodes" : "node"} healthy`);
+  patchChildren($("state"), problems.length ? problems[0].text : `${state.cluster.nodes.filter(({ sight }) => sight).length} of ${size} ${size > 1 ? "nodes" : "node"} healthy`);
   const item = ({ kind, text, remedy }) =>
     element("li", {}, element("span", { class: kind }, text), remedy && element("div", { class: "faint" }, remedy));
   const list = problems.length > 0 && element("ul", { class: "problems" }, problems.map(item));
-  const body = element("div", {}, views.get(name).render(viewState()));
+  const view = views.get(name);
+  const body = element("div", {}, view.render(viewState()));
   // Elements are reused only within one view, and the problems come and go without moving the view's inputs.
   if ($("view").dataset.name !== name) $("view").replaceChildren();
   $("view").dataset.name = name;
   patchChildren($("problems"), list);
   patchChildren($("view"), body);
+  historySection.setScope(view.historyScope?.(viewState()) ?? null);
+  historySection.refresh(state.cluster.at_ms / 1000);
+  patchChildren($("below"), view.renderBelowHistory?.(viewState()));
   const { node, user, anybody: anonymous } = state.cluster;
   const readOnlyNotice = "Read-only: authentication is disabled.";
   const loginStatus = user ? `Logged in as ${user}.` : anonymous ? readOnlyNotice : "";
-  patchChildren($("foot"), `Served by node ${node}. ${loginStatus}`);
+  patchChildren($("foot"), `Served by node ${node}. Times are in ${zoneName()}. ${loginStatus}`);
 }
 
 // -- user actions
@@ -122,7 +132,9 @@ const keyspaceActions = {
 // -- polling
 
 function onClusterStatus(cluster) {
+  markUnreachable(cluster, !unsettledPolls);
   state.cluster = cluster;
+  state.shards = describeShards(cluster);
   state.clusterRates.update(cluster);
   if (cluster.heard < eventCursor) state.events = []; // The node restarted and resends all events.
   eventCursor = cluster.heard;
@@ -132,15 +144,6 @@ function onClusterStatus(cluster) {
       .sort((a, b) => (a.at < b.at ? -1 : 1))
       .slice(-MAX_EVENTS);
   }
-  const { rate, buckets, sync } = state.clusterRates.totals();
-  const edges = cluster.edges_ns;
-  const markers = new Set(state.events.filter((event) => CHART_EVENTS.has(event.name)).map((event) => event.at / 1e9));
-  if (state.clusterRates.nodes.size)
-    charts.add(
-      cluster.at_ms / 1000,
-      { rate, median: percentile(buckets, edges, 0.5), p99: percentile(buckets, edges, 0.99), sync: percentile(sync, edges, 0.99) },
-      markers,
-    );
 }
 
 async function poll() {
@@ -158,15 +161,22 @@ async function poll() {
   }
   render();
   const elapsedMs = performance.now() - startMs;
-  // Poll a large cluster less often, but repeat the first poll soon because it lacks some nodes.
-  setTimeout(poll, state.clusterRates.nodes.size ? Math.max(POLL_INTERVAL_MS - elapsedMs, 10 * elapsedMs) : 300);
+  // Poll a large cluster less often, but repeat the first polls soon because they lack some nodes.
+  const delayMs = unsettledPolls && !state.error ? 400 : Math.max(POLL_INTERVAL_MS - elapsedMs, 10 * elapsedMs);
+  unsettledPolls = Math.max(0, unsettledPolls - 1);
+  const endMs = Date.now();
+  setTimeout(() => {
+    // Browsers also delay the timers of a hidden tab.
+    if (Date.now() - endMs + elapsedMs > MAX_PAUSE_MS) unsettledPolls = SETTLING_POLLS;
+    poll();
+  }, delayMs);
 }
 
-// -- theme
+// -- theme and time zone
 
 function setTheme(theme) {
   document.documentElement.dataset.theme = theme;
-  charts.redraw();
+  historySection.draw();
 }
 
 const dark = matchMedia("(prefers-color-scheme: dark)");
@@ -177,7 +187,14 @@ $("theme").onclick = () => {
   setTheme(localStorage.theme);
 };
 
+$("zone").onclick = () => {
+  localStorage.zone = localStorage.zone === "UTC" ? "local" : "UTC";
+  historySection.draw();
+  render();
+};
+
 window.onhashchange = () => {
+  scrollTo(0, 0);
   render();
   loadView().then(render, () => {}); // The next poll reports an unreachable node.
 };

@@ -1,51 +1,56 @@
-// The Overview view.
+// The Overview view: the cluster's key figures, its topology and its history.
 
-import { percentile } from "./figures.js";
-import { element, formatBytes, formatCount, formatDuration, formatMilliseconds, shardName, styledText, table } from "./page.js";
-import { isUnreachable } from "./problems.js";
+import { formatKeys, sumOf } from "./cluster.js";
+import { element, formatBytes, formatCount, formatDateTime, formatDuration, shardName, styledText, table, tiles } from "./page.js";
+import { certificateText } from "./problems.js";
+import { topology } from "./topology.js";
 
-const LEADER_ROLES = new Set(["leader", "primary", "head"]);
+/** The age at which the alert `backup-old` fires. */
+const MAX_BACKUP_AGE_MS = 30_000;
 
-export function render({ cluster, clusterRates }) {
-  const leaderCount = ({ sight }) => sight?.groups.filter((group) => LEADER_ROLES.has(group.role)).length;
-  const rates = ({ node }) => clusterRates.nodes.get(node);
-  const rateCell = (format) => (row) => (row.sight && rates(row) ? format(rates(row), row.sight) : "–");
-  const state = (row) => {
-    if (isUnreachable(cluster, row)) return styledText("bad", "unreachable");
-    if (!row.sight) return "–";
-    return row.sight.ready ? styledText("good", "healthy") : styledText("bad", "not ready");
-  };
+function backupTile(statuses) {
+  const [backup] = statuses.flatMap((status) => status.backup ?? []).sort((a, b) => a.age_ms - b.age_ms);
+  if (!backup) return ["Backup age", styledText("faint", "no backup")];
+  if (!backup.newest_ms) return ["Backup age", styledText("warn", "none yet"), backup.trouble];
+  return ["Backup age", styledText(backup.age_ms > MAX_BACKUP_AGE_MS && "bad", formatDuration(backup.age_ms / 1000)), backup.trouble];
+}
+
+function certificateTile(cluster, statuses) {
+  const [first] = statuses.filter((status) => status.certificate_ends_s).sort((a, b) => a.certificate_ends_s - b.certificate_ends_s);
+  return ["Certificate expiry", certificateText(cluster, first), first && `first on node ${first.node}`];
+}
+
+export function render({ cluster, shards, clusterRates }) {
+  const statuses = cluster.nodes.flatMap(({ sight }) => sight ?? []);
+  const underReplicated = shards.filter((shard) => shard.isUnderReplicated).length;
+  const leaderless = shards.filter((shard) => shard.isLeaderless).length;
   return [
     Object.entries(cluster.silences).map(([rule, until]) =>
-      element("p", { class: "faint" }, `Alert ${rule} is silenced${until ? ` until ${new Date(1000 * until).toLocaleString("en-GB")}` : ""}.`),
+      element("p", { class: "faint" }, `Alert ${rule} is silenced${until ? ` until ${formatDateTime(1000 * until)}` : ""}.`),
     ),
-    element("h2", {}, "Nodes"),
-    table(
+    tiles([
+      ["Throughput", clusterRates.nodes.size ? `${formatCount(clusterRates.totalRate())} ops/s` : "–"],
+      ["Keys", formatKeys(shards)],
+      ["Data size", formatBytes(sumOf(shards, "bytes")), "without replicas"],
       [
-        ["Node", ({ node }) => [`${node}`, node === cluster.leader ? styledText("faint", " (metadata leader)") : ""]],
-        ["State", state],
-        ["Shards led", (row) => (row.sight ? `${leaderCount(row)} of ${row.sight.groups.length}` : "–"), true],
-        ["ops/s", rateCell((item) => formatCount(item.rate)), true],
-        ["Latency p99", rateCell((item) => formatMilliseconds(percentile(item.buckets, cluster.edges_ns, 0.99))), true],
-        ["WAL fsync p99", rateCell((item) => formatMilliseconds(percentile(item.sync, cluster.edges_ns, 0.99))), true],
-        ["CPU", rateCell((item) => `${Math.round(100 * item.busy)} %`), true],
-        ["Memory", ({ sight }) => formatBytes(sight?.memory_bytes), true],
-        ["Disk free", ({ sight }) => formatBytes(sight?.disk_free_bytes), true],
-        ["Clients", ({ sight }) => (sight ? formatCount(sight.clients) : "–"), true],
-        ["Uptime", ({ sight }) => (sight ? formatDuration(sight.uptime_s) : "–"), true],
-        ["Version", ({ sight }) => sight?.version ?? "–"],
+        "Under-replicated",
+        styledText(underReplicated > 0 && "warn", `${formatCount(underReplicated)} of ${formatCount(shards.length)}`),
+        leaderless ? styledText("bad", `${formatCount(leaderless)} without a leader`) : "shards",
       ],
-      cluster.nodes,
-    ),
-    element("h2", {}, "Automatic actions"),
-    cluster.decisions.length
-      ? table(
-          [
-            ["Time", ({ at_ms: at }) => new Date(at).toLocaleString("en-GB")],
-            ["Action", ({ reason }) => shardName(reason)],
-          ],
-          cluster.decisions.slice(-8).reverse(),
-        )
-      : element("p", { class: "faint" }, "None"),
+      backupTile(statuses),
+      certificateTile(cluster, statuses),
+    ]),
+    element("h2", {}, "Topology"),
+    topology(cluster, shards),
   ];
+}
+
+export const historyScope = () => ({});
+
+export function renderBelowHistory({ cluster }) {
+  const columns = [
+    ["Time", ({ at_ms: at }) => formatDateTime(at)],
+    ["Action", ({ reason }) => shardName(reason)],
+  ];
+  return cluster.decisions.length > 0 && [element("h2", {}, "Automatic actions"), table(columns, cluster.decisions.slice(-8).reverse())];
 }

@@ -73,19 +73,35 @@ export function table(columns, rows) {
   );
 }
 
+/** Creates a row of key figures. Each is [label, value, optional note]. */
+export const tiles = (items) =>
+  element(
+    "dl",
+    { class: "tiles" },
+    items.map(([label, value, note]) => element("div", {}, element("dt", {}, label), element("dd", {}, value), note && element("dd", { class: "note" }, note))),
+  );
+
+/** Creates a list of [label, value] pairs, without the items that are false. */
+export const facts = (items) =>
+  element("dl", { class: "facts" }, items.filter(Boolean).map(([label, value]) => element("div", {}, element("dt", {}, label), element("dd", {}, value))));
+
 export const styledText = (kind, text) => element("span", { class: kind }, text);
 
 export const formatCount = (value) => Math.round(value).toLocaleString("en");
 
+export const formatEntries = (count) => `${formatCount(count)} ${count === 1 ? "entry" : "entries"}`;
+
 export function formatMilliseconds(value) {
   if (value === null) return "–";
+  if (value > 0 && value < 0.095) return `${value.toFixed(2)} ms`;
   return value < 10 ? `${value.toFixed(1)} ms` : value < 1000 ? `${Math.round(value)} ms` : `${(value / 1000).toFixed(1)} s`;
 }
 
 export function formatBytes(value) {
   if (!value) return "–";
   const power = Math.min(4, Math.floor(Math.log2(value) / 10));
-  return `${(value / 2 ** (10 * power)).toFixed(power > 2 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+  const scaled = value / 2 ** (10 * power);
+  return `${Number(scaled.toFixed(scaled < 100 ? 1 : 0))} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
 export function formatDuration(seconds) {
@@ -106,4 +122,22 @@ export const commandName = (name) => (/^comity\.(?!at\b|siblings\b|token\b|quoru
 export const shownFields = (fields) =>
   Object.entries(fields).map(([name, value]) => (name === "keyspace" || name === "group" ? ["keyspace", shardName(value)] : [name, value]));
 
-export const formatTime = (ms) => new Date(ms).toLocaleTimeString("en-GB");
+// Every time on the page is in one zone: the browser's, or UTC if the user has chosen it.
+
+/** Returns how far the selected time zone is ahead of UTC at a Unix time. */
+export const zoneOffsetS = (ms) => (localStorage.zone === "UTC" ? 0 : -60 * new Date(ms).getTimezoneOffset());
+
+/** Returns the selected time zone as `UTC` or, for example, `UTC+5:30`. */
+export function zoneName(ms = Date.now()) {
+  const minutes = Math.abs(zoneOffsetS(ms) / 60);
+  if (!minutes) return "UTC";
+  return `UTC${zoneOffsetS(ms) > 0 ? "+" : "−"}${Math.floor(minutes / 60)}${minutes % 60 ? `:${String(minutes % 60).padStart(2, "0")}` : ""}`;
+}
+
+/** Formats a Unix time as `2026-12-26 10:35:23`. */
+export function formatDateTime(ms) {
+  const shifted = new Date(ms + 1000 * zoneOffsetS(ms));
+  return Number.isNaN(shifted.getTime()) ? "–" : shifted.toISOString().slice(0, 19).replace("T", " ");
+}
+
+export const formatTime = (ms) => formatDateTime(ms).slice(-8);

@@ -1,15 +1,16 @@
 // Finds what needs an operator's attention in the cluster's status.
 
-import { formatBytes, formatDuration, shardName } from "./page.js";
+import { element, formatBytes, formatDateTime, formatDuration, shardName, styledText } from "./page.js";
 
 const CERTIFICATE_WARNING_S = 14 * 86400;
 const MAX_VERDICT_AGE_S = 3600;
 
-/** Returns true if the node that serves the dashboard considers this node down. */
-export function isUnreachable(cluster, { node, sight, age_ms: age }) {
-  const servingNode = cluster.nodes.find((item) => item.node === cluster.node);
-  if (servingNode?.sight?.uptime_s < 5) return false; // A node that has just started is not connected to its peers yet.
-  return !sight || age > 5000 || (node !== cluster.node && !servingNode?.sight?.linked.includes(node));
+/** Returns when the TLS certificate in a node's status expires. */
+export function certificateText(cluster, status) {
+  if (!status?.certificate_ends_s) return styledText("faint", "no TLS");
+  const secondsLeft = status.certificate_ends_s - cluster.at_ms / 1000;
+  const kind = secondsLeft <= 0 ? "bad" : secondsLeft < CERTIFICATE_WARNING_S && "warn";
+  return element("span", { class: kind, title: formatDateTime(1000 * status.certificate_ends_s) }, secondsLeft > 0 ? `in ${formatDuration(secondsLeft)}` : "expired");
 }
 
 /** Alerts that the dashboard detects itself, sooner than the server does. */
@@ -23,7 +24,7 @@ export function findProblems({ cluster, error }) {
   const now = cluster.at_ms / 1000;
   for (const row of cluster.nodes) {
     const { node, sight } = row;
-    if (isUnreachable(cluster, row)) add("bad", "node-away", `Node ${node} is unreachable.`);
+    if (row.down) add("bad", "node-away", `Node ${node} is unreachable.`);
     else if (sight) {
       const secondsLeft = sight.certificate_ends_s - now;
       if (!sight.ready) add("bad", "node-not-ready", `Node ${node}: ${sight.health}.`);

@@ -1,0 +1,81 @@
+// Derives the state of nodes and shards from the status that the nodes report.
+
+import { element } from "./page.js";
+
+export const LEADER_ROLES = new Set(["leader", "primary", "head"]);
+const LEADER_MODES = new Set(["raft", "chain", "primary-backup"]);
+const MAX_STATUS_AGE_MS = 5000;
+
+/** Sets `down` on each node that the serving node cannot reach, and removes its outdated status, so that no view
+ * shows it as current. Just after the page has opened or woken up, `isSettled` is false: peers are polled only on
+ * demand, so a missing status does not mean anything yet. */
+export function markUnreachable(cluster, isSettled) {
+  const serving = cluster.nodes.find((row) => row.node === cluster.node).sight;
+  for (const row of cluster.nodes) {
+    if (row.node === cluster.node) continue;
+    const isLinked = serving.linked.includes(row.node);
+    const isCurrent = isLinked && row.sight && row.age_ms <= MAX_STATUS_AGE_MS;
+    // A node that has just started is not connected to its peers yet.
+    row.down = !isCurrent && serving.uptime_s >= 5 && (isSettled || !isLinked);
+    if (!isCurrent) delete row.sight;
+  }
+}
+
+/** Returns [CSS class, text] for a node's state. */
+export function nodeState({ down, sight }) {
+  if (down) return ["bad", "unreachable"];
+  if (!sight) return ["faint", "connecting"];
+  return sight.ready ? ["good", "healthy"] : ["bad", "not ready"];
+}
+
+/** Returns every shard with its keyspace, `leader`, `keys`, `bytes`, and `copies`, the state of each replica. */
+export function describeShards(cluster) {
+  const rows = new Map(cluster.nodes.map((row) => [row.node, row]));
+  const reported = Map.groupBy(
+    cluster.nodes.flatMap(({ node, sight }) => (sight?.groups ?? []).map((group) => ({ node, ...group }))),
+    (group) => group.number,
+  );
+  const describe = (keyspace, shard) => {
+    const reports = reported.get(shard.number) ?? [];
+    const leader = reports.find((item) => LEADER_ROLES.has(item.role));
+    const nodes = [...new Set([...shard.nodes, ...reports.map((item) => item.node)])].sort((a, b) => a - b);
+    const copies = nodes.map((node) => {
+      const [row, report] = [rows.get(node), reports.find((item) => item.node === node)];
+      const absence = !row || row.down ? "unreachable" : row.sight ? "has no replica yet" : "";
+      const behind = Math.max(0, ...reports.map((item) => item.lacks?.[node] ?? 0));
+      return { ...report, node, behind, missing: report ? "" : absence };
+    });
+    // Followers apply entries later than their leader.
+    const counted = leader ?? reports.reduce((best, item) => ((item.keys ?? -1) > (best?.keys ?? -1) ? item : best), undefined);
+    const live = copies.filter(({ node, missing }) => !missing && shard.nodes.includes(node)).length;
+    return {
+      ...shard,
+      keyspace,
+      copies,
+      live,
+      leader: leader?.node,
+      isLeaderless: !leader && LEADER_MODES.has(keyspace.replication) && copies.every((item) => item.role || item.missing),
+      isUnderReplicated: live < shard.replicas,
+      keys: counted?.keys,
+      keys_estimated: counted?.keys_estimated,
+      bytes: Math.max(0, ...reports.map((item) => item.bytes ?? 0)),
+    };
+  };
+  return cluster.keyspaces.flatMap((keyspace) => keyspace.shards.map((shard) => describe(keyspace, shard)));
+}
+
+export const sumOf = (items, field) => items.reduce((total, item) => total + (item[field] ?? 0), 0);
+
+/** Formats the total number of keys in some shards or replicas. */
+export function formatKeys(parts) {
+  if (parts.every(({ keys }) => keys === undefined)) return "–";
+  const prefix = parts.some((part) => part.keys_estimated) ? "about " : parts.some(({ keys }) => keys === undefined) ? "at least " : "";
+  return prefix + sumOf(parts, "keys").toLocaleString("en");
+}
+
+/** Returns how to call a keyspace: by its database's number, or else by its name. */
+export const keyspaceLabel = ({ name, database }) => (database || name.startsWith(":") ? `database ${database} (${name})` : name);
+
+export const keyspaceLink = (keyspace) => element("a", { href: `#keyspaces/${encodeURIComponent(keyspace.name)}` }, keyspaceLabel(keyspace));
+
+export const nodeLink = (node) => element("a", { href: `#nodes/${node}` }, `node ${node}`);

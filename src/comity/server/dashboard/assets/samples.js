@@ -1,0 +1,95 @@
+// Turns the document at /history into the series and the events that the charts show.
+
+import { formatBytes, formatCount, formatMilliseconds, shardName } from "./page.js";
+
+/** The same event counts as one if several nodes log it within this time. */
+const SAME_EVENT_MS = 5000;
+const WHOLE_STEPS = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((digit) => digit * 10 ** power)).flat();
+
+const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const formatNumber = (value) => (value >= 100_000 || value < 100 ? compact.format(value) : formatCount(value));
+const count = { format: formatNumber, steps: WHOLE_STEPS };
+const bytes = { format: formatBytes, steps: Array.from({ length: 50 }, (_, power) => 2 ** power), minimumTop: 1024 };
+const latency = { format: formatMilliseconds };
+
+const trafficMetrics = (trafficOf) => [
+  { title: "Throughput", unit: "ops/s", format: formatNumber, value: (sample) => trafficOf(sample)?.ops ?? 0 },
+  { title: "Latency p99", ...latency, value: (sample) => trafficOf(sample)?.p99_ms },
+  { title: "Error replies", unit: "per second", format: formatNumber, value: (sample) => trafficOf(sample)?.errors ?? 0 },
+];
+
+/** Returns the charts for a scope: `{}` for the cluster, `{node}` or `{keyspace}`. A metric's `value` gets a node's
+ * sample, the node's ID, and the samples of all nodes at that time. */
+export function metricsFor({ keyspace }) {
+  if (keyspace) return trafficMetrics((sample) => sample.keyspaces.get(keyspace));
+  return [
+    ...trafficMetrics((sample) => sample.traffic),
+    { title: "Shards led", ...count, isStepped: true, value: (sample) => sample.leaders },
+    { title: "Replication lag", unit: "entries", ...count, value: (_, node, all) => Math.max(...all.map((each) => each?.lag[node] ?? 0)) },
+    { title: "WAL fsync p99", ...latency, value: (sample) => sample.fsync_p99_ms },
+    { title: "CPU", unit: "of one core", format: (value) => `${Math.round(value)} %`, minimumTop: 10, value: (sample) => sample.cpu_percent },
+    { title: "Memory", ...bytes, value: (sample) => sample.memory_bytes },
+    { title: "Clients", unit: "connections", ...count, value: (sample) => sample.clients },
+    { title: "Keys", ...count, value: (sample) => sample.keys },
+    { title: "Data size", ...bytes, value: (sample) => sample.data_bytes },
+    { title: "Disk free", ...bytes, value: (sample) => sample.disk_free_bytes },
+  ];
+}
+
+/** Returns a map from each node to a map from time to sample. */
+export function parseSamples({ columns, nodes }) {
+  const named = (kind, values) => Object.fromEntries(columns[kind].map((name, index) => [name, values[index]]));
+  const parse = (values) => {
+    const sample = named("sample", values);
+    sample.traffic = named("traffic", sample.traffic);
+    sample.keyspaces = new Map(Object.entries(sample.keyspaces).map(([name, each]) => [name, named("traffic", each)]));
+    sample.markers = sample.markers.map((each) => named("marker", each));
+    return [sample.at_s, sample];
+  };
+  return new Map(Object.entries(nodes).map(([node, samples]) => [Number(node), new Map(samples.map(parse))]));
+}
+
+/** Returns the time of every slot that covers a range, so that a missing sample leaves a gap in its line. */
+export function slotTimes({ fine_since_s: fineSince, fine_s: fine, coarse_s: coarse }, [from, to]) {
+  const stepAt = (time) => (time < fineSince ? coarse : fine);
+  const times = [];
+  for (let time = from - (from % stepAt(from)); time <= to; time += stepAt(time)) times.push(time);
+  return times;
+}
+
+function describe(name, { peer, keyspace, leader, lost, alert }, message, node) {
+  const subject = [
+    name === "host started" && `node ${node}`,
+    peer && `node ${peer}`,
+    leader && `node ${leader}`,
+    lost && `node ${lost}`,
+    keyspace && `keyspace ${shardName(keyspace)}`,
+    alert,
+  ];
+  return [message, subject.filter(Boolean).join(", ")].filter(Boolean).join(": ");
+}
+
+/** Returns the events of a range that concern a scope, oldest first, each with the `nodes` that logged it. */
+export function eventsIn(history, samples, scope, [from, to]) {
+  const logged = [...samples].flatMap(([node, timeline]) => [...timeline.values()].flatMap(({ markers }) => markers.map((marker) => ({ node, ...marker }))));
+  const concernsScope = ({ node, fields, count: repeats }) => {
+    if (scope.node) return [node, fields.peer, fields.leader, fields.lost].some((each) => Number(each) === scope.node);
+    // A repeated event names only the first of its keyspaces.
+    return !scope.keyspace || !fields.keyspace || repeats > 1 || fields.keyspace.replace(/(?<=.):\d+$/, "") === scope.keyspace;
+  };
+  const [events, latestByText] = [[], new Map()];
+  for (const marker of logged.filter(concernsScope).sort((a, b) => a.at_ms - b.at_ms)) {
+    const { node, at_ms: atMs, name, fields, count: repeats } = marker;
+    if (atMs < 1000 * from || atMs > 1000 * to) continue;
+    const { message, level } = history.events[name] ?? { message: name, level: "info" };
+    const text = describe(name, fields, message, node);
+    if (!(atMs - latestByText.get(text)?.atMs < SAME_EVENT_MS)) {
+      events.push({ atMs, text, level, repeats, nodes: new Set() });
+      latestByText.set(text, events.at(-1));
+    }
+    const event = latestByText.get(text);
+    event.nodes.add(node);
+    event.repeats = Math.max(event.repeats, repeats);
+  }
+  return events;
+}
