@@ -12,11 +12,11 @@ from tests.support.browsers import running
 from comity.chaos.cluster import Cluster
 
 VIEWS = {
-    "overview": "Commands/s",
+    "overview": "Topology",
     "keyspaces": "linearizable",
     "commands": "Slow",
     "traces": "SET",
-    "events": "linked",
+    "events": "Connected to a peer",
 }
 """For each view, a word that appears once it has loaded."""
 UNTIL = """
@@ -42,7 +42,7 @@ def run(rounds: int, log: Callable[[str], None]) -> dict[str, Any]:
                 time.sleep(2.0)  # The page polls faster right after loading.
                 began = time.monotonic()
                 leader.kill()
-                browser.execute_async_script(UNTIL, "peer lost")
+                browser.execute_async_script(UNTIL, "Lost the connection to a peer")
                 missed_s = time.monotonic() - began
                 state = browser.find_element("id", "state").text
             finally:

@@ -35,6 +35,7 @@ class Admin:
             status=lambda: {"node": 1},
             router=SimpleNamespace(by_name={b"default": None}, apply_postponed=lambda: None),
             administer=self.administer,
+            history=SimpleNamespace(catch_up=lambda: None, to_json=lambda *bounds: b"[%d, %d]" % bounds),
             authenticator=SimpleNamespace(
                 check_credentials=lambda *who: SimpleNamespace(
                     rejection="", argon2_hashes=None, permissions=Permissions(DEFAULT_USER_NAME, DEFAULT_USER)
@@ -101,7 +102,7 @@ def request(line: str, body: bytes = b"", **headers: str) -> bytes:
             200,
             b"done",
         ),
-        (request("GET /history?from=1&to=2"), 200, b'"columns"'),
+        (request("GET /history?from=1&to=2"), 200, b"[1, 2]"),
         (request("GET /history?from=yesterday"), 400, b"whole Unix seconds"),
         (request("GET /history?to=" + "9" * 5000), 400, b"whole Unix seconds"),
         (request("GET /members"), 405, b"use POST"),
@@ -266,5 +267,16 @@ def test_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
             with contextlib.suppress(ConnectionResetError):
                 assert await reader.read() == b""
         writer.close()
+
+    run(body)
+
+
+@pytest.mark.parametrize("path", ["/cluster", "/history"])
+def test_dashboard_data_requires_a_login(path: str) -> None:
+    async def body(admin: Admin) -> None:
+        disabled = SimpleNamespace(user=SimpleNamespace(enabled=False))
+        admin.port.driver.host.access.users[DEFAULT_USER_NAME] = cast("Permissions", disabled)
+        assert (await admin.request(request(f"GET {path}")))[0] == 401
+        assert admin.port.routes[path].required_command == (b"COMITY.CLUSTER",)
 
     run(body)
