@@ -73,6 +73,12 @@ def test_survivors_and_the_restarted_node_show_a_failover(cluster: SampledCluste
     assert sum(cluster.samples(other, node)[-1].leaders for node in cluster.hosts) == 1
     markers = [(each.name, each.fields) for each in cluster.samples(other, other)[-1].markers]
     assert ("peer lost", {"peer": str(leader)}) in markers
+    elections = [
+        node
+        for node in cluster.hosts
+        if any(each.name == "keyspace has a leader" for each in cluster.samples(other, node)[-1].markers)
+    ]
+    assert elections == [cluster.hosts[other].default.leader]
 
     cluster.start(leader)
     cluster.run_s(16)

@@ -79,7 +79,9 @@ class Sampler:
         seconds = max(context.now_ns - since_ns, MILLISECOND_NS) / SECOND_NS
         resources, groups = self.cluster_status.resources(), self.cluster_status.group_statuses(recount=True)
         buckets = _total([Counts(each.buckets) for each in metrics.latency.values()]).buckets
-        commands, fsyncs = Counts(buckets, sum(metrics.errors.values())), Counts(tuple(metrics.sync.buckets))
+        ignored = self.cluster_status.clients.failures.handshake_errors.total()
+        errors = max(0, sum(metrics.errors.values()) - ignored)
+        commands, fsyncs = Counts(buckets, errors), Counts(tuple(metrics.sync.buckets))
         lag: dict[int, int] = {}
         for group in groups:
             for node, entries in group.lacks.items():
@@ -122,7 +124,9 @@ class Sampler:
     def _new_markers(self) -> Iterable[Marker]:
         for event in self.context.events.events_since(self._newest_event):
             self._newest_event = event.at
-            if event.name in MARKED_EVENTS and not event.fields.get("planned"):
+            # A node also logs a leader that it has only just heard of, so the winner marks an election.
+            is_hearsay = event.name == "keyspace has a leader" and event.fields["leader"] != event.node
+            if event.name in MARKED_EVENTS and not event.fields.get("planned") and not is_hearsay:
                 fields = {
                     name: str(event.fields[name])[:MAX_FIELD_CHARACTERS]
                     for name in MARKED_FIELDS

@@ -2,7 +2,7 @@
 
 import { percentile } from "./figures.js";
 import { Filters } from "./filters.js";
-import { commandName, element, formatBytes, formatCount, formatMilliseconds, formatTime, styledText, table } from "./page.js";
+import { commandName, element, formatBytes, formatCount, formatDateTime, formatMilliseconds, formatTime, styledText, table } from "./page.js";
 
 const INTERNAL = commandName("comity.status");
 const SENDERS = { handshake: "client library", comity: "comity" };
@@ -79,7 +79,7 @@ export function render({ cluster, clusterRates, redraw }) {
     element("h2", {}, "Slow commands"),
     table(
       [
-        ["Time", ({ at_s: at }) => new Date(1000 * at).toLocaleString("en-GB")],
+        ["Time", ({ at_s: at }) => formatDateTime(1000 * at)],
         ["Duration", ({ took_us: durationUs }) => formatMilliseconds(durationUs / 1000), true],
         ["Node", ({ node }) => `${node}`, true],
         ["Command", ({ words: command }) => element("code", {}, commandName(command))],
