@@ -155,6 +155,12 @@ def test_operator_transfers_keyspace_leadership(tmp_path: Path) -> None:
             browser.find_element(By.XPATH, "//button[. = 'Confirm']").click()
             # A node that has just started is not eligible as leader yet.
             WebDriverWait(browser, 30.0).until(lambda _: leader() == successor)
+        browser.find_element(By.LINK_TEXT, "Overview").click()
+        wait_for_text(browser, "Certificate expiry\nin ")
+        wait_for_text(browser, "Drag over a chart to zoom.")
+        cluster.node(1).kill()
+        wait_for_text(browser, "Cannot reach this node")
+        assert "Leads" not in browser.find_element(By.CSS_SELECTOR, ".node.down").text
 
 
 def test_client_data_is_html_escaped(cluster: Cluster, browser: webdriver.Chrome) -> None:

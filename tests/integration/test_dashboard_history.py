@@ -1,4 +1,4 @@
-"""A failover stays on the dashboard's charts. `COMITY_RELOAD_AFTER_S` sets the wait before the reload."""
+"""A failover stays on the dashboard's charts. `DASHBOARD_RELOAD_AFTER_S` sets the wait before the reload."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.browsers import REQUIRES_BROWSER, running
 
 from comity.chaos.cluster import Cluster
 
-RELOAD_AFTER_S = float(os.environ.get("COMITY_RELOAD_AFTER_S", "300"))
+RELOAD_AFTER_S = float(os.environ.get("DASHBOARD_RELOAD_AFTER_S", "300"))
 CHART = "figure[aria-label='Shards led']"
 READ_CHART = """
 const [figure, done] = [document.querySelector(arguments[0]), arguments[1]];

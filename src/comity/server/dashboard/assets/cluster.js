@@ -4,21 +4,26 @@ import { element } from "./page.js";
 
 export const LEADER_ROLES = new Set(["leader", "primary", "head"]);
 const LEADER_MODES = new Set(["raft", "chain", "primary-backup"]);
-const MAX_STATUS_AGE_MS = 5000;
+const MAX_STATUS_AGE_MS = 4000;
 
 /** Sets `down` on each node that the serving node cannot reach, and removes its outdated status, so that no view
  * shows it as current. Just after the page has opened or woken up, `isSettled` is false: peers are polled only on
- * demand, so a missing status does not mean anything yet. */
-export function markUnreachable(cluster, isSettled) {
+ * demand, so a missing status does not mean anything yet. A status is as old as the pause since the previous poll. */
+export function markUnreachable(cluster, isSettled, pauseMs) {
   const serving = cluster.nodes.find((row) => row.node === cluster.node).sight;
   for (const row of cluster.nodes) {
     if (row.node === cluster.node) continue;
     const isLinked = serving.linked.includes(row.node);
-    const isCurrent = isLinked && row.sight && row.age_ms <= MAX_STATUS_AGE_MS;
+    const isCurrent = isLinked && row.sight && row.age_ms <= MAX_STATUS_AGE_MS + pauseMs;
     // A node that has just started is not connected to its peers yet.
     row.down = !isCurrent && serving.uptime_s >= 5 && (isSettled || !isLinked);
     if (!isCurrent) delete row.sight;
   }
+}
+
+/** Sets `down` on the serving node, after it has failed to answer the page. */
+export function markServingNodeDown(cluster) {
+  Object.assign(cluster.nodes.find((row) => row.node === cluster.node), { down: true, sight: undefined, last_seen_s: null });
 }
 
 /** Returns [CSS class, text] for a node's state. */

@@ -111,7 +111,7 @@ function heatMap({ shards }, clusterRates) {
     { class: "slots", role: "img", "aria-label": "Operations per second by slot range" },
     shards.map(({ start }, at) => {
       const end = shards[at + 1]?.start ?? 16384;
-      const style = { "flex-grow": `${end - start}`, "--heat": `${Math.round((45 * rates[at]) / maxRate)}%` };
+      const style = { "flex-grow": `${end - start}`, "--heat": `${Math.round((35 * rates[at]) / maxRate)}%` };
       return element("span", { style, title: `slots ${start} to ${end - 1}: ${formatCount(rates[at])} ops/s` }, formatCount(rates[at]));
     }),
   );

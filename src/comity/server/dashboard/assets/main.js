@@ -1,6 +1,6 @@
 // Polls a node for the cluster's status and renders it.
 
-import { describeShards, markUnreachable } from "./cluster.js";
+import { describeShards, markServingNodeDown, markUnreachable } from "./cluster.js";
 import { Rates } from "./figures.js";
 import { HistorySection } from "./history.js";
 import { element, patchChildren, zoneName } from "./page.js";
@@ -24,8 +24,8 @@ const views = new Map(await Promise.all(ROUTES.map(async ([name, , module]) => [
 
 const POLL_INTERVAL_MS = 1000;
 const MAX_EVENTS = 3000;
-/** After a longer pause between polls, the serving node needs a few polls to hear from its peers again. */
-const MAX_PAUSE_MS = 4000;
+/** After a longer pause between polls, as in a hidden tab, the serving node needs a few polls to hear from its peers again. */
+const MAX_PAUSE_MS = 20_000;
 const SETTLING_POLLS = 4;
 
 const state = { cluster: null, shards: [], clusterRates: new Rates(), events: [], error: "" };
@@ -46,6 +46,9 @@ const viewState = () => ({ ...state, argument: currentRoute().argument, redraw: 
 
 const loadView = async () => state.cluster && views.get(currentRoute().name).load?.(viewState());
 
+/** Renders the parts of a text that are in backticks as code. */
+const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
+
 function render() {
   const { name } = currentRoute();
   for (const link of document.querySelectorAll("nav a")) {
@@ -61,7 +64,7 @@ function render() {
   $("state").className = worst;
   patchChildren($("state"), problems.length ? problems[0].text : `${state.cluster.nodes.filter(({ sight }) => sight).length} of ${size} ${size > 1 ? "nodes" : "node"} healthy`);
   const item = ({ kind, text, remedy }) =>
-    element("li", {}, element("span", { class: kind }, text), remedy && element("div", { class: "faint" }, remedy));
+    element("li", {}, element("span", { class: kind }, text), remedy && element("div", { class: "faint" }, withCode(remedy)));
   const list = problems.length > 0 && element("ul", { class: "problems" }, problems.map(item));
   const view = views.get(name);
   const body = element("div", {}, view.render(viewState()));
@@ -132,7 +135,9 @@ const keyspaceActions = {
 // -- polling
 
 function onClusterStatus(cluster) {
-  markUnreachable(cluster, !unsettledPolls);
+  const pauseMs = cluster.at_ms - (state.cluster ?? cluster).at_ms;
+  if (pauseMs > MAX_PAUSE_MS) unsettledPolls = SETTLING_POLLS;
+  markUnreachable(cluster, !unsettledPolls, pauseMs > MAX_PAUSE_MS ? 0 : Math.max(0, pauseMs));
   state.cluster = cluster;
   state.shards = describeShards(cluster);
   state.clusterRates.update(cluster);
@@ -148,14 +153,20 @@ function onClusterStatus(cluster) {
 
 async function poll() {
   const startMs = performance.now();
+  let isAnswered = false;
   try {
     const response = await fetch(`${location.origin}/cluster?since=${eventCursor}`, { signal: AbortSignal.timeout(10_000) });
+    isAnswered = true;
     if (!response.ok) throw new Error((await response.json()).error);
     onClusterStatus(await response.json());
     await loadView();
     state.error = "";
   } catch (error) {
     state.error = `Cannot reach this node: ${error.message}`;
+    if (state.cluster && !isAnswered) {
+      markServingNodeDown(state.cluster);
+      state.shards = describeShards(state.cluster);
+    }
     $("state").className = "bad";
     patchChildren($("state"), state.error);
   }
@@ -164,12 +175,7 @@ async function poll() {
   // Poll a large cluster less often, but repeat the first polls soon because they lack some nodes.
   const delayMs = unsettledPolls && !state.error ? 400 : Math.max(POLL_INTERVAL_MS - elapsedMs, 10 * elapsedMs);
   unsettledPolls = Math.max(0, unsettledPolls - 1);
-  const endMs = Date.now();
-  setTimeout(() => {
-    // Browsers also delay the timers of a hidden tab.
-    if (Date.now() - endMs + elapsedMs > MAX_PAUSE_MS) unsettledPolls = SETTLING_POLLS;
-    poll();
-  }, delayMs);
+  setTimeout(poll, delayMs);
 }
 
 // -- theme and time zone

@@ -7,7 +7,7 @@ const MAX_SHARDS = 200;
 
 function keyRangeLabel({ keyspace: { partition, shards }, start }) {
   if (shards.length === 1) return "all";
-  if (partition === "hash") return `from slot ${start}`;
+  if (partition === "hash") return `from\u00a0slot\u00a0${start}`;
   return start === "" ? "from the first key" : `from ${start}`;
 }
 

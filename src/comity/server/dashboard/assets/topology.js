@@ -17,7 +17,7 @@ function kindOf({ missing, trouble, role, behind }) {
 export const replicasOn = (node, shards) => shards.flatMap((shard) => shard.copies.filter((item) => item.node === node).map((item) => ({ ...item, shard })));
 
 export const lastSeenText = (cluster, { last_seen_s: seen }) =>
-  seen ? `Last seen ${formatDuration(Math.max(0, cluster.at_ms / 1000 - seen))} ago` : "Not seen recently";
+  seen ? `Last seen ${formatDuration(Math.max(0, cluster.at_ms / 1000 - seen))} ago` : "No contact";
 
 /** Returns the largest lag of some replicas. Only a leader knows it. */
 export function lagText(replicas) {
