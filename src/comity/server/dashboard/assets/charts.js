@@ -78,7 +78,7 @@ export class Chart {
     const options = {
       width: this.area.clientWidth,
       height: HEIGHT,
-      padding: [10, 20, 0, 0],
+      padding: [10, 28, 0, 0],
       legend: { show: false },
       cursor: { y: false, drag: { x: true, setScale: false, dist: 5 } },
       axes: [

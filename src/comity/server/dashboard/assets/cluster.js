@@ -83,4 +83,4 @@ export const keyspaceLabel = ({ name, database }) => (database || name.startsWit
 
 export const keyspaceLink = (keyspace) => element("a", { href: `#keyspaces/${encodeURIComponent(keyspace.name)}` }, keyspaceLabel(keyspace));
 
-export const nodeLink = (node) => element("a", { href: `#nodes/${node}` }, `node ${node}`);
+export const nodeLink = (node) => element("a", { href: `#nodes/${node}`, class: "unbroken" }, `node ${node}`);

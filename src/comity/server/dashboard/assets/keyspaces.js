@@ -65,8 +65,8 @@ function keyspacePage({ cluster, shards, clusterRates, keyspaceActions }, keyspa
     ]),
     facts([
       ["Replication mode", keyspace.replication],
-      ["Guarantee", guaranteeCell(cluster, keyspace)],
       ["State", stateCell(keyspace)],
+      ["Guarantee", guaranteeCell(cluster, keyspace)],
     ]),
     element("h2", {}, "Topology"),
     topology(cluster, own),
