@@ -54,9 +54,10 @@ class Samples:
                 samples.append((at_s, size))
 
     def add_disk(self, name: str, at_s: float, directory: Path) -> None:
-        """Sample the total size of the files in a directory."""
+        """Sample the total size of a data directory, except the audit log, which may grow to 1 GiB."""
         total = 0
-        for parent, _, files in os.walk(directory):
+        for parent, folders, files in os.walk(directory):
+            folders[:] = [name for name in folders if name != "audit"]
             for file in files:
                 with suppress(FileNotFoundError):
                     total += Path(parent, file).stat().st_size

@@ -89,8 +89,7 @@ class Soak:
             until("the backup's first recovery point", lambda: self._backup_status(cluster).get("newest_ms"))
             try:
                 records = self._apply_load(cluster, backup)
-                if not self.result.problems:
-                    self._check_final_state(cluster, backup, records)
+                self._check_final_state(cluster, backup, records)
             except (AssertionError, NotConverged, ProcessFailed) as error:
                 self.result.problems.append(str(error))
             self.result.counts.update(cluster.changes)
@@ -146,6 +145,7 @@ class Soak:
             self.result.problems += client.problems
             self.result.counts.update(client.counts)
         backup.expect_running()
+        assert at_s >= self.duration_s, f"the run was cut short after {at_s:.0f} s"
         return [record for client in clients for record in client.records]
 
     def _on_fault(self, event: FaultEvent) -> None:

@@ -24,6 +24,7 @@ MAX_PENDING = 2
 of its possible histories small.
 """
 RETRY_PAUSE_S = 0.1
+MAX_PROBLEMS = 10
 
 
 def check_record(connection: Connection, record: Record) -> tuple[dict, list]:
@@ -91,8 +92,10 @@ class Client(threading.Thread):
             if self._rng.random() > 0.005:
                 return
         except UnexpectedError as error:
-            self.problems.append(f"unexpected error: {error}")
-            self._stopping.set()
+            # This fails the run, but the oracle is still exact, so the run can go on and find more.
+            if len(self.problems) < MAX_PROBLEMS:
+                self.problems.append(f"{time.strftime('%X')} unexpected error: {error}")
+            self._stopping.wait(RETRY_PAUSE_S)
         except (Rejected, Indeterminate):
             self._stopping.wait(RETRY_PAUSE_S)
         self._disconnect()
