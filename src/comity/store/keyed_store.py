@@ -317,6 +317,10 @@ class KeyedStore:
         first, last = layout.GENERATION_META, layout.GENERATION_LAST
         self.engine.write((), [layout.generation_range(self.group, first, last)])
 
+    def release_cache(self) -> None:
+        """Free all keys in memory, including unflushed ones. Call only after `erase`."""
+        self._cells.restart(self.engine)
+
     def close(self) -> None:
         """Release this group's resources. The shared engine stays open."""
         self._sender.close()

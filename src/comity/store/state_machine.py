@@ -740,6 +740,10 @@ class StateMachine:
         everything = layout.generation_range(self.group, layout.GENERATION_META, layout.GENERATION_LAST)
         self.engine.write((), [everything])
 
+    def release_cache(self) -> None:
+        """Free all keys in memory, including unflushed ones. Call only after `erase`."""
+        self._context.restart(self.engine)
+
     def close(self) -> None:
         """Release this group's resources. The shared engine stays open."""
         self._sender.close()

@@ -204,10 +204,15 @@ class ReplicaFactory:
                 group.fail_pending()
         if replica is not None:
             self.context.backup_buffers.drop(number)
-            self.jobs.queue_erasure(replica.machine.erase, partial(self.wal.forget, number))
+            self.jobs.queue_erasure(replica.machine.erase, partial(self._on_erased, replica))
         elif directory.unsupported.pop(number, None):
             self._pin_wal()
             self.erase_dropped_groups(range(number, number + 1))
+
+    def _on_erased(self, replica: Replica) -> None:
+        self.wal.forget(replica.number)
+        # A replica has reference cycles. The server collects those rarely, and never if they predate `ready`.
+        replica.machine.release_cache()
 
     def set_owners(self, owners: KeyOwners, ready: bool, missing: Collection[bytes]) -> None:
         """Pass new key owners to `KeyRouter.set_owners`. If they have changed, invalidate the client-side
