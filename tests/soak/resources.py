@@ -13,6 +13,8 @@ from benchmarks.machine import resident_bytes
 
 WARM_UP = 0.25
 """The fraction of the run that is not judged."""
+MIN_JUDGED_S = 600.0
+"""In a shorter run, the logs and the allocator's arenas are still filling after the warm-up."""
 MIN_SAMPLES = 3
 """The number of samples that each of the two compared periods needs."""
 GROWTH, SLACK_BYTES = 0.1, 8 << 20

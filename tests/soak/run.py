@@ -19,7 +19,7 @@ from tests.soak.cluster import FAULTS, SoakCluster
 from tests.soak.connection import Connection, Indeterminate, Rejected
 from tests.soak.oracle import Key, Violation
 from tests.soak.records import DATABASES, KINDS, PASSWORD, SETUP, SHORT_TTL_MS, USER, Record
-from tests.soak.resources import Samples, trend
+from tests.soak.resources import MIN_JUDGED_S, Samples, trend
 from tests.soak.workload import Client, check_accounts, check_record
 from tests.support.backup_commands import run_command
 from tests.support.waiting import until
@@ -169,7 +169,9 @@ class Soak:
                 continue
             text = f"{name}: {found.early / 2**20:.1f} MiB early, {found.late / 2**20:.1f} MiB late"
             self.log(text)
-            if not found.flat:
+            if self.duration_s < MIN_JUDGED_S:
+                self.result.untested.append(name)
+            elif not found.flat:
                 self.result.problems.append(f"not flat: {text}")
 
     # -- the final checks
