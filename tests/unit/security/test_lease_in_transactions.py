@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.acl_cluster import AclCluster
+from tests.support.memory_cluster import encode
 
 
 def test_select_of_a_committed_transaction_succeeds_without_a_lease() -> None:
@@ -11,8 +12,7 @@ def test_select_of_a_committed_transaction_succeeds_without_a_lease() -> None:
     connection = cluster.login(2)
     for command in ("SELECT 1", "SET app:k 0", "SELECT 0", "MULTI", "SELECT 1", "INCR app:k"):
         assert cluster.ask(2, connection, *command.split())[:1] == b"+"
-    cluster.send(2, connection, ("EXEC",))
-    cluster.turn(2)
+    cluster.hosts[2].client_input.on_data(connection, encode(("EXEC",)))  # Without the turn that commits it.
     cluster.hosts[2].access.expire_lease()
     cluster.run(2000)
     assert cluster.received(2, connection) == b"*2\r\n+OK\r\n:1\r\n"
