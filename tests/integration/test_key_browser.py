@@ -12,6 +12,7 @@ from urllib.parse import urlencode
 import pytest
 import redis
 
+import comity
 from comity.chaos.cluster import Cluster
 from comity.ops.redis_connection import connect
 from comity.server.key_browser import queries
@@ -224,10 +225,12 @@ def test_invalid_parameters_are_rejected(cluster: Cluster, path: str, query: dic
     assert get(cluster, path, **query)[0] == 400
 
 
-def test_command_line_tools_identify_themselves_and_cause_no_errors(cluster: Cluster, client: Any) -> None:
+def test_own_clients_cause_no_errors_when_they_connect(cluster: Cluster, client: Any) -> None:
     client.config_resetstat()
     with connect(cluster.node(1).endpoint.redis_address) as tool:
         assert tool.client_info()["lib-name"] == "comity-tools"
+    with comity.Client.from_url(f"redis://{cluster.node(1).endpoint.redis_address}") as own:
+        own.get("k")
     assert client.info("errorstats") == {}
 
 

@@ -134,6 +134,14 @@ def handshake_options(library: str) -> dict[str, Any]:
     return options
 
 
+def without_automatic_maintenance_notifications(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a pool's connection keywords without redis-py's default of trying CLIENT MAINT_NOTIFICATIONS,
+    which a node would count as an error on every new connection.
+    """
+    automatic = getattr(given.get("maint_notifications_config"), "enabled", None) == "auto"
+    return {**given, "maint_notifications_config": None} if automatic else dict(given)
+
+
 def connect_without_client_info(connection: Any) -> None:
     """Run redis-py's handshake without CLIENT SETINFO. For use as `redis_connect_func`."""
     connection.driver_info = None

@@ -11,6 +11,7 @@ import redis
 from redis.client import NEVER_DECODE
 from redis.utils import str_if_bytes
 
+from comity.client import adapter
 from comity.client.call import Call
 from comity.client.commands import CommandArgs, CommandRouter, Request
 from comity.client.discovery import TopologyRefresher
@@ -69,7 +70,11 @@ class CommandExecutor:
         """The near cache (the client-side cache of replies), or None if it is disabled."""
 
         def make(**more: Any) -> Any:
-            return kind(members=members, level=options.level, **{**given, **more})
+            return kind(
+                members=members,
+                level=options.level,
+                **(adapter.without_automatic_maintenance_notifications(given) | more),
+            )
 
         self.pool = Pool(members, like.max_connections, make, waiter_class)
         self._near_pool = Pool(members, 1, partial(make, near=near, protocol=3), waiter_class)

@@ -128,6 +128,9 @@ class TraceSampler:
         """Mark the connection's span as failed. If it has none, start one if the client supplied a parent
         span or the rate limit allows it.
         """
+        span = connection.trace
+        if span is not None and connection.answered_commands > span.ends_at_answered_commands:
+            self._end_span(connection)  # It belongs to a command that was answered earlier in this turn.
         if connection.trace is None:
             parent, connection.trace_parent = connection.trace_parent, None
             if connection.number < 0 or connection.closed:

@@ -76,6 +76,14 @@ def test_failures_in_pipelines_and_transactions_are_counted_until_resetstat(clus
     assert "failures" not in status(cluster, ("CONFIG", "RESETSTAT"))
 
 
+def test_pipelined_failures_each_keep_their_own_span(cluster: Cluster) -> None:
+    cluster.call(1, ("CLIENT", "KILL", "a:1"), ("CLIENT", "MAINT_NOTIFICATIONS", "ON"), ("GET",))
+    assert [(span["name"], span["fields"]["error"]) for span in status(cluster)["requests"]] == [
+        ("GET", "ERR wrong number of arguments for '…' command"),
+        ("CLIENT", "ERR No such client"),
+    ]
+
+
 def test_only_the_latest_kinds_of_failure_are_kept(cluster: Cluster) -> None:
     names = [name.decode() for name, entry in TABLE.items() if entry.arity == 3][: MAX_KINDS // 2 + 5]
     names += [name.decode() for name, entry in TABLE.items() if entry.arity == 2][: MAX_KINDS // 2 + 5]

@@ -39,7 +39,7 @@ export function render({ cluster, clusterRates, redraw }) {
     element("h2", {}, "Current traffic"),
     table(
       [
-        ["Command", ([name]) => element("code", {}, name)],
+        ["Command", ([name]) => [element("code", {}, name), name === "client" && styledText("faint", " (ONCE, LIST, KILL)")]],
         ["ops/s", ([, { rate }]) => formatCount(rate), true],
         ["Median", ([, { buckets }]) => formatMilliseconds(percentile(buckets, edges, 0.5)), true],
         ["p99", ([, { buckets }]) => formatMilliseconds(percentile(buckets, edges, 0.99)), true],

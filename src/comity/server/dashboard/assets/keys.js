@@ -3,7 +3,7 @@
 // The URL holds the search, as in `#keys/db=0&match=user:*`, so links and the Back button work. The node sends keys and
 // values as escaped text, and this module puts them only into text nodes.
 
-import { element, formatBytes, formatCount, formatDuration, styledText, table } from "./page.js";
+import { element, formatBytes, formatCount, styledText, table } from "./page.js";
 
 /** For each data type, what its length counts and the columns of its value. */
 const TYPES = new Map([
@@ -83,7 +83,15 @@ function formatLength({ type, length }) {
   return `${formatCount(length)} ${length === 1 ? unit : plural}`;
 }
 
-const formatTtl = ({ ttl_ms: ms }) => (ms === null ? UNAVAILABLE : ms === -1 ? "none" : ms < 0 ? "expired" : formatDuration(ms / 1000));
+/** Writes a TTL with its two largest units, as in `1 h 56 min`. */
+function formatTtl({ ttl_ms: ms }) {
+  if (ms === null) return UNAVAILABLE;
+  if (ms < 0) return ms === -1 ? "none" : "expired";
+  const seconds = Math.ceil(ms / 1000);
+  const parts = [[seconds / 86400, "d"], [(seconds / 3600) % 24, "h"], [(seconds / 60) % 60, "min"], [seconds % 60, "s"]];
+  const first = parts.findIndex(([amount]) => amount >= 1);
+  return first < 0 ? "0 s" : parts.slice(first, first + 2).map(([amount, unit]) => `${formatCount(Math.floor(amount))} ${unit}`).join(" ");
+}
 
 const DETAILS = [
   ["Type", ({ type }) => type ?? UNAVAILABLE],
