@@ -23,6 +23,7 @@ VERSIONED = {
     Path("deploy/kubernetes/backup.yaml"): "/comity:",
     Path("deploy/kubernetes/tasks/admin.yaml"): "/comity:",
     Path("deploy/kubernetes/tasks/rebuild.yaml"): "/comity:",
+    Path("deploy/kubernetes/tasks/restore.yaml"): "/comity:",
 }
 """The files that contain the version, each with the text that precedes it."""
 

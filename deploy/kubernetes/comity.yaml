@@ -116,18 +116,17 @@ spec:
               member() { echo "$1=$2.comity-nodes:6479/$2.comity-nodes:6379"; }
               node=$((${POD##*-} + 1))
               members="$(member 1 comity-0),$(member 2 comity-1),$(member 3 comity-2)"
+              if [ -e "/join/$POD" ]; then
+                export COMITY_JOIN_TOKEN="$(cat "/join/$POD")"
+              fi
               if [ "$node" -le 3 ]; then
                 exec comity serve --node "$node" --members "$members"
               fi
-              export COMITY_JOIN_TOKEN="$JOIN_TOKEN"
               exec comity serve --node "$node" --joining --members "$members,$(member "$node" "$POD")"
           env:
             - name: POD
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            - name: JOIN_TOKEN  # Only a fourth or later pod needs it, at its first start.
-              valueFrom:
-                secretKeyRef: {name: comity-join, key: token, optional: true}
             - {name: COMITY_SECRETS, value: /secrets}
             - {name: COMITY_ENCRYPTION_KEY, value: "file:/secrets/encryption.key"}
           ports:
@@ -156,7 +155,10 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: secrets, mountPath: /secrets, readOnly: true}
+            - {name: join, mountPath: /join, readOnly: true}
       volumes:
+        - name: join  # The join token of a pod that is being added, under the pod's name.
+          secret: {secretName: comity-join, optional: true, defaultMode: 288}
         - name: all-secrets
           secret: {secretName: comity-nodes, defaultMode: 288}  # 0440
         - name: secrets

@@ -82,6 +82,17 @@ class Deployment:
             pod.publish_name()
         self.wait_until_all_are_ready()
 
+    def add(self, ordinal: int) -> None:
+        """Add a pod as a new member, with the steps of the manual."""
+        node, host = str(ordinal + 1), f"comity-{ordinal}.comity-nodes"
+        added = self.admin.exec("comity", "member", "add", node, f"{host}:6479", f"{host}:6379")
+        token = re.findall(r"--join-token (\S+)", added)[0]
+        self.kubernetes.secrets["comity-join"] = {f"comity-{ordinal}": token.encode()}
+        self.create(ordinal).publish_name()
+        self.admin.exec("comity", "member", "promote", node, "--wait", "10m")
+        del self.kubernetes.secrets["comity-join"]
+        self.wait_until_all_are_ready()
+
     def endpoints(self) -> list[Pod]:
         running = [pod for pod in self.pods.values() if pod.process.poll() is None]
         return [pod for pod in running if pod.passes("readinessProbe")]
@@ -198,16 +209,9 @@ def test_fourth_pod_joins_with_its_token_and_is_removed(engine: Engine) -> None:
     deployment.start()
     kubernetes, admin = deployment.kubernetes, deployment.admin
     kubernetes.apply_secrets("--namespace", "shop", "--node", "4")
-    added = admin.exec(
-        "comity", "member", "add", "4", "comity-3.comity-nodes:6479", "comity-3.comity-nodes:6379"
-    )
-    kubernetes.secrets["comity-join"] = {"token": re.findall(r"--join-token (\S+)", added)[0].encode()}
-    deployment.create(3).publish_name()
-    deployment.wait_until_all_are_ready()
-    admin.exec("comity", "member", "promote", "4")
+    deployment.add(3)
     assert deployment.call("SET order paid") == ["True"]
 
-    del kubernetes.secrets["comity-join"]
     deployment.pods[3].delete()
     deployment.create(3).publish_name()
     deployment.wait_until_all_are_ready()
@@ -215,6 +219,34 @@ def test_fourth_pod_joins_with_its_token_and_is_removed(engine: Engine) -> None:
     admin.exec("comity", "member", "remove", "4")
     wait_for("the removed pod gets no clients", lambda: not deployment.pods[3].passes("readinessProbe"))
     assert deployment.call("GET order") == ["paid"]
+
+
+def test_cluster_is_restored_from_its_backup_after_losing_all_volumes(engine: Engine) -> None:
+    deployment = Deployment(engine)
+    deployment.start()
+    kubernetes, pods = deployment.kubernetes, deployment.pods
+    assert deployment.call("SET order paid") == ["True"]
+    backup = kubernetes.create_pod("Deployment", "comity-backup")
+    wait_for("the backup is ready", lambda: backup.passes("readinessProbe"))
+    backup.delete()
+    for ordinal in range(3):
+        pods[ordinal].crash()
+        shutil.rmtree(pods.pop(ordinal).volumes["data"])
+        shutil.rmtree(kubernetes.authority / f"node-{ordinal + 1}")
+
+    kubernetes.apply_secrets("--namespace", "shop")
+    assert kubernetes.create_pod("Pod", "comity-restore").process.wait(TIMEOUT_S) == 0
+    deployment.create(0).publish_name()
+    deployment.wait_until_all_are_ready()
+    deployment.add(1)
+    deployment.add(2)
+    pods[0].delete()
+    assert deployment.call("GET order", "SET order sent") == ["paid", "True"]
+
+    pods[1].delete()
+    for ordinal in (0, 1):
+        deployment.create(ordinal).publish_name()
+    deployment.wait_until_all_are_ready()
 
 
 def test_compose_services_become_healthy_and_rebuild_a_lost_volume(engine: Engine) -> None:

@@ -72,10 +72,14 @@ class Pod:
             return self.engine.volume(claim["claimName"], (0, group), 0o2775)
         path = self.engine.volume(f"{self.sandbox.namespace}-{volume['name']}", (0, group), 0o2775)
         if secret := volume.get("secret"):
-            for key, data in self.cluster.secrets[secret["secretName"]].items():
+            name, secrets = secret["secretName"], self.cluster.secrets
+            for key, data in (secrets.get(name, {}) if secret.get("optional") else secrets[name]).items():
                 (path / key).write_bytes(data)
                 os.chown(path / key, 0, group)
                 (path / key).chmod(secret["defaultMode"])
+        elif config_map := volume.get("configMap"):
+            for key, text in self.cluster.objects["ConfigMap", config_map["name"]]["data"].items():
+                (path / key).write_text(text)
         return path
 
     def _container(self, spec: dict[str, Any]) -> Container:
@@ -88,10 +92,8 @@ class Pod:
                     environment[variable["name"]] = self.name
                 case _:
                     source = variable["valueFrom"]["secretKeyRef"]
-                    if source["name"] in self.cluster.secrets or not source.get("optional"):
-                        environment[variable["name"]] = self.cluster.secrets[source["name"]][
-                            source["key"]
-                        ].decode()
+                    secret = self.cluster.secrets[source["name"]]
+                    environment[variable["name"]] = secret[source["key"]].decode()
         mounts = {
             each["mountPath"]: (self.volumes[each["name"]], each.get("readOnly", False))
             for each in spec["volumeMounts"]

@@ -1,0 +1,63 @@
+# Restores the backup into a new volume for comity-0, which becomes the first node of a new cluster.
+# Stop the old cluster first: see docs/operating/kubernetes.md.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: data-comity-0  # The StatefulSet adopts the claim by this name. Keep its spec equal to the template's.
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests: {storage: 10Gi}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: comity-restore
+data:
+  comity.toml: |
+    members = "1=comity-0.comity-nodes:6479/comity-0.comity-nodes:6379,2=comity-1.comity-nodes:6479/comity-1.comity-nodes:6379,3=comity-2.comity-nodes:6479/comity-2.comity-nodes:6379"
+    secrets = "/secrets"
+    encryption_key = "env:DATA_KEY"
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  name: comity-restore
+spec:
+  restartPolicy: Never
+  enableServiceLinks: false
+  automountServiceAccountToken: false
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    fsGroup: 10001
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  containers:
+    - name: restore
+      image: localhost/comity:0.1.0
+      # Add --at for an earlier recovery point than the latest.
+      args: [restore, "file:///backup/archive", --encryption-key, "env:BACKUP_KEY", --config, /config/comity.toml]
+      env:
+        - name: BACKUP_KEY
+          valueFrom:
+            secretKeyRef: {name: comity-backup, key: backup.key}
+        - name: DATA_KEY
+          valueFrom:
+            secretKeyRef: {name: comity-nodes, key: encryption.key}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      volumeMounts:
+        - {name: data, mountPath: /data}
+        - {name: backup, mountPath: /backup, readOnly: true}
+        - {name: config, mountPath: /config, readOnly: true}
+  volumes:
+    - name: data
+      persistentVolumeClaim: {claimName: data-comity-0}
+    - name: backup
+      persistentVolumeClaim: {claimName: comity-backup}
+    - name: config
+      configMap: {name: comity-restore}
