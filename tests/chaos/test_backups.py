@@ -28,7 +28,8 @@ from tests.support.waiting import until
 import comity
 from comity.backup.archive import Archive
 from comity.backup.errors import format_time
-from comity.backup.format import WHOLE
+from comity.backup.format import WHOLE, Pack, PackName
+from comity.backup.housekeeping import Housekeeper
 from comity.backup.targets import target_at
 from comity.chaos.cluster import Cluster
 
@@ -77,6 +78,18 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     yield server
     target_at(TARGET_URL).delete(list(target_at(TARGET_URL).sizes()))
     server.set_fault("gone")
+
+
+def test_compaction_in_s3_keeps_every_segment_for_a_reader_that_listed_earlier(server: Server) -> None:
+    writer, reader = Archive(target_at(TARGET_URL)), Archive(target_at(TARGET_URL))
+    packs = {PackName("a", number, 1, number, WHOLE): Pack(number, [], None) for number in (1, 2, 3)}
+    for name, pack in packs.items():
+        writer.target.put(str(name), writer.encode(str(name), pack))
+    listing = reader.list_packs()
+    Housekeeper(writer, "b", 1, pytest.fail).compact()
+    assert len(writer.target.sizes()) == 1
+    assert {name: reader.read_pack(name) for name in listing} == packs
+    assert reader.list_packs() == listing
 
 
 @dataclass

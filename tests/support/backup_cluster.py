@@ -39,6 +39,10 @@ class MemoryTarget:
     def get(self, name: str) -> bytes | None:
         return self.objects.get(name)
 
+    def get_start(self, name: str, size: int) -> bytes | None:
+        data = self.objects.get(name)
+        return None if data is None else data[:size]
+
     def sizes(self) -> dict[str, int]:
         return {name: len(data) for name, data in self.objects.items()}
 
@@ -65,7 +69,7 @@ class BackupHarness:
 
     last_error = ""
 
-    def __init__(self, cluster: Cluster, key: bytes = b"") -> None:
+    def __init__(self, cluster: Cluster, key: bytes = b"", packer: type[Packer] = Packer) -> None:
         self.cluster = cluster
         self.between: Callable[[], None] = lambda: None
         self.unreached: set[int] = set()
@@ -77,7 +81,7 @@ class BackupHarness:
         self.archive.claim_for_cluster("cluster")
         self.do("CONFIG", "SET", SESSION_ID_SETTING, "run")
         cluster.run(100)
-        self.taker = BackupCapture(self, list(map(str, cluster.hosts)), Packer("run", self._write), Progress)
+        self.taker = BackupCapture(self, list(map(str, cluster.hosts)), packer("run", self._write), Progress)
 
     def _write(self, name: PackName, pack: Pack) -> None:
         self.shelf.put(str(name), self.archive.encode(str(name), pack))

@@ -4,6 +4,7 @@
                       data directories -> salvage -^       `-> restore_online: a keyspace in a live cluster
 
 `service` is the backup process. `format` defines the segments ("packs") that it writes, and `targets` the
-places that store them. The node's side of the protocol is in `comity.node.commands.backup`.
+places that store them. `idle` skips the recovery points of an idle cluster, and `housekeeping` compacts and
+expires segments. The node's side of the protocol is in `comity.node.commands.backup`.
 `comity.ops.export` uses a single recovery point to write an RDB file.
 """

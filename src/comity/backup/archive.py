@@ -3,15 +3,20 @@
 A backup consists of its segments ("packs") and one label object, which holds the cluster's ID. An object
 consists of a header line, a body, and a 128-bit XXH3 checksum of its name, header and body. The body is
 zstd-compressed msgpack. With a key, it is encrypted with AES-GCM and bound to the object's name.
+
+A bundle is an index, encoded like an object, followed by the objects of several segments. Readers ask for
+segments, and need not know whether compaction has moved one into a bundle.
 """
 
 from __future__ import annotations
 
 import secrets
 import sys
+import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from hashlib import blake2b
 from itertools import pairwise
 from typing import TypeVar
@@ -19,8 +24,17 @@ from typing import TypeVar
 import msgspec
 from xxhash import xxh3_128
 
-from comity.backup.errors import BackupError, DamageError, format_time
-from comity.backup.format import DATA, WHOLE, Pack, PackName, parse_pack_name
+from comity.backup.errors import BackupError, DamageError, TargetError, format_time
+from comity.backup.format import (
+    DATA,
+    WHOLE,
+    BundleIndex,
+    BundleName,
+    Pack,
+    PackName,
+    parse_bundle_name,
+    parse_pack_name,
+)
 from comity.backup.targets import Target
 from comity.formats.versions import SUPPORTED
 from comity.security.ciphers import KEY_BYTES, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
@@ -34,6 +48,10 @@ LABEL_OBJECT_NAME = "label"
 """The name of the object that holds the ID of the backed-up cluster."""
 PLAIN, ENCRYPTED = b"comity back-up 1 plain", b"comity back-up 1 sealed"
 """The header lines of an unencrypted and of an encrypted object."""
+PLAIN_LABEL, ENCRYPTED_LABEL = b"comity back-up 2 plain", b"comity back-up 2 sealed"
+"""The header lines of the label of a backup that may have bundles and idle periods. A release that knows
+neither would overlook those objects and restore older data, so it must fail on the label.
+"""
 CHECKSUM_BYTES = 16
 MAX_BODY_BYTES = 1 << 30
 """The size limit of a decompressed object. It is far above the usual size of a backup segment, because a
@@ -41,6 +59,8 @@ segment may end with the largest log entry or value that a node accepts.
 """
 PREFETCH_PACKS = 8
 """The number of backup segments that are fetched in parallel."""
+CACHED_BUNDLES = 2
+"""The number of bundles that a reader keeps in memory. Prefetching reaches into the next one."""
 RECOVERY_POINT_GAP_MS = 5000
 """Recovery points that are at least this far apart are reported as having a gap between them."""
 
@@ -74,25 +94,33 @@ class Archive:
         self._cipher = (
             Cipher({1: own[:KEY_BYTES]}, own, secrets.token_bytes(NONCE_PREFIX_BYTES)) if key else None
         )
+        self.damaged_bundles: dict[BundleName, str] = {}
+        """The error of each bundle whose segments the last listing left out, because of a damaged index."""
+        self._bundles: list[BundleName] = []
+        """The bundles that were last seen in the target."""
+        self._cached_bundles: dict[BundleName, dict[PackName, bytes]] = {}
+        self._bundle_lock = threading.Lock()
 
     def encode(self, name: str, value: object) -> bytes:
         """Serialize, compress, encrypt and checksum `value` as the object `name`."""
+        plain, encrypted = (PLAIN_LABEL, ENCRYPTED_LABEL) if name == LABEL_OBJECT_NAME else (PLAIN, ENCRYPTED)
         body = zstd.compress(msgspec.msgpack.encode(value), 1)
         data = b"\n".join(
-            (ENCRYPTED, self._cipher.encrypt(body, name.encode())) if self._cipher else (PLAIN, body)
+            (encrypted, self._cipher.encrypt(body, name.encode())) if self._cipher else (plain, body)
         )
         return data + _checksum(name, data)
 
-    def _read(self, name: str, kind: type[T]) -> T | None:
-        """Fetch, verify, decrypt and decode the object `name` as type `kind`. Return None if it does not
-        exist.
-        """
-        data, place = self.target.get(name), f"{self.url}/{name}"
-        if data is None:
-            return None
+    def _read_label(self) -> str | None:
+        """Return the ID of the backed-up cluster, or None if the target has no label."""
+        data, place = self.target.get(LABEL_OBJECT_NAME), f"{self.url}/{LABEL_OBJECT_NAME}"
+        return None if data is None else self._decode(LABEL_OBJECT_NAME, data, str, place)
+
+    def _decode(self, name: str, data: bytes, kind: type[T], place: str) -> T:
+        """Verify, decrypt and decode the object `name`, which errors call `place`."""
         if not is_intact(name, data):
             raise DamageError(f"{place} is corrupt: checksum mismatch")
         form, _, body = data[:-CHECKSUM_BYTES].partition(b"\n")
+        form = {PLAIN_LABEL: PLAIN, ENCRYPTED_LABEL: ENCRYPTED}.get(form, form)
         if form != (ENCRYPTED if self._cipher else PLAIN):
             reasons = {
                 ENCRYPTED: "is encrypted; pass its key with --encryption-key",
@@ -111,29 +139,136 @@ class Archive:
 
     def claim_for_cluster(self, cluster: str) -> None:
         """Label the target as this cluster's backup. Fails if it belongs to another cluster."""
-        if self._read(LABEL_OBJECT_NAME, str) not in (None, cluster):
+        if self._read_label() not in (None, cluster):
             raise BackupError(
                 f"{self.url} holds the backup of another cluster (a restored cluster counts as a new "
                 "one); choose a different target"
             )
         self.target.put(LABEL_OBJECT_NAME, self.encode(LABEL_OBJECT_NAME, cluster))
 
+    def list_objects(self) -> tuple[dict[PackName, int], list[BundleName]]:
+        """Return the sizes of the segments that are objects of their own, and the bundles. Raise
+        `BackupError` if the target holds no backup, or one that this process cannot read.
+        """
+        label, sizes = self._read_label(), self.target.sizes()
+        loose = {name: size for text, size in sizes.items() if (name := parse_pack_name(text))}
+        bundles = sorted(filter(None, map(parse_bundle_name, sizes)))
+        if label is None and not loose and not bundles:
+            raise BackupError(f"no backup found at {self.url}; start one with `comity backup start`")
+        return loose, bundles
+
+    def _list_bundles(self) -> list[BundleName]:
+        self._bundles = sorted(filter(None, map(parse_bundle_name, self.target.sizes())))
+        return self._bundles
+
     def list_packs(self) -> dict[PackName, int]:
         """Return the size in bytes of each backup segment (pack) by name, ordered by backup run and segment
         number. Raise `BackupError` if the target holds no backup.
         """
-        label = self._read(LABEL_OBJECT_NAME, str)
-        found = {name: size for text, size in self.target.sizes().items() if (name := parse_pack_name(text))}
-        if label is None and not found:
-            raise BackupError(f"no backup found at {self.url}; start one with `comity backup start`")
+        found, _ = self.list_objects()
+        # A listing is not atomic: during compaction, it can miss both a segment and its new bundle. That
+        # bundle exists by the time that the listing ends, so a second listing has it.
+        bundles, self.damaged_bundles = self._list_bundles(), {}
+        with ThreadPoolExecutor(PREFETCH_PACKS) as pool:
+            for bundle, index in [(each, pool.submit(self.read_index, each)) for each in bundles]:
+                try:
+                    found |= index.result()
+                except DamageError as error:
+                    self.damaged_bundles[bundle] = str(error)
+        if self.damaged_bundles:  # A bundle that has expired in the meantime is not damaged.
+            present = set(self._list_bundles())
+            self.damaged_bundles = {
+                each: why for each, why in self.damaged_bundles.items() if each in present
+            }
+        if not found:
+            self._raise_if_damaged(self.damaged_bundles)
         return dict(sorted(found.items()))
+
+    def _raise_if_damaged(self, bundles: Iterable[BundleName]) -> None:
+        for bundle in bundles:
+            if bundle in self.damaged_bundles:
+                raise DamageError(self.damaged_bundles[bundle])
+
+    def write_bundle(self, segments: Mapping[PackName, bytes]) -> BundleName:
+        """Store the objects of consecutive segments as one bundle, and return its name."""
+        first, last = min(segments), max(segments)
+        bundle = BundleName(first.run, first.number, last.number, 0)
+        index = self.encode(
+            bundle.stem, BundleIndex([(str(name), len(data)) for name, data in segments.items()])
+        )
+        bundle = bundle._replace(index_bytes=len(index))
+        self.target.put(str(bundle), b"".join((index, *segments.values())))
+        return bundle
+
+    def read_index(self, bundle: BundleName) -> dict[PackName, int]:
+        """Return the size of each segment in a bundle, without fetching the segments."""
+        try:
+            start = self.target.get_start(str(bundle), bundle.index_bytes)
+        except TargetError:  # S3 rejects every range of an object that was truncated to nothing.
+            start = self.target.get(str(bundle))
+        return self._decode_index(bundle, start)
+
+    def _decode_index(self, bundle: BundleName, data: bytes | None) -> dict[PackName, int]:
+        place = f"{self.url}/{bundle}"
+        if data is None:
+            raise DamageError(f"{place} is missing")
+        try:
+            index = self._decode(bundle.stem, data[: bundle.index_bytes], BundleIndex, place)
+        except BackupError as error:  # Whatever is wrong with one index, the other bundles stay readable.
+            raise DamageError(str(error)) from None
+        found = {name: size for text, size in index.segments if (name := parse_pack_name(text))}
+        if not found or len(found) != len(index.segments):
+            raise DamageError(f"{place} cannot be read: its index is invalid")
+        return found
+
+    def read_bundle(self, bundle: BundleName) -> dict[PackName, bytes]:
+        """Fetch a bundle, and return the objects of its segments without checking them."""
+        data = self.target.get(str(bundle))
+        index, found, offset = self._decode_index(bundle, data), {}, bundle.index_bytes
+        assert data is not None
+        for name, size in index.items():
+            found[name] = data[offset : offset + size]
+            offset += size
+        return found
+
+    def _bundled_copy(self, name: PackName) -> tuple[bytes, str] | None:
+        """Return a segment's object from a known bundle, preferably an intact one, and its place."""
+        found = None
+        with self._bundle_lock:
+            cache = self._cached_bundles
+            for bundle in [each for each in self._bundles if each.first <= name.number <= each.last]:
+                if bundle.run != name.run:
+                    continue
+                if bundle not in cache:
+                    with suppress(DamageError):
+                        cache[bundle] = self.read_bundle(bundle)
+                    if len(cache) > CACHED_BUNDLES:
+                        del cache[next(iter(cache))]
+                if (data := cache.get(bundle, {}).get(name)) is not None:
+                    found = data, f"{self.url}/{bundle}: segment {name}"
+                    if is_intact(str(name), data):
+                        break
+                    del cache[bundle]  # Compaction or an operator may repair it.
+        return found
+
+    def _fetch_pack(self, name: PackName) -> tuple[bytes, str]:
+        """Return a segment's object from wherever it is now, and that place."""
+        place, bundled = f"{self.url}/{name}", self._bundled_copy(name)
+        if bundled is not None and is_intact(str(name), bundled[0]):
+            return bundled
+        if (data := self.target.get(str(name))) is not None:
+            return data, place
+        # Compaction deletes a segment only after it has stored the bundle.
+        self._list_bundles()
+        if (bundled := self._bundled_copy(name)) is None:
+            raise DamageError(f"{place} is missing")
+        return bundled
 
     def read_pack(self, name: PackName) -> Pack:
         """Fetch and decode one backup segment (pack). Fail if it is missing or has an unsupported format."""
-        pack = self._read(str(name), Pack)
-        if pack is None:
-            raise DamageError(f"{self.url}/{name} is missing")
-        if rejection := SUPPORTED.unsupported_reason(pack.format, f"{self.url}/{name}"):
+        data, place = self._fetch_pack(name)
+        pack = self._decode(str(name), data, Pack, place)
+        if rejection := SUPPORTED.unsupported_reason(pack.format, place):
             raise BackupError(rejection)
         return pack
 
@@ -152,11 +287,24 @@ class Archive:
 
         `advance` is called with the number of segments read and the total.
         """
+        self._raise_if_damaged(self.damaged_bundles)
         for before, name in pairwise(names):
             if before.run == name.run and before.number + 1 != name.number:
                 raise DamageError(f"{self.url}/{name.run}-{before.number + 1:010d}-* is missing")
-        for done, _ in enumerate(self.read_packs(names), 1):
-            advance(done, len(names))
+        left = deque(names)
+        while left:
+            try:
+                for _ in self.read_packs(list(left)):
+                    left.popleft()
+                    advance(len(names) - len(left), len(names))
+            except DamageError:
+                # Retention may have deleted the oldest segments of a run since they were listed.
+                oldest = {name.run: name.number for name in reversed(self.list_packs())}
+                self._raise_if_damaged(self.damaged_bundles)
+                kept = deque(name for name in left if name.number >= oldest.get(name.run, name.number + 1))
+                if kept and kept[0] == left[0]:
+                    raise
+                left = kept
 
     def packs_needed(self, names: Iterable[PackName], moment: PackName, first: int) -> list[PackName]:
         """Return the names of the backup segments from number `first` through `moment`, the segment that
@@ -165,6 +313,9 @@ class Archive:
         known = {name.number: name for name in names if name.run == moment.run}
         for number in range(first, moment.number):
             if number not in known:
+                self._raise_if_damaged(
+                    each for each in self.damaged_bundles if each.run == moment.run and number in each.numbers
+                )
                 old = " or past the retention period" if number < min(known) else ""
                 raise DamageError(
                     f"{self.url}/{moment.run}-{number:010d}-* is missing{old}, and recovery point "
@@ -172,6 +323,21 @@ class Archive:
                     "available recovery points"
                 )
         return [*(known[number] for number in range(first, moment.number)), moment]
+
+    def current_until_ms(self, names: Iterable[PackName], point: PackName) -> int:
+        """Return the latest time at which the backup shows that the data was still that of a recovery point.
+        `names` are the sorted names of the backup's segments.
+        """
+        later = (name for name in names if name.run == point.run and name.number > point.number)
+        for number, name in enumerate(later, point.number + 1):
+            if name.number != number or (name.kind != DATA and not name.idle_until_ms):
+                break
+            if name.kind != DATA:
+                with suppress(BackupError):
+                    self.read_pack(name)  # Only reading the segment authenticates its name.
+                    return name.idle_until_ms
+                break
+        return point.at_ms
 
 
 def newest_recovery_point(names: Iterable[PackName], at_ms: int, *kinds: str) -> PackName | None:
@@ -187,12 +353,16 @@ def restorable_spans(names: Iterable[PackName]) -> list[tuple[int, int]]:
     sorted names of the backup's segments, whose contents are not read.
     """
     found: list[tuple[int, int]] = []
-    last, unbroken = ("", 0), 0
+    last, unbroken, follows_restorable = ("", 0), 0, False
     for name in names:
         if last != (name.run, name.number - 1):
-            unbroken = name.number
+            unbroken, follows_restorable = name.number, False
         last = name.run, name.number
-        if name.kind == WHOLE and name.first >= unbroken:
+        if name.kind == DATA:
+            continue
+        if follows_restorable and name.idle_until_ms > found[-1][1]:
+            found[-1] = found[-1][0], name.idle_until_ms
+        if follows_restorable := name.kind == WHOLE and name.first >= unbroken:
             near = found and 0 <= name.at_ms - found[-1][1] < RECOVERY_POINT_GAP_MS
             found.append((found.pop()[0] if near else name.at_ms, name.at_ms))
     return found

@@ -2,6 +2,8 @@
 
 Packs are numbered within their run, which is one execution of the backup process. A pack may end with a
 recovery point. Restoring that point needs the packs from number `PackName.first` up to this one.
+
+A pack is first stored as an object of its own. Compaction later moves consecutive packs into a bundle.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ PACK_BYTES = 16 << 20
 """The default size of a backup segment's records at which the segment is full."""
 WHOLE, PARTIAL, DATA = "whole", "partial", "data"
 """The kinds of backup segment: with a complete recovery point, with a partial one, and with none."""
-_PACK_NAME = re.compile(r"(\w{1,40})-(\d{10})-(\d{1,10})-(\d{1,14})\.(whole|partial|data)")
+_PACK_NAME = re.compile(
+    r"(\w{1,40})-(\d{10})-(\d{1,10})-(\d{1,14})(?:-([1-9]\d{0,13}))?\.(whole|partial|data)"
+)
+_BUNDLE_NAME = re.compile(r"(\w{1,40})-(\d{10})-(\d{10})-([1-9]\d{0,7})\.bundle")
 
 
 class PackName(NamedTuple):
@@ -39,15 +44,56 @@ class PackName(NamedTuple):
     first: int
     at_ms: int
     kind: str
+    idle_until_ms: int = 0
+    """If not 0, the data was still that of the run's previous recovery point at this time."""
 
     def __str__(self) -> str:
-        return f"{self.run}-{self.number:010d}-{self.first}-{self.at_ms}.{self.kind}"
+        idle = f"-{self.idle_until_ms}" if self.idle_until_ms else ""
+        return f"{self.run}-{self.number:010d}-{self.first}-{self.at_ms}{idle}.{self.kind}"
 
 
 def parse_pack_name(text: str) -> PackName | None:
     """Parse an object name, or return None if it is not the name of a backup segment (pack)."""
     found = _PACK_NAME.fullmatch(text)
-    return PackName(found[1], int(found[2]), int(found[3]), int(found[4]), found[5]) if found else None
+    if found is None:
+        return None
+    return PackName(found[1], int(found[2]), int(found[3]), int(found[4]), found[6], int(found[5] or 0))
+
+
+class BundleName(NamedTuple):
+    """The parsed name of a bundle: an index of `index_bytes` bytes, followed by the unchanged objects of the
+    segments `first` through `last` of a run.
+    """
+
+    run: str
+    first: int
+    last: int
+    index_bytes: int
+
+    @property
+    def numbers(self) -> range:
+        """The numbers of the bundle's segments."""
+        return range(self.first, self.last + 1)
+
+    @property
+    def stem(self) -> str:
+        """The name to which the index is bound. It cannot include the size of the index itself."""
+        return f"{self.run}-{self.first:010d}-{self.last:010d}"
+
+    def __str__(self) -> str:
+        return f"{self.stem}-{self.index_bytes}.bundle"
+
+
+def parse_bundle_name(text: str) -> BundleName | None:
+    """Parse an object name, or return None if it is not the name of a bundle."""
+    found = _BUNDLE_NAME.fullmatch(text)
+    return BundleName(found[1], int(found[2]), int(found[3]), int(found[4])) if found else None
+
+
+class BundleIndex(msgspec.Struct, frozen=True, array_like=True):
+    """The object name and the size in bytes of each segment in a bundle, in order."""
+
+    segments: list[tuple[str, int]]
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
@@ -172,10 +218,12 @@ class Packer:
             self._finish_pack(PackName(self.run, self._pack_number, 0, 0, DATA), None)
         return self._pack_number
 
-    def end_with_recovery_point(self, moment: RestorePoint, first: int) -> None:
+    def end_with_recovery_point(self, moment: RestorePoint, first: int, idle_until_ms: int = 0) -> None:
         """Finish the current pack with a recovery point. `first` is the oldest pack that is still needed."""
         kind = WHOLE if all(share.exact for share in moment.groups.values()) else PARTIAL
-        self._finish_pack(PackName(self.run, self._pack_number, first, moment.at_ms, kind), moment)
+        self._finish_pack(
+            PackName(self.run, self._pack_number, first, moment.at_ms, kind, idle_until_ms), moment
+        )
 
     def _finish_pack(self, name: PackName, moment: RestorePoint | None) -> None:
         self._write(name, Pack(SUPPORTED.newest, self.pieces, moment))

@@ -1,4 +1,4 @@
-"""The backup process: one recovery point per second, with upload, retention and verification on threads."""
+"""The backup process: a recovery point per second, with upload, housekeeping and verification on threads."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ import time
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-from comity.backup.archive import expired_packs
 from comity.backup.capture import COMMIT_POLL_PAUSE_S, BackupCapture
 from comity.backup.errors import BackupError
-from comity.backup.format import PACK_BYTES, Packer
+from comity.backup.format import PACK_BYTES
+from comity.backup.housekeeping import Housekeeper
+from comity.backup.idle import IdleAwarePacker
 from comity.backup.node_client import Nodes
 from comity.backup.spool import Spool
 from comity.node.runtime.backup_messages import Progress
@@ -45,6 +46,26 @@ class Plan(NamedTuple):
     rate: int
 
 
+class SnapshotSchedule:
+    """Decides when to take new snapshots. Times are monotonic seconds."""
+
+    def __init__(self, plan: Plan, now_s: float) -> None:
+        self.plan = plan
+        self.urgent = False
+        """Whether snapshots are due at once, even if the cluster is idle."""
+        self._last_s = now_s
+
+    def take_if_due(self, now_s: float, *, changed: bool) -> bool:
+        """Return True if snapshots should begin now. Unchanged data gets them once per retention period, so
+        that the segments of the idle time can expire.
+        """
+        interval_s = self.plan.snapshot_s if changed else max(self.plan.snapshot_s, self.plan.keep_s)
+        if not self.urgent and now_s < self._last_s + interval_s:
+            return False
+        self.urgent, self._last_s = False, now_s
+        return True
+
+
 class Service:
     """The main loop of a backup. `verify` restores the newest recovery point and returns an error or ""."""
 
@@ -59,9 +80,12 @@ class Service:
         report: Callable[[str], None],
     ) -> None:
         self.nodes, self.spool, self.plan, self.verify, self.report = nodes, spool, plan, verify, report
-        self.capture = BackupCapture(nodes, seeds, Packer(run, spool.add), self.progress)
+        self.packer = IdleAwarePacker(run, spool.add)
+        self.capture = BackupCapture(nodes, seeds, self.packer, self.progress)
         self.stopping = False
-        self._next_snapshot_s = time.monotonic() + plan.snapshot_s
+        self._snapshots = SnapshotSchedule(plan, time.monotonic())
+        self._current: tuple[int, int] = (0, 0)
+        """The time of the newest uploaded complete recovery point, and until when it was current."""
         self._throttled_until_s = 0.0
         self._verified_ms = 0
         """The Unix time of the last successful test restore, or 0."""
@@ -71,11 +95,12 @@ class Service:
         """Return the backup's current status."""
         spool, taker = self.spool, self.capture
         full = f"the spool {spool.path} is full, so the backup is paused; " if spool.full else ""
+        newest_ms = self._newest_ms()
         return Progress(
             target=spool.archive.url[:MAX_TEXT_LENGTH],
             process=f"{os.getpid()} on {socket.gethostname()}",
-            newest_ms=spool.newest_ms,
-            age_ms=max(0, self.nodes.wall_ms() - spool.newest_ms),
+            newest_ms=newest_ms,
+            age_ms=max(0, self.nodes.wall_ms() - newest_ms),
             waiting_bytes=spool.pending_bytes,
             trouble=(full + (spool.last_error or taker.last_error))[:MAX_TEXT_LENGTH],
             warning=taker.warning[:MAX_TEXT_LENGTH],
@@ -83,12 +108,21 @@ class Service:
             refuted=self._verify_error[:MAX_TEXT_LENGTH],
         )
 
+    def _newest_ms(self) -> int:
+        """Return the latest time whose data is in the target. It advances while the cluster is idle."""
+        uploaded_ms = self.spool.newest_ms
+        until_ms = self.packer.current_until_ms(uploaded_ms)
+        # The packer forgets an idle period when it stores the next point, which may then wait for its upload.
+        if self._current[0] != uploaded_ms or until_ms > self._current[1]:
+            self._current = uploaded_ms, until_ms
+        return self._current[1]
+
     def run(self, each_time: Callable[[Progress], None]) -> None:
         """Capture recovery points until `stopping` is set or the cluster cancels this backup run, and pass
         the status to `each_time` after every attempt. Raises `BackupError`.
         """
         spool, taker = self.spool, self.capture
-        for work in (spool.upload_until_closed, self._expire_packs, self._verify):
+        for work in (spool.upload_until_closed, self._keep_house, self._verify):
             threading.Thread(target=work, daemon=True).start()
         wanted_s = time.monotonic()
         try:
@@ -104,6 +138,7 @@ class Service:
                 each_time(self.progress())
             if self.stopping and not spool.full:
                 taker.capture()
+            self.packer.close()
             until_s = time.monotonic() + FINAL_UPLOAD_TIMEOUT_S
             while spool.pending_bytes and time.monotonic() < until_s:
                 time.sleep(COMMIT_POLL_PAUSE_S)
@@ -116,8 +151,7 @@ class Service:
 
     def _fetch_snapshots(self, until_s: float) -> None:
         """Fetch snapshots until `until_s`, limited by the plan's rate and by the upload backlog."""
-        if time.monotonic() >= self._next_snapshot_s:
-            self._next_snapshot_s = time.monotonic() + self.plan.snapshot_s
+        if self._snapshots.take_if_due(time.monotonic(), changed=self.packer.needs_snapshot):
             self.capture.request_snapshots()
         while max(time.monotonic(), self._throttled_until_s) < until_s:
             self.nodes.sleep(self._throttled_until_s - time.monotonic())
@@ -131,18 +165,12 @@ class Service:
             self._throttled_until_s = began_s + (size / self.plan.rate or COMMIT_POLL_PAUSE_S)
         self.nodes.sleep(until_s - time.monotonic())
 
-    def _expire_packs(self) -> None:
-        """Periodically delete the backup segments that the retention period no longer needs."""
-        archive = self.spool.archive
+    def _keep_house(self) -> None:
+        """Periodically delete expired segments and compact the others."""
+        housekeeper = Housekeeper(self.spool.archive, self.packer.run, self.plan.keep_s, self.report)
         while True:
-            time.sleep(min(HOUR_S, self.plan.keep_s / 2))
-            horizon_ms = self.nodes.wall_ms() - 1000 * self.plan.keep_s
-            try:
-                if old := expired_packs(list(archive.list_packs()), horizon_ms, self.capture.packer.run):
-                    archive.target.delete([str(name) for name in old])
-                    self.report(f"removed {len(old):,} expired segments")
-            except BackupError as error:
-                self.report(f"could not remove expired segments: {error}")
+            time.sleep(housekeeper.interval_s)
+            housekeeper.run_once(self.nodes.wall_ms())
 
     def _verify(self) -> None:
         """Periodically run a test restore. After a failure, request new snapshots."""
@@ -153,6 +181,6 @@ class Service:
             self._verify_error = self.verify()
             self.report(self._verify_error or "verified")
             if self._verify_error:
-                self._next_snapshot_s = 0.0
+                self._snapshots.urgent = True
             else:
                 self._verified_ms = self.nodes.wall_ms()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Protocol
@@ -25,6 +25,9 @@ class Target(Protocol):
 
     def get(self, name: str) -> bytes | None:
         """Return an object, or None if it does not exist."""
+
+    def get_start(self, name: str, size: int) -> bytes | None:
+        """Return at most the first `size` bytes of an object, or None if it does not exist."""
 
     def sizes(self) -> dict[str, int]:
         """Return the size of every object, by name."""
@@ -62,14 +65,25 @@ class Folder:
             write_private_file(self.path / name, data)
 
     def get(self, name: str) -> bytes | None:
+        return self.get_start(name, -1)
+
+    def get_start(self, name: str, size: int) -> bytes | None:
         with _as_target_error(self.url):
-            return (self.path / name).read_bytes() if (self.path / name).exists() else None
+            try:
+                with (self.path / name).open("rb") as file:
+                    return file.read(size)
+            except (FileNotFoundError, NotADirectoryError):
+                return None
 
     def sizes(self) -> dict[str, int]:
         """Return the sizes of all files except unfinished writes."""
+        found = {}
         with _as_target_error(self.url):
-            names = os.listdir(self.path) if self.path.exists() else ()
-            return {name: (self.path / name).stat().st_size for name in names if not name.endswith(".new")}
+            for name in os.listdir(self.path) if self.path.exists() else ():
+                if not name.endswith(".new"):
+                    with suppress(FileNotFoundError):  # The backup process has just deleted it.
+                        found[name] = (self.path / name).stat().st_size
+        return found
 
     def delete(self, names: Sequence[str]) -> None:
         with _as_target_error(self.url):
@@ -104,6 +118,13 @@ class Bucket:
         with _as_target_error(self.url, *self._errors):
             try:
                 return bytes(self._store.get(name).bytes())
+            except FileNotFoundError:
+                return None
+
+    def get_start(self, name: str, size: int) -> bytes | None:
+        with _as_target_error(self.url, *self._errors):
+            try:
+                return bytes(self._store.get_range(name, start=0, end=size))
             except FileNotFoundError:
                 return None
 

@@ -100,6 +100,7 @@ def start(
         ),
     ] = None,
     spool_bytes: Annotated[str, typer.Option(help="Maximum size of the spool.")] = "8gb",
+    verify_timeout: Annotated[str, typer.Option(help="Time limit of a test restore, or 'never'.")] = "6h",
 ) -> None:
     """Implement both subcommands: `run` backs up in this process, and `start` runs `run` in the
     background.
@@ -107,6 +108,8 @@ def start(
     command = f"backup {context.info_name}"
     with exit_on_backup_error(command):
         verify_s = 0 if verify_every.lower() == "never" else _parse_duration_s("--verify-every", verify_every)
+        unlimited = verify_timeout.lower() == "never"
+        timeout_s = None if unlimited else _parse_duration_s("--verify-timeout", verify_timeout)
         plan = Plan(
             _parse_duration_s("--keep", keep),
             _parse_duration_s("--snapshot-every", snapshot_every),
@@ -132,7 +135,7 @@ def start(
             url,
             Spool(archive, spool_dir, max_bytes),
             plan,
-            partial(verify_in_subprocess, archive.url, encryption_key, spool_dir),
+            partial(verify_in_subprocess, archive.url, encryption_key, spool_dir, timeout_s),
             _log,
         )
         if not encryption_key:
@@ -240,7 +243,10 @@ def status(
 def _print_target_status(place: str, key: str, as_json: bool) -> None:
     """Print the time ranges that the backup at the URL `place` can restore, and exit."""
     with exit_on_backup_error("backup status"):
-        listing = archive_at(place, key).list_packs()
+        archive = archive_at(place, key)
+        listing = archive.list_packs()
+    for error in archive.damaged_bundles.values():
+        typer.echo(f"warning: {error}", err=True)
     found, size = restorable_spans(listing), sum(listing.values())
     if as_json:
         typer.echo(json.dumps({"packs": len(listing), "bytes": size, "spans_ms": found}))

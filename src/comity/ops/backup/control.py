@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shutil
 import subprocess
 import sys
 import time
@@ -90,8 +91,10 @@ def open_connection(address: str) -> Any:
     return connection
 
 
-def verify_in_subprocess(backup_url: str, key: str, temp_dir: Path) -> str:
-    """Run `comity backup verify` in a low-priority process. Return its error message, or "" on success."""
+def verify_in_subprocess(backup_url: str, key: str, temp_dir: Path, timeout_s: float | None = None) -> str:
+    """Run `comity backup verify` in a low-priority process, and kill it after `timeout_s`. Return its error
+    message, or "" on success.
+    """
     command = [
         "nice",
         sys.executable,
@@ -104,12 +107,22 @@ def verify_in_subprocess(backup_url: str, key: str, temp_dir: Path) -> str:
         "--encryption-key",
         key,
     ]
+    scratch = temp_dir / "verification"  # A killed process cannot remove its own files.
     try:
+        shutil.rmtree(scratch, ignore_errors=True)
+        scratch.mkdir(0o700, exist_ok=True)
+        environment = {**os.environ, "TMPDIR": str(scratch)}
         done = subprocess.run(
-            command, env={**os.environ, "TMPDIR": str(temp_dir)}, capture_output=True, text=True, check=False
+            command, env=environment, capture_output=True, text=True, check=False, timeout=timeout_s
+        )
+    except subprocess.TimeoutExpired:
+        return (
+            f"the verification timed out after {timeout_s:,} s; check the target, or raise --verify-timeout"
         )
     except OSError as error:
         return f"could not run the verification: {error}"
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
     return (
         (done.stderr.strip().rpartition("\n")[2] or "the verification was killed") if done.returncode else ""
     )

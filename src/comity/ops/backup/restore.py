@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from comity.backup.archive import RECOVERY_POINT_GAP_MS, newest_recovery_point
+from comity.backup.archive import RECOVERY_POINT_GAP_MS, Archive, newest_recovery_point
 from comity.backup.bootstrap import bootstrap_cluster
 from comity.backup.errors import BackupError, format_time
-from comity.backup.format import WHOLE, PackName, RestorePoint
+from comity.backup.format import PARTIAL, WHOLE, PackName, RestorePoint
 from comity.backup.gaps import restore_notes
+from comity.backup.idle import IDLE_POINT_INTERVAL_MS
 from comity.backup.image import Image
 from comity.backup.replay import read_restore_point, replay
 from comity.backup.restore_online import source_keyspaces
@@ -29,9 +30,12 @@ from comity.ops.backup.common import (
     recovery_point_before,
     scratch_storage,
 )
+from comity.ops.backup.control import backup_progress
 from comity.ops.backup.live_target import LiveTarget
+from comity.ops.errors import CommandError
 from comity.protocols import load
 from comity.protocols.engine.contract import ERASED, VALUES, EngineError, Fenced, Space
+from comity.replica import NEVER
 from comity.server import external as drivers
 from comity.server.config import ServerConfig
 from comity.server.replacement import sync_directory
@@ -84,6 +88,8 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     data, target = request.data, LiveTarget(request.url, request.new_name, request.new_database)
     at_ms = parse_time_ms(request.at) if request.at else None  # Once, because the time may be relative.
     archive = archive_at(request.backup_url, request.encryption_key)
+    # The cluster is asked first, so that the listing has every segment that its answer covers.
+    running_ms = _running_backup_ms(request.url, archive) if data is None and at_ms is not None else 0
     listing = archive.list_packs()
     segment = recovery_point_before(listing, at_ms)
     point = read_restore_point(archive, segment)
@@ -107,8 +113,9 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
         notes = keyspace_notes(image, point, names, listing, request.partial)
         if data is not None:
             notes += _cluster_notes(image, request, encrypted=bool(data_key))
-        if at_ms is not None and (gap_ms := at_ms - segment.at_ms) > RECOVERY_POINT_GAP_MS:
-            notes.append(f"the nearest recovery point is {gap_ms // 1000:,} s before --at")
+        if at_ms is not None:
+            notes += gap_notes(archive, listing, segment, at_ms, running_ms)
+        notes += [f"{error}; its recovery points were left out" for error in archive.damaged_bundles.values()]
         if data is None:
             keys, target_notes = target.restore(image, keyspace, bar)
             notes += target_notes + _named_keyspace_notes(image, request)
@@ -138,6 +145,33 @@ def _new_node_settings(request: RestoreRequest, staged: Path, data_key: str) -> 
         peer=own.peer,
         redis=own.redis,
     )
+
+
+def _running_backup_ms(url: str, archive: Archive) -> int:
+    """Return the time up to which the cluster reports that the archive has its data, or 0 if it does not."""
+    with suppress(CommandError):
+        if (progress := backup_progress(url)) is not None and progress.target == archive.url:
+            return progress.newest_ms
+    return 0
+
+
+def gap_notes(
+    archive: Archive, listing: Mapping[PackName, int], segment: PackName, at_ms: int, running_ms: int = 0
+) -> list[str]:
+    """Explain why the recovery point in `segment` is much older than the requested time, if it is.
+
+    `running_ms` is the time up to which the running backup is known to be current, or 0.
+    """
+    if (gap_ms := at_ms - segment.at_ms) <= RECOVERY_POINT_GAP_MS:
+        return []
+    is_last = segment == newest_recovery_point(listing, NEVER, WHOLE, PARTIAL) and not archive.damaged_bundles
+    until_ms = max(archive.current_until_ms(listing, segment), running_ms if is_last else 0)
+    if segment.kind == WHOLE and at_ms - until_ms <= RECOVERY_POINT_GAP_MS:
+        return [f"the cluster was idle: no data changed from then until {format_time(until_ms)} UTC"]
+    note = f"the nearest recovery point is {gap_ms // 1000:,} s before --at"
+    if is_last and gap_ms <= IDLE_POINT_INTERVAL_MS:
+        note += "; the cluster was idle, or the backup had stopped"
+    return [note]
 
 
 def _source_keyspace(image: Image, request: RestoreRequest) -> str:

@@ -1,0 +1,53 @@
+"""Backup targets of every version open whole, also after compaction."""
+
+import tarfile
+from pathlib import Path
+
+import pytest
+from tests.releases.stored_data import each_fixture
+from tests.support.backup_cluster import MemoryTarget, image_contents
+from tools.fixtures.archive import unpack
+
+from comity.backup.archive import Archive, newest_recovery_point, restorable_spans
+from comity.backup.format import WHOLE
+from comity.backup.housekeeping import Housekeeper
+from comity.backup.replay import replay
+from comity.backup.targets import Folder
+from comity.ops.backup.common import archive_at
+from comity.store.engines.memory import MemoryEngine
+
+KEYS = {"plain": b"", "encrypted": bytes(range(32))}
+START_MS = 1_700_000_000_000
+
+
+@each_fixture("backup")
+def test_version_1_backup_has_the_same_segments_after_compaction(fixture, tmp_path):
+    key = f"file:{tmp_path / 'encryption.key'}" if unpack(fixture, tmp_path)["flags"] else ""
+    archive = archive_at(str(tmp_path / "backup"), key)
+    before = {name: archive.read_pack(name) for name in archive.list_packs()}
+
+    Housekeeper(archive, "later_run", 1, pytest.fail).compact()
+
+    archive = archive_at(str(tmp_path / "backup"), key)
+    assert sum(map(len, archive.list_objects())) < len(before)
+    assert {name: archive.read_pack(name) for name in archive.list_packs()} == before
+
+
+@pytest.mark.parametrize("kind", KEYS)
+def test_version_2_backup_restores_from_bundles_and_idle_periods(kind, tmp_path):
+    with tarfile.open(Path(__file__).parent / "archives" / "version-2.tar.xz") as fixture:
+        fixture.extractall(tmp_path, filter="data")
+    archive = Archive(Folder(tmp_path / kind), KEYS[kind])
+    listing = archive.list_packs()
+    archive.verify_packs(list(listing), lambda *_: None)
+    assert restorable_spans(listing) == [(START_MS + 421, START_MS + 41_301)]
+    for counter, after_ms in enumerate((5000, 15_000, 25_000, 45_000), 1):
+        name = newest_recovery_point(listing, START_MS + after_ms, WHOLE)
+        assert image_contents(replay(archive, listing, name, MemoryEngine())) == {b"counter": b"%d" % counter}
+
+
+@pytest.mark.parametrize("kind", KEYS)
+def test_label_has_a_header_that_readers_of_version_1_report_as_newer(kind):
+    target = MemoryTarget()
+    Archive(target, KEYS[kind]).claim_for_cluster("cluster")
+    assert target.objects["label"].startswith(b"comity back-up 2 ")
