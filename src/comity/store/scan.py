@@ -32,6 +32,9 @@ GOLDEN_RATIO_STEP = 0x9E37_79B9_7F4A_7C15
 
 MAX_EXACT_COUNT = 10_000
 """Key counts are exact up to this many stored values, and extrapolated beyond it."""
+SAMPLED_VALUE_BYTES = 16 << 10
+"""In a sampled key count, each multiple of this size counts as another value, to bound the bytes read.
+"""
 
 
 def keyspace_of_pattern(pattern: bytes) -> bytes | None:
@@ -64,12 +67,14 @@ def keyspace_of(args: Sequence[bytes]) -> bytes | None:
 
 def count_visible_keys(walk: Walk, is_visible: IsVisible, limit: int = MAX_EXACT_COUNT) -> tuple[int, bool]:
     """Count the visible client keys of a leaderless keyspace, and return (count, whether it is exact). After
-    `limit` stored values, extrapolate from the hash range covered.
+    `limit` stored values, extrapolate from the hash range covered. With a limit below `MAX_EXACT_COUNT`,
+    large values count as several.
     """
-    found = 0
-    for visited, (place, key, cell) in enumerate(walk(0)):
-        if visited >= limit:
+    found = cost = 0
+    for place, key, cell in walk(0):
+        if cost >= limit:
             return round(found * (1 << 64) / max(place, 1)), False
         if key[:1] == CLIENT and is_visible(cell) and not is_probe_key(key[1:]):
             found += 1
+        cost += 1 if limit >= MAX_EXACT_COUNT else 1 + len(cell) // SAMPLED_VALUE_BYTES
     return found, True

@@ -150,3 +150,16 @@ def test_key_count_is_exact_below_limit_and_estimated_above() -> None:
     assert not exact
     assert abs(estimated - 9_000) < 500
     assert count_visible_keys(Cells(0).walk, is_live) == (0, True)
+
+
+def test_sampled_key_count_reads_few_large_values() -> None:
+    read = []
+
+    def walk(position):
+        for place, key, _ in Cells(300).walk(position):
+            read.append(key)
+            yield place, key, bytes(1 << 20)
+
+    assert not count_visible_keys(walk, bool, limit=256)[1]
+    assert len(read) <= 5
+    assert count_visible_keys(walk, bool) == (300, True)
