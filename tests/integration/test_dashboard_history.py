@@ -15,6 +15,7 @@ from selenium.webdriver.support.ui import WebDriverWait
 from tests.support.browsers import REQUIRES_BROWSER, running
 
 from comity.chaos.cluster import Cluster
+from comity.node.status.history.timeline import FINE_S
 
 RELOAD_AFTER_S = float(os.environ.get("DASHBOARD_RELOAD_AFTER_S", "300"))
 CHART = "figure[aria-label='Shards led']"
@@ -64,6 +65,7 @@ def test_failover_is_on_the_charts_after_a_reload(tmp_path: Path) -> None:
         survivor = next(node for node in cluster.nodes if node is not old)
         browser.get(f"http://{survivor.endpoint.admin_address}/")
         WebDriverWait(browser, 40.0).until(lambda _: positions(browser, {old.number: "1"}))
+        time.sleep(FINE_S)  # A sample's time is rounded up, so the first may still be in the future.
         old.kill()
         new = cluster.wait_leader()
         time.sleep(RELOAD_AFTER_S)
