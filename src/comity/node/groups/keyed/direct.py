@@ -8,16 +8,13 @@ from __future__ import annotations
 
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING
 
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import ClientRequest
+from comity.node.groups.keyed.interface import DirectReplica
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.replica import Answered, KeyOperation, Outcome
 from comity.store.semantics import MAX_KEY_BYTES
-
-if TYPE_CHECKING:
-    from comity.node.groups.keyed.replica import KeyedReplica
 
 PADDING_COMMANDS = frozenset({"setrange", "setbit"})
 """The commands that can create a large value from short arguments."""
@@ -28,7 +25,7 @@ _key = itemgetter(1)
 class DirectOperations:
     """Starts single-key commands in bulk, and delivers the replies of one turn together."""
 
-    def __init__(self, group: KeyedReplica) -> None:
+    def __init__(self, group: DirectReplica) -> None:
         self.group = group
         self.context = group.context
         self.answered: list[ClientRequest] = []

@@ -1,16 +1,19 @@
-"""The interface through which key listings and expiry use the replica of a leaderless group."""
+"""The interfaces through which the helpers of a leaderless replica use it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Protocol
 
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import GroupGuarantees
 from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.context import NodeContext
 from comity.replica import KeyedCore, KeyedProtocol, KeyOperation, Outcome
+from comity.store.access_tracker import AccessTracker
 from comity.store.keyed_store import KeyedStore
 from comity.store.semantics import Semantics
 
@@ -36,3 +39,26 @@ class KeyedReplica(Protocol):
     def abandon(self, request: int) -> None: ...
 
     def error_of(self, outcome: Outcome) -> bytes: ...
+
+
+class DirectReplica(KeyedReplica, Protocol):
+    """The further members that `DirectOperations` uses to record its requests like all others."""
+
+    bounds: NodeLimits
+    access_tracker: AccessTracker | None
+    core_callbacks: dict[int, Callable[[Outcome], None]]
+    pending_requests: dict[int, KeyedRequest]
+    waiting_for_capacity: dict[int, KeyedRequest]
+    large_reply_threshold: int
+    submitted_commands: int
+    waiting_bytes: int
+
+    def submit(self, request: ClientRequest) -> None: ...
+
+    def key_size(self, key: bytes) -> int: ...
+
+    def min_read_token(self) -> bytes: ...
+
+    def on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None: ...
+
+    def extend_session(self, connection: Connection, token: bytes) -> None: ...
