@@ -106,7 +106,8 @@ def encode_hello(hello: Hello) -> bytes:
 
 def encode_challenge(challenge: Challenge) -> bytes:
     """Encode the listener's challenge as a frame."""
-    return encode_frame([(0, CHALLENGE_KIND, _encode(challenge))])
+    fields = msgspec.structs.astuple(challenge)
+    return encode_frame([(0, CHALLENGE_KIND, _encode(fields if challenge.key_id else fields[:-1]))])
 
 
 def encode_proof(proof: bytes) -> bytes:

@@ -81,6 +81,15 @@ def test_challenge_matches_golden_bytes() -> None:
     assert decode_challenge(only_frame(GOLDEN_CHALLENGE)) == CHALLENGE
 
 
+def test_key_id_is_a_trailing_field_of_the_challenge() -> None:
+    challenge = msgspec.structs.replace(CHALLENGE, key_id="abc")
+    frame = only_frame(encode_challenge(challenge))
+    assert decode_challenge(frame) == challenge
+    assert msgspec.msgpack.decode(frame[0][2])[:-1] == msgspec.msgpack.decode(
+        only_frame(GOLDEN_CHALLENGE)[0][2]
+    )
+
+
 def test_missing_format_range_defaults_to_format_1() -> None:
     assert HELLO.formats == CHALLENGE.formats == (1, 1)
     assert decode_hello(only_frame(HELLO_OF_FORMAT_1)) == HELLO
