@@ -7,7 +7,7 @@ retried.
 
 A change wakes one client for each data type and consumer group that clients wait for, and each client that
 succeeds wakes two more. This serves many clients quickly with few wasted attempts. Reads consume nothing, so
-a change wakes all blocked readers. Nobody is woken for a list or sorted set that is already empty again.
+a change wakes all blocked readers. No client is woken for a list or sorted set that is already empty again.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ def _begin_merging(ctx: CommandContext, key: bytes) -> _PendingEntries | None:
 
 
 def execute_merging_appends(ctx: CommandContext, commands: Iterable[list[bytes]]) -> None:
-    """Execute writes whose replies nobody needs. The change feed must have no listeners.
+    """Execute writes whose replies are not needed. The change feed must have no listeners.
 
     A stream's first XADD is executed as usual, because a log entry charges a collection's memory at its first
     write to it.
