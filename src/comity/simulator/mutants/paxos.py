@@ -77,10 +77,10 @@ rejoins = world(
 )
 """A scenario in which nodes leave and rejoin while keys are deleted and their tombstones collected."""
 
-lossy_membership_changes = world(
-    bad_links(replicas=3), often("alter", 150, 0), often("isolate freeze-links", 60, 20, 60)
+missed_membership_changes = world(
+    Settings(replicas=3, loss=0.02), often("alter", 300, 0), often("freeze-links", 250, 900, 1500)
 )
-"""A scenario with membership changes over lossy links, and short partitions."""
+"""A scenario in which links stay down long enough for a replica to miss a whole membership change."""
 
 MUTANTS: tuple[Mutant, ...] = (
     mutant(
@@ -260,7 +260,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a replica accepts messages from an older view",
         rule="a replica rejects older configurations (Vertical Paxos, 2009)",
         replacements=((PaxosCore, "compare_epochs", always(0)),),
-        plan=lossy_membership_changes,
+        plan=missed_membership_changes,
         nodes=5,
         per_second=150,
     ),
