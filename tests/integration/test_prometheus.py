@@ -132,7 +132,8 @@ def test_healthy_cluster_raises_no_alert_and_fills_every_panel(
 
             # `ALERTS` has a sample for every evaluation in which an alert was pending or firing.
             alerts = prometheus.query("sum by (alertname) (count_over_time(ALERTS[1h]))", "alertname")
-            assert alerts.pop("Control") >= SCRAPES - 1
+            # The first scrape and the first evaluation after it can each come a whole interval late.
+            assert alerts.pop("Control") >= SCRAPES - 2
             assert alerts == {}
             (group,) = [each for each in prometheus.get("rules")["groups"] if each["name"] == "comity"]
             assert group["interval"] == interval_s
