@@ -168,9 +168,12 @@ def test_client_data_is_html_escaped(cluster: Cluster, browser: webdriver.Chrome
     with node.client(5.0) as client:
         client.config_set("slowlog-log-slower-than", 0)
         client.set("<img src=x onerror=alert(1)>", "<script>alert(1)</script>")
+        client.config_set("slowlog-log-slower-than", -1)  # Later tests share the cluster.
     browser.get(f"http://{node.endpoint.admin_address}/#commands")
     wait_for_text(browser, "<script>alert(1)</script>")
     assert not browser.find_elements(By.CSS_SELECTOR, "main img, main script")
+    with node.client(5.0) as client:
+        client.slowlog_reset()
 
 
 def test_key_browser_shows_markup_in_keys_and_values_as_text(

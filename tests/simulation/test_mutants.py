@@ -52,7 +52,6 @@ QUICK = frozenset(
         "paxos-reads-from-one",
         "primary-backup-ack-before-fsync",
         "primary-backup-commits-alone",
-        "primary-backup-commits-with-majority",
         "primary-backup-joiner-declared-early",
         "primary-backup-loses-without-bound",
         "primary-backup-takes-back-what-it-applied",
