@@ -102,7 +102,7 @@ async def read(session: Session, key: bytes, cursor: bytes) -> Json:
     following = None
     if type_name == "string":
         start = _position(cursor)
-        # One more byte than is shown tells whether the string goes on.
+        # Read one extra byte, to learn whether the string is longer.
         data = await session.call(b"GETRANGE", key, b"%d" % start, b"%d" % (start + PAGE_STRING_BYTES))
         end = _character_start(data, PAGE_STRING_BYTES)
         rows = [{"offset": start, "value": _text(data[:end])}]

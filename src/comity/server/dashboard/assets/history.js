@@ -11,7 +11,7 @@ const AROUND_EVENT_S = 300;
 const SHOWN_EVENTS = 8;
 
 export class HistorySection {
-  /** `{last}` for so many seconds up to now, or `{from, to}` in Unix seconds. It survives a reload. */
+  /** `{last}` for the most recent seconds, or `{from, to}` in Unix seconds. It survives a reload. */
   #range = JSON.parse(sessionStorage.range ?? "null") ?? DEFAULT_RANGE;
   #scope = null;
   #charts = [];
