@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import random
+import struct
+
 import pytest
 
 from comity.formats.versions import WITH_DATABASES
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
-from comity.store.scripts.effects import effects, encode_effects
+from comity.store.scripts.effects import effects, encode_effects, ignoring_deletions
 from comity.store.scripts.fast_calls import with_fast_path
 from comity.store.scripts.lua import Lua, Program, sha_of
 from comity.store.scripts.overlay import Overlay
+from comity.store.scripts.shortcuts import SHORTCUTS
 from comity.store.state_machine import StateMachine
 
 COMMANDS = (
@@ -41,16 +45,27 @@ def new_context(cluster_format):
     return context
 
 
+def run_script(lua, text, args, call, overlay):
+    overlay.set_protocol(2)
+    return lua.run(Program(sha_of(text), text), [], args, call, overlay.set_protocol, 3, bytes)
+
+
+def validated_reads(overlay):
+    """Return what a commit checks: the version of each key, which is 0 if it has to be missing."""
+    return {
+        key: ignoring_deletions(read)[1:] if not read[1] else read[1] for key, read in overlay.reads.items()
+    }
+
+
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("cluster_format", [WITH_DATABASES - 1, WITH_DATABASES])
 def test_fast_path_matches_the_general_path(cluster_format, protocol):
     general, fast = Overlay(new_context(cluster_format)), Overlay(new_context(cluster_format))
     call = with_fast_path(fast.call, fast, 10_000, None)
-    general.set_protocol(protocol)
-    fast.set_protocol(protocol)
+    lua, text = Lua(print), b"redis.setresp(%d) return {redis.pcall(unpack(ARGV))}" % protocol
     for args in parse(f"{COMMANDS};SADD u a;{NO_OPS};{CHANGES}"):
-        assert call(args) == general.call(args)
-        assert (fast.reads, fast.touched_keys) == (general.reads, general.touched_keys)
+        assert run_script(lua, text, args, call, fast) == run_script(lua, text, args, general.call, general)
+        assert (validated_reads(fast), fast.touched_keys) == (validated_reads(general), general.touched_keys)
     expected = [general.call(args) for args in parse(STATE)]
     for overlay in (general, fast):
         replica = new_context(cluster_format)
@@ -76,14 +91,15 @@ def test_write_that_changes_nothing_is_validated_but_not_replicated(protocol):
 def test_fast_path_passes_on_foreign_keys_excess_writes_and_all_commands_after_select():
     overlay = Overlay(StateMachine(1, MemoryEngine()).context)
     call = with_fast_path(lambda args: b"general", overlay, 6, lambda key: key == b"k")
-    commands = ("SET k 1", "SET k 2", "GET other", "GET k", "select 1", "GET k")
-    replies = [call(command.encode().split()) for command in commands]
-    assert replies == [b"+OK\r\n", b"general", b"general", b"$1\r\n1\r\n", b"general", b"general"]
+    commands = parse("SET k 1;SET k 2;GET other;GET k;select 1;GET k")
+    passed_on = [call(args) == b"general" for args in commands]
+    assert passed_on == [False, True, True, False, True, True]
 
 
-def run_script(lua, text, args, call, overlay):
-    overlay.set_protocol(2)
-    return lua.run(Program(sha_of(text), text), [], args, call, overlay.set_protocol, 3, bytes)
+def test_move_to_a_foreign_key_is_passed_on():
+    overlay = Overlay(new_context(WITH_DATABASES))
+    call = with_fast_path(lambda args: b"general", overlay, 1000, lambda key: key == b"k")
+    assert [call(args) for args in parse("RPOPLPUSH k other;RPOPLPUSH k k")] == [b"general", b"$-1\r\n"]
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -106,8 +122,106 @@ def test_scripts_see_the_same_hashes_and_scores_on_both_paths(protocol):
     marks = "ZADD z 0 minus;ZADD z 0 one;ZADD z 0 new;ZADD z 0 new;ZADD s 0 a;ZRANGE z 0 -1 WITHSCORES"
     for args in parse(f"{reads};{marks}"):
         assert run_script(lua, text, args, call, fast) == run_script(lua, text, args, general.call, general)
-    assert fast.reads == general.reads
-    assert fast.effects == general.effects[:-1] == parse(marks)[:3]
+    assert validated_reads(fast) == validated_reads(general)
+
+
+TEMPLATES = (
+    "EXISTS K;DEL K;UNLINK K;LLEN K;SCARD K;ZCARD K;SREM K F;GET K;SET K V;SET K V PX N;SET K V EX N;INCR K;"
+    "HGET K F;HMGET K F F F;HGETALL K;HSET K F V;HSET K F V F V;HSET K F V F;HMSET K F V F V;HINCRBY K F N;"
+    "ZADD K N F;ZADD K 0 F;ZRANGEBYSCORE K N N;ZRANGEBYSCORE K 0 N LIMIT N N;XADD K * F V;XADD K * F V F;"
+    "XADD K MAXLEN ~ N * F V;XADD K MAXLEN ~ N * F;XADD K MAXLEN N * F V;XTRIM K MAXLEN ~ N;XTRIM K MAXLEN N"
+)
+"""Commands with shortcuts, in which K is a key, F a field, V a value and N mostly a number."""
+SETTLING_TEMPLATES = (
+    "PTTL K;TYPE K;XLEN K;XREVRANGE K + - COUNT 2;HLEN K;HDEL K F;ZRANGE K 0 -1 WITHSCORES;LPUSH K V;"
+    "SADD K F;RPOPLPUSH K K;SMOVE K K F;RENAME K K;COPY K K REPLACE;DEL K K;MGET K K;KEYS *;PEXPIRE K N;"
+    "APPEND K V;XSETID K 18446744073709551615-18446744073709551614;HPEXPIRE K 99 FIELDS 1 F;"
+    "SORT l BY * GET s;FLUSHDB"
+)
+NUMBERS = "0 1 1 2 3 7 7 120 120 -1 -0 01 1.5 x 9223372036854775807 -9223372036854775808"
+KEYS = "s h z x l t many ttl gone none"
+KEY_OF_TYPE = {"H": "h", "Z": "z", "X": "x", "I": "s", "G": "s"}
+
+
+def random_command(draw):
+    template = draw.choice((SETTLING_TEMPLATES if draw.random() < 0.2 else TEMPLATES).split(";"))
+    keys = [KEY_OF_TYPE.get(template[0], "none")] * 20 + KEYS.split()
+    choices = {"K": keys, "F": "abcd", "V": [*NUMBERS.split(), "", "v" * 9000], "N": NUMBERS.split()}
+    return [draw.choice(choices.get(word, [word])).encode() for word in template.split()]
+
+
+def filled_context():
+    context = new_context(WITH_DATABASES)
+    many = " ".join(f"f{number} v" for number in range(49))
+    setup = (
+        f"SET s 5 PX 500;HSET h a 1 b x;ZADD z -0 a 1 b;RPUSH l a b;SADD t a;HSET many {many};"
+        "HSET ttl a 1 b 2;HPEXPIRE ttl 5 FIELDS 1 a;SET gone 1 PX 5" + ";XADD x * f v" * 205
+    )
+    context.index = 1
+    assert not any(execute(context, args).startswith(b"-") for args in parse(setup))
+    context.index, context.now_ms = 2, context.now_ms + 10
+    return context
+
+
+def dump(context):
+    return [execute(context, [name, key.encode()]) for key in KEYS.split() for name in (b"DUMP", b"PTTL")]
+
+
+@pytest.mark.parametrize("is_long", [False, True])
+def test_random_commands_give_the_same_replies_and_state_with_shortcuts(is_long):
+    assert {args[0] for args in parse(TEMPLATES)} == SHORTCUTS.keys()
+    lua, text, deferred = Lua(print), b"return {redis.pcall(unpack(ARGV))}", 0
+    for seed in range(6 if is_long else 35):
+        draw, context = random.Random(seed), filled_context()
+        general, fast = Overlay(context), Overlay(context)
+        call, before = with_fast_path(fast.call, fast, 1 << 30, None, is_long), dump(context)
+        for _ in range(60):
+            args = random_command(draw)
+            expected = run_script(lua, text, args, general.call, general)
+            assert run_script(lua, text, args, call, fast) == expected, (seed, args)
+            deferred += any(draft.writes for draft in fast.drafts.values())
+            # A shortcut may read a key for a command that then turns out to be invalid.
+            assert validated_reads(fast).items() >= validated_reads(general).items()
+        assert dump(context) == before
+        assert effects(context, encode_effects([], fast.effects, fast.now_ms)) == b"+OK\r\n"
+        assert dump(context) == dump(general), seed
+    assert bool(deferred) != is_long
+
+
+def test_repeated_score_is_not_replicated():
+    overlay = Overlay(new_context(WITH_DATABASES))
+    call = with_fast_path(overlay.call, overlay, 10_000, None)
+    for args in parse("ZADD z 0 a;ZADD z 0 a;ZCARD z;ZADD z 0 a;ZADD z 1 a"):
+        call(args)
+    assert overlay.effects == parse("ZADD z 0 a;ZADD z 1 a")
+
+
+@pytest.mark.parametrize(("code", "layout"), [(b"\xca", ">f"), (b"\xcb", ">d")])
+def test_cmsgpack_unpacks_floats_exactly(code, layout):
+    overlay, lua, draw = Overlay(new_context(WITH_DATABASES)), Lua(print), random.Random(1)
+    size, text = struct.calcsize(layout), b"return string.format('%.17g', cmsgpack.unpack(ARGV[1]))"
+    edges = [struct.pack(layout, float(each)) for each in (0, "-0", 1, -1.5, "inf", "-inf", "nan")]
+    subnormal = [bytes(size - 1) + b"\1", b"\0\x0f" + b"\xff" * (size - 2)]
+    for data in (*edges, *subnormal, *[draw.randbytes(size) for _ in range(200)]):
+        reply = run_script(lua, text, [code + data], overlay.call, overlay).replace(b"-nan", b"nan")
+        assert reply.split()[1] == b"%.17g" % struct.unpack(layout, data)
+    assert b"Missing bytes" in run_script(lua, text, [code + bytes(size - 1)], overlay.call, overlay)
+
+
+@pytest.mark.parametrize(
+    ("text", "reply"),
+    [
+        (b"return {1, ok='fine'}", b"+fine\r\n"),
+        (b"return {{'a', err='E bad'}, other=1}", b"*1\r\n-E bad\r\n"),
+        (b"return {1, nil, 3}", b"*1\r\n:1\r\n"),
+        (b"return setmetatable({1}, {__index = function() error('ran') end})", b"*1\r\n:1\r\n"),
+        (b"return setmetatable({1}, {__index = {ok='no'}, __metatable = false})", b"*1\r\n:1\r\n"),
+        (b"return ''", b"$0\r\n\r\n"),
+    ],
+)
+def test_result_is_encoded_by_its_own_fields_without_running_metamethods(text, reply):
+    overlay = Overlay(new_context(WITH_DATABASES))
+    assert run_script(Lua(print), text, [], overlay.call, overlay) == reply
 
 
 def test_numbers_among_the_arguments_of_a_call_keep_their_places():

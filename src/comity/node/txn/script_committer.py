@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 
 from comity.formats import resp
 from comity.formats.versions import WITH_DATABASES
@@ -434,11 +435,10 @@ class ScriptCommitter(Commands):
         conflict_set.swap_epoch = group.swap_epoch
         conflict_set.catalogue_version = self.context.catalogue_version
         queue.on_proposed(conflict_set)
-        data: list[list[bytes]] = []
-        for position in sorted(conflict_set.effects):
-            for words in conflict_set.effects[position]:
-                publishes = words[0].upper() in PUBLISH_COMMANDS
-                (conflict_set.publications if publishes else data).append(words)
+        data = [*chain.from_iterable(map(conflict_set.effects.__getitem__, sorted(conflict_set.effects)))]
+        if overlay.has_publications:
+            conflict_set.publications = [words for words in data if words[0].upper() in PUBLISH_COMMANDS]
+            data = [words for words in data if words[0].upper() not in PUBLISH_COMMANDS]
         reads = self._read_set(overlay, conflict_set)
         command = encode_effects(
             with_format_check(reads, overlay.format) if data else reads, data, overlay.now_ms

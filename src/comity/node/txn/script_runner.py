@@ -164,6 +164,7 @@ class ScriptRunner(Commands):
                     return WRITES_TOO_MUCH % limit
                 if name in PUBLISH_COMMANDS:
                     overlay.effects.append(words)  # The message is sent after the commit.
+                    overlay.has_publications = True
                     return resp.integer(self.publisher.count_receivers(connection, words))
                 if read_only:
                     return b"-ERR Write commands are not allowed from read-only scripts.\r\n"
@@ -207,7 +208,8 @@ class ScriptRunner(Commands):
         observed = guarded or connection.tracking is not None or self.clients.monitor.monitors
         if on_one_group and not observed:
             owns_key = None if only is not None else lambda key: table.route_key(key) is group
-            run_command = with_fast_path(call, overlay, 0 if read_only or oom_error else limit, owns_key)
+            max_bytes = 0 if read_only or oom_error else limit
+            run_command = with_fast_path(call, overlay, max_bytes, owns_key, long_script is not None)
         reply = lua.run(
             program, keys, words, run_command, overlay.set_protocol, connection.protocol, end_slice
         )

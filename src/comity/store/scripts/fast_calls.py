@@ -1,4 +1,4 @@
-"""The fast path of `redis.call`, for ordinary commands on one key. Scripts spend most of their time there."""
+"""The fast path of `redis.call`, for ordinary commands. Scripts spend most of their time there."""
 
 from __future__ import annotations
 
@@ -7,26 +7,18 @@ from collections.abc import Callable, Collection
 
 from comity.formats.versions import WITH_DATABASES
 from comity.store import replies
-from comity.store.command import Command
+from comity.store.command import Apply, Command
 from comity.store.command_table import SINGLE_KEY_COMMANDS, TABLE
-from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR, execute
-from comity.store.scripts.direct_reads import DIRECT_READS, MAX_REPLY_BYTES
 from comity.store.scripts.lua import Call, Reply
 from comity.store.scripts.overlay import COMMANDS_READING_UNDECLARED_KEYS, NONDETERMINISTIC_COMMANDS, Overlay
-from comity.store.types.elements import member_key
-from comity.store.types.sorted_sets.changes import zadd
-from comity.store.values.value import SORTED_SET
+from comity.store.scripts.shortcuts import MAX_REPLY_BYTES, MAX_STRING_BYTES, SHORTCUTS, UNCHANGED, Shortcut
 
 _ORDINARY_FLAGS = frozenset(
     {"write", "readonly", "fast", "denyoom", "elements", "removes", "basic", "per_key"}
 )
 """The flags that need no special handling in a script."""
-
-
-_UNCHANGED = b":00\r\n"
-"""The integer 0, spelled so that it differs from the reply to a ZADD that has changed a score."""
 
 _NO_OP_REPLIES: dict[bytes, tuple[bytes, ...]] = {
     **dict.fromkeys(
@@ -34,7 +26,6 @@ _NO_OP_REPLIES: dict[bytes, tuple[bytes, ...]] = {
     ),
     **dict.fromkeys((b"LPOP", b"RPOP"), (b"$-1\r\n", b"*-1\r\n", b"_\r\n")),
     **dict.fromkeys((b"ZPOPMIN", b"ZPOPMAX"), (b"*0\r\n",)),
-    b"ZADD": (_UNCHANGED,),
 }
 """The replies with which a write says that it changed nothing. Such a write need not be replicated, because
 its key is validated at commit like any key that was read.
@@ -43,74 +34,76 @@ its key is validated at commit like any key that was read.
 _KEY_LISTS = frozenset({b"DEL", b"UNLINK", b"EXISTS"})
 """Commands whose arguments are all keys. With one argument, they are commands on one key."""
 
-_Entry = tuple[Callable[[CommandContext, list[bytes]], Reply], int, int, bool, tuple[bytes, ...]]
-"""(handler, minimum argument count, maximum argument count, whether it writes, `_NO_OP_REPLIES`)."""
+_MOVES = frozenset({b"LMOVE", b"RPOPLPUSH", b"SMOVE"})
+"""Commands whose first two arguments are their keys."""
+
+_Entry = tuple[Shortcut | None, range, bool, tuple[Apply, tuple[bytes, ...], bool]]
+"""(shortcut, valid argument counts, whether it writes, (handler, `_NO_OP_REPLIES`, whether it has two
+keys)).
+"""
 
 
 def _is_ordinary(command: Command) -> bool:
     """Return whether a command only needs its handler called."""
     return (
-        (command.name in SINGLE_KEY_COMMANDS or command.name in _KEY_LISTS)
+        (command.name in SINGLE_KEY_COMMANDS or command.name in _KEY_LISTS | _MOVES)
         and command.name not in {b"MOVE", *COMMANDS_READING_UNDECLARED_KEYS}
         and command.flags <= _ORDINARY_FLAGS
         and abs(command.arity) > 1
     )
 
 
-def _zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Execute ZADD, but reply `_UNCHANGED` if it repeats a score of 0, as for a job queue's marker."""
-    if args[2] == b"0" and len(args) == 4:
-        value = ctx.value(args[1], SORTED_SET)
-        if value is not None and repr(value.trees[0].get(member_key(args[3]))) == "0.0":  # Not -0.0.
-            return _UNCHANGED
-    return zadd(ctx, args)
-
-
-_SCRIPT_HANDLERS = {**DIRECT_READS, b"ZADD": _zadd}
-
-
-def _entry(command: Command) -> _Entry:
+def _entry(command: Command, shortcuts: Collection[bytes]) -> _Entry:
+    name = command.name
     # A slow read goes through `execute`, which counts its work apart from that of the writes.
     apply = execute if command.flags.isdisjoint({"write", "fast"}) else command.apply
-    max_args = 2 if command.name in _KEY_LISTS else command.arity if command.arity > 0 else sys.maxsize
-    handler = _SCRIPT_HANDLERS.get(command.name, apply)
+    max_args = 2 if name in _KEY_LISTS else command.arity if command.arity > 0 else sys.maxsize
     return (
-        handler,
-        abs(command.arity),
-        max_args,
+        SHORTCUTS[name] if name in shortcuts else None,
+        range(abs(command.arity), max_args + 1),
         "write" in command.flags,
-        _NO_OP_REPLIES.get(command.name, ()),
+        (apply, _NO_OP_REPLIES.get(name, ()), name in _MOVES),
     )
 
 
-def _ordinary_commands(excluded: Collection[bytes]) -> dict[bytes, _Entry]:
+def _ordinary_commands(excluded: Collection[bytes], shortcuts: Collection[bytes]) -> dict[bytes, _Entry]:
     """Return the entries of the ordinary commands, by spelling."""
     return {
-        spelling: _entry(command)
+        spelling: _entry(command, shortcuts)
         for name, command in TABLE.items()
         if _is_ordinary(command) and name not in excluded
         for spelling in (name, name.lower())
     }
 
 
-_COMMANDS_BEFORE_FORMAT_9 = _ordinary_commands(NONDETERMINISTIC_COMMANDS)
-_COMMANDS = _ordinary_commands(NONDETERMINISTIC_COMMANDS - {b"XADD"})
+_COMMANDS_BEFORE_FORMAT_9 = _ordinary_commands(NONDETERMINISTIC_COMMANDS, ())
+_COMMANDS = _ordinary_commands(NONDETERMINISTIC_COMMANDS - {b"XADD"}, SHORTCUTS)
 """From format 9 on, replicas apply the writes as of the time of the run, so XADD generates the same ID."""
+_LONG_SCRIPT_COMMANDS = _ordinary_commands(
+    NONDETERMINISTIC_COMMANDS - {b"XADD"}, [name for name in SHORTCUTS if "write" not in TABLE[name].flags]
+)
+"""A long script defers no writes, because executing them all at once would overrun a slice."""
 
 
 def with_fast_path(
-    call: Call, overlay: Overlay, max_written_bytes: int, owns_key: Callable[[bytes], bool] | None
+    call: Call,
+    overlay: Overlay,
+    max_written_bytes: int,
+    owns_key: Callable[[bytes], bool] | None,
+    is_long: bool = False,
 ) -> Call:
     """Return a function that runs ordinary commands directly on `overlay`, and passes all others to `call`.
 
     `call` also gets every command that has to be rejected, so that errors have one source. `owns_key` says
     whether a key is in the overlay's group; None means that all are. A `max_written_bytes` of 0 leaves all
-    writes to `call`.
+    writes to `call`. `is_long` says whether the script runs in slices.
     """
-    commands = _COMMANDS if overlay.format >= WITH_DATABASES else _COMMANDS_BEFORE_FORMAT_9
+    commands = _LONG_SCRIPT_COMMANDS if is_long else _COMMANDS
+    if overlay.format < WITH_DATABASES:
+        commands = _COMMANDS_BEFORE_FORMAT_9
     if overlay.reply_bytes_left <= 0 or overlay.limits.answer_bytes < MAX_REPLY_BYTES:
         commands = {}
-    touch = overlay.touched_keys.add
+    touch, drafts = overlay.touched_keys.add, overlay.drafts
 
     def fast_call(args: list[bytes]) -> Reply:
         nonlocal commands
@@ -119,21 +112,36 @@ def with_fast_path(
             if args[0].upper() == b"SELECT":
                 commands = {}  # Later keys may be in another database.
             return call(args)
-        apply, min_args, max_args, writes, no_op_replies = entry
-        if (
-            not min_args <= len(args) <= max_args
-            or overlay.revalidates
-            or (owns_key and not owns_key(args[1]))
-        ):
+        shortcut, lengths, writes, handling = entry
+        if len(args) not in lengths or overlay.revalidates:
+            return call(args)
+        key, size = args[1], 0
+        if owns_key and not (owns_key(key) and (not handling[2] or owns_key(args[2]))):
             return call(args)
         if writes:
-            written_bytes = overlay.written_bytes
-            for word in args:
-                written_bytes += len(word)
-            if written_bytes > max_written_bytes:
+            size = len(b"".join(args))
+            if overlay.written_bytes + size > max_written_bytes:
                 return call(args)
-            overlay.written_bytes = written_bytes
-        touch(args[1])
+            overlay.written_bytes += size
+        touch(key)
+        if shortcut and size <= MAX_STRING_BYTES and overlay.protocol == 2:
+            draft = drafts.get(key) or overlay.open_draft(key)
+            try:
+                reply = shortcut(draft, args)
+            except CommandError:
+                reply = None
+            if reply is not None:
+                if writes and reply is not UNCHANGED:
+                    draft.writes.append(args)
+                    overlay.effects.append(args)
+                return reply
+        apply, no_op_replies, has_two_keys = handling
+        if key in drafts:
+            overlay.settle(key)
+        if has_two_keys:
+            touch(args[2])
+            if args[2] in drafts:
+                overlay.settle(args[2])
         overlay.reply_budget = overlay.reply_bytes_left
         try:
             reply = apply(overlay, args)

@@ -73,10 +73,15 @@ RESULT_ELEMENTS_PER_SLICE = 10_000
 ELEMENT_OVERHEAD_BYTES = 16
 """The overhead charged for each element of a script's reply, on top of its length."""
 MAX_DIRECT_ELEMENTS = 100
-"""The length limit of a `Reply` that is a list, whose elements are passed on the Lua stack."""
+"""The length limit of an array in a `Reply`, whose elements are passed on the Lua stack."""
 
-Reply = bytes | list[bytes | bool]
-"""An encoded reply, or the elements of a short RESP2 array of strings, with False for null."""
+Reply = bytes | int | tuple[bytes | int | None, ...]
+"""An encoded reply, or one that is ready for Lua: an integer, False for null, `(value,)` for either of those
+or a short string, `(text, True)` for a status, `(text, False)` for an error, or `(None, 0, *elements)` for a
+short array.
+"""
+OK_STATUS: Reply = (b"OK", True)
+EMPTY_ARRAY: Reply = (None, 0)
 Call = Callable[[list[bytes]], Reply]
 """Executes a command and returns its reply."""
 
@@ -88,13 +93,11 @@ _LINE = re.compile(rb"^(?:\[string \")?user_(?:script|function)(?:\"\])?:(\d+):"
 _NO_COMMAND = b"ERR Please specify at least one argument for this redis.call() call"
 _INTEGER_REPLY = ord(":")
 _COMMON_REPLIES: dict[bytes, Any] = {
-    replies.ZERO: 0,
-    replies.ONE: 1,
-    resp.OK: (b"OK", True),
+    resp.OK: OK_STATUS,
     b"$-1\r\n": False,
-    b"*0\r\n": (None, 0),
+    b"*0\r\n": EMPTY_ARRAY,
 }
-"""What `_command_callback` returns for the most frequent replies."""
+"""What `_command` returns for the most frequent replies."""
 _COMMON_REPLY_BYTES = max(map(len, _COMMON_REPLIES))
 _REPLY_TOO_LONG = b"ERR this reply is too long for a script: it has more than %d bytes"
 _BAD_ARGUMENTS = b"ERR Command arguments must be strings or integers"
@@ -223,13 +226,12 @@ class Lua:
             b"struct": self._module(lua_libs.STRUCT),
             b"double": _guarded(lua_libs.pack_double),
             b"long": _guarded(lua_libs.pack_int64),
-            b"real": _guarded(lua_libs.unpack_float),
             b"seed": self._seed(),
         }
         self._compile, self._run, self._library = runtime.execute(
             _PRELUDE,
             runtime.compile(_MODULES),
-            self._command_callback(),
+            self._command,
             self._guarded_call(),
             _guarded(sha_of),
             _guarded(lambda level, text: self._log(int(level), text.decode("utf-8", "replace"))),
@@ -357,7 +359,7 @@ class Lua:
             if self._interruption:  # Even if the script has caught the error in a coroutine.
                 self.aborted = True
                 return self._interruption
-            if ok and is_encoded:
+            if is_encoded:
                 return bytes(found)
             if ok:
                 self._reply_bytes_left = MAX_RESULT_BYTES
@@ -418,7 +420,11 @@ class Lua:
         return call
 
     def _on_call(self, kind: bool | None, *lua_args: Any) -> Any:
-        """Handle `redis.acl_check_cmd` if `kind` is None, and otherwise `redis.setresp`."""
+        """Handle `redis.acl_check_cmd` if `kind` is None, `redis.setresp` if it is false, and otherwise a
+        `redis.call` whose arguments come in a table because they are many.
+        """
+        if kind:
+            return self._command(*[lua_args[0][at] for at in range(1, len(lua_args[0]) + 1)])
         if kind is None:
             return self.is_permitted(
                 [word if word.__class__ is bytes else _format_number(word) or b"" for word in lua_args]
@@ -427,42 +433,34 @@ class Lua:
         self._set_protocol(self._protocol)
         return None
 
-    def _command_callback(self) -> Callable[..., Any]:
-        """Return the function behind `redis.call`. It returns a Lua value, or (text, True) for a status, or
-        (text, False) for an error, or (None, 0, *elements) for a short array. Like `_guarded_call`, it raises
-        no exception.
+    def _command(self, *words: Any) -> Any:
+        """Handle `redis.call`, and return a Lua table or a `Reply` that is ready for Lua. Like
+        `_guarded_call`, it raises no exception.
         """
-        max_bytes = self._limits.reply_bytes
-
-        def command(unpacked: bool | None, *words: Any) -> Any:
-            try:
-                if not unpacked:  # Long argument lists arrive as a table.
-                    words = tuple([words[0][at] for at in range(1, len(words[0]) + 1)])
-                args, at = [*words], 0
-                for word in words:
-                    if type(word) is not bytes:
-                        text = b"%d" % word if type(word) is int else _format_number(word)
-                        if text is None:
-                            return _BAD_ARGUMENTS, False
-                        at = args.index(word, at)  # This is cheaper than counting all the strings.
-                        args[at] = text
-                if not args:
-                    return _NO_COMMAND, False
-                reply = self._call(args)
-                if not isinstance(reply, bytes):
-                    return (None, 0, *reply)
-                if len(reply) <= _COMMON_REPLY_BYTES and reply in _COMMON_REPLIES:
-                    return _COMMON_REPLIES[reply]
-                if reply[0] == _INTEGER_REPLY:
-                    return int(reply[1:-2])
-                if len(reply) > max_bytes:
-                    self.exceeded_size_limit = True
-                    return _REPLY_TOO_LONG % max_bytes, False
-                return self._convert_reply(reply)
-            except Exception:  # noqa: BLE001
-                return b"ERR the command called from the script failed", False
-
-        return command
+        try:
+            args, at = [*words], 0
+            for word in words:
+                if type(word) is not bytes:
+                    text = b"%d" % word if type(word) is int else _format_number(word)
+                    if text is None:
+                        return _BAD_ARGUMENTS, False
+                    at = args.index(word, at)  # This is cheaper than counting all the strings.
+                    args[at] = text
+            if not args:
+                return _NO_COMMAND, False
+            reply = self._call(args)
+            if type(reply) is not bytes:
+                return reply
+            if reply[0] == _INTEGER_REPLY:
+                return int(reply[1:-2])
+            if len(reply) <= _COMMON_REPLY_BYTES and reply in _COMMON_REPLIES:
+                return _COMMON_REPLIES[reply]
+            if len(reply) > self._limits.reply_bytes:
+                self.exceeded_size_limit = True
+                return _REPLY_TOO_LONG % self._limits.reply_bytes, False
+            return self._convert_reply(reply)
+        except Exception:  # noqa: BLE001
+            return b"ERR the command called from the script failed", False
 
     def _convert_reply(self, reply: bytes) -> Any:
         kind = reply[:1]

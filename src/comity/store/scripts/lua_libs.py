@@ -149,9 +149,3 @@ def pack_double(number: float) -> bytes:
 def pack_int64(number: float) -> bytes:
     """Encode a signed integer as 8 big-endian bytes."""
     return packing.pack(">q", int(number))
-
-
-def unpack_float(data: bytes) -> float:
-    """Decode a big-endian float of 4 or 8 bytes."""
-    (found,) = packing.unpack(">f" if len(data) == 4 else ">d", data)
-    return float(found)

@@ -26,6 +26,14 @@ _MAY_OVERTAKE = frozenset(
 _MAX_LENGTH_DIGITS = 9
 
 
+def approximate_excess(length: int, added: int, max_length: int) -> int:
+    """Return how many entries `MAXLEN ~ max_length` removes from a stream that has had `added` entries in
+    total. `max_length` must be positive.
+    """
+    excess = length - max_length - (added - max_length) % NODE_ENTRIES
+    return excess if excess > 0 else 0  # noqa: FURB136 - `max` is slower
+
+
 class _PendingEntries:
     """The entries that are yet to be appended to a stream that the current log entry has already saved."""
 
@@ -48,9 +56,9 @@ class _PendingEntries:
         text = args[4]
         if not text.isdigit() or text.startswith(b"0") or len(text) > _MAX_LENGTH_DIGITS:
             return False
-        growth_over_limit = len(self._entries) + 1 - int(text)
-        if self._length + growth_over_limit > (self._added + growth_over_limit) % NODE_ENTRIES:
-            return False  # A whole node is over the limit.
+        growth = len(self._entries) + 1
+        if approximate_excess(self._length + growth, self._added + growth, int(text)):
+            return False
         self._entries.append(args[6:])
         return True
 

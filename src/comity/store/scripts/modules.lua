@@ -1,7 +1,7 @@
 -- The cjson and cmsgpack libraries of Redis's Lua. Takes helper functions, and returns both and a settings reset.
 local numbers, cross = ...
 local error, type, pairs, ipairs, select, tostring, tonumber, unpack = error, type, pairs, ipairs, select, tostring, tonumber, unpack
-local floor, huge, concat = math.floor, math.huge, table.concat
+local floor, huge, ldexp, concat = math.floor, math.huge, math.ldexp, table.concat
 local byte, char, format, gsub, sub, find = string.byte, string.char, string.format, string.gsub, string.sub, string.find
 
 -- cjson
@@ -218,30 +218,56 @@ function cmsgpack.pack(...)
 end
 local function read_whole(text, at, bytes)
   if at + bytes - 1 > #text then error("Missing bytes in input.", 0) end
+  if bytes <= 2 then
+    local high, low = byte(text, at, at + bytes - 1)
+    return low and high * 256 + low or high, at + bytes
+  end
   local found = 0
   for place = at, at + bytes - 1 do found = found * 256 + byte(text, place) end
   return found, at + bytes
 end
 local sizes = {[0xC4] = 1, [0xC5] = 2, [0xC6] = 4, [0xD9] = 1, [0xDA] = 2, [0xDB] = 4}
+local NAN = tonumber("nan")
 local unpack_value
 local function read_string(text, at, size)
   if at + size - 1 > #text then error("Missing bytes in input.", 0) end
   return sub(text, at, at + size - 1), at + size
 end
+-- Reads an IEEE 754 number of 4 or 8 bytes, whose first 4 bytes end with `bits` bits of the fraction.
+local function read_float(text, at, bytes, bits)
+  if at + bytes - 1 > #text then error("Missing bytes in input.", 0) end
+  local a, b, c, d, e, f, g, h = byte(text, at, at + bytes - 1)
+  local high, unit = ((a % 128 * 256 + b) * 256 + c) * 256 + d, 2 ^ bits
+  local fraction, top = high % unit, 2 ^ 31 / unit - 1
+  local exponent = (high - fraction) / unit
+  if e then fraction = fraction + (((e * 256 + f) * 256 + g) * 256 + h) / 2 ^ 32 end
+  local found
+  if exponent == top then found = fraction == 0 and huge or NAN
+  elseif exponent == 0 then found = ldexp(fraction, 1 - (top - 1) / 2 - bits)
+  else found = ldexp(unit + fraction, exponent - (top - 1) / 2 - bits) end
+  return a < 128 and found or -found, at + bytes
+end
 local function read_table(text, at, size, keyed, depth)
-  if depth > 1000 or size > #text then error("Bad data format in input.", 0) end
+  local length = #text
+  if depth > 1000 or size > length then error("Bad data format in input.", 0) end
   local found = {}
   for place = 1, size do
-    local key = place
-    if keyed then key, at = unpack_value(text, at, depth + 1) end
+    local key, code = place, byte(text, at)
+    if keyed then
+      if code and code >= 0xA0 and code < 0xC0 and at + code - 0xA0 <= length then  -- Most keys are short strings.
+        key, at = sub(text, at + 1, at + code - 0xA0), at + code - 0x9F
+      else
+        key, at = unpack_value(text, at, depth + 1, code)
+      end
+      code = byte(text, at)
+    end
     local value
-    value, at = unpack_value(text, at, depth + 1)
+    value, at = unpack_value(text, at, depth + 1, code)
     if key ~= nil then found[key] = value end
   end
   return found, at
 end
-function unpack_value(text, at, depth)
-  local code = byte(text, at)
+function unpack_value(text, at, depth, code)  -- `code` is the byte at `at`.
   if not code then error("Missing bytes in input.", 0) end
   at = at + 1
   if code < 0x80 then return code, at end
@@ -267,12 +293,8 @@ function unpack_value(text, at, depth)
     found, at = read_whole(text, at, bytes)
     return found >= 2 ^ (8 * bytes - 1) and found - 2 ^ (8 * bytes) or found, at
   end
-  if code == 0xCA or code == 0xCB then
-    local held
-    held, at = read_string(text, at, code == 0xCA and 4 or 8)
-    cross()
-    return numbers.real(held), at
-  end
+  if code == 0xCA then return read_float(text, at, 4, 23) end
+  if code == 0xCB then return read_float(text, at, 8, 20) end
   if code >= 0xDC and code <= 0xDF then
     local size
     size, at = read_whole(text, at, code % 2 == 0 and 2 or 4)
@@ -284,7 +306,7 @@ local function several(text, at, limit)
   local found, count_found = {}, 0
   while at <= #text and count_found < limit do
     count_found = count_found + 1
-    found[count_found], at = unpack_value(text, at, 1)
+    found[count_found], at = unpack_value(text, at, 1, (byte(text, at)))
   end
   return found, count_found, at > #text and -1 or at - 1
 end

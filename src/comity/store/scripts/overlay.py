@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import hiredis
+import msgspec
 from xxhash import xxh3_64_digest
 
 from comity.formats.resp import OK
@@ -22,7 +23,7 @@ from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute_guarded, execute_nested
 from comity.store.layout import ABSENT, Cell
-from comity.store.scripts.effects import Read, are_current, ignoring_deletions
+from comity.store.scripts.effects import ANY_DELETION, Read, are_current, ignoring_deletions
 from comity.store.types.streams.references import POLICIES
 from comity.store.values.node import Node
 from comity.store.values.rows import SHARED_EPOCH, Rows, ValueRows
@@ -74,6 +75,19 @@ class _OverlayRows(Rows):
         return node
 
 
+class Draft(msgspec.Struct, gc=False):
+    """A key as the `shortcuts` of a script's commands see it."""
+
+    content: Any
+    """None for a missing key, a string, a collection that must not be changed, or a shortcut's model of one.
+    It reflects `writes`.
+    """
+    now_ms: int
+    """The time of the run."""
+    writes: list[list[bytes]] = []
+    """The write commands that have been answered, but not executed on the overlay."""
+
+
 class Overlay(CommandContext):
     """A copy-on-write command context. If log entries are applied to the underlying state while it is in use,
     `expect_changes` must be called before the next command.
@@ -85,7 +99,9 @@ class Overlay(CommandContext):
     __slots__ = (
         "abort_reason",
         "all_keys_deleted",
+        "drafts",
         "effects",
+        "has_publications",
         "reads",
         "reply_bytes_left",
         "revalidates",
@@ -113,6 +129,10 @@ class Overlay(CommandContext):
         """Whether a script has called FLUSHALL, which depends on the current list of databases."""
         self.reads: dict[bytes, Read] = {}
         self.effects: list[list[bytes]] = []
+        self.has_publications = False
+        """Whether any of the `effects` so far has been a command such as PUBLISH."""
+        self.drafts: dict[bytes, Draft] = {}
+        """The keys that shortcuts are using. A command handler must not access one before `settle`."""
         self.touched_keys: set[bytes] = set()
         """The keys that commands have accessed since the caller last cleared this set."""
         self.written_bytes = 0
@@ -149,6 +169,27 @@ class Overlay(CommandContext):
         if self.all_keys_deleted or cell[0] is None:
             return ABSENT
         return cell if cell[0].__class__ is bytes else (self.copy_on_write(cell[0]), cell[1], cell[2])
+
+    def open_draft(self, key: bytes) -> Draft:
+        """Return a new draft of a key, and record the read as `ignoring_deletions` would. The underlying
+        state must not have changed since the overlay was created.
+        """
+        cell = self.dirty.get(key) or self.hot.get(key)
+        if cell is None:
+            below = self.underlying
+            cell = below.dirty.get(key) or below.load(key)
+            is_missing = cell[0] is None or 0 < cell[2] <= below.now_ms
+            self.reads[key] = (key, 0, ANY_DELETION) if is_missing else (key, cell[1], 0)
+            if self.all_keys_deleted:
+                cell = ABSENT
+        now_ms = self.now_ms
+        draft = self.drafts[key] = Draft(None if 0 < cell[2] <= now_ms else cell[0], now_ms)
+        return draft
+
+    def settle(self, key: bytes) -> None:
+        """Discard the draft of a key, and execute its writes."""
+        for args in self.drafts.pop(key).writes:
+            execute_nested(self, args)
 
     def copy_on_write(self, value: Value) -> Value:
         """Return a copy-on-write view of a collection in the underlying state."""
@@ -224,6 +265,10 @@ class Overlay(CommandContext):
         if self.revalidates and (self.abort_reason or not self.are_reads_current(keys or self.reads)):
             self.abort_reason = self.abort_reason or STALE
             return self.abort_reason
+        if self.drafts:
+            for key in [*(keys or self.drafts)]:
+                if key in self.drafts:
+                    self.settle(key)
         self.reply_budget = self.reply_bytes_left
         writes = "write" in command.flags
         reply = execute_guarded(self, args, command.apply if writes else None)

@@ -202,12 +202,13 @@ local function caller(raises)
     return found
   end
   return function(...)
-    if calls % 8 ~= 7 and select("#", ...) <= FEW_ARGUMENTS and collectgarbage("count") < SMALL_HEAP and time() == second then
+    if select("#", ...) <= FEW_ARGUMENTS and collectgarbage("count") < SMALL_HEAP and time() == second then
       calls = calls + 1
+      if calls % 8 == 0 then timely() end
     elseif cross(...) > 100 then
-      return (result(command(nil, {...})))
+      return (result(call(true, {...})))
     end
-    return (result(command(true, ...)))
+    return (result(command(...)))
   end
 end
 local redis = {
@@ -361,15 +362,13 @@ local ARRAY_HEADERS, BULK_HEADERS = headers("*"), headers("$")
 local function encode_array(held, into, last, depth)
   local size = #held
   if depth > MAX_ENCODED_DEPTH or last + 3 * size > MAX_PIECES then return nil end
-  local others = -size
-  for _ in next, held do
-    others = others + 1
-    if others > 0 then return nil end  -- A field such as `err` may give the table another meaning.
-  end
+  if getmetatable(held) ~= nil then return nil end
+  if not (held.err == nil and held.ok == nil and held.double == nil and held.map == nil and held.set == nil
+    and held.source == nil and held.line == nil) then return nil end  -- These give the table another meaning.
   last = last + 1
   into[last] = ARRAY_HEADERS[size]
   for at = 1, size do
-    local value = rawget(held, at)
+    local value = held[at]
     local kind = type(value)
     if kind == "string" and #value <= MAX_PIECE_BYTES then
       into[last + 1], into[last + 2], into[last + 3] = BULK_HEADERS[#value], value, "\r\n"
@@ -429,9 +428,11 @@ function run(script, place, milliseconds, named, ...)
       local whole, copy = pcall(plain, found, 1)
       ok, found = ok and whole, copy
     end
+  elseif ok and type(found) == "string" and #found <= MAX_PIECE_BYTES then
+    found, encoded = BULK_HEADERS[#found] .. found .. "\r\n", true
   end
   if not roomy() then
-    ok, found = false, TOO_LARGE
+    ok, found, encoded = false, TOO_LARGE, false
     collectgarbage()
   end
   local work = spent + calls * CALL_WORK
