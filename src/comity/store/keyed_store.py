@@ -8,7 +8,6 @@ values with the number of the last record they include. Recovery replays the rec
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 
@@ -19,6 +18,7 @@ from comity.store import layout
 from comity.store.engines import Engine
 from comity.store.errors import REBUILD_ADVICE, StateError
 from comity.store.flush import FlushJob
+from comity.store.key_backlog import KeyBacklog
 from comity.store.layout import ABSENT
 from comity.store.limits import KEY_OVERHEAD_BYTES, StoreLimits
 from comity.store.meta import Meta, decode_meta, encode_meta
@@ -64,7 +64,7 @@ class KeyedStore:
         self._cells = WriteBackCache(engine, self._prefix, self.limits.cache_bytes)
         self._turn_writes: dict[bytes, bytes | None] = {}
         """The writes of the current event-loop iteration, with the last value for each key."""
-        self.written_keys: dict[bytes, None] | None = None
+        self.written_keys: KeyBacklog | None = None
         """The client keys written, without the prefix `CLIENT`, for a migration to copy. None while not
         tracking.
         """
@@ -105,7 +105,7 @@ class KeyedStore:
         record.
         """
         if self.written_keys is not None and key[:1] == CLIENT:
-            self.written_keys[key[1:]] = None
+            self.written_keys.add(key[1:])
         if self.keys_since_backup is not None and key[:1] == CLIENT and key not in self.keys_since_backup:
             self.keys_since_backup[key] = None
             self._backup_tracking_bytes += len(key) + KEY_OVERHEAD_BYTES
@@ -151,9 +151,9 @@ class KeyedStore:
             assert value is not None
             yield int.from_bytes(place[: layout.HASH_BYTES], "big"), place[layout.HASH_BYTES :], value
 
-    def track_writes(self) -> dict[bytes, None]:
-        """Start recording the client keys that are written, and return the dict that collects them."""
-        self.written_keys = OrderedDict()  # A plain dict would take quadratic time to drain from the front.
+    def track_writes(self) -> KeyBacklog:
+        """Start recording the client keys that are written, and return the backlog that collects them."""
+        self.written_keys = KeyBacklog()
         return self.written_keys
 
     def stop_tracking_writes(self) -> None:

@@ -6,11 +6,12 @@ set at flush time, so tracking adds no cost to individual writes.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from comity.store.context import CommandContext
+from comity.store.key_backlog import KeyBacklog
 from comity.store.layout import HASH_BYTES, Cell
 
 MAX_SCANNED = 4096
@@ -24,8 +25,11 @@ MAX_QUEUED_FLUSHES = 3
 memory.
 """
 
-MAX_EXTRA_BACKLOG_KEYS = 1_000_000
-"""The backlog of keys to recopy may exceed twice the group's key count by this much."""
+MAX_SESSION_TOMBSTONES = 1_000_000
+"""The maximum number of client sessions that may be evicted during one attempt of a migration."""
+
+REPLACED = "all keys were deleted or replaced during the migration"
+OVERFLOWED = "the data changed faster than the migration could copy it"
 
 KeyCells = list[tuple[bytes, Cell | None]]
 """Keys with their current (value, log index, expiry time), or None for deleted keys."""
@@ -37,8 +41,7 @@ class MigrationCursor:
     def __init__(self, context: CommandContext, prefix: bytes) -> None:
         self.context = context
         self.prefix = prefix
-        self.tracking_lost = False
-        """Whether tracking was lost, because all keys were deleted or replaced or the backlog overflowed."""
+        self._lost_reason = ""
         self.session_tombstones: list[bytes] = []
         """Tombstones of the client sessions evicted during the migration."""
         self.scan_complete = False
@@ -51,17 +54,22 @@ class MigrationCursor:
         that shows whether its deletion was already sent.
         """
         self._flushed_changes: deque[Iterator[bytes]] = deque()
-        self._queued_keys: OrderedDict[bytes, None] = OrderedDict()
-        """Not a plain dict, whose iterators step over every slot emptied at its front: draining one in
-        batches takes quadratic time.
-        """
+        self._queued_keys = KeyBacklog()
+
+    @property
+    def lost_reason(self) -> str:
+        """Why it is no longer known which keys have changed, or "" if it is known."""
+        return OVERFLOWED if self._queued_keys.overflowed else self._lost_reason
 
     def on_flush(self) -> None:
         """Remember the keys changed since the last flush, so that they are sent again. Call just before a
         flush begins.
         """
+        if self.lost_reason:
+            return
         self.session_tombstones += self.context.clients.expired.unflushed_tombstones()
-        if self.tracking_lost:
+        if len(self.session_tombstones) > MAX_SESSION_TOMBSTONES:
+            self.invalidate(OVERFLOWED)
             return
         self._flushed_changes.append(
             self._newly_changed_keys(self.context.dirty, self._queued_through_index, self._sent_deletions)
@@ -71,14 +79,15 @@ class MigrationCursor:
             return
         # Nothing is consuming changes (a target may be down). Keep only the keys, to release the values.
         for fresh in self._flushed_changes:
-            self._queued_keys.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
+            self._queue_matching(fresh)
         self._flushed_changes.clear()
-        if len(self._queued_keys) > MAX_EXTRA_BACKLOG_KEYS + 2 * self.context.keys:
-            self.invalidate()
 
-    def invalidate(self) -> None:
+    def _queue_matching(self, keys: Iterable[bytes]) -> None:
+        self._queued_keys.extend([key for key in keys if key.startswith(self.prefix)])
+
+    def invalidate(self, reason: str = REPLACED) -> None:
         """Give up tracking, because it is no longer known which keys have changed."""
-        self.tracking_lost = True
+        self._lost_reason = reason
         self._flushed_changes.clear()
         self._queued_keys.clear()
 
@@ -89,7 +98,7 @@ class MigrationCursor:
 
     def requeue(self, keys: Iterable[bytes]) -> None:
         """Queue keys to be sent again."""
-        self._queued_keys.update(dict.fromkeys(keys))
+        self._queued_keys.extend(keys)
 
     def rewind(self) -> None:
         """Restart the scan, so that all keys are sent again."""
@@ -98,7 +107,7 @@ class MigrationCursor:
     def collect_changes(self) -> int:
         """Queue the unflushed changes, and return the number of queued keys."""
         fresh = self._newly_changed_keys(self.context.dirty, self._queued_through_index, self._sent_deletions)
-        self._queued_keys.update(dict.fromkeys([key for key in fresh if key.startswith(self.prefix)]))
+        self._queue_matching(fresh)
         self._queued_through_index = self.context.index
         return len(self._queued_keys)
 
@@ -108,6 +117,8 @@ class MigrationCursor:
         Once the initial scan is complete and `is_drained` is true, no keys are returned until a flush or
         `collect_changes` finds further changes.
         """
+        if self.lost_reason:
+            return []
         found = self._take_changed_keys(limit)
         room = MAX_STEP_BYTES - _size_of(found)
         if not self.scan_complete and len(found) < limit and room > 0:
@@ -116,26 +127,23 @@ class MigrationCursor:
 
     @property
     def is_drained(self) -> bool:
-        """Whether no known changes are waiting to be sent."""
-        return not (self._queued_keys or self._flushed_changes)
+        """Whether all changes are known, and none is waiting to be sent."""
+        return not (self._queued_keys or self._flushed_changes or self.lost_reason)
 
     def _take_changed_keys(self, limit: int) -> KeyCells:
-        prefix = self.prefix
         while self._flushed_changes and len(self._queued_keys) < limit:
             candidates = list(islice(self._flushed_changes[0], MAX_SCANNED))
             if not candidates:
                 self._flushed_changes.popleft()
                 continue
-            self._queued_keys.update(dict.fromkeys([key for key in candidates if key.startswith(prefix)]))
+            self._queue_matching(candidates)
             if len(candidates) == MAX_SCANNED:
                 break
         handed_out: KeyCells = []
         size = 0
         # Double the read size each time, because the sizes of the values are unknown until they are read.
         while self._queued_keys and len(handed_out) < limit and size < MAX_STEP_BYTES:
-            keys = list(islice(self._queued_keys, min(len(handed_out) + 1, limit - len(handed_out))))
-            for key in keys:
-                del self._queued_keys[key]
+            keys = self._queued_keys.take(min(len(handed_out) + 1, limit - len(handed_out)))
             if len(keys) > 1:
                 self.context.prefetch(keys)
             some = [(key, self.context.cell(key)) for key in keys]
@@ -150,15 +158,18 @@ class MigrationCursor:
         prefix, now_ms, last = self.prefix, self.context.now_ms, b""
         for scanned, (place, cell) in enumerate(self.context.walk(self._position)):
             enough = len(found) >= limit or scanned >= MAX_SCANNED or room <= 0
-            if enough and place[:HASH_BYTES] != last:
+            if enough and place[:HASH_BYTES] != last[:HASH_BYTES]:
                 self._position = int.from_bytes(place[:HASH_BYTES], "big")
-                return found
-            last = place[:HASH_BYTES]
-            if place.startswith(prefix, HASH_BYTES) and not 0 < cell[2] <= now_ms:
-                found.append((place[HASH_BYTES:], cell))
-                room -= _size_of(found[-1:])
-                self._sent_deletions.discard(place[HASH_BYTES:])
-        self.scan_complete = True
+                break
+            last, key = place, place[HASH_BYTES:]
+            data, _, expires_ms = cell
+            if (not prefix or key.startswith(prefix)) and not 0 < expires_ms <= now_ms:
+                found.append((key, cell))
+                room -= len(data) if data.__class__ is bytes else data.weight
+        else:
+            self.scan_complete = True
+        if self._sent_deletions:
+            self._sent_deletions.difference_update([key for key, _ in found])
         return found
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
-from itertools import pairwise
+from operator import ge
 from struct import Struct
 
 import msgspec
@@ -297,5 +297,5 @@ def _next_odd_generation(generation: int) -> int:
 
 def _check_order(pairs: list[tuple[bytes, bytes]], cursor: bytes) -> None:
     places = [place for place, _ in pairs]
-    if any(left >= right for left, right in pairwise(places)) or (places and places[0] < cursor):
+    if any(map(ge, places, places[1:])) or (places and places[0] < cursor):
         raise SnapshotError("the keys of a snapshot chunk are out of order")

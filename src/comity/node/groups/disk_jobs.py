@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from comity.node.groups.idle_detector import IdleDetector
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
@@ -46,7 +47,8 @@ can form a quorum meanwhile.
 """
 PAUSE_FACTOR, MAX_PAUSE_NS = 20, 200_000_000
 """After a low-priority snapshot chunk, pause for this multiple of the time that it took to read, up to the
-maximum. Sending, staging and merging the chunk cost several times as much as reading it.
+maximum. Sending, staging and merging the chunk cost several times as much as reading it. An idle node does
+not pause.
 """
 
 
@@ -114,6 +116,7 @@ class StorageJobs:
     """Whether the final sync of a graceful shutdown is done."""
 
     def __post_init__(self) -> None:
+        self._idle_detector = IdleDetector(self.context, self.replicas)
         self.context.timers.register_computed(TimerId.STORAGE_JOBS, self.tick, self.deadline_ns)
 
     def _reschedule(self) -> None:
@@ -481,7 +484,8 @@ class StorageJobs:
 
         def then() -> None:
             now_ns = self.context.now_ns
-            self._next_low_priority_ns = now_ns + min(PAUSE_FACTOR * (now_ns - began_ns), MAX_PAUSE_NS)
+            pause_ns = min(PAUSE_FACTOR * (now_ns - began_ns), MAX_PAUSE_NS)
+            self._next_low_priority_ns = now_ns if self._idle_detector.is_idle() else now_ns + pause_ns
             work.then()
 
         self.add(work.kind, work.run, then)

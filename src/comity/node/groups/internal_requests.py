@@ -7,6 +7,7 @@ therefore fill a group that clients cannot reach yet.
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import chain
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
@@ -37,6 +38,11 @@ def are_valid_group_commands(commands: list[list[bytes]]) -> bool:
     )
 
 
+def size_of(commands: list[list[bytes]]) -> int:
+    """Return the total length of the commands' arguments."""
+    return sum(map(len, chain.from_iterable(commands)))
+
+
 def anonymous_session() -> Connection:
     """Return an internal connection for commands to a local replica whose caller needs only the replies."""
     return Connection(-1, "", _UNUSED_PARSER, 0)
@@ -64,7 +70,7 @@ def submit(
     """
     session = session or anonymous_session()
     route = COMMAND_INFO_BY_NAME[commands[0][0]]
-    size = sum([len(word) for args in commands for word in args])
+    size = size_of(commands)
     now_ns = group.context.now_ns
     mode, level = (READ, session.level or LINEARIZABLE) if route.kind == READ else (LOG, group.level)
     run = ClientRequest(session, group, route, mode, level, commands, now_ns, size, len(commands), done)

@@ -189,6 +189,7 @@ class HeartbeatRounds:
     def on_read_index(self, node: NodeId, message: ReadIndex, at_once: bool) -> None:
         """Answer a follower's ReadIndex if `at_once` is set, or queue it for the next round."""
         self.had_reads = True
+        self.followers.read_requests += 1
         if at_once:
             self.disk.send(node, self.reply(self.followers.term, message.number, self.log.commit))
         elif self.peer_reads.get(node) != message.number:

@@ -50,6 +50,8 @@ class Replicator:
         self.progress: dict[NodeId, Progress] = {}
         self.peers: tuple[Progress, ...] = ()
         """The values of `progress`, without this replica's own."""
+        self.read_requests = 0
+        """The number of ReadIndex requests that followers have sent for their clients."""
         self.has_pending_sends = False
         """Whether there may be something to send at the end of this event-loop turn."""
 

@@ -22,8 +22,11 @@ class BatchSize:
     twice the *base latency*, which is that of the smallest batch.
     """
 
-    def __init__(self, minimum: int = MIN_BATCH) -> None:
+    def __init__(
+        self, minimum: int = MIN_BATCH, maximum: int = MAX_BATCH, target_ns: int = TARGET_LATENCY_NS
+    ) -> None:
         self.keys = self._minimum = minimum
+        self._maximum, self._target_ns = maximum, target_ns
         self._base_latency_ns = self._answered = 0
         self._samples_ns: list[int] = []
 
@@ -36,7 +39,7 @@ class BatchSize:
             self._samples_ns.append(took_ns)
         if len(self._samples_ns) == BASE_SAMPLES:
             self._base_latency_ns, self._samples_ns = sorted(self._samples_ns)[BASE_SAMPLES // 2], []
-        if took_ns > max(TARGET_LATENCY_NS, 2 * self._base_latency_ns):
+        if took_ns > max(self._target_ns, 2 * self._base_latency_ns):
             self.keys = max(self._minimum, self.keys // 2)
         else:
-            self.keys = min(MAX_BATCH, self.keys + MIN_BATCH)
+            self.keys = min(self._maximum, self.keys + MIN_BATCH)

@@ -34,6 +34,10 @@ FENCE_TIMEOUT_NS = 3500 * MILLISECOND_NS
 """How long dropping a keyspace waits for its external backend to confirm the write fence."""
 NODE_DOWN_NS = 3000 * MILLISECOND_NS
 """Dropping a keyspace stops waiting for a node that is unreachable and has not reported for this long."""
+PATIENCE_DIVISOR, MAX_PATIENCE_NS = 10, 30_000 * MILLISECOND_NS
+"""A restart discards all copied keys. A silent worker is therefore awaited for the time that the copy has
+taken so far divided by this number, up to the maximum.
+"""
 
 
 class MigrationState:
@@ -134,6 +138,10 @@ class MigrationCoordinator:
         if reason := next((each.impossible for each in progress.values() if each.impossible), ""):
             self._log_event(name, "given up", reason=reason)
             return migrations.abort(catalogue, name, reason)
+        requested = catalogue.desired.get(name)
+        preempted = requested is not None and _preempts(requested, migration.desired)
+        if migration.stage == COPYING and not preempted and self._awaits_worker(migration, state):
+            return None
         if (reason := self._restart_reason(migration, progress)) and migration.stage != CLEARING:
             if now < state.next_restart_ns:
                 return None
@@ -145,8 +153,7 @@ class MigrationCoordinator:
             return self._apply_or_abort(
                 catalogue, name, lambda name: migrations.restart(catalogue, name, self.candidate_nodes)
             )
-        requested = catalogue.desired.get(name)
-        if migration.stage == COPYING and requested is not None and _preempts(requested, migration.desired):
+        if migration.stage == COPYING and preempted:
             return self._apply_or_abort(
                 catalogue, name, lambda name: migrations.restart(catalogue, name, self.candidate_nodes)
             )
@@ -286,6 +293,19 @@ class MigrationCoordinator:
             if found is not None and found.drives and found.since == migration.since:
                 progress[source] = found
         return progress
+
+    def _awaits_worker(self, migration: Migration, state: MigrationState) -> bool:
+        """Return whether a worker's node is silent but may be about to report: it has only paused, or this
+        controller is new.
+        """
+        copying_ns = self.context.now_ns - state.stage_started_ns
+        patience_ns = min(copying_ns // PATIENCE_DIVISOR, MAX_PATIENCE_NS)
+        return migration.after is not None and any(
+            node not in self.reports and self.report_age_ns(node) < NODE_DOWN_NS
+            if self.is_reachable(node)
+            else self.report_age_ns(node) < patience_ns
+            for node, _ in migration.workers.values()
+        )
 
     def _restart_reason(self, migration: Migration, progress: Mapping[int, MigrationProgress]) -> str:
         """Return why a migration must be restarted, or an empty string if it can continue."""

@@ -11,7 +11,6 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
 
 import msgspec
 
@@ -66,10 +65,8 @@ class DirtyKeyFeed:
         if rewound and not self._scan_restarted:
             self._scan_restarted, self._scan_position = True, 0
         group, context = self.group, self.group.context
-        keys = list(islice(self.dirty_keys, MAX_PAGE_KEYS))
+        keys = self.dirty_keys.take(MAX_PAGE_KEYS)
         changed = len(keys)
-        for key in keys:
-            del self.dirty_keys[key]
         if self._scan_position is not None and len(keys) < MAX_PAGE_KEYS:
             keys += self._scan()
         quiesced = group.idle and context.catalogue_version >= since and not group.core.status().get("hints")
@@ -133,10 +130,12 @@ class DirtyKeyFeeds:
             return  # This node may not know of the migration yet. The worker will retry.
         feed = self._feeds.get(number)
         if feed is None or feed.group is not group or feed.migration_id != request.move:
-            if request.number != 1:
-                on_page(DirtyKeysResponse(request.move, request.number, [], more=True, lost=True))
-                return
-            feed = self._feeds[number] = DirtyKeyFeed(group, request.move)
+            feed = None
+            if request.number == 1:
+                feed = self._feeds[number] = DirtyKeyFeed(group, request.move)
+        if feed is None or feed.dirty_keys.overflowed:
+            on_page(DirtyKeysResponse(request.move, request.number, [], more=True, lost=True))
+            return
         response = feed.page(request.number, request.since, request.rewound)
         if group.protocol.semantics != "lattice" or not (
             response.over or response.keys or response.number == 1

@@ -5,6 +5,7 @@ log-replicated groups.
 from __future__ import annotations
 
 import abc
+import sys
 from collections.abc import Callable, Container, Iterator, Sequence
 
 from comity.formats import resp
@@ -122,12 +123,22 @@ class LogSource(MigrationSource):
 
     def next_batch(self, limit: int) -> KeyCopies:
         """Return the next keys from the migration cursor, with the commands that copy them."""
-        if self.cursor.tracking_lost:
-            self.error = "all keys were deleted or replaced during the migration"
-            return []
         found = self.cursor.next(limit)
+        if self._has_lost_track():
+            return []
         self.keys_copied += len(found)
-        return [(key, self._commands_for_key(key, cell)) for key, cell in dict(found).items()]
+        needs_care = self._patch_senders or self._keys_in_flight
+        return [
+            (key, self._commands_for_key(key, cell))
+            if needs_care or cell is None or cell[0].__class__ is not bytes
+            else (key, copy_commands(key, cell))
+            for key, cell in dict(found).items()
+        ]
+
+    def _has_lost_track(self) -> bool:
+        """Return whether the cursor no longer knows which keys have changed, and if so, set `error`."""
+        self.error = self.error or self.cursor.lost_reason
+        return bool(self.error)
 
     def _commands_for_key(self, key: bytes, cell: Cell | None) -> list[list[bytes]]:
         """Return the commands that update the target's copy of a key, or extend it by one chunk."""
@@ -177,8 +188,11 @@ class LogSource(MigrationSource):
         return self.cursor.scan_complete and self.cursor.is_drained
 
     def collect_changes(self) -> int:
-        """Queue the keys written since the previous call, and return the number of changed keys."""
-        return self.cursor.collect_changes()
+        """Queue the keys written since the previous call, and return the number of changed keys. If that is
+        unknown, return a number that lets no stage finish.
+        """
+        changed = self.cursor.collect_changes()
+        return sys.maxsize if self._has_lost_track() else changed
 
     @property
     def txns_decided(self) -> bool:

@@ -7,6 +7,7 @@ in chunks, and afterwards only its edits are sent. `comity.keyspaces.migrations`
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -26,10 +27,11 @@ from comity.node.control.migration.client_export import ClientExport
 from comity.node.control.migration.external_source import ExternalSource
 from comity.node.control.migration.keyed_source import DirtyKeyFeeds, KeyedSource
 from comity.node.control.migration.log_source import KeyCopies, LogSource, MigrationSource
+from comity.node.control.migration.pacing import Pacing
 from comity.node.control.migration.verify import CopyVerifier
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.external.replica import ExternalGroup
-from comity.node.groups.internal_requests import new_session, submit
+from comity.node.groups.internal_requests import new_session, size_of, submit
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.router import KeyRouter
@@ -59,7 +61,8 @@ class InflightCopy(msgspec.Struct, eq=False):
     """A batch of commands that a migration worker has submitted to a group, and that is not fully answered
     yet.
 
-    `keys` are the keys that the commands copy, and `on_done` receives all the replies.
+    `keys` are the keys that the commands copy, and `on_done` receives all the replies. `batch_size` was in
+    force when the batch was sent.
     """
 
     target: GroupHandle
@@ -67,6 +70,7 @@ class InflightCopy(msgspec.Struct, eq=False):
     replies_left: int
     size: int
     sent_ns: int
+    batch_size: BatchSize
     keys: list[bytes] = []
     on_done: Callable[[list[bytes]], None] | None = None
     replies: list[bytes] = []
@@ -92,6 +96,7 @@ class MigrationWorker:
         self.context = router.default.context
         self.deadline_ns = 0
         source = open_source(self.schedule)  # The source may call back at once, which needs the fields above.
+        self._open_source = open_source
         self.router = router
         self.target_namespaces = spaces
         """The namespace of each target that is stored in an external backend."""
@@ -112,13 +117,13 @@ class MigrationWorker:
         copied so far.
         """
         self.inflight_commands = self.inflight_bytes = self.catch_up_rounds = 0
-        self.batch_size = BatchSize(MIN_EXTERNAL_BATCH if self.verifies_copies else MIN_BATCH)
+        self.pacing = Pacing(router, MIN_EXTERNAL_BATCH if self.verifies_copies else MIN_BATCH)
         self.inflight_keys: dict[bytes, bool] = {}
         """The keys being copied to targets that may reorder writes. The value is True if the key has changed
         again and must be resent once this copy is acknowledged.
         """
         self.paused_until_ns = 0
-        """No keys are sent before this time, unless the source is frozen."""
+        """No keys are sent before this time, unless the source is frozen or the node is idle."""
         self.session_export: ClientExport | None = None
         self.session_commands: Iterator[list[bytes]] = self._export_sessions()
         """The commands that are still to be sent to copy the CLIENT ONCE deduplication table."""
@@ -177,11 +182,15 @@ class MigrationWorker:
             self.stage_done = self.final_export_started = False
             self.deadline_ns = 0
             if open_source is not None:
-                previous, self.source = self.source, open_source(self.schedule)
-                previous.close()
+                self._open_source = open_source
+                self._reopen_source()
             else:
                 self.source.unfreeze()
         self.migration = migration
+
+    def _reopen_source(self) -> None:
+        previous, self.source = self.source, self._open_source(self.schedule)
+        previous.close()
 
     # -- copying
 
@@ -195,7 +204,8 @@ class MigrationWorker:
             self._probe_target(number)
         group, stage = self.source.group, self.migration.stage
         self.fatal_error = self.fatal_error or self.source.fatal_error
-        if self.error or self.fatal_error or self.source.error or group.installing_snapshot:
+        source_failed = self.source.error and stage != CLEARING  # The cleanup recovers by itself.
+        if self.error or self.fatal_error or source_failed or group.installing_snapshot:
             return
         if self.stage_done and stage == FROZEN:
             return  # The cutover may have happened, so the targets must not be overwritten.
@@ -210,12 +220,14 @@ class MigrationWorker:
             self._copy()
 
     def _can_send(self) -> bool:
-        if self.context.now_ns < self.paused_until_ns and self.migration.stage != FROZEN:
+        pauses = self.migration.stage != FROZEN and not self.pacing.at_full_speed
+        if pauses and self.context.now_ns < self.paused_until_ns:
             self.deadline_ns = min(self.deadline_ns, self.paused_until_ns)
             return False
         if self.verifies_copies:  # One batch at a time, so that no key is copied while it is being verified.
             return not self.inflight_commands
-        return self.inflight_commands < 2 * self.batch_size.keys and self.inflight_bytes < MAX_INFLIGHT_BYTES
+        max_commands = 2 * self.pacing.batch_size.keys
+        return self.inflight_commands < max_commands and self.inflight_bytes < MAX_INFLIGHT_BYTES
 
     def _copy(self) -> None:
         """Copy the next batch of keys, and mark the stage as finished when none is left.
@@ -269,13 +281,13 @@ class MigrationWorker:
         assert after is not None
         if self._targets_take_patches():
             self.source.enable_patches(self.inflight_keys)
-        found = self.source.next_batch(self.batch_size.keys)
-        parts: dict[int, KeyCopies] = {}
+        found = self.source.next_batch(self.pacing.batch_size.keys)
+        parts: defaultdict[int, KeyCopies] = defaultdict(list)
         for key, commands in dict(found).items():
             if key in self.inflight_keys:
                 self.inflight_keys[key] = True
             else:
-                parts.setdefault(after.group_of(key), []).append((key, commands))
+                parts[after.group_of(key)].append((key, commands))
         for target, keys in parts.items():
             if self.verifier is None or self.catch_up_rounds:
                 self._copy_keys(target, keys)
@@ -404,10 +416,12 @@ class MigrationWorker:
         elif self.keyspace_name == DEFAULT:
             if not self.inflight_commands and not self.stage_done:
                 self._send(source, [[b"FLUSHALL"]], on_done=self._on_flushed)
+        elif self.source.error:
+            self._reopen_source()  # The controller cannot restart a migration after the cutover.
         elif self._can_send():
             keys = [
                 key
-                for key, commands in self.source.next_batch(self.batch_size.keys)
+                for key, commands in self.source.next_batch(self.pacing.batch_size.keys)
                 if commands[0][0] != b"DEL"
             ]
             if keys:
@@ -437,7 +451,7 @@ class MigrationWorker:
             except CommandError as error:
                 self.fatal_error = error.text[4:].decode("utf-8", "replace")
                 return
-        size = sum([len(word) for args in commands for word in args])
+        size = size_of(commands)
         connection = new_session(self.context)
         if commands[0][0] == EXPORT_KEY:
             connection.level, connection.session_tokens[number] = (
@@ -446,7 +460,8 @@ class MigrationWorker:
             )
         self.inflight_commands += len(commands)
         self.inflight_bytes += size
-        sent = InflightCopy(group, connection, len(commands), size, self.context.now_ns, keys or [], on_done)
+        now_ns, batch_size = self.context.now_ns, self.pacing.batch_size
+        sent = InflightCopy(group, connection, len(commands), size, now_ns, batch_size, keys or [], on_done)
         if rejection := submit(group, commands, partial(self._on_replies, sent), connection):
             self.fatal_error = rejection[5:].strip().decode("utf-8", "replace")
 
@@ -464,9 +479,9 @@ class MigrationWorker:
         took_ns = self.context.now_ns - sent.sent_ns
         if took_ns > THROTTLE_LATENCY_NS:
             self.paused_until_ns = self.context.now_ns + took_ns
-        self.batch_size.on_answered(took_ns)
+        sent.batch_size.on_answered(took_ns)
         group, connection = sent.target, sent.connection
-        failed = [reply for reply in sent.replies if reply[:1] == b"-"]
+        failed = [reply for reply in dict.fromkeys(sent.replies) if reply[:1] == b"-"]
         if failed and self._may_need_blind_writes(group, failed[0]):
             self.blind_write_targets.add(group.number)  # The next probe is a blind write.
         elif failed:
@@ -516,6 +531,8 @@ class MigrationWorkers:
     feeds: DirtyKeyFeeds
     workers: dict[int, MigrationWorker] = field(default_factory=dict)
     """The workers, by the ID of their source group."""
+    _unused_targets: set[int] = field(default_factory=set)
+    """The IDs of the target groups of all migrations that have not reached their cutover."""
 
     def on_catalogue_changed(self, catalogue: Catalogue) -> None:
         """Start, update and stop workers to match the catalogue's assignments for this node."""
@@ -528,6 +545,12 @@ class MigrationWorkers:
         for source in [source for source in self.workers if source not in assigned]:
             self.workers.pop(source).stop()
         self.feeds.on_catalogue_changed(catalogue)
+        self._unused_targets = {
+            target
+            for migration in catalogue.migrations.values()
+            if migration.stage != CLEARING
+            for target in migration.targets
+        }
         for source, (name, migration) in assigned.items():
             group, worker = self.router.replicas.get(source), self.workers.get(source)
             if worker is not None and (
@@ -582,6 +605,7 @@ class MigrationWorkers:
         """Step every worker that is due, and request a report if its state has changed."""
         for worker in self.workers.values():
             if worker.deadline_ns <= self.context.now_ns:
+                worker.pacing.update(self._unused_targets)
                 worker.step()
                 state = worker.migration.since, worker.stage_done, worker.error + worker.fatal_error
                 if worker.last_reported_state != state:

@@ -9,7 +9,7 @@ from comity.node.control.migration.keyed_source import KeyedSource
 from comity.node.control.migration.log_source import LogSource
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.runtime.messages import DirtyKeysRequest, DirtyKeysResponse
-from comity.store import migration_cursor
+from comity.store import key_backlog, migration_cursor
 
 OK = b"+OK\r\n"
 
@@ -62,10 +62,12 @@ def test_stalled_migration_buffers_only_the_names_of_written_keys(
         assert len(cursor._flushed_changes) <= migration_cursor.MAX_QUEUED_FLUSHES
     found = {key for key, _ in cursor.next(512)} | {key for key, _ in cursor.next(512)}
     assert found == {b"k:%d" % number for number in range(20)}
-    monkeypatch.setattr(migration_cursor, "MAX_EXTRA_BACKLOG_KEYS", -100)
+    monkeypatch.setattr(key_backlog, "MAX_BACKLOG_BYTES", 10 * key_backlog.ENTRY_BYTES)
     for _ in range(4):
         cursor.on_flush()
-    assert cursor.tracking_lost
+    assert cursor.lost_reason == migration_cursor.OVERFLOWED
+    assert not cursor.is_drained
+    assert cursor.next(512) == []
 
 
 def test_dirty_keys_response_of_a_gossip_replica_carries_a_session_token() -> None:

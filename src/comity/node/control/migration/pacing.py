@@ -1,0 +1,43 @@
+"""Decides how fast a migration worker sends: gently while the node has clients, or else at full speed."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from comity.node.control.migration.batch_size import BatchSize
+from comity.node.groups.idle_detector import IdleDetector
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.config import MILLISECOND_NS
+
+IDLE_MAX_BATCH = 2048
+IDLE_TARGET_LATENCY_NS = 50 * MILLISECOND_NS
+"""The limits of a batch's size and time on an idle node. The first client to arrive may wait that long."""
+MAX_UNFLUSHED_FACTOR = 2
+"""Full speed is suspended while the targets' unflushed rows exceed this multiple of `NodeLimits.flush_bytes`.
+Otherwise they would pile up in memory whenever the storage engine is slower than the copy.
+"""
+
+
+class Pacing:
+    """The speed of one migration worker. Each of the two speeds adapts a batch size of its own."""
+
+    def __init__(self, router: KeyRouter, min_batch: int) -> None:
+        self._context, self._replicas = router.default.context, router.replicas
+        self._detector = IdleDetector(self._context, router.replicas)
+        self._gentle_size = BatchSize(min_batch)
+        self._full_size = BatchSize(min_batch, IDLE_MAX_BATCH, IDLE_TARGET_LATENCY_NS)
+        self.at_full_speed = False
+        """Whether to send large batches, without pauses."""
+
+    @property
+    def batch_size(self) -> BatchSize:
+        """The size of the next batch."""
+        return self._full_size if self.at_full_speed else self._gentle_size
+
+    def update(self, targets: Container[int]) -> None:
+        """Choose the speed for the next batch. `targets` are the groups that no client uses yet."""
+        self.at_full_speed = self._detector.is_idle(targets) and not self._is_flush_behind(targets)
+
+    def _is_flush_behind(self, targets: Container[int]) -> bool:
+        unflushed = [group.machine.dirty_bytes() for each, group in self._replicas.items() if each in targets]
+        return sum(unflushed) > MAX_UNFLUSHED_FACTOR * self._context.bounds.flush_bytes
