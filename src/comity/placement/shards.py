@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 import msgspec
 
-from comity.placement.slots import SLOTS, slot_of
+from comity.placement.slots import SLOTS, slot_of, slots_of
 
 WHOLE = "whole"
 """The partitioning of a keyspace that has a single shard."""
@@ -52,6 +52,13 @@ class Shards(msgspec.Struct, frozen=True, array_like=True):
     def group_of(self, key: bytes) -> int:
         """Return the ID of the group that owns a key."""
         return self.groups[bisect_right(self.starts, PARTITIONS[self.partition](key)) - 1]
+
+    def groups_of(self, keys: Collection[bytes]) -> list[int]:
+        """Return `group_of` each key, faster for many keys."""
+        if self.partition != HASH or len(keys) < len(self.groups):
+            return list(map(self.group_of, keys))
+        firsts, groups = [first for first, _, _ in self.slots()], self.groups
+        return [groups[bisect_right(firsts, slot) - 1] for slot in slots_of(keys)]
 
     def split_key_range(self, start: bytes, end: bytes) -> list[tuple[int, bytes, bytes]]:
         """Split the key range [start, end) into (group, start, end) per shard. Only for range partitioning.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from binascii import crc_hqx
+from collections.abc import Collection
 
 SLOTS = 16384
 
@@ -15,3 +16,10 @@ def slot_of(key: bytes) -> int:
         if end > start + 1:
             key = key[start + 1 : end]
     return crc_hqx(key, 0) % SLOTS
+
+
+def slots_of(keys: Collection[bytes]) -> list[int]:
+    """Return `slot_of` each key, faster if none has a hash tag."""
+    if b"{" in b"".join(keys):
+        return list(map(slot_of, keys))
+    return [crc_hqx(key, 0) % SLOTS for key in keys]

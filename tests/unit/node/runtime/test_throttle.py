@@ -44,6 +44,19 @@ def test_snapshot_reads_pause_between_chunks_unless_urgent_or_for_a_voter() -> N
     assert read() == 1
 
 
+def test_snapshot_reads_do_not_pause_on_an_idle_node() -> None:
+    host = Cluster().hosts[1]
+    for _ in range(300):
+        host.default.snapshot(SnapshotRead(8, 1, b"k"))
+        host.context.now_ns = host.jobs.deadline_ns() or host.context.now_ns
+        host.jobs.tick()
+        (job,) = host.jobs.start_next_job()
+        host.context.now_ns += 1_000_000
+        host.on_job_done(job.number)
+    host.default.snapshot(SnapshotRead(8, 1, b"k"))
+    assert host.jobs.deadline_ns() == host.context.now_ns
+
+
 def test_idle_time_does_not_count_as_work() -> None:
     throttle = CatchUpThrottle()
     assert throttle.try_acquire(FIRST_NS)

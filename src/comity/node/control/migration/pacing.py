@@ -10,8 +10,10 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
 
 IDLE_MAX_BATCH = 2048
-IDLE_TARGET_LATENCY_NS = 50 * MILLISECOND_NS
-"""The limits of a batch's size and time on an idle node. The first client to arrive may wait that long."""
+IDLE_TARGET_LATENCY_NS = 100 * MILLISECOND_NS
+"""The limits of a batch's size and latency on an idle node. The latency includes the wait for the batches
+ahead of it. The first client to arrive may have to wait for those in flight.
+"""
 MAX_UNFLUSHED_FACTOR = 2
 """Full speed is suspended while the targets' unflushed rows exceed this multiple of `NodeLimits.flush_bytes`.
 Otherwise they would pile up in memory whenever the storage engine is slower than the copy.
@@ -28,11 +30,24 @@ class Pacing:
         self._full_size = BatchSize(min_batch, IDLE_MAX_BATCH, IDLE_TARGET_LATENCY_NS)
         self.at_full_speed = False
         """Whether to send large batches, without pauses."""
+        self._shrunk_ns = 0
+        """When the size for full speed was last reduced."""
 
     @property
-    def batch_size(self) -> BatchSize:
-        """The size of the next batch."""
-        return self._full_size if self.at_full_speed else self._gentle_size
+    def batch_keys(self) -> int:
+        """The number of keys in the next batch."""
+        return (self._full_size if self.at_full_speed else self._gentle_size).keys
+
+    def on_answered(self, sent_ns: int, at_full_speed: bool) -> None:
+        """Adapt the batch size of the speed at which an answered batch was sent."""
+        now_ns, size = self._context.now_ns, self._full_size
+        if not at_full_speed:
+            self._gentle_size.on_answered(now_ns - sent_ns)
+        elif sent_ns >= self._shrunk_ns:  # One hiccup delays all batches in flight, and counts only once.
+            before = size.keys
+            size.on_answered(now_ns - sent_ns)
+            if size.keys < before:
+                self._shrunk_ns = now_ns
 
     def update(self, targets: Container[int]) -> None:
         """Choose the speed for the next batch. `targets` are the groups that no client uses yet."""

@@ -22,7 +22,7 @@ from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.keyspaces.options import is_external, is_lattice
 from comity.node.clients.connection import Connection
 from comity.node.clients.wording import reworded
-from comity.node.control.migration.batch_size import MIN_BATCH, BatchSize
+from comity.node.control.migration.batch_size import MIN_BATCH
 from comity.node.control.migration.client_export import ClientExport
 from comity.node.control.migration.external_source import ExternalSource
 from comity.node.control.migration.keyed_source import DirtyKeyFeeds, KeyedSource
@@ -61,8 +61,7 @@ class InflightCopy(msgspec.Struct, eq=False):
     """A batch of commands that a migration worker has submitted to a group, and that is not fully answered
     yet.
 
-    `keys` are the keys that the commands copy, and `on_done` receives all the replies. `batch_size` was in
-    force when the batch was sent.
+    `keys` are the keys that the commands copy, and `on_done` receives all the replies.
     """
 
     target: GroupHandle
@@ -70,7 +69,7 @@ class InflightCopy(msgspec.Struct, eq=False):
     replies_left: int
     size: int
     sent_ns: int
-    batch_size: BatchSize
+    at_full_speed: bool
     keys: list[bytes] = []
     on_done: Callable[[list[bytes]], None] | None = None
     replies: list[bytes] = []
@@ -226,7 +225,7 @@ class MigrationWorker:
             return False
         if self.verifies_copies:  # One batch at a time, so that no key is copied while it is being verified.
             return not self.inflight_commands
-        max_commands = 2 * self.pacing.batch_size.keys
+        max_commands = 2 * self.pacing.batch_keys
         return self.inflight_commands < max_commands and self.inflight_bytes < MAX_INFLIGHT_BYTES
 
     def _copy(self) -> None:
@@ -281,13 +280,13 @@ class MigrationWorker:
         assert after is not None
         if self._targets_take_patches():
             self.source.enable_patches(self.inflight_keys)
-        found = self.source.next_batch(self.pacing.batch_size.keys)
+        found = dict(self.source.next_batch(self.pacing.batch_keys))
         parts: defaultdict[int, KeyCopies] = defaultdict(list)
-        for key, commands in dict(found).items():
-            if key in self.inflight_keys:
-                self.inflight_keys[key] = True
+        for target, copy in zip(after.groups_of(found), found.items(), strict=True):
+            if self.inflight_keys and copy[0] in self.inflight_keys:
+                self.inflight_keys[copy[0]] = True
             else:
-                parts[after.group_of(key)].append((key, commands))
+                parts[target].append(copy)
         for target, keys in parts.items():
             if self.verifier is None or self.catch_up_rounds:
                 self._copy_keys(target, keys)
@@ -421,7 +420,7 @@ class MigrationWorker:
         elif self._can_send():
             keys = [
                 key
-                for key, commands in self.source.next_batch(self.pacing.batch_size.keys)
+                for key, commands in self.source.next_batch(self.pacing.batch_keys)
                 if commands[0][0] != b"DEL"
             ]
             if keys:
@@ -460,8 +459,10 @@ class MigrationWorker:
             )
         self.inflight_commands += len(commands)
         self.inflight_bytes += size
-        now_ns, batch_size = self.context.now_ns, self.pacing.batch_size
-        sent = InflightCopy(group, connection, len(commands), size, now_ns, batch_size, keys or [], on_done)
+        now_ns, at_full_speed = self.context.now_ns, self.pacing.at_full_speed
+        sent = InflightCopy(
+            group, connection, len(commands), size, now_ns, at_full_speed, keys or [], on_done
+        )
         if rejection := submit(group, commands, partial(self._on_replies, sent), connection):
             self.fatal_error = rejection[5:].strip().decode("utf-8", "replace")
 
@@ -479,7 +480,7 @@ class MigrationWorker:
         took_ns = self.context.now_ns - sent.sent_ns
         if took_ns > THROTTLE_LATENCY_NS:
             self.paused_until_ns = self.context.now_ns + took_ns
-        sent.batch_size.on_answered(took_ns)
+        self.pacing.on_answered(sent.sent_ns, sent.at_full_speed)
         group, connection = sent.target, sent.connection
         failed = [reply for reply in dict.fromkeys(sent.replies) if reply[:1] == b"-"]
         if failed and self._may_need_blind_writes(group, failed[0]):
