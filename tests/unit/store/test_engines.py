@@ -348,3 +348,32 @@ def test_reopened_database_uses_new_block_cache_size(tmp_path: Path) -> None:
         engine.write([(b"a", b"1")])
         assert engine.block_cache_bytes == size
         engine.close()
+
+
+def test_memtable_is_flushed_before_a_write_that_does_not_fit(tmp_path: Path) -> None:
+    engine = RocksEngine(str(tmp_path / "state"), flush_bytes=100_000)
+    for number in range(2):
+        engine.write([(b"%d-%05d" % (number, key), b"x" * 100) for key in range(600)])
+    shutil.copytree(tmp_path / "state", tmp_path / "copy")
+    copy = RocksEngine(str(tmp_path / "copy"))
+    assert len(content(copy)) == 600
+    copy.close()
+    engine.close()
+
+
+def test_indexes_and_filters_share_the_block_cache_at_any_number_of_keys(tmp_path: Path) -> None:
+    def used_bytes() -> int:
+        names = ("rocksdb.estimate-table-readers-mem", "rocksdb.block-cache-capacity")
+        return sum(engine._require_database().property_int_value(name) or 0 for name in names)
+
+    budget = 60_000
+    engine = RocksEngine(str(tmp_path), block_cache_bytes=budget)
+    for number in range(3):  # Whole filters would take 94,000 bytes.
+        engine.write([(b"%d-%05d" % (number, key), b"") for key in range(25_000)])
+        engine.sync()
+        assert used_bytes() == budget
+    engine.close()
+    engine = RocksEngine(str(tmp_path), block_cache_bytes=budget)
+    assert engine.get_many([b"0-00007", b"2-00007", b"2-00007x"]) == [b"", b"", None]
+    assert used_bytes() == budget
+    engine.close()

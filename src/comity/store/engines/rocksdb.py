@@ -32,13 +32,16 @@ from rocksdict import (
     WriteOptions,
 )
 
+from comity.store.engines.block_cache import BlockCache, bulk_read_options
 from comity.store.errors import REBUILD_ADVICE, EngineError
 from comity.system.calls import file_calls, flush_drive_cache, set_thread_priority
 from comity.system.limits import scaled_cache_bytes
 
 BLOCK_CACHE_BYTES = 128 << 20
-MEMORY_TABLE_FLUSH_BYTES = 64 << 20
-"""The memtable is flushed after the write that brings it to this size."""
+MEMORY_TABLE_FLUSH_BYTES = 48 << 20
+"""The most keys and values that the memtable holds, and their replay copy too. It is flushed before a write
+that does not fit, and again after a write that is this large by itself.
+"""
 
 OPEN_TABLE_FILES = 512
 """The number of SST files kept open. Others are opened on demand."""
@@ -171,10 +174,12 @@ class RocksEngine:
             os.makedirs(self.path, exist_ok=True)
             if disk_bytes := shutil.disk_usage(self.path).total:
                 self._table_bytes = min(max(disk_bytes // TABLES_PER_DISK, SMALLEST_TABLE_BYTES), TABLE_BYTES)
-            options = _options(self._block_cache_bytes, self._open_tables, self._table_bytes)
+            self._block_cache = BlockCache(self._block_cache_bytes)
+            options = _options(self._block_cache.cache, self._open_tables, self._table_bytes)
             # Pass the options per column family too, or an existing database keeps its old ones and an 8 MB
             # cache.
             database = Rdict(self.path, options, {"default": options})
+            self._block_cache.open_tables(database, self._open_tables)
         except Exception as error:
             raise _engine_error(error, self.path) from error
         _lower_thread_priority()
@@ -182,8 +187,9 @@ class RocksEngine:
 
     @property
     def block_cache_bytes(self) -> int:
-        """The capacity of the block cache."""
-        return self._require_database().property_int_value("rocksdb.block-cache-capacity") or 0
+        """The capacity of the block cache, including the part for indexes and filters."""
+        capacity = self._require_database().property_int_value("rocksdb.block-cache-capacity") or 0
+        return capacity + self._block_cache.reserved_bytes
 
     def _require_database(self) -> Rdict:
         if self._database is None:
@@ -213,31 +219,37 @@ class RocksEngine:
         """Delete the ranges in `clear`, then write each pair in `puts` (a None value deletes).
 
         The write proceeds in slices so that other threads can run. It is atomic because nothing is written
-        until `puts` is exhausted, and the memtable is flushed only after the last slice.
+        until `puts` is exhausted, and the memtable is never flushed between two slices.
         """
         batches: list[WriteBatch] = []
         packed: list[bytes] = []
-        written = largest = 0
+        written, flush_at_once = 0, False
         remaining = iter(puts)
         piece: Puts = ()
         while clear or (piece := list(islice(remaining, SLICE_PUTS))):
             size = _append_write_batches(batches, clear, piece)
-            if size < FLUSH_AT_ONCE_SLICE_BYTES:
-                packed.append(_pack((clear, piece)))
             written += size
-            largest = max(largest, size)
+            flush_at_once = flush_at_once or size >= FLUSH_AT_ONCE_SLICE_BYTES or written >= self._flush_bytes
+            if flush_at_once:
+                packed.clear()
+            else:
+                packed.append(_pack((clear, piece)))
             clear = ()
             time.sleep(SLICE_PAUSE_SECONDS)
+        if self._written_bytes and self._written_bytes + written > self._flush_bytes:
+            self._flush_memory_table()
         batches.reverse()
         while batches:  # Pop each batch, to free its memory once it is in the memtable.
             self._write(batches.pop())
             time.sleep(SLICE_PAUSE_SECONDS)
         self._written_bytes += written
-        if largest < FLUSH_AT_ONCE_SLICE_BYTES:
-            self._unsynced_writes += packed
-        if largest >= FLUSH_AT_ONCE_SLICE_BYTES or self._written_bytes >= self._flush_bytes:
-            self.sync()
-            self._wait_for_compaction()
+        self._unsynced_writes += packed
+        if flush_at_once:
+            self._flush_memory_table()
+
+    def _flush_memory_table(self) -> None:
+        self.sync()
+        self._wait_for_compaction()
 
     def _write(self, batch: WriteBatch) -> None:
         database = self._writable_database()
@@ -328,7 +340,7 @@ class RocksEngine:
             raise _engine_error(error, self.path) from error
 
     def view(self) -> RocksView:
-        view = RocksView(self, self._require_database().iter())
+        view = RocksView(self, self._require_database().iter(bulk_read_options()))
         self._views.append(view)
         return view
 
@@ -347,6 +359,7 @@ class RocksEngine:
             raise self._enter_read_only(error) from error
         self._written_bytes = 0
         self._unsynced_writes = []
+        self._block_cache.rebalance(database)
 
     @property
     def _opening_bytes(self) -> int:
@@ -444,12 +457,12 @@ def _check_free_space(path: str, size: int) -> None:
         os.close(fd)
 
 
-def _options(block_cache_bytes: int, open_tables: int, table_bytes: int) -> Options:
+def _options(block_cache: Cache, open_tables: int, table_bytes: int) -> Options:
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     table = BlockBasedOptions()
     table.set_bloom_filter(10, False)
-    table.set_block_cache(Cache(block_cache_bytes))
+    table.set_block_cache(block_cache)
     table.set_block_size(8 << 10)
     table.set_format_version(5)
     options.set_block_based_table_factory(table)
