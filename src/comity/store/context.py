@@ -13,7 +13,7 @@ from comity.store.engines import Engine
 from comity.store.errors import CommandError
 from comity.store.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
 from comity.store.layout import ABSENT, FAMILY_FIELDS, Cell
-from comity.store.limits import MAX_STRING_BYTES
+from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_STRING_BYTES
 from comity.store.ordered_index import OrderedIndex
 from comity.store.probe_keys import is_probe_key
 from comity.store.txn_table import TxnTable
@@ -56,6 +56,9 @@ MAX_MULTI_PASS_KEYS = 128
 """`overwrite_strings` makes several passes over the records. With more keys than this, the records leave the
 CPU's cache between passes, and one loop in Python is faster.
 """
+
+_NOT_CACHED: Cell = (NotImplemented, 0, 0)
+"""The result of a cache lookup for a key that may exist in the engine. `ABSENT` says that it does not."""
 
 
 class CommandContext(WriteBackCache):
@@ -351,16 +354,27 @@ class CommandContext(WriteBackCache):
 
     def _put_in_one_pass(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         dirty, index, grown = self.dirty, self.index, 0
+        created: list[bytes] = []
         for key, data in zip(keys, values, strict=True):
             cell = dirty.get(key)
-            old, _, expires_ms = cell or self.flushing.get(key) or self.hot.get(key, ABSENT)
+            old, _, expires_ms = cell or self.flushing.get(key) or self.hot.get(key, _NOT_CACHED)
             if expires_ms or old.__class__ is not bytes:
-                self.put(key, data)
+                if old is None and cell is None and self.ordered_index is None:
+                    created.append(key)
+                    dirty[key] = (data, index, 0)
+                    grown += len(data)
+                else:
+                    self.put(key, data)
                 continue
             if cell is None:
                 self.dirty_bytes += len(key) + len(old)
             dirty[key] = (data, index, 0)
             grown += len(data) - len(old)
+        if created:
+            self.created_keys.add_all(created)
+            self.keys += len(created)
+            self.weight += KEY_OVERHEAD_BYTES * len(created)
+            grown += sum(map(len, created))
         self.dirty_bytes += grown
         self.weight += grown
 

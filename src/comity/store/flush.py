@@ -13,7 +13,7 @@ from comity.store.layout import Cell
 from comity.store.snapshots import SnapshotSender
 from comity.store.values import rows
 from comity.store.values.node import Node
-from comity.store.values.records import encode_cell, encode_cell_of_format_1
+from comity.store.values.records import encode_cell_of_format_1, encode_cells
 
 
 class FlushJob:
@@ -107,9 +107,13 @@ class FlushJob:
 
     def _puts_by_family(self) -> Iterator[Iterable[tuple[bytes, bytes | None]]]:
         """Yield the engine writes of each kind of record. They are encoded only as they are consumed."""
-        encode = encode_cell if self.version > 1 else encode_cell_of_format_1
         keys = layout.cell_keys(layout.family_prefix(self.prefix, layout.FAMILY_CELLS), self.cells)
-        records = (None if cell[0] is None else encode(cell) for cell in self.cells.values())
+        if self.version > 1:
+            records = encode_cells(self.cells.values())
+        else:
+            records = (
+                None if cell[0] is None else encode_cell_of_format_1(cell) for cell in self.cells.values()
+            )
         yield zip(keys, records, strict=True)
         yield rows.engine_writes(layout.family_prefix(self.prefix, layout.FAMILY_ROWS), *self.rows)
         if self.ordered_index_record is not None:

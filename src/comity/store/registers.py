@@ -126,6 +126,9 @@ class _NullCreatedKeys(CreatedKeys):
     def add(self, key: bytes) -> None:
         """Ignore the key."""
 
+    def add_all(self, keys: Sequence[bytes]) -> None:
+        """Ignore the keys."""
+
 
 class Registers:
     """Implements `replica.RegisterSemantics` with the Redis commands. Not thread-safe."""

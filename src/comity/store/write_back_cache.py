@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import compress, filterfalse, islice, repeat
-from operator import itemgetter, not_
+from operator import add, itemgetter, not_
 from typing import Any
 
 from xxhash import xxh3_64_digest
@@ -25,6 +25,9 @@ from comity.store.layout import ABSENT, Cell
 from comity.store.limits import KEY_OVERHEAD_BYTES
 from comity.store.values.records import decode_cell
 from comity.store.values.rows import Rows
+
+LOADED_KEY_OVERHEAD_BYTES = KEY_OVERHEAD_BYTES + 40
+"""A record from the engine has an int object of its own for its log index. Written records share one."""
 
 _value_of, _expiry_of = itemgetter(0), itemgetter(2)
 
@@ -45,6 +48,12 @@ class CreatedKeys:
         """Record a newly created key. Duplicates are allowed."""
         place = xxh3_64_digest(key) + key
         self._buckets[place[0]].append(place)
+
+    def add_all(self, keys: Sequence[bytes]) -> None:
+        """Do what `add` does for each key."""
+        buckets = self._buckets
+        for place in map(add, map(xxh3_64_digest, keys), keys):
+            buckets[place[0]].append(place)
 
     def hashed_keys_from(self, start: bytes) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key in order from `start`, possibly with duplicates."""
@@ -130,12 +139,12 @@ class WriteBackCache:
         if 2 * self.hot_bytes > self.cache_bytes:
             self.rotate()
         self.hot[key] = cell
-        self.hot_bytes += len(key) + len(cell[0] or b"") + KEY_OVERHEAD_BYTES
+        self.hot_bytes += len(key) + len(cell[0] or b"") + LOADED_KEY_OVERHEAD_BYTES
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
         """Load the records of the uncached `keys` with a single engine call, if there are at least two."""
         wanted = list(filterfalse(self.dirty.__contains__, dict.fromkeys(keys)))
-        for cache in (self.hot, self.cold, self.flushing):
+        for cache in filter(None, (self.hot, self.cold, self.flushing)):
             wanted = list(filterfalse(cache.__contains__, wanted))
         if len(wanted) < 2:
             return
@@ -258,6 +267,7 @@ class WriteBackCache:
         place = next(above, None)
         family = self.family
         skip = len(family)
+        has_unflushed = bool(self.dirty or self.flushing)
         for engine_key, value in self.engine.scan(family + start, layout.prefix_end(family)):
             below = engine_key[skip:]
             while place is not None and place < below:
@@ -267,7 +277,7 @@ class WriteBackCache:
                 place = next(above, None)
             if place == below:
                 place = next(above, None)
-            cell = self._unflushed_cell(below[8:])
+            cell = self._unflushed_cell(below[8:]) if has_unflushed else None
             if cell is None:
                 cell = decode_cell(value, self.rows)
             if cell[0] is not None:

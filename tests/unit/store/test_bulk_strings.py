@@ -21,6 +21,7 @@ def state(context):
         context.dirty_bytes,
         context.expiry.count,
         set(context.dirty),
+        set(context.created_keys.hashed_keys_from(b"\0")),
     )
 
 

@@ -9,6 +9,7 @@ Such records stay as they are until their keys are written again.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from struct import Struct
 
 from comity.store.layout import Cell
@@ -39,6 +40,16 @@ def encode_cell(cell: Cell) -> bytes:
         kind, data = held.kind.number, held.record()
     head = _pack_long(kind + EXPIRES, version, expires_ms) if expires_ms else _pack_short(kind, version)
     return head + data
+
+
+def encode_cells(cells: Iterable[Cell]) -> Iterator[bytes | None]:
+    """Yield the `encode_cell` of each record, or None for a deleted key. Plain strings need no call."""
+    for cell in cells:
+        held, version, expires_ms = cell
+        if held.__class__ is bytes and not expires_ms:
+            yield _pack_short(STRING, version) + held
+        else:
+            yield None if held is None else encode_cell(cell)
 
 
 def encode_cell_of_format_1(cell: Cell) -> bytes:
