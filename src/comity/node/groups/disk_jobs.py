@@ -32,6 +32,8 @@ RETRY_MAX_NS = 16_000_000_000
 
 MEASUREMENTS_PER_FLUSH = 64
 """How often the size of the unflushed rows is measured while `NodeLimits.flush_bytes` are applied."""
+MEASUREMENTS_PER_LIMIT = 128
+"""How often it is measured during a flush, while `NodeLimits.unflushed_bytes` are applied."""
 SCATTERED_RATIO = 8
 """If the unflushed rows are at least this many times as large as the writes that changed them, the writes
 count as small updates scattered over many rows.
@@ -106,6 +108,12 @@ class StorageJobs:
     """The value of `_applied_bytes` when the size of the unflushed rows was last measured."""
     _flushing_bytes: int = 0
     """The value that `_applied_bytes` had when the flush in progress began, or 0 between flushes."""
+    _flushing_memory_bytes: int = 0
+    """The memory of the keys and rows that the last flush took."""
+    _memory_is_full: bool = False
+    """Whether applying waits for the flush in progress, because the unflushed keys and rows take
+    `NodeLimits.unflushed_bytes` of memory. A short key takes many times the size of its command.
+    """
     _wal_bytes_at_sync: int = 0
     """The WAL's `bytes_written` when the last completed sync began."""
     _erasures: list[_QueuedJob] = field(default_factory=list)
@@ -192,6 +200,7 @@ class StorageJobs:
     def _back_off(self, error: EngineError) -> None:
         """Delay the failed job, and with it the whole queue, with exponential backoff."""
         self.context.metrics.state_failures += 1
+        self._resume_applying()  # Reads must go on. `DiskHealth` rejects writes instead.
         if not self._write_error:
             self.context.log_event("state engine cannot write, and is tried until it can", error=str(error))
         self._write_error = error.what
@@ -273,7 +282,17 @@ class StorageJobs:
     @property
     def at_unflushed_limit(self) -> bool:
         """Whether so much applied data is unflushed that applying must pause."""
-        return self._applied_bytes + self._flushing_bytes >= self.context.bounds.unflushed_bytes
+        return (
+            self._applied_bytes + self._flushing_bytes >= self.context.bounds.unflushed_bytes
+            or self._memory_is_full
+        )
+
+    def _resume_applying(self) -> None:
+        """Wake the groups that may have paused for lack of memory."""
+        if self._memory_is_full:
+            self._memory_is_full = False
+            for group in self.replicas.values():
+                self.context.dirty_groups[group.key] = None
 
     @property
     def disk_is_behind(self) -> bool:
@@ -307,7 +326,7 @@ class StorageJobs:
         if self._flush_due_ns == NEVER:
             self._check_at_bytes = 0  # The next write starts the flush interval.
         elif self._flushing:
-            self._check_at_bytes = NEVER  # The end of the flush requests a check.
+            self._check_at_bytes = self._measured_at_bytes + bounds.unflushed_bytes // MEASUREMENTS_PER_LIMIT
         else:
             self._check_at_bytes = min(
                 self._measured_at_bytes + bounds.flush_bytes // MEASUREMENTS_PER_FLUSH, bounds.unflushed_bytes
@@ -320,6 +339,13 @@ class StorageJobs:
         if self._low_priority_reads and self.context.now_ns >= self._next_low_priority_ns:
             self._start_low_priority()
         if self._flushing:
+            if (
+                self._applied_bytes - self._measured_at_bytes
+                >= bounds.unflushed_bytes // MEASUREMENTS_PER_LIMIT
+            ):
+                self._measured_at_bytes = self._applied_bytes
+                memory_bytes = self._flushing_memory_bytes + self._dirty_bytes()
+                self._memory_is_full |= memory_bytes >= bounds.unflushed_bytes and not self._write_error
             if self._write_error and (
                 self.at_unflushed_limit
                 or self._dirty_bytes() >= bounds.unflushed_bytes
@@ -377,6 +403,7 @@ class StorageJobs:
         self._flushing = True
         self._flush_due_ns, self._check_at_bytes = NEVER, 0
         self._flushing_bytes, self._applied_bytes, self._measured_at_bytes = self._applied_bytes, 0, 0
+        self._flushing_memory_bytes = self._dirty_bytes()
         flushes = []
         for group in self.replicas.values():
             if group.installing_snapshot:
@@ -398,7 +425,8 @@ class StorageJobs:
 
         def then() -> None:
             self._flushing = False
-            self._flushing_bytes = 0
+            self._flushing_bytes = self._measured_at_bytes = 0
+            self._resume_applying()
             self._request_flush_check()  # More may have been applied during the flush.
             for group, job in flushes:
                 group.machine.end_flush(job)
