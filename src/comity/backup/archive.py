@@ -59,6 +59,8 @@ segment may end with the largest log entry or value that a node accepts.
 """
 PREFETCH_PACKS = 8
 """The number of backup segments that are fetched in parallel."""
+PREFETCH_BYTES = 32 << 20
+"""The most stored bytes that a reader fetches ahead, unless a single segment is larger."""
 CACHED_BUNDLES = 2
 """The number of bundles that a reader keeps in memory. Prefetching reaches into the next one."""
 RECOVERY_POINT_GAP_MS = 5000
@@ -100,6 +102,8 @@ class Archive:
         """The bundles that were last seen in the target."""
         self._cached_bundles: dict[BundleName, dict[PackName, bytes]] = {}
         self._bundle_lock = threading.Lock()
+        self._listed_sizes: Mapping[PackName, int] = {}
+        """The result of the last `list_packs`."""
 
     def encode(self, name: str, value: object) -> bytes:
         """Serialize, compress, encrypt and checksum `value` as the object `name`."""
@@ -182,7 +186,8 @@ class Archive:
             }
         if not found:
             self._raise_if_damaged(self.damaged_bundles)
-        return dict(sorted(found.items()))
+        self._listed_sizes = listing = dict(sorted(found.items()))
+        return listing
 
     def _raise_if_damaged(self, bundles: Iterable[BundleName]) -> None:
         for bundle in bundles:
@@ -266,21 +271,31 @@ class Archive:
 
     def read_pack(self, name: PackName) -> Pack:
         """Fetch and decode one backup segment (pack). Fail if it is missing or has an unsupported format."""
-        data, place = self._fetch_pack(name)
+        return self._decode_pack(name, *self._fetch_pack(name))
+
+    def _decode_pack(self, name: PackName, data: bytes, place: str) -> Pack:
         pack = self._decode(str(name), data, Pack, place)
         if rejection := SUPPORTED.unsupported_reason(pack.format, place):
             raise BackupError(rejection)
         return pack
 
     def read_packs(self, names: Sequence[PackName]) -> Iterator[Pack]:
-        """Yield the named backup segments (packs) in order, prefetching several in parallel."""
+        """Yield the named backup segments (packs) in order, prefetching several in parallel.
+
+        A segment is decoded only in its turn, because it may then be many times larger.
+        """
+        sizes, unrequested, coming_bytes = self._listed_sizes, deque(names), 0
         with ThreadPoolExecutor(PREFETCH_PACKS) as pool:
-            coming: deque[Future[Pack]] = deque()
+            coming: deque[Future[tuple[bytes, str]]] = deque()
             for name in names:
-                coming.append(pool.submit(self.read_pack, name))
-                if len(coming) >= PREFETCH_PACKS:
-                    yield coming.popleft().result()
-            yield from (each.result() for each in coming)
+                while unrequested and len(coming) < PREFETCH_PACKS:
+                    size = sizes.get(unrequested[0], 0)
+                    if coming and coming_bytes + size > PREFETCH_BYTES:
+                        break
+                    coming.append(pool.submit(self._fetch_pack, unrequested.popleft()))
+                    coming_bytes += size
+                coming_bytes -= sizes.get(name, 0)
+                yield self._decode_pack(name, *coming.popleft().result())
 
     def verify_packs(self, names: Sequence[PackName], advance: Callable[[int, int], None]) -> None:
         """Read every listed backup segment (pack), and fail if one is corrupt or their numbering has a gap.

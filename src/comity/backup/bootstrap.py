@@ -39,6 +39,7 @@ from comity.server.node import Node
 from comity.store import layout
 from comity.store.commands.migration import as_element_commands, copy_commands
 from comity.store.meta import EMPTY, encode_meta
+from comity.system.limits import scaled_cache_bytes
 
 SKIPPED_GROUP_IDS = 1 << 20
 """The number of group IDs left unused, since the old cluster may have allocated more after the backup."""
@@ -49,6 +50,8 @@ the Unix time, so its indexes are above those of every older log.
 BATCH_COMMANDS, BATCH_BYTES = 1000, 512 << 10
 """The number of commands, and their size in bytes, at which a batch of restore commands is full."""
 REQUEST_TIMEOUT_NS = 600 * 10**9
+CACHE_BYTES, BLOCK_CACHE_BYTES = 4 << 20, 32 << 20
+"""The cache sizes of the node that receives the keys. They are small, because no key is read back."""
 
 
 def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
@@ -121,7 +124,13 @@ def bootstrap_cluster(
 
     `record` describes the restore for the audit log. Raises `BackupError`, `StartError` and `OSError`.
     """
-    settings = replace(settings, admin="", bounds={"request_deadline_ns": REQUEST_TIMEOUT_NS})
+    settings = replace(
+        settings,
+        admin="",
+        bounds={"request_deadline_ns": REQUEST_TIMEOUT_NS},
+        cache_bytes=CACHE_BYTES,
+        block_cache_bytes=scaled_cache_bytes(BLOCK_CACHE_BYTES),
+    )
     return uvloop.run(_bootstrap(image, settings, record, advance))
 
 

@@ -133,13 +133,15 @@ class Image:
         """
         # Outside database 0, a key's prefix has no meaning.
         owns_every_key = databases.database_of(self.catalogue, keyspace) != 0
+        is_named = keyspace != DEFAULT and ":" not in keyspace
+        prefixes = (f"{keyspace}:".encode("utf-8", "surrogateescape"),) if is_named else ()
         for number in self.shard_maps[keyspace].groups:
             if (machine := self.machines.get(number)) is None:
                 continue
             context = machine.context
             for place, cell in without_probe_keys(context.walk_unexpired()):
                 key = place[HASH_BYTES:]
-                if owns_every_key or self.keyspace_of(key) == keyspace:
+                if owns_every_key or key.startswith(prefixes) or self.keyspace_of(key) == keyspace:
                     yield machine, key, cell
                 if context.rows.hot_bytes > context.cache_bytes:
                     context.rotate()

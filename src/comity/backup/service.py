@@ -156,11 +156,10 @@ class Service:
         while max(time.monotonic(), self._throttled_until_s) < until_s:
             self.nodes.sleep(self._throttled_until_s - time.monotonic())
             began_s = time.monotonic()
-            if (
-                self.spool.pending_bytes >= PACK_BYTES
-                or self.spool.full
-                or (size := self.capture.fetch_snapshot_piece()) is None
-            ):
+            if self.spool.pending_bytes >= PACK_BYTES:  # Continue as soon as the upload has caught up.
+                self._throttled_until_s = began_s + COMMIT_POLL_PAUSE_S
+                continue
+            if self.spool.full or (size := self.capture.fetch_snapshot_piece()) is None:
                 break
             self._throttled_until_s = began_s + (size / self.plan.rate or COMMIT_POLL_PAUSE_S)
         self.nodes.sleep(until_s - time.monotonic())

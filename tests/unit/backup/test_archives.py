@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import re
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -11,9 +12,9 @@ import pytest
 from tests.support.backup_cluster import BackupHarness, MemoryTarget, image_contents
 from tests.support.memory_cluster import Cluster
 
-from comity.backup.archive import Archive, expired_packs
+from comity.backup.archive import PREFETCH_PACKS, Archive, expired_packs
 from comity.backup.errors import BackupError, DamageError
-from comity.backup.format import DATA, PARTIAL, WHOLE, Pack, PackName
+from comity.backup.format import DATA, PARTIAL, WHOLE, DigestSample, Pack, PackName
 from comity.backup.spool import Spool
 
 KEY = bytes(range(32))
@@ -95,3 +96,24 @@ def test_spool_keeps_undelivered_segments_across_a_restart(tmp_path: Path) -> No
 
 def test_retention_by_a_replaced_process_keeps_the_first_snapshots_of_its_successor() -> None:
     assert not expired_packs([PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 0, 0, DATA)], 5, "a")
+
+
+@pytest.mark.parametrize(("limit_bytes", "most_ahead"), [(1, 1), (35_000, 3), (1 << 20, PREFETCH_PACKS)])
+def test_prefetching_is_limited_by_bytes_and_by_count(monkeypatch, limit_bytes: int, most_ahead: int) -> None:
+    monkeypatch.setattr("comity.backup.archive.PREFETCH_BYTES", limit_bytes)
+    archive, requested = Archive(MemoryTarget()), []
+    packs = {
+        PackName("run", number, 0, 0, DATA): Pack(
+            1, [DigestSample(0, (1, number), random.Random(number).randbytes(10_000))], None
+        )
+        for number in range(1, 13)
+    }
+    for name, pack in packs.items():
+        archive.target.put(str(name), archive.encode(str(name), pack))
+    names, submit = list(archive.list_packs()), ThreadPoolExecutor.submit
+    monkeypatch.setattr(ThreadPoolExecutor, "submit", lambda *args: requested.append(args) or submit(*args))
+    ahead = []
+    for done, pack in enumerate(archive.read_packs(names)):
+        assert pack == packs[names[done]]
+        ahead.append(len(requested) - done)
+    assert (len(ahead), max(ahead)) == (len(packs), most_ahead)

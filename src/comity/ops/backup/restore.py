@@ -39,6 +39,10 @@ from comity.replica import NEVER
 from comity.server import external as drivers
 from comity.server.config import ServerConfig
 from comity.server.replacement import sync_directory
+from comity.system.limits import scaled_cache_bytes
+
+SCRATCH_MEMORY_BYTES = 32 << 20
+"""The size of the block cache, and of the memtable, of the engine into which the backup is replayed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,7 +107,8 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     else:
         data.mkdir(parents=True, exist_ok=True)
     data_key = disk_key(data, request.data_key) if data else request.encryption_key
-    with scratch_storage(data, encrypted=bool(data_key)) as (path, engine):
+    memory_bytes = scaled_cache_bytes(SCRATCH_MEMORY_BYTES)
+    with scratch_storage(data, encrypted=bool(data_key), memory_bytes=memory_bytes) as (path, engine):
         with bar("replaying") as advance:
             image = replay(archive, listing, segment, engine, advance, str(path))
         image.adopt_external = request.engines
