@@ -49,7 +49,8 @@ def main() -> int:
             results.append(found)
             save(options.out, results, sizes, machine)
             peaks = ", ".join(f"{name} {each.peak_bytes // MIB} MiB" for name, each in found.memory.items())
-            print(f"  {found.step:11}{found.error or f'{found.seconds:7.1f} s  {peaks}'}", flush=True)
+            figures = f"{found.seconds:7.1f} s, CPU {found.cpu_seconds:7.1f} s  {peaks}"
+            print(f"  {found.step:11}{found.error or figures}", flush=True)
         if not results[-1].error:  # After a failure, the logs and the data are kept.
             shutil.rmtree(directory)
     missed = missed_goals(results)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import socket
 import time
 from collections.abc import Iterator, Sequence
@@ -15,6 +16,7 @@ from comity.chaos.network import Endpoint
 KEYSPACE = "data"
 VALUE_BYTES = 100
 BATCH_KEYS = 2000
+SAMPLE_KEYS = 100_000
 RETRY_TIMEOUT_S = 120.0
 TRANSIENT = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "INDETERMINATE")
 """The errors after which a batch is sent again. All commands here are idempotent."""
@@ -29,22 +31,30 @@ def value_of(key: bytes) -> bytes:
     return shake_128(key).digest(VALUE_BYTES)
 
 
-def _batches(keys: int) -> Iterator[list[bytes]]:
-    for start in range(0, keys, BATCH_KEYS):
-        yield [f"{KEYSPACE}:{number:010}".encode() for number in range(start, min(start + BATCH_KEYS, keys))]
+def sample(keys: int, seed: str) -> Sequence[int]:
+    """Return the numbers of `SAMPLE_KEYS` different keys, or of all if there are no more than that."""
+    return random.Random(seed).sample(range(keys), min(keys, SAMPLE_KEYS))
+
+
+def _batches(numbers: Sequence[int]) -> Iterator[list[bytes]]:
+    template = KEYSPACE.encode() + b":%010d"
+    for start in range(0, len(numbers), BATCH_KEYS):
+        yield [template % number for number in numbers[start : start + BATCH_KEYS]]
 
 
 def load(endpoint: Endpoint, keys: int) -> None:
     """Write the data set with pipelined SET commands over one connection."""
     with socket.create_connection((endpoint.host, endpoint.redis_port), RETRY_TIMEOUT_S) as connection:
-        for batch in _batches(keys):
+        for batch in _batches(range(keys)):
             _execute(connection, [(b"SET", key, value_of(key)) for key in batch])
 
 
-def verify(endpoint: Endpoint, keys: int) -> None:
-    """Read every key through one node. Raise `WrongData` if a value differs or another key exists."""
+def verify(endpoint: Endpoint, keys: int, numbers: Sequence[int]) -> None:
+    """Read the keys with these numbers through one node. Raise `WrongData` if a value differs, or if the
+    total number of keys is not `keys`.
+    """
     with socket.create_connection((endpoint.host, endpoint.redis_port), RETRY_TIMEOUT_S) as connection:
-        for batch in _batches(keys):
+        for batch in _batches(numbers):
             (values,) = _execute(connection, [(b"MGET", *batch)])
             for key, value in zip(batch, values, strict=True):
                 if value != value_of(key):

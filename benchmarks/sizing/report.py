@@ -2,20 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
-from benchmarks.sizing.data import VALUE_BYTES
+from benchmarks.sizing.data import SAMPLE_KEYS, VALUE_BYTES
+from comity.backup.format import PACK_BYTES
+from comity.node.runtime.config import NodeLimits
+from comity.store.engines.rocksdb import MEMORY_TABLE_FLUSH_BYTES
 
 MIB = 1 << 20
 STEPS = ("load", "restart", "add a node", "split", "back up", "restore")
 MAX_GROWTH = 1.2
 """How much faster than the number of keys a step's time may grow: 12-fold for ten times the keys."""
-OVERHEAD_BYTES = 512 * MIB
-"""The memory that a process may use beyond its caches, at any size: 128 MiB each for the interpreter and its
-allocator, the unflushed changes, RocksDB's memory table with its replay copy, and the log with its buffers.
+INTERPRETER_BYTES = 64 * MIB
+"""The resident memory of an idle process, rounded up: Python, the libraries and comity's code."""
+OVERHEAD_BYTES = (
+    INTERPRETER_BYTES
+    + NodeLimits().unflushed_bytes
+    + MEMORY_TABLE_FLUSH_BYTES * 8 // 3
+    + NodeLimits().log_bytes // 2
+)
+"""The memory that a node, or a restore with the node inside it, may use beyond its caches: 384 MiB.
+
+- 64 MiB for the interpreter.
+- 128 MiB for changes that are not flushed yet. At `unflushed_bytes`, the node stops applying.
+- 128 MiB for RocksDB's writes: 48 MiB of keys and values in the memtable, as much in the replay copy, and two
+  thirds as much for the memtable's skip list and filter and the buffers of a compaction.
+- 64 MiB for the log. A sync begins after a quarter of `log_bytes`, and frees the entries when it ends. The
+  next quarter may arrive meanwhile.
+
+Nothing is added for the allocators, because the parts are rarely all full at once.
+"""
+BACKUP_OVERHEAD_BYTES = INTERPRETER_BYTES + 8 * PACK_BYTES
+"""The same for the backup process, which has no caches: 192 MiB. It holds a segment as records, serialized,
+compressed, with its header and with its checksum, two more for the upload, and one for the allocator.
 """
 
 
@@ -25,11 +47,13 @@ class Memory:
 
     peak_bytes: int
     cache_bytes: int
+    overhead_bytes: int = OVERHEAD_BYTES
+    """The memory that the process may use beyond its caches."""
 
     @property
     def spare_bytes(self) -> int:
         """How far the peak is below the goal."""
-        return self.cache_bytes + OVERHEAD_BYTES - self.peak_bytes
+        return self.cache_bytes + self.overhead_bytes - self.peak_bytes
 
 
 @dataclass(frozen=True)
@@ -43,6 +67,8 @@ class Measurement:
     memory: dict[str, Memory] = field(default_factory=dict)
     error: str = ""
     """Why the step or the verification of its data failed. The other figures are then meaningless."""
+    cpu_seconds: float = 0.0
+    """The CPU time of all processes during the step, including the benchmark's own."""
 
 
 def missed_goals(results: Sequence[Measurement]) -> list[str]:
@@ -50,7 +76,7 @@ def missed_goals(results: Sequence[Measurement]) -> list[str]:
     missed = [f"{each.step}, {each.keys:,} keys: {each.error}" for each in results if each.error]
     missed += [
         f"{each.step}, {each.keys:,} keys: {name} used {memory.peak_bytes // MIB:,} MiB, above its caches "
-        f"({memory.cache_bytes // MIB:,} MiB) plus {OVERHEAD_BYTES // MIB} MiB"
+        f"({memory.cache_bytes // MIB:,} MiB) plus {memory.overhead_bytes // MIB} MiB"
         for each in results
         for name, memory in each.memory.items()
         if memory.spare_bytes < 0
@@ -75,13 +101,14 @@ def _finished(results: Sequence[Measurement], step: str) -> dict[int, Measuremen
 def markdown(results: Sequence[Measurement], sizes: Sequence[int], machine: dict[str, Any]) -> str:
     """Return the method, the tables and the verdict for the ascending `sizes`."""
     columns = [f"{keys:,} keys" for keys in sizes]
-    times = [["Step", *columns, *["Growth"] * (len(sizes) - 1)]]
+    growth_columns = ["Growth"] * (len(sizes) - 1)
+    times = [["Step", *columns, *growth_columns, *(f"CPU, {each}" for each in columns), *growth_columns]]
     memory, disk = [["Step", "Process", "Caches", *columns]], [["Step", *columns]]
     for step in STEPS:
         found = _finished(results, step)
         row = [found.get(keys) for keys in sizes]
-        growth = [f"{b.seconds / a.seconds:.1f}" if a and b else "-" for a, b in pairwise(row)]
-        times.append([step, *(f"{each.seconds:,.1f} s" if each else "-" for each in row), *growth])
+        wall, cpu = _times(row, lambda each: each.seconds), _times(row, lambda each: each.cpu_seconds)
+        times.append([step, *wall, *cpu])
         disk.append([step, *(_mib(each.disk_bytes) if each else "-" for each in row)])
         caches = {
             _role(name): used.cache_bytes for each in found.values() for name, used in each.memory.items()
@@ -95,12 +122,15 @@ def markdown(results: Sequence[Measurement], sizes: Sequence[int], machine: dict
         f"```sh\npython -m benchmarks.sizing --keys {' '.join(map(str, sizes))}\n```",
         f"All processes share one machine: {machine['cores']} cores ({machine['processor']}), "
         f"{machine['memory_gib']} GiB of memory, Python {machine['python']}.\n"
-        f"Values are {VALUE_BYTES} random bytes. Every key is read and checked after each step, untimed.",
+        f"Values are {VALUE_BYTES} random bytes. After each step, the number of keys and a seeded "
+        f"sample of {SAMPLE_KEYS:,} keys are checked, and after the restore every key. "
+        "The checks are not timed.",
         "## Time",
+        "The goal applies to the wall time. The CPU time is that of all processes, including the benchmark.",
         _table(times, 1),
         "## Peak memory",
-        f"The goal for each process is its caches plus {OVERHEAD_BYTES // MIB} MiB. "
-        "A row for nodes shows the largest.",
+        f"The goal for each process is its caches plus {OVERHEAD_BYTES // MIB} MiB, and for the backup "
+        f"{BACKUP_OVERHEAD_BYTES // MIB} MiB. A row for nodes shows the largest.",
         _table(memory, 2),
         "## Disk",
         "The table shows the largest data directory after each step, or the backup.",
@@ -109,6 +139,13 @@ def markdown(results: Sequence[Measurement], sizes: Sequence[int], machine: dict
         "\n".join(f"- Missed: {each}" for each in missed) or verdict,
     ]
     return "\n\n".join(parts) + "\n"
+
+
+def _times(row: Sequence[Measurement | None], seconds_of: Callable[[Measurement], float]) -> list[str]:
+    """Return the table cells for a step's time at each size, and for its growth between the sizes."""
+    seconds = [seconds_of(each) if each else 0.0 for each in row]
+    growth = [f"{large / small:.1f}" if small and large else "-" for small, large in pairwise(seconds)]
+    return [*(f"{each:,.1f} s" if each else "-" for each in seconds), *growth]
 
 
 def _role(process: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -12,18 +13,19 @@ from typing import Any
 
 import redis
 
-from benchmarks.machine import peak_resident_bytes
+from benchmarks.machine import cpu_seconds, peak_resident_bytes
 from benchmarks.sizing import data
 from benchmarks.sizing.data import KEYSPACE
-from benchmarks.sizing.report import STEPS, Measurement, Memory
+from benchmarks.sizing.report import BACKUP_OVERHEAD_BYTES, OVERHEAD_BYTES, STEPS, Measurement, Memory
+from comity.backup import bootstrap
 from comity.backup.replay import CACHE_BYTES as REPLAY_CACHE_BYTES
 from comity.chaos.cluster import Cluster, Node, serve_command
 from comity.chaos.network import Endpoint, Loopback
 from comity.ops.admin_http import post_json
+from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
 from comity.ops.keyspace_status import query_keyspaces
 from comity.ops.processes import ProcessFailed, ServerProcess, wait_until
 from comity.server.config import ServerConfig
-from comity.store.engines.rocksdb import BLOCK_CACHE_BYTES
 
 SHARDS = 4
 POLL_S = 0.05
@@ -91,13 +93,21 @@ class Run:
         for process in self._caches:
             with suppress(OSError):  # Without the reset, the peak includes the earlier steps.
                 Path(f"/proc/{process.pid}/clear_refs").write_text("5")
-        began_s = time.perf_counter()
+        cpu_before_s, began_s = self._cpu_seconds(), time.perf_counter()
         directories = action()
-        seconds = time.perf_counter() - began_s
-        data.verify(self._reader.endpoint, self._keys)
+        seconds, cpu_s = time.perf_counter() - began_s, self._cpu_seconds() - cpu_before_s
+        # Every step works on the result of the one before, so the last check finds what a sample missed.
+        numbers = range(self._keys) if step == STEPS[-1] else data.sample(self._keys, step)
+        data.verify(self._reader.endpoint, self._keys, numbers)
         self._sample()
-        memory = {each.name: Memory(self._peaks[each], size) for each, size in self._caches.items()}
-        return Measurement(self._keys, step, seconds, max(map(_size_of, directories)), memory)
+        memory = {
+            each.name: Memory(
+                self._peaks[each], size, BACKUP_OVERHEAD_BYTES if each.name == "backup" else OVERHEAD_BYTES
+            )
+            for each, size in self._caches.items()
+        }
+        disk_bytes = max(map(_size_of, directories))
+        return Measurement(self._keys, step, seconds, disk_bytes, memory, cpu_seconds=cpu_s)
 
     # -- the steps
 
@@ -157,7 +167,8 @@ class Run:
             process.kill()
         self._caches = {}
         restored = self._cluster.directory / "restored"
-        caches = REPLAY_CACHE_BYTES + BLOCK_CACHE_BYTES + node_cache_bytes(SHARDS)
+        caches = REPLAY_CACHE_BYTES + SCRATCH_MEMORY_BYTES
+        caches += SHARDS * bootstrap.CACHE_BYTES + bootstrap.BLOCK_CACHE_BYTES
         restore = self._start("restore", caches, "restore", self._target.as_uri(), f"--data={restored}")
         self._wait("the restore", lambda: not restore.running)
         if restore.exit_code:
@@ -186,6 +197,11 @@ class Run:
 
     def _watch_nodes(self, shards: int) -> None:
         self._caches = dict.fromkeys(self._cluster.nodes, node_cache_bytes(shards))
+
+    def _cpu_seconds(self) -> float:
+        """Return the CPU time so far of this process and of all that it has started, running or not."""
+        running = [pid for process in self._caches if (pid := process.pid) is not None]
+        return cpu_seconds(running) + cpu_seconds([os.getpid()], with_children=True)
 
     def _sample(self) -> None:
         """Record the peak memory of all processes. Raise `ProcessFailed` if a node has exited."""

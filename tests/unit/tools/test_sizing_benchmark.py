@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from benchmarks.sizing.data import SAMPLE_KEYS, sample
 from benchmarks.sizing.report import MIB, OVERHEAD_BYTES, STEPS, Measurement, Memory, markdown, missed_goals
 
 MACHINE = {"cores": 2, "processor": "test", "memory_gib": 8, "python": "3.11"}
 AT_LIMIT = {"node 1": Memory(64 * MIB + OVERHEAD_BYTES, 64 * MIB), "node 2": Memory(MIB, 64 * MIB)}
 RESULTS = [
-    Measurement(keys, step, seconds, MIB, AT_LIMIT)
+    Measurement(keys, step, seconds, MIB, AT_LIMIT, cpu_seconds=seconds + 1)
     for keys, seconds in ((100, 1.0), (1000, 12.0))
     for step in STEPS
 ]
@@ -17,8 +18,8 @@ RESULTS = [
 
 def test_results_at_the_limits_meet_the_goals() -> None:
     page = markdown(RESULTS, [100, 1000], MACHINE)
-    assert "| split | 1.0 s | 12.0 s | 12.0 |" in page
-    assert "| split | nodes | 64 MiB | 576 MiB | 576 MiB |" in page
+    assert "| split | 1.0 s | 12.0 s | 12.0 | 2.0 s | 13.0 s | 6.5 |" in page
+    assert "| split | nodes | 64 MiB | 448 MiB | 448 MiB |" in page
     assert "All goals were met." in page
 
 
@@ -27,6 +28,14 @@ def test_slow_large_or_failed_step_misses_a_goal() -> None:
     for change in ({"seconds": 12.1}, {"memory": too_large}, {"error": "data:7 is missing"}):
         (missed,) = missed_goals([*RESULTS[:-1], replace(RESULTS[-1], **change)])
         assert missed.startswith("restore")
+
+
+def test_samples_are_repeatable_differ_by_step_and_cover_a_small_data_set() -> None:
+    first = sample(10 * SAMPLE_KEYS, "load")
+    assert len(set(first)) == SAMPLE_KEYS
+    assert max(first) > 9 * SAMPLE_KEYS
+    assert sample(50, "load") == sample(50, "load") != sample(50, "split")
+    assert sorted(sample(50, "load")) == list(range(50))
 
 
 def test_page_of_an_interrupted_run_says_so() -> None:
