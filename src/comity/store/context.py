@@ -330,6 +330,16 @@ class CommandContext(WriteBackCache):
             self.dirty_bytes += grown
             self.weight += grown
 
+    def replace_string(self, key: bytes, cell: Cell, data: bytes) -> None:
+        """Do what `put` does for a string that replaces the unexpired one in `cell`, and keeps its TTL."""
+        if key not in self.dirty or self.changes.enabled:
+            self.put(key, data, cell[2])
+            return
+        self.dirty[key] = (data, self.index, cell[2])
+        if grown := len(data) - len(cell[0]):
+            self.dirty_bytes += grown
+            self.weight += grown
+
     def signal_ready(self, key: bytes) -> None:
         """Mark a key as changed, so that clients blocked on it retry."""
         if key in self.blocked_keys:
@@ -433,6 +443,11 @@ class CommandContext(WriteBackCache):
         self.dirty_bytes += size - value.size
         self.weight += value.weight - value.charged_weight
         value.size, value.charged_weight = size, value.weight
+
+    def is_saved(self, key: bytes, value: Value) -> bool:
+        """Return whether the log entry being applied has stored `value` at `key`."""
+        stored, index, _ = self.dirty.get(key, ABSENT)
+        return stored is value and index == self.index
 
     def _update_field_expiry_index(self, key: bytes, value: Value, first_ms: int) -> None:
         """Update a hash's entry in `field_expiry` to `first_ms`, its earliest field expiry (0 for none)."""

@@ -2,17 +2,35 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from operator import itemgetter
+
 ZERO = b":0\r\n"
 ONE = b":1\r\n"
 EMPTY = b"$0\r\n\r\n"
 
 _HEADERS = tuple(b"$%d\r\n" % size for size in range(4097))
+_MIN_INTERLEAVED_STRINGS = 4
+"""Fewer strings are encoded faster one by one."""
 
 
 def bulk(data: bytes) -> bytes:
     """Encode a bulk string, using a precomputed header for short ones."""
     size = len(data)
     return b"".join((_HEADERS[size] if size <= 4096 else b"$%d\r\n" % size, data, b"\r\n"))
+
+
+def joined_bulks(strings: Sequence[bytes]) -> bytes:
+    """Encode consecutive bulk strings."""
+    if len(strings) < _MIN_INTERLEAVED_STRINGS:
+        return b"".join(map(bulk, strings))
+    parts = [b"\r\n"] * (3 * len(strings))
+    try:
+        parts[::3] = itemgetter(*map(len, strings))(_HEADERS)
+    except IndexError:  # A string is too long for a precomputed header.
+        return b"".join(map(bulk, strings))
+    parts[1::3] = strings
+    return b"".join(parts)
 
 
 def error(text: bytes) -> bytes:

@@ -6,27 +6,31 @@ clients. Within one log entry, none of that needs repeating (see `CommandContext
 commands edit the trees directly. Replies and state are those of executing the commands one by one.
 
 A run handler yields one reply per command. It may stop early, at a command that needs the ordinary handler.
-It must not be used while changes are being reported, because these are attributed to single commands.
+It must not be used while changes are being reported, because these are attributed to single commands. A
+replica that does not reply to the clients has no `reply_budget`, and may get empty replies.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from operator import itemgetter
+from itertools import repeat
+from operator import countOf, itemgetter, mod
 
+from comity.store.commands.arguments import INTEGER_MAX
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
-from comity.store.replies import ONE, ZERO
-from comity.store.types.elements import charge_returned_element, member_keys, parse_double
+from comity.store.replies import ONE, ZERO, bulk
+from comity.store.types.elements import member_keys, parse_doubles, try_to_charge_returned
 from comity.store.types.hashes import hset
 from comity.store.types.lists import lpop, lpush, rpop, rpush
 from comity.store.types.sets import sadd
 from comity.store.types.sorted_sets import order
 from comity.store.types.sorted_sets.changes import zadd
-from comity.store.types.streams.entries import xadd
-from comity.store.types.streams.state import MAX_ID_PART, metadata_of, pack
-from comity.store.values.value import HASH, LIST, SET, SORTED_SET, STREAM
+from comity.store.types.streams.entries import approximate_trim, room_before_trim, xadd
+from comity.store.types.streams.state import MAX_ID_PART, StreamMetadata, metadata_of, pack
+from comity.store.types.strings import incr
+from comity.store.values.value import HASH, LIST, SET, SORTED_SET, STREAM, Value
 
 MIN_RUN_COMMANDS = 5
 """For a shorter batch, recognizing a run would cost more than it saves."""
@@ -35,8 +39,7 @@ Run = Sequence[list[bytes]]
 RunHandler = Callable[[CommandContext, bytes, Run], Iterator[bytes]]
 """Takes the context, the key and the commands, and yields the replies."""
 
-_head_of = itemgetter(0, 1)
-_third_of, _fourth_of = itemgetter(2), itemgetter(3)
+_name_of, _key_of, _third_of, _fourth_of = map(itemgetter, range(4))
 
 
 def run_handler(commands: Run) -> RunHandler | None:
@@ -45,9 +48,30 @@ def run_handler(commands: Run) -> RunHandler | None:
     if len(first) < 2 or first[:2] != commands[-1][:2]:
         return None
     handler = _HANDLERS.get((first[0].upper(), len(first)))
-    if handler is None or len(set(map(len, commands))) > 1 or len(set(map(_head_of, commands))) > 1:
+    if handler is None or len(set(map(len, commands))) > 1:
         return None
-    return handler
+    count = len(commands)
+    is_run = countOf(map(_name_of, commands), first[0]) == count == countOf(map(_key_of, commands), first[1])
+    return handler if is_run else None
+
+
+def _if_wanted(ctx: CommandContext, replies: Iterator[bytes], count: int) -> Iterable[bytes]:
+    """Return `count` lazily encoded replies, or as many empty ones if this replica discards them."""
+    return replies if ctx.reply_budget > 0 else repeat(b"", count)
+
+
+def _integers_after(ctx: CommandContext, start: int, count: int) -> Iterable[bytes]:
+    """Return the replies with the `count` integers that follow `start`."""
+    return _if_wanted(ctx, map(mod, repeat(b":%d\r\n"), range(start + 1, start + count + 1)), count)
+
+
+def _incr(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
+    yield incr(ctx, run[0])
+    cell = ctx.dirty[key]
+    start, count = int(cell[0]), len(run) - 1
+    if start + count <= INTEGER_MAX:
+        ctx.replace_string(key, cell, b"%d" % (start + count))
+        yield from _integers_after(ctx, start, count)
 
 
 def _push(ctx: CommandContext, key: bytes, run: Run, *, left: bool) -> Iterator[bytes]:
@@ -55,18 +79,20 @@ def _push(ctx: CommandContext, key: bytes, run: Run, *, left: bool) -> Iterator[
     tree = ctx.for_update(key, LIST).trees[0]
     before = len(tree)
     tree.extend(list(map(_third_of, run[1:])), left=left)
-    yield from map(b":%d\r\n".__mod__, range(before + 1, before + len(run)))
+    yield from _integers_after(ctx, before, len(run) - 1)
 
 
 def _pop(ctx: CommandContext, key: bytes, run: Run, *, left: bool) -> Iterator[bytes]:
     yield (lpop if left else rpop)(ctx, run[0])
     value = ctx.value(key, LIST)
     if value is None:
+        yield from repeat(ctx.null, len(run) - 1)
         return
-    tree = value.trees[0]
-    for _ in range(min(len(run), len(tree)) - 1):  # Taking the last element would delete the key.
-        element = tree.pop(left, charge_returned_element, ctx)
-        yield b"$%d\r\n%b\r\n" % (len(element), element)
+    tree, charge = value.trees[0], partial(try_to_charge_returned, ctx)
+    count = min(len(run), len(tree)) - 1  # Taking the last element would delete the key.
+    while count and (found := tree.pop_from_leaf(left, count, charge)):
+        count -= len(found)
+        yield from _if_wanted(ctx, map(bulk, found), len(found))
 
 
 def _hset(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
@@ -74,7 +100,11 @@ def _hset(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
     trees = ctx.for_update(key, HASH).trees
     if len(trees) > 1:  # Fields may have TTLs.
         return
-    for old in map(trees[0].put, member_keys(list(map(_third_of, run[1:]))), map(_fourth_of, run[1:])):
+    _, _, fields, values = zip(*run[1:], strict=True)
+    places = member_keys(fields)
+    done = len(trees[0].overwrite_leading(places, values))
+    yield from repeat(ZERO, done)
+    for old in map(trees[0].put, places[done:], values[done:]):
         yield ONE if old is None else ZERO
 
 
@@ -91,19 +121,31 @@ def _sadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
         else:
             return
     yield sadd(ctx, run[known])
-    for old in map(ctx.for_update(key, SET).trees[0].put, places[known + 1 :]):
+    del places[: known + 1]
+    tree = ctx.for_update(key, SET).trees[0]
+    added = tree.add_leading(places)
+    yield from repeat(ONE, added)
+    for old in map(tree.put, places[added:]):
         yield ONE if old is None else ZERO
 
 
 def _zadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
+    _, _, texts, members = zip(*run[1:], strict=True)
+    try:
+        scores = parse_doubles(texts)
+    except CommandError:
+        return  # The text may be an option, which has another error.
     yield zadd(ctx, run[0])
     value = ctx.for_update(key, SORTED_SET)
-    is_saved = False  # The first command has not saved the set if it changed nothing.
-    for _, _, text, member in run[1:]:
-        try:
-            score = parse_double(text)
-        except CommandError:
-            return  # The text may be an option, which has another error.
+    done = 0
+    if ctx.is_saved(key, value):  # The first command has not saved the set if it changed nothing.
+        old_scores = order.rescore_leading(value, members, scores)
+        done = len(old_scores)
+        if old_scores != scores[:done]:
+            ctx.signal_ready(key)
+        yield from repeat(ZERO, done)
+    is_saved = False
+    for member, score in zip(members[done:], scores[done:], strict=True):
         old = order.put(value, member, score)
         if old == score:
             if not score:
@@ -116,24 +158,44 @@ def _zadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
 
 
 def _xadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
-    if set(map(_third_of, run)) != {b"*"}:
+    """Execute `XADD key [MAXLEN ~ length] * field value...`. The ordinary handler does the trimming."""
+    is_capped = not len(run[0]) % 2
+    fields_at = 6 if is_capped else 3
+    options = run[0][2:fields_at]
+    if options[-1] != b"*" or (is_capped and options[:2] != [b"MAXLEN", b"~"]):
         return
-    yield xadd(ctx, run[0])
-    value = ctx.for_update(key, STREAM)
-    metadata = metadata_of(value)
-    last = int.from_bytes(metadata.last)
-    milliseconds, sequence = divmod(last, 1 << 64)
-    if sequence + len(run) > MAX_ID_PART:
+    if countOf(map(itemgetter(slice(2, fields_at)), run), options) < len(run):
         return
-    places = [number.to_bytes(16) for number in range(last + 1, last + len(run))]
-    value.trees[0].append_all(places, [pack(args[3:]) for args in run[1:]])
-    value.metadata = metadata._replace(last=places[-1], added=metadata.added + len(places))
-    template = b"%d-%%d" % milliseconds
-    for text in map(template.__mod__, range(sequence + 1, sequence + len(run))):
-        yield b"$%d\r\n%b\r\n" % (len(text), text)
+    entries = list(map(pack, map(itemgetter(slice(fields_at, None)), run)))
+    done = 0
+    while done < len(run):
+        yield xadd(ctx, run[done])
+        done += 1
+        value = ctx.for_update(key, STREAM)
+        count = len(run) - done
+        if is_capped:
+            max_length = approximate_trim(options[2]).length
+            count = min(count, room_before_trim(max_length, len(value.trees[0]), metadata_of(value).added))
+        if count <= 0 or int.from_bytes(metadata_of(value).last[8:]) + count > MAX_ID_PART:
+            return
+        yield from _append_entries(ctx, value, entries[done : done + count])
+        done += count
+
+
+def _append_entries(ctx: CommandContext, value: Value, entries: list[bytes]) -> Iterable[bytes]:
+    """Append packed entries to a stream, in the millisecond of its last ID, and return XADD's replies."""
+    last, deleted, added, groups, numbers = metadata_of(value)
+    first, count = int.from_bytes(last) + 1, len(entries)
+    places = list(map(int.to_bytes, range(first, first + count), repeat(16)))
+    value.trees[0].append_all(places, entries)
+    value.metadata = StreamMetadata(places[-1], deleted, added + count, groups, numbers)
+    milliseconds, sequence = divmod(first, 1 << 64)
+    ids = map(mod, repeat(b"%d-%%d" % milliseconds), range(sequence, sequence + count))
+    return _if_wanted(ctx, map(bulk, ids), count)
 
 
 _HANDLERS: dict[tuple[bytes, int], RunHandler] = {
+    (b"INCR", 2): _incr,
     (b"LPUSH", 3): partial(_push, left=True),
     (b"RPUSH", 3): partial(_push, left=False),
     (b"LPOP", 2): partial(_pop, left=True),
@@ -141,6 +203,6 @@ _HANDLERS: dict[tuple[bytes, int], RunHandler] = {
     (b"HSET", 4): _hset,
     (b"SADD", 3): _sadd,
     (b"ZADD", 4): _zadd,
-    **{(b"XADD", length): _xadd for length in range(5, 64, 2)},
+    **{(b"XADD", length): _xadd for length in (5, *range(7, 64))},
 }
 """The run handlers, by command name and number of arguments."""

@@ -14,10 +14,12 @@ from comity.store.state_machine import StateMachine
 
 RUNS = {
     "list": ["LPUSH k value", "RPUSH k value", "LPOP k", "RPOP k"],
-    "hash": ["HSET k member value"],
+    "hash": ["HSET k member value", "HSET k member member"],
     "set": ["SADD k member"],
-    "zset": ["ZADD k score member"],
+    "zset": ["ZADD k score member", "ZADD k member member"],
     "stream": ["XADD k * member value", "XADD k * member value member value", "XADD k score member value"],
+    "capped stream": ["XADD k MAXLEN ~ 30 * member value", "XADD k MAXLEN ~ member * member value"],
+    "counter": ["INCR k"],
 }
 OTHERS = {
     "list": ["LTRIM k 0 3"],
@@ -25,6 +27,8 @@ OTHERS = {
     "set": ["SPOP k 5"],
     "zset": ["ZPOPMIN k 5"],
     "stream": ["XTRIM k MAXLEN 7", "XSETID k 99999-18446744073709551610"],
+    "capped stream": ["XTRIM k MAXLEN 7"],
+    "counter": ["SET k 9223372036854775800", "SET k -5 PX 9"],
 }
 ANY_TYPE = ["DEL k", "PEXPIRE k 3", "PERSIST k", "SET k value PX 2"]
 
@@ -62,8 +66,9 @@ def fill_in(template: str, chooser: random.Random) -> list[bytes]:
 @pytest.mark.parametrize("kind", RUNS)
 def test_run_has_the_replies_and_stored_bytes_of_single_commands(kind, limits, monkeypatch):
     chooser = random.Random(kind)
-    fast, single = Replica(**limits), Replica(**limits)
-    for _ in range(150):
+    fast, single, follower = Replica(**limits), Replica(**limits), Replica(**limits)
+    follower.machine.answers_for = (2, 1)
+    for _ in range(100):
         template = chooser.choice(RUNS[kind])
         batches = [[fill_in(template, chooser) for _ in range(chooser.randint(runs.MIN_RUN_COMMANDS, 25))]]
         assert runs.run_handler(batches[0]) is not None
@@ -73,9 +78,10 @@ def test_run_has_the_replies_and_stored_bytes_of_single_commands(kind, limits, m
             patch.setattr(execution, "run_handler", lambda _: None)
             expected = single.apply(*batches)
         assert fast.apply(*batches) == expected
+        assert follower.apply(*batches) == []
         assert fast.machine.drain_ready_keys() == single.machine.drain_ready_keys()
         if chooser.random() < 0.3:
-            assert fast.flush() == single.flush()
+            assert fast.flush() == single.flush() == follower.flush()
     assert fast.machine.digest() == single.machine.digest()
     assert fast.machine.command_exception_count == 0
 

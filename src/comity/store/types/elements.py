@@ -15,7 +15,7 @@ from comity.store.context import CommandContext
 from comity.store.cursors import bucket_start, parse_cursor
 from comity.store.errors import CommandError
 from comity.store.glob import matcher
-from comity.store.replies import bulk
+from comity.store.replies import joined_bulks
 from comity.store.values.field_ttl import UnexpiredFields
 from comity.store.values.tree import Tree
 
@@ -59,7 +59,7 @@ def member_key(member: bytes) -> bytes:
     return xxh3_64_digest(member) + member
 
 
-def member_keys(members: list[bytes]) -> list[bytes]:
+def member_keys(members: Sequence[bytes]) -> list[bytes]:
     """Return the `member_key` of each member."""
     return list(map(add, map(xxh3_64_digest, members), members))
 
@@ -101,7 +101,7 @@ def strings_reply(
         room -= sum(map(len, part)) + MIN_BULK_FRAMING_BYTES * len(part)
         if room < 0:
             raise CommandError(TOO_LONG % ctx.limits.answer_bytes)
-        encoded.append(b"".join(map(bulk, part)))
+        encoded.append(joined_bulks(part))
     return b"".join(encoded)
 
 
@@ -141,6 +141,19 @@ def charge_returned_element(ctx: CommandContext, element: bytes) -> None:
         ctx.scanned_count += 1
     else:
         charge_returned_elements(ctx, (element,))
+
+
+def try_to_charge_returned(ctx: CommandContext, found: Sequence[bytes]) -> bool:
+    """Do what `charge_returned_element` does for each element. If that could reach a limit, count nothing and
+    return False.
+    """
+    limits = ctx.limits
+    total = ctx.generated_bytes + sum(map(len, found)) + MAX_OVERHEAD_BYTES * len(found)
+    visits = ctx.scanned_count + len(found)
+    if total > limits.answer_bytes or total > limits.made_per_entry or visits > limits.visited_per_entry:
+        return False
+    ctx.generated_bytes, ctx.scanned_count = total, visits
+    return True
 
 
 def as_single_chunk(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
@@ -242,6 +255,13 @@ def parse_double(text: bytes, error_text: bytes = b"ERR value is not a valid flo
     if len(text) > MAX_DIGITS or not (text.isdigit() or _NUMBER.fullmatch(text)):
         raise CommandError(error_text)
     return float(text)
+
+
+def parse_doubles(texts: Sequence[bytes]) -> list[float]:
+    """Do what `parse_double` does for each text, faster if all consist of digits."""
+    digits = b"".join(texts)
+    is_plain = digits.isdigit() and len(digits) <= MAX_DIGITS and all(texts)
+    return list(map(float if is_plain else parse_double, texts))
 
 
 MAX_INTEGRAL_DOUBLE = 1 << 62

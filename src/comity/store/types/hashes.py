@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import starmap
+from operator import itemgetter
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
@@ -41,6 +43,9 @@ from comity.store.values.tree import Tree
 from comity.store.values.value import HASH
 
 SLOW_ON_LARGE_HASH = "the hash is large"
+
+_field_of = itemgetter(slice(HASH_BYTES, None))
+"""Returns the field that a tree key stands for."""
 
 
 def unexpired_field_tree(ctx: CommandContext, key: bytes) -> Tree | UnexpiredFields | None:
@@ -122,10 +127,11 @@ def hdel(ctx: CommandContext, args: list[bytes]) -> bytes:
     for field in args[2:]:
         place = member_key(field)
         removed += value.trees[0].remove(place)
-        set_deadline(value, place, 0)
+        if value.metadata:
+            set_deadline(value, place, 0)
     if removed:
         ctx.save(args[1], value)
-    return number(removed)
+    return b":%d\r\n" % removed
 
 
 def hlen(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -136,7 +142,8 @@ def hlen(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hexists(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HEXISTS: check whether a hash field exists."""
-    return ZERO if _field_value(ctx, args) is None else ONE
+    tree = unexpired_field_tree(ctx, args[1])
+    return ZERO if tree is None or tree.get(member_key(args[2])) is None else ONE
 
 
 def hstrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -146,12 +153,15 @@ def hstrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _fields(tree: Tree | UnexpiredFields | None) -> Iterator[list[bytes]]:
     for keys, _ in () if tree is None else tree.spans():
-        yield [key[HASH_BYTES:] for key in keys]
+        yield list(map(_field_of, keys))
 
 
-def _pairs(tree: Tree | UnexpiredFields | None) -> Iterator[list[bytes]]:
-    for keys, values in () if tree is None else tree.spans():
-        yield [each for key, value in zip(keys, values, strict=True) for each in (key[HASH_BYTES:], value)]
+def _interleaved(keys: list[bytes], values: list[bytes]) -> list[bytes]:
+    """Return the fields of a leaf, each followed by its value."""
+    pairs = values * 2
+    pairs[::2] = map(_field_of, keys)
+    pairs[1::2] = values
+    return pairs
 
 
 def hkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -171,12 +181,10 @@ def hvals(ctx: CommandContext, args: list[bytes]) -> bytes:
 def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HGETALL: list the fields of a hash with their values."""
     tree = unexpired_field_tree(ctx, args[1])
-    count = 0 if tree is None else len(tree)
-    return (
-        strings_reply(ctx, count, _pairs(tree), b"%")
-        if ctx.protocol == 3
-        else strings_reply(ctx, 2 * count, _pairs(tree))
-    )
+    head, per_field = (b"%", 1) if ctx.protocol == 3 else (b"*", 2)
+    if tree is None:
+        return head + b"0\r\n"
+    return strings_reply(ctx, per_field * len(tree), starmap(_interleaved, tree.spans()), head)
 
 
 def number_in_field(ctx: CommandContext, data: bytes | None) -> bytes:

@@ -155,8 +155,8 @@ def rpop(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def llen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LLEN: count the elements of a list."""
-    tree = list_tree(ctx, args[1])
-    return ZERO if tree is None else number(len(tree))
+    value = ctx.value(args[1], LIST)
+    return ZERO if value is None else b":%d\r\n" % len(value.trees[0])
 
 
 def lindex(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -280,16 +280,16 @@ def _all_positions_before_format_8(tree: Tree, element: bytes, backwards: bool) 
 def lrem(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LREM: remove the elements that equal a value."""
     count = recurring_integer(args[2])
-    tree = list_tree(ctx, args[1])
-    if tree is None:
+    value = ctx.value(args[1], LIST)
+    if value is None:
         return ZERO
-    found = _find(ctx, tree, args[3], abs(count), backwards=count < 0)
+    found = _find(ctx, value.trees[0], args[3], abs(count), backwards=count < 0)
     if found:
-        value = ctx.for_update(args[1], LIST)
-        for place in sorted(found, reverse=True):
+        value = value.writable()
+        for place in found if count < 0 else reversed(found):  # Later positions go first.
             value.trees[0].cut(place, place + 1)
         ctx.save(args[1], value)
-    return number(len(found))
+    return b":%d\r\n" % len(found)
 
 
 def linsert(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -344,9 +344,10 @@ def lpos(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _parse_is_left(word: bytes) -> bool:
-    if word.upper() not in SIDES:
+    side = word.upper()
+    if side not in SIDES:
         raise syntax_error()
-    return word.upper() == b"LEFT"
+    return side == b"LEFT"
 
 
 def _move(ctx: CommandContext, source: bytes, target: bytes, taken_left: bool, put_left: bool) -> bytes:

@@ -74,19 +74,20 @@ def sadd(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def srem(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SREM: remove members from a set."""
-    if ctx.value(args[1], SET) is None:
+    value = ctx.value(args[1], SET)
+    if value is None:
         return ZERO
-    value = ctx.for_update(args[1], SET)
-    removed = sum([value.trees[0].remove(member_key(member)) for member in args[2:]])
+    value = value.writable()
+    removed = sum(map(value.trees[0].remove, map(member_key, args[2:])))
     if removed:
         ctx.save(args[1], value)
-    return number(removed)
+    return b":%d\r\n" % removed
 
 
 def scard(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SCARD: count the members of a set."""
-    tree = _tree(ctx, args[1])
-    return ZERO if tree is None else number(len(tree))
+    value = ctx.value(args[1], SET)
+    return ZERO if value is None else b":%d\r\n" % len(value.trees[0])
 
 
 def sismember(ctx: CommandContext, args: list[bytes]) -> bytes:

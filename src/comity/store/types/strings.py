@@ -295,16 +295,17 @@ def setrange(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _add(ctx: CommandContext, key: bytes, amount: int) -> bytes:
-    """Add `amount` to the integer at `key`, keeping its TTL, and return the new value as a reply."""
+    """Add `amount`, which is in range, to the integer at `key`. Keep the TTL, and reply with the sum."""
     cell = ctx.string(key)
     if cell is None:
-        total, expires_ms = amount, 0
+        text = b"%d" % amount
+        ctx.put(key, text)
     else:
-        total, expires_ms = integer(cell[0] or b"") + amount, cell[2]
-    if not INTEGER_MIN <= total <= INTEGER_MAX:
-        raise CommandError(OVERFLOW)
-    text = b"%d" % total
-    ctx.put(key, text, expires_ms)
+        total = integer(cell[0]) + amount
+        if not INTEGER_MIN <= total <= INTEGER_MAX:
+            raise CommandError(OVERFLOW)
+        text = b"%d" % total
+        ctx.replace_string(key, cell, text)
     return b":%b\r\n" % text
 
 

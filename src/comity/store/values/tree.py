@@ -7,8 +7,9 @@ The root is stored in the key's record, so a small collection is a single inline
 it is split into separate rows (`Rows`), which merge back as it shrinks. A node that a flush may be writing is
 copied before it is changed (see `Node.epoch`).
 
-`add`, `drop`, `move` and `push` know beforehand how the counts will change, so they adjust them on the way
-down and record no path. They walk down a second time only if the leaf must be split or merged.
+`add`, `append`, `drop`, `move`, `push` and `pop` know beforehand how the counts will change, so they adjust
+them on the way down and record no path. They walk down a second time only if the leaf must be split or
+merged, or to restore the counts if the edit is not made.
 """
 
 from __future__ import annotations
@@ -118,35 +119,63 @@ class Tree:
                 return len(keys)
         return list(map(self.put, keys, values)).count(None)
 
-    def append(self, key: bytes, value: bytes) -> None:
-        """Do what `put` does, but without a search if the key is higher than all others."""
-        ancestors = []
-        leaf = self.root
+    def overwrite_leading(self, keys: Sequence[bytes], values: Sequence[Any]) -> list[Any]:
+        """Do what `put` does for the leading entries whose keys exist with a value of the same size, and
+        return their old values. An old value that equals the new one stays, so a zero keeps its sign.
+        """
         rows = self.nodes.rows
-        if rows.journals or leaf.epoch != rows.epoch:
+        found: list[Any] = []
+        root, dirty = self._writable_root(), rows.dirty
+        if rows.journals or not root.keys:
+            return found
+        is_sized = values[0].__class__ is bytes
+        for key, value in zip(keys, values, strict=True):
+            node = root
+            while node.counts is not None:
+                number = node.values[bisect_right(node.keys, key) - 1]
+                node = dirty.get(number) or rows.load_for_update(number)
+            at = bisect_right(node.keys, key) - 1
+            if node.keys[at] != key:  # If `at` is -1, the last key is higher too.
+                break
+            old = node.values[at]
+            if old != value:
+                if is_sized and len(old) != len(value):
+                    break
+                node.values[at] = value
+            found.append(old)
+        return found
+
+    def append(self, key: bytes, value: bytes) -> int:
+        """Do what `put` does, but without a search if the key is higher than all others. Return the new
+        length.
+        """
+        root = node = self.root
+        rows = self.nodes.rows
+        if rows.journals or root.epoch != rows.epoch:
             self.put(key, value)
-            return
-        while leaf.counts is not None:
-            ancestors.append(leaf)
-            leaf = rows.dirty.get(leaf.values[-1]) or rows.load_for_update(leaf.values[-1])
-        keys = leaf.keys
+            return len(self)
+        while node.counts is not None:
+            node.counts[-1] += 1
+            node.subtree_entry_count += 1
+            node = rows.dirty.get(node.values[-1]) or rows.load_for_update(node.values[-1])
+        keys = node.keys
         if not keys or key <= keys[-1]:
+            self._adjust_counts(self._writable_edge(left=False)[0], -1)
             self.put(key, value)
-            return
+            return len(self)
         keys.append(key)
-        leaf.values.append(value)
+        node.values.append(value)
         size = len(key) + len(value)
-        leaf.size += size
+        node.size += size
         self.nodes.content_bytes += size
-        if ancestors:
+        if node is root:
+            length, limit = len(keys), rows.max_inline_entries
+        else:
+            length, limit = root.subtree_entry_count, rows.leaf_entries
             rows.dirty_bytes += ENTRY_BYTES + size
-            for node in ancestors:
-                node.counts[-1] += 1  # type: ignore[index]
-                node.subtree_entry_count += 1
-        if leaf.size > MAX_LEAF_BYTES or len(keys) > (
-            rows.leaf_entries if ancestors else rows.max_inline_entries
-        ):
-            self._split(_path_along_edge(ancestors, left=False), leaf, len(keys) - 1)
+        if node.size > MAX_LEAF_BYTES or len(keys) > limit:
+            self._split(*self._writable_edge(left=False), len(keys) - 1)
+        return length
 
     def append_all(self, keys: list[bytes], values: list[bytes]) -> None:
         """Do what `append` does for each entry, one leaf at a time. The keys must be in ascending order."""
@@ -185,6 +214,38 @@ class Tree:
         self.nodes.content_bytes += size
         if node.size > MAX_LEAF_BYTES or len(node.keys) > limit:
             self._split(*self._writable_leaf_for_key(key), bisect_left(node.keys, key))
+
+    def add_leading(self, keys: Sequence[bytes]) -> int:
+        """Do what `put` does for the leading keys that are new to a set, and return their number. A set that
+        is a single leaf takes none.
+        """
+        rows = self.nodes.rows
+        root, dirty, limit = self._writable_root(), rows.dirty, rows.leaf_entries
+        if rows.journals or root.counts is None:
+            return 0
+        before = root.subtree_entry_count
+        for key in keys:
+            node = root
+            while node.counts is not None:
+                at = bisect_right(node.keys, key) - 1
+                node.counts[at] += 1
+                node.subtree_entry_count += 1
+                node = dirty.get(node.values[at]) or rows.load_for_update(node.values[at])
+            known = node.keys
+            at = bisect_right(known, key)
+            if known[at - 1] == key:  # If `at` is 0, the last key is higher too.
+                self._adjust_counts(self._writable_leaf_for_key(key)[0], -1)
+                break
+            known.insert(at, key)
+            node.size += len(key)
+            if node.size > MAX_LEAF_BYTES or len(known) > limit:
+                self._split(*self._writable_leaf_for_key(key), at)
+                root = self.root
+        count = root.subtree_entry_count - before
+        size = sum(map(len, keys[:count]))
+        self.nodes.content_bytes += size
+        rows.dirty_bytes += ENTRY_BYTES * count + size
+        return count
 
     def move(self, old: bytes, new: bytes) -> None:
         """Replace the key `old` of a set with `new`, which has the same length and is known to be new.
@@ -263,21 +324,18 @@ class Tree:
 
     # -- by position
 
-    def at(self, position: int) -> tuple[bytes, Any]:
-        """Return the (key, value) at `position`, which must be in range."""
-        node, load = self.root, self.nodes.rows.load
+    def _leaf_at(self, position: int) -> tuple[Node, int]:
+        """Return the leaf that contains `position`, and the index within it."""
+        node = self.root
         while node.counts is not None:
             place, position = node.child_at(position)
-            node = load(node.values[place])
-        return (node.keys[position] if node.keys else b"", node.values[position] if node.values else None)
+            node = self.nodes.rows.load(node.values[place])
+        return node, position
 
-    def outermost_key(self, lowest: bool) -> bytes:
-        """Return the lowest or the highest key of a tree that is not empty."""
-        node, rows, end = self.root, self.nodes.rows, 0 if lowest else -1
-        while node.counts is not None:
-            node = rows.dirty.get(node.values[end]) or rows.load(node.values[end])
-        last = node.own_entry_count - 1  # This raises for a leaf that was not fetched from another shard.
-        return node.keys[0 if lowest else last]
+    def at(self, position: int) -> tuple[bytes, Any]:
+        """Return the (key, value) at `position`, which must be in range."""
+        node, position = self._leaf_at(position)
+        return (node.keys[position] if node.keys else b"", node.values[position] if node.values else None)
 
     def set(self, position: int, value: Any) -> None:
         """Replace the value at `position`, which must be in range."""
@@ -353,36 +411,67 @@ class Tree:
         return count
 
     def pop(self, left: bool, check: Callable[[Context, Any], None], context: Context) -> Any:
-        """Remove and return the first or last value of a sequence. `check` is first called with `context`
-        and the value, and may raise to cancel.
+        """Remove and return the first or last value of a sequence, or key of a set. `check` is first called
+        with `context` and that entry, and may raise to cancel.
         """
-        ancestors = []
-        leaf = self.root
+        node = self.root
         rows = self.nodes.rows
-        if leaf.epoch != rows.epoch:
-            leaf = self._writable_root()
-        end = 0 if left else -1
-        while leaf.counts is not None:
-            ancestors.append(leaf)
-            leaf = rows.dirty.get(leaf.values[end]) or rows.load_for_update(leaf.values[end])
-        values = leaf.values
-        value = values[end]
-        check(context, value)
-        if rows.journals:
-            self._journal_edit(Action.CUT, _path_along_edge(ancestors, left), leaf, end % len(values), 1)
-        del values[end]
-        size = len(value)
-        leaf.size -= size
-        self.nodes.content_bytes -= size
-        for node in ancestors:
-            node.counts[end] -= 1  # type: ignore[index]
+        if node.epoch != rows.epoch:
+            node = self._writable_root()
+        end, siblings = 0 if left else -1, None
+        while node.counts is not None:
+            siblings = node.counts
+            siblings[end] -= 1
             node.subtree_entry_count -= 1
-        if ancestors and len(values) < rows.min_leaf_entries:
-            self._rebalance(_path_along_edge(ancestors, left), leaf)
-        return value
+            node = rows.dirty.get(node.values[end]) or rows.load_for_update(node.values[end])
+        entries = node.values or node.keys
+        entry = entries[end]
+        try:
+            check(context, entry)
+        except BaseException:
+            self._adjust_counts(self._writable_edge(left)[0], 1)
+            raise
+        if rows.journals:
+            self._journal_edit(Action.CUT, *self._writable_edge(left), end % len(entries), 1)
+        del entries[end]
+        size = len(entry)
+        node.size -= size
+        self.nodes.content_bytes -= size
+        if (
+            siblings
+            and len(entries) < rows.min_leaf_entries
+            and (not entries or self._may_merge(siblings, left))
+        ):
+            self._rebalance(*self._writable_edge(left))
+        return entry
+
+    def pop_from_leaf(self, left: bool, limit: int, accepts: Callable[[list[bytes]], bool]) -> list[bytes]:
+        """Do what `pop` does for up to `limit` values of a sequence, as far as its outermost leaf gives them
+        without being merged in between. Return them outermost first, or none unless `accepts` allows them.
+        """
+        path, leaf = self._writable_edge(left)
+        length = count = len(leaf.values)
+        if path and self._may_merge(path[-1][0].counts or [], left):
+            count = max(1, length - self.nodes.rows.min_leaf_entries + 1)
+        count = min(count, limit)
+        start = 0 if left else length - count
+        found = leaf.values[start : start + count]
+        if not accepts(found):
+            return []
+        self._delete(path, leaf, start, start + count)
+        return found if left else found[::-1]
+
+    def _may_merge(self, siblings: list[int], left: bool) -> bool:
+        """Return False if the first or last leaf has a neighbour too full to merge with it. `siblings` are
+        the counts of its parent.
+        """
+        return len(siblings) < 2 or siblings[1 if left else -2] < self.nodes.rows.leaf_entries // 2
 
     def cut(self, start: int, stop: int) -> None:
         """Remove the entries at positions [start, stop), one leaf at a time."""
+        if self.root.counts is None and start < stop:
+            self._delete([], self._writable_root(), start, stop)
+            return
         while start < stop:
             path, leaf, at = self._writable_leaf_at(start)
             end = min(leaf.own_entry_count, at + stop - start)
@@ -393,8 +482,11 @@ class Tree:
         """Yield (keys, values) for positions [start, stop), one leaf at a time. Do not modify the tree
         meanwhile.
         """
-        stop = len(self) if stop is None else min(stop, len(self))
-        return self._spans(self.root, start, stop) if start < stop else iter(())
+        root = self.root
+        length = len(root.keys or root.values) if root.counts is None else root.subtree_entry_count
+        if stop is None or stop > length:
+            stop = length
+        return self._spans(root, start, stop) if start < stop else iter(())
 
     def _spans(self, node: Node, start: int, stop: int) -> Iterator[tuple[list[bytes], list[Any]]]:
         if node.counts is None:
@@ -410,8 +502,14 @@ class Tree:
 
     def span_keys(self, start: int = 0, stop: int | None = None) -> list[bytes]:
         """Return the keys at positions [start, stop)."""
-        if self.root.counts is None:
-            return self.root.keys[start:stop]
+        root = self.root
+        if root.counts is None:
+            return root.keys[start:stop]
+        if stop is not None and start < stop <= root.subtree_entry_count:
+            leaf, at = self._leaf_at(start)
+            keys = leaf.keys[at : at + stop - start]
+            if len(keys) == stop - start:  # One leaf has them all.
+                return keys
         return list(chain.from_iterable([keys for keys, _ in self.spans(start, stop)]))
 
     def span_values(self, start: int = 0, stop: int | None = None) -> list[Any]:
@@ -652,11 +750,6 @@ class Tree:
                 parent.size -= len(keys[0])
                 keys[0] = b""
         return True
-
-
-def _path_along_edge(ancestors: list[Node], left: bool) -> Path:
-    """Return the path to the first or the last leaf, given the inner nodes above it."""
-    return [(node, 0 if left else len(node.values) - 1) for node in ancestors]
 
 
 def split_points(count: int, at: int, full: int) -> Sequence[int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from copy import deepcopy
 from itertools import combinations, product
 
 import pytest
@@ -56,10 +57,14 @@ def test_single_element_edits_build_the_same_nodes_as_general_ones(inline_limit,
                 each.map.put(key, key if left else 1.5)
                 assert each.sequence.push(key, left) == len(keys)
         else:
-            assert short.set.outermost_key(left) == (min(keys) if left else max(keys))
-            key = keys.pop(chooser.randrange(len(keys)))
+            key = (min if left else max)(keys) if step % 2 else chooser.choice(keys)
+            keys.remove(key)
+            if step % 2:
+                assert short.set.pop(left, lambda *_: None, None) == key
+            else:
+                short.set.drop(key)
+            general.set.drop(key)
             for each in (short, general):
-                each.set.drop(key)
                 each.map.drop(key)
             at = 0 if left else len(keys)
             assert short.sequence.pop(left, lambda *_: None, None) == general.sequence.at(at)[1]
@@ -106,6 +111,49 @@ def test_putting_several_entries_builds_the_same_nodes_as_single_insertions(inli
             added = [general.map.put(key, value) for key, value in zip(keys, values, strict=True)].count(None)
             assert short.map.put_all(keys, values) == added
             assert short.state() == general.state()
+
+
+@pytest.mark.parametrize("inline_limit", [0, 4, 32])
+def test_edits_of_several_entries_build_the_same_nodes_as_single_ones(inline_limit, monkeypatch):
+    monkeypatch.setattr(trees, "MAX_LEAF_BYTES", 300)
+    chooser = random.Random(inline_limit)
+    short, general = Collection(inline_limit, is_general=False), Collection(inline_limit, is_general=True)
+    for _ in range(150):
+        keys = [b"%d" % chooser.randrange(2000) for _ in range(8)]
+        added = short.set.add_leading(keys)
+        assert [None] * added + list(map(short.set.put, keys[added:])) == list(map(general.set.put, keys))
+
+        fields = [key[:2] for key in keys]
+        values = [chooser.randbytes(chooser.choice([5] * 20 + [90])) for _ in keys]
+        old = short.map.overwrite_leading(fields, values)
+        old += map(short.map.put, fields[len(old) :], values[len(old) :])
+        assert old == list(map(general.map.put, fields, values))
+
+        left = chooser.random() < 0.5
+        for each in (short, general):
+            each.sequence.extend(values, left=left)
+        left = chooser.random() < 0.5
+        assert short.sequence.pop_from_leaf(left, 20, lambda _: False) == []
+        popped = short.sequence.pop_from_leaf(left, 20, lambda _: True)
+        assert popped
+        assert popped == [general.sequence.pop(left, lambda *_: None, None) for _ in popped]
+
+        assert short.state() == general.state()
+        if chooser.random() < 0.1:
+            short.flush()
+            general.flush()
+
+
+def test_cancelled_pop_leaves_the_counts_unchanged():
+    def cancel(*_):
+        raise ValueError("cancelled")
+
+    collection = Collection(4, is_general=False)
+    collection.sequence.extend([b"v"] * 100)
+    before = deepcopy(collection.state())
+    with pytest.raises(ValueError, match="cancelled"):
+        collection.sequence.pop(True, cancel, None)
+    assert collection.state() == before
 
 
 def test_separator_is_the_shortest_prefix_of_the_right_key_above_the_left_one():

@@ -20,10 +20,10 @@ from comity.store.types.lists import NOT_POSITIVE, clamp_index_range, parse_pop_
 from comity.store.types.sorted_sets.order import (
     Scored,
     check_lex_bounds,
-    check_score_bounds,
     decode_scored_members,
     lex_range_to_ranks,
     members_reply,
+    parse_score_bounds,
     pop_one,
     put,
     remove,
@@ -124,13 +124,15 @@ def zincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def zrem(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREM: remove members from a sorted set."""
-    if ctx.value(args[1], SORTED_SET) is None:
+    value = ctx.value(args[1], SORTED_SET)
+    if value is None:
         return ZERO
-    value = ctx.for_update(args[1], SORTED_SET)
-    removed = sum([remove(value, member) for member in args[2:]])
+    value, removed = value.writable(), 0
+    for member in args[2:]:
+        removed += remove(value, member)
     if removed:
         ctx.save(args[1], value)
-    return number(removed)
+    return b":%d\r\n" % removed
 
 
 def _remove_range(ctx: CommandContext, key: bytes, start: int, stop: int) -> bytes:
@@ -151,13 +153,9 @@ def zremrangebyrank(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def zremrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREMRANGEBYSCORE: remove the members between two scores."""
-    check_score_bounds(args[2], args[3])
+    bounds = parse_score_bounds(args[2], args[3])
     found = sorted_set(ctx, args[1])
-    return (
-        ZERO
-        if found is None
-        else _remove_range(ctx, args[1], *score_range_to_ranks(found[1], args[2], args[3]))
-    )
+    return ZERO if found is None else _remove_range(ctx, args[1], *score_range_to_ranks(found[1], bounds))
 
 
 def zremrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:

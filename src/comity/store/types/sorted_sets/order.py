@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from operator import add, itemgetter, neg
 from struct import Struct
 
 from comity.formats.resp import array
@@ -18,6 +20,7 @@ from comity.store.types.elements import (
     check_count,
     format_double,
     member_key,
+    member_keys,
     parse_double,
     strings_reply,
 )
@@ -31,6 +34,7 @@ Scored = tuple[bytes, float]
 
 _CHUNK_MEMBERS = 256
 """A reply is built from this many members at a time, so that their copies reuse the same memory."""
+_member_of = itemgetter(slice(SCORE_BYTES, None))
 _double = Struct(">d")
 _word = Struct(">Q")
 _SIGN = 1 << 63
@@ -48,6 +52,11 @@ def sortable_score(score: float, after: int = 0) -> bytes:
         return _double.pack(-score)  # A positive score only has its sign bit flipped.
     word = int.from_bytes(_double.pack(score + 0.0), "big")
     return ((word ^ (_ALL_BITS if word & _SIGN else _SIGN)) + after).to_bytes(SCORE_BYTES, "big")
+
+
+def _sortable_scores(scores: Sequence[float]) -> Iterator[bytes]:
+    """Return the `sortable_score` of each score."""
+    return map(_double.pack, map(neg, scores)) if min(scores) > 0 else map(sortable_score, scores)
 
 
 def score_of(place: bytes) -> float:
@@ -74,6 +83,20 @@ def put(value: Value, member: bytes, score: float) -> float | None:
         order.add(sortable_score(score) + member)
     elif old != score:
         order.move(sortable_score(old) + member, sortable_score(score) + member)
+    return old
+
+
+def rescore_leading(value: Value, members: Sequence[bytes], scores: Sequence[float]) -> list[float]:
+    """Set the scores of the leading members that exist, and return their previous scores. A zero keeps its
+    sign.
+    """
+    by_member, order = value.trees
+    old: list[float] = by_member.overwrite_leading(member_keys(members), scores)
+    if old:
+        old_places = map(add, _sortable_scores(old), members)
+        for old_place, place in zip(old_places, map(add, _sortable_scores(scores), members), strict=False):
+            if old_place != place:
+                order.move(old_place, place)
     return old
 
 
@@ -111,18 +134,21 @@ def pop_one(ctx: CommandContext, key: bytes, value: Value, lowest: bool) -> Scor
     that was its last member. `value` must be writable.
     """
     members, order = value.trees
-    place = order.outermost_key(lowest)
-    member = place[SCORE_BYTES:]
-    if len(place) > MAX_TOTAL_ELEMENT_BYTES:
-        raise CommandError(TOO_LONG % MAX_TOTAL_ELEMENT_BYTES)
-    charge_returned_element(ctx, member)
-    if len(order) == 1:
+    if order.root.counts is None and len(order.root.keys) == 1:
+        place = order.root.keys[0]
+        _charge_popped(ctx, place)
         ctx.delete(key)
     else:
-        order.drop(place)
-        members.remove(member_key(member))
+        place = order.pop(lowest, _charge_popped, ctx)
+        members.drop(member_key(place[SCORE_BYTES:]))
         ctx.save(key, value)
-    return member, score_of(place)
+    return place[SCORE_BYTES:], score_of(place)
+
+
+def _charge_popped(ctx: CommandContext, place: bytes) -> None:
+    if len(place) > MAX_TOTAL_ELEMENT_BYTES:
+        raise CommandError(TOO_LONG % MAX_TOTAL_ELEMENT_BYTES)
+    charge_returned_element(ctx, place[SCORE_BYTES:])
 
 
 def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, stop: int) -> list[bytes]:
@@ -155,19 +181,17 @@ def decode_scored_members(places: list[bytes]) -> list[Scored]:
     return [(place[SCORE_BYTES:], score_of(place)) for place in check_bytes(places)]
 
 
-def score_range_to_ranks(order: Tree, low: bytes, high: bytes) -> tuple[int, int]:
-    """Return the ranks [start, stop) of a score range such as `(1` to `+inf`."""
+def parse_score_bounds(low: bytes, high: bytes) -> tuple[bytes, bytes]:
+    """Parse a score range such as `(1` to `+inf` into the keys [start, stop) of the score-ordered tree."""
     low_score = parse_double(low.removeprefix(b"("), NOT_A_RANGE)
     high_score = parse_double(high.removeprefix(b"("), NOT_A_RANGE)
-    start = order.rank(sortable_score(low_score, after=low[:1] == b"("))
-    stop = order.rank(sortable_score(high_score, after=high[:1] != b"("))
-    return start, max(start, stop)
+    return sortable_score(low_score, low[:1] == b"("), sortable_score(high_score, high[:1] != b"(")
 
 
-def check_score_bounds(low: bytes, high: bytes) -> None:
-    """Raise `CommandError` unless both arguments are valid score bounds."""
-    parse_double(low.removeprefix(b"("), NOT_A_RANGE)
-    parse_double(high.removeprefix(b"("), NOT_A_RANGE)
+def score_range_to_ranks(order: Tree, bounds: tuple[bytes, bytes]) -> tuple[int, int]:
+    """Return the ranks [start, stop) of the result of `parse_score_bounds`."""
+    start, stop = bounds
+    return (order.rank(start), order.rank(stop)) if start < stop else (0, 0)
 
 
 def check_lex_bounds(low: bytes, high: bytes) -> None:
@@ -212,8 +236,10 @@ def places_reply(ctx: CommandContext, places: list[bytes], with_scores: bool) ->
         return b"*0\r\n"
     if with_scores:
         return members_reply(ctx, decode_scored_members(places), with_scores)
+    if len(places) <= _CHUNK_MEMBERS:
+        return strings_reply(ctx, len(places), [list(map(_member_of, places))])
     chunks = (
-        [place[SCORE_BYTES:] for place in places[at : at + _CHUNK_MEMBERS]]
+        list(map(_member_of, places[at : at + _CHUNK_MEMBERS]))
         for at in range(0, len(places), _CHUNK_MEMBERS)
     )
     return strings_reply(ctx, len(places), chunks)

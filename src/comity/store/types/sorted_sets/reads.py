@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import lru_cache
+from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
@@ -16,10 +17,10 @@ from comity.store.types.lists import clamp_index_range
 from comity.store.types.sorted_sets.order import (
     Scored,
     check_lex_bounds,
-    check_score_bounds,
     decode_scored_members,
     lex_range_to_ranks,
     members_reply,
+    parse_score_bounds,
     places_in_rank_range,
     places_reply,
     score_range_to_ranks,
@@ -29,14 +30,13 @@ from comity.store.types.sorted_sets.order import (
     tree_contents,
 )
 from comity.store.values.node import ENTRY_BYTES
-from comity.store.values.tree import Tree
 from comity.store.values.value import SORTED_SET, new_value
 
 
 def zcard(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZCARD: count the members of a sorted set."""
-    found = sorted_set(ctx, args[1])
-    return ZERO if found is None else number(len(found[0]))
+    value = ctx.value(args[1], SORTED_SET)
+    return ZERO if value is None else b":%d\r\n" % len(value.trees[0])
 
 
 def zscore(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -78,9 +78,9 @@ def zrevrank(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def zcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZCOUNT: count the members between two scores."""
-    check_score_bounds(args[2], args[3])
+    bounds = parse_score_bounds(args[2], args[3])
     found = sorted_set(ctx, args[1])
-    start, stop = (0, 0) if found is None else score_range_to_ranks(found[1], args[2], args[3])
+    start, stop = (0, 0) if found is None else score_range_to_ranks(found[1], bounds)
     return number(stop - start)
 
 
@@ -94,68 +94,86 @@ def zlexcount(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 # -- ranges, all of which are converted to a pair of ranks
 
-BoundsToRanks = Callable[[Tree, bytes, bytes], tuple[int, int]]
+_BY_RANK, _BY_SCORE, _BY_LEX = b"", b"BYSCORE", b"BYLEX"
+"""What the bounds of a range are."""
+
+_MAX_CACHED_OPTION_WORDS = 8
 
 
-def index_range_to_ranks(order: Tree, first: bytes, last: bytes) -> tuple[int, int]:
-    """Return the ranks [start, stop) for inclusive indexes, which count from the end if negative."""
-    return clamp_index_range(len(order), integer(first), integer(last))
+class _RangeOptions(NamedTuple):
+    """The options of a range query."""
+
+    by: bytes = _BY_RANK
+    reverse: bool = False
+    with_scores: bool = False
+    limit: tuple[int, int] | None = None
+    """The offset and the count."""
 
 
-_BOUND_VALIDATORS: dict[BoundsToRanks, Callable[[bytes, bytes], None]] = {
-    score_range_to_ranks: check_score_bounds,
-    lex_range_to_ranks: check_lex_bounds,
-}
-
-
-def query_range(
-    ctx: CommandContext, args: list[bytes], at: int, ends: BoundsToRanks, options: frozenset[bytes]
-) -> tuple[list[bytes], bool]:
-    """Run a range query on the key at index `at`, and return (score-ordered keys, whether to add scores).
-
-    `ends` converts the bounds to ranks, unless BYSCORE or BYLEX overrides it. `options` holds the options
-    that the command allows, plus REVERSED if it always runs backwards.
-    """
-    offset, count, limited, with_scores, reverse = 0, -1, False, False, b"REVERSED" in options
-    remaining = iter(args[at + 3 :])
+def _parse_range_options(defaults: _RangeOptions, allowed: frozenset[bytes], *words: bytes) -> _RangeOptions:
+    """Parse the options of a command that has these `defaults` and accepts the options in `allowed`."""
+    by, reverse, with_scores, limit = defaults
+    remaining = iter(words)
     for word in remaining:
         name = word.upper()
-        if name not in options:
+        if name not in allowed:
             raise syntax_error()
         if name == b"LIMIT":
-            low, high = next(remaining, None), next(remaining, None)
-            if low is None or high is None:
+            offset, count = next(remaining, None), next(remaining, None)
+            if offset is None or count is None:
                 raise syntax_error()
-            offset, count, limited = recurring_integer(low), recurring_integer(high), True
+            limit = integer(offset), integer(count)
         elif name == b"REV":
             reverse = True
         elif name == b"WITHSCORES":
             with_scores = True
         else:
-            ends = score_range_to_ranks if name == b"BYSCORE" else lex_range_to_ranks
-    if ends is index_range_to_ranks and count == -1:
-        limited = False
-    if limited and ends is index_range_to_ranks:
-        raise CommandError(
-            b"ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
-        )
-    if with_scores and ends is lex_range_to_ranks:
+            by = name if name == _BY_SCORE else _BY_LEX
+    if limit and by == _BY_RANK:
+        if limit[1] != -1:
+            raise CommandError(
+                b"ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
+            )
+        limit = None
+    if with_scores and by == _BY_LEX:
         raise CommandError(b"ERR syntax error, WITHSCORES not supported in combination with BYLEX")
-    first, last = args[at + 1], args[at + 2]
-    if reverse and ends is not index_range_to_ranks:
-        first, last = last, first
-    if ends is index_range_to_ranks:
-        integer(first), integer(last)
+    return _RangeOptions(by, reverse, with_scores, limit)
+
+
+_recurring_range_options = lru_cache(maxsize=128)(_parse_range_options)
+
+
+def query_range(
+    ctx: CommandContext, args: list[bytes], at: int, defaults: _RangeOptions, allowed: frozenset[bytes]
+) -> tuple[list[bytes], bool]:
+    """Run a range query on the key at index `at`, and return (score-ordered keys, whether to add scores)."""
+    key, first, last, *words = args[at:]
+    parse = _recurring_range_options if len(words) <= _MAX_CACHED_OPTION_WORDS else _parse_range_options
+    by, reverse, with_scores, limit = parse(defaults, allowed, *words)
+    if by == _BY_RANK:
+        indexes = recurring_integer(first), recurring_integer(last)
     else:
-        _BOUND_VALIDATORS[ends](first, last)
-    found = sorted_set(ctx, args[at])
-    if found is None:
+        if reverse:
+            first, last = last, first
+        if by == _BY_SCORE:
+            bounds = parse_score_bounds(first, last)
+        else:
+            check_lex_bounds(first, last)
+    value = ctx.value(key, SORTED_SET)
+    if value is None:
         return [], with_scores
-    order = found[1]
-    start, stop = ends(order, first, last)
-    if reverse and ends is index_range_to_ranks:
-        start, stop = len(order) - stop, len(order) - start
-    if limited:
+    order = value.trees[1]
+    if by == _BY_RANK:
+        size = len(order)
+        start, stop = clamp_index_range(size, *indexes)
+        if reverse:
+            start, stop = size - stop, size - start
+    elif by == _BY_SCORE:
+        start, stop = score_range_to_ranks(order, bounds)
+    else:
+        start, stop = lex_range_to_ranks(order, first, last)
+    if limit:
+        offset, count = limit
         if offset < 0:
             return [], with_scores
         wanted = stop - start - offset if count < 0 else min(count, stop - start - offset)
@@ -171,50 +189,50 @@ def query_range(
 _RANK_RANGE_OPTIONS = frozenset({b"WITHSCORES"})
 _SCORE_RANGE_OPTIONS = frozenset({b"WITHSCORES", b"LIMIT"})
 _LEX_RANGE_OPTIONS = frozenset({b"LIMIT"})
-_REVERSED = frozenset({b"REVERSED"})
-"""A pseudo-option for commands that always run backwards, such as ZREVRANGE."""
 _ZRANGESTORE_OPTIONS = frozenset({b"BYSCORE", b"BYLEX", b"REV", b"LIMIT"})
+_ZRANGE_OPTIONS = _ZRANGESTORE_OPTIONS | _RANK_RANGE_OPTIONS
+_REVERSED = frozenset({b"REVERSED"})
+"""A word that ZREVRANGE and similar commands have always accepted. It acts as BYLEX."""
+
+_RANKS, _SCORES, _MEMBERS = map(_RangeOptions, (_BY_RANK, _BY_SCORE, _BY_LEX))
+_RANKS_REVERSED, _SCORES_REVERSED, _MEMBERS_REVERSED = (
+    each._replace(reverse=True) for each in (_RANKS, _SCORES, _MEMBERS)
+)
 
 
 def zrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGE: return a range of members by rank, score or lexicographical order."""
-    return places_reply(
-        ctx, *query_range(ctx, args, 1, index_range_to_ranks, _ZRANGESTORE_OPTIONS | _RANK_RANGE_OPTIONS)
-    )
+    return places_reply(ctx, *query_range(ctx, args, 1, _RANKS, _ZRANGE_OPTIONS))
 
 
 def zrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGE: deprecated form of ZRANGE with REV."""
-    return places_reply(
-        ctx, *query_range(ctx, args, 1, index_range_to_ranks, _RANK_RANGE_OPTIONS | _REVERSED)
-    )
+    return places_reply(ctx, *query_range(ctx, args, 1, _RANKS_REVERSED, _RANK_RANGE_OPTIONS | _REVERSED))
 
 
 def zrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE."""
-    return places_reply(ctx, *query_range(ctx, args, 1, score_range_to_ranks, _SCORE_RANGE_OPTIONS))
+    return places_reply(ctx, *query_range(ctx, args, 1, _SCORES, _SCORE_RANGE_OPTIONS))
 
 
 def zrevrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE and REV."""
-    return places_reply(
-        ctx, *query_range(ctx, args, 1, score_range_to_ranks, _SCORE_RANGE_OPTIONS | _REVERSED)
-    )
+    return places_reply(ctx, *query_range(ctx, args, 1, _SCORES_REVERSED, _SCORE_RANGE_OPTIONS | _REVERSED))
 
 
 def zrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGEBYLEX: deprecated form of ZRANGE with BYLEX."""
-    return places_reply(ctx, *query_range(ctx, args, 1, lex_range_to_ranks, _LEX_RANGE_OPTIONS))
+    return places_reply(ctx, *query_range(ctx, args, 1, _MEMBERS, _LEX_RANGE_OPTIONS))
 
 
 def zrevrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREVRANGEBYLEX: deprecated form of ZRANGE with BYLEX and REV."""
-    return places_reply(ctx, *query_range(ctx, args, 1, lex_range_to_ranks, _LEX_RANGE_OPTIONS | _REVERSED))
+    return places_reply(ctx, *query_range(ctx, args, 1, _MEMBERS_REVERSED, _LEX_RANGE_OPTIONS | _REVERSED))
 
 
 def zrangestore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGESTORE: store a range of members."""
-    places, _ = query_range(ctx, args, 2, index_range_to_ranks, _ZRANGESTORE_OPTIONS)
+    places, _ = query_range(ctx, args, 2, _RANKS, _ZRANGESTORE_OPTIONS)
     found = decode_scored_members(places)
     return store(ctx, args[1], found)
 

@@ -100,9 +100,16 @@ def _parse_trim_options(args: list[bytes], at: int) -> tuple[_Trim, int]:
 
 
 @lru_cache(maxsize=64)
-def _approximate_trim(length: bytes) -> _Trim:
+def approximate_trim(length: bytes) -> _Trim:
     """Parse the usual trimming options, `MAXLEN ~ length`. An application repeats a few lengths."""
     return _parse_trim_options([b"MAXLEN", b"~", length], 0)[0]
+
+
+def room_before_trim(max_length: int, length: int, added: int) -> int:
+    """Return how many more entries a stream takes before `MAXLEN ~ max_length` removes any. The result is
+    negative if it may do so now. The stream has `length` entries, and has had `added` in total.
+    """
+    return max_length - length + (length - added - 1) % NODE_ENTRIES if max_length > 0 else -1
 
 
 def _is_policy(ctx: CommandContext, word: bytes) -> bool:
@@ -160,7 +167,7 @@ def xadd(ctx: CommandContext, args: list[bytes]) -> bytes:
         return _add_entry(ctx, args[1], b"*", args[3:], _NO_TRIM)
     if args[3] == b"~" and args[2] == b"MAXLEN" and len(args) > 6 and not len(args) % 2 and args[5] < b"A":
         # The last test accepts `*` and IDs, but no further option.
-        return _add_entry(ctx, args[1], args[5], args[6:], _approximate_trim(args[4]))
+        return _add_entry(ctx, args[1], args[5], args[6:], approximate_trim(args[4]))
     at, creates, trim, policy = 2, True, _NO_TRIM, b""
     while at < len(args) and args[at] != b"*":
         option = args[at].upper()
@@ -193,6 +200,7 @@ def _add_entry(
     number = None if id_text == b"*" else _requested_id(id_text)
     value = ctx.for_update(key, STREAM)
     last_place, deleted, added, groups, numbers = metadata_of(value)
+    added += 1
     last = int.from_bytes(last_place)
     if id_text == b"*":
         number = ctx.now_ms << 64
@@ -203,10 +211,12 @@ def _add_entry(
     if number <= last:
         raise CommandError(IDS_EXHAUSTED if last_place == LAST_ID else ID_TOO_SMALL)
     place = number.to_bytes(16)
-    value.trees[0].append(place, pack(fields))
-    value.metadata = _make_metadata((place, deleted, added + 1, groups, numbers))
-    if trim is not _NO_TRIM:
-        _trim_entries(ctx, value, trim, policy, added + 1)
+    length = value.trees[0].append(place, pack(fields))
+    value.metadata = _make_metadata((place, deleted, added, groups, numbers))
+    if trim is not _NO_TRIM and (
+        policy or not trim.approximate or room_before_trim(trim.length, length, added) < 0
+    ):
+        _trim_entries(ctx, value, trim, policy, added)
     ctx.save(key, value)
     if ctx.blocked_keys:
         ctx.signal_ready(key)
@@ -217,7 +227,7 @@ def _add_entry(
 def xtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XTRIM: remove the oldest entries of a stream."""
     if len(args) == 5 and args[2] == b"MAXLEN" and args[3] == b"~":
-        trim, policy = _approximate_trim(args[4]), b""
+        trim, policy = approximate_trim(args[4]), b""
     else:
         trim, policy = _parse_xtrim_options(ctx, args)
     value = ctx.value(args[1], STREAM)
