@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import struct
 
@@ -26,7 +27,8 @@ COMMANDS = (
 
 NO_OPS = (
     "DEL none;UNLINK none;LREM l 0 none;SADD u a;SREM u none;XDEL x 1-1;XTRIM x MAXLEN 9;ZREM z none;"
-    "ZREMRANGEBYRANK z 5 6;ZREMRANGEBYSCORE z 5 6;LPOP none;RPOP none 2;ZPOPMIN none;ZPOPMAX none"
+    "ZREMRANGEBYRANK z 5 6;ZREMRANGEBYSCORE z 5 6;LPOP none;RPOP none 2;ZPOPMIN none;ZPOPMAX none;"
+    "RPOPLPUSH none l;LMOVE none l LEFT LEFT"
 )
 CHANGES = (
     "LREM l 0 a;SADD u b c;SREM u a;XTRIM x MAXLEN 1;ZADD z 2 b 3 c 4 d 5 e 6 f 7 g;ZREM z a;"
@@ -186,6 +188,11 @@ def test_random_commands_give_the_same_replies_and_state_with_shortcuts(is_long)
         assert effects(context, encode_effects([], fast.effects, fast.now_ms)) == b"+OK\r\n"
         assert dump(context) == dump(general), seed
     assert bool(deferred) != is_long
+
+
+def test_overlay_does_not_refer_to_itself():
+    overlay = Overlay(new_context(WITH_DATABASES))
+    assert not any(getattr(each, "__self__", each) is overlay for each in gc.get_referents(overlay))
 
 
 def test_repeated_score_is_not_replicated():

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
+
+import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import WITH_DATABASES
@@ -30,7 +31,7 @@ from comity.node.txn.script_databases import (
 )
 from comity.store import replies
 from comity.store.command_table import arity_fits, find, keys_of
-from comity.store.commands.arguments import integer
+from comity.store.commands.arguments import recurring_integer
 from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.errors import CommandError
 from comity.store.scripts.fast_calls import with_fast_path
@@ -58,8 +59,12 @@ WRITES_TOO_MUCH = b"-ERR a script can write at most %d bytes; split the work int
 QUEUED_COMMAND_WORK = 2000
 """The work of one command of a transaction, apart from that of its script."""
 
+_FUNCTION_COMMANDS = frozenset({b"FCALL", b"FCALL_RO"})
+_SHA_COMMANDS = frozenset({b"EVALSHA", b"EVALSHA_RO"})
+_READ_ONLY_COMMANDS = frozenset({b"EVAL_RO", b"EVALSHA_RO", b"FCALL_RO"})
 
-class ScriptCall(NamedTuple):
+
+class ScriptCall(msgspec.Struct, frozen=True):
     """A parsed EVAL, EVALSHA or FCALL command."""
 
     program: Program
@@ -94,25 +99,24 @@ class ScriptRunner(Commands):
 
     def parse_call(self, args: list[bytes]) -> ScriptCall:
         """Parse a script command and look up its script or function. Raises `ScriptError`."""
-        name = args[0].upper()
-        function = self.functions.find(args[1]) if name.startswith(b"FCALL") else None
-        if function is None and name.startswith(b"FCALL"):
+        name, function = args[0].upper(), None
+        if name in _FUNCTION_COMMANDS and (function := self.functions.find(args[1])) is None:
             raise ScriptError(b"ERR Function not found")
         try:
-            count = integer(args[2])
+            count = recurring_integer(args[2])
         except CommandError as error:
             raise ScriptError(b"ERR Bad number of keys provided" if function else error.text) from None
         if count < 0:
             raise ScriptError(b"ERR Number of keys can't be negative")
         if count > len(args) - 3:
             raise ScriptError(b"ERR Number of keys can't be greater than number of args")
-        read_only = name.endswith(b"_RO")
+        read_only = name in _READ_ONLY_COMMANDS
         if function is not None:
             program = function
             if read_only and "no-writes" not in function.flags:
                 raise ScriptError(b"ERR Can not execute a script with write flag using *_ro command.")
         else:
-            sha = args[1].lower() if name.startswith(b"EVALSHA") else self.cache.register(args[1])
+            sha = args[1].lower() if name in _SHA_COMMANDS else self.cache.register(args[1])
             if sha not in self.cache.programs:
                 raise ScriptError(NO_SCRIPT[1:-2])
             program = self.cache.programs[sha]
@@ -123,7 +127,7 @@ class ScriptRunner(Commands):
         self, group: GroupHandle, connection: Connection, script_call: ScriptCall, overlay: Overlay
     ) -> bytes:
         """Run a script or function on an overlay, which buffers its writes, and return its reply."""
-        program, keys, words, read_only = script_call
+        program, read_only = script_call.program, script_call.read_only
         limit = self.context.request_limits.transaction_bytes
         oom_error = None if "allow-oom" in program.flags else group.oom_rejection()
 
@@ -211,7 +215,13 @@ class ScriptRunner(Commands):
             max_bytes = 0 if read_only or oom_error else limit
             run_command = with_fast_path(call, overlay, max_bytes, owns_key, long_script is not None)
         reply = lua.run(
-            program, keys, words, run_command, overlay.set_protocol, connection.protocol, end_slice
+            program,
+            script_call.keys,
+            script_call.args,
+            run_command,
+            overlay.set_protocol,
+            connection.protocol,
+            end_slice,
         )
         self.work += lua.work
         if lua.exceeded_size_limit and long_script is None:

@@ -24,7 +24,7 @@ _NO_OP_REPLIES: dict[bytes, tuple[bytes, ...]] = {
     **dict.fromkeys(
         b"DEL UNLINK LREM SADD SREM XDEL XTRIM ZREM ZREMRANGEBYRANK ZREMRANGEBYSCORE".split(), (replies.ZERO,)
     ),
-    **dict.fromkeys((b"LPOP", b"RPOP"), (b"$-1\r\n", b"*-1\r\n", b"_\r\n")),
+    **dict.fromkeys((b"LMOVE", b"LPOP", b"RPOP", b"RPOPLPUSH"), (b"$-1\r\n", b"*-1\r\n", b"_\r\n")),
     **dict.fromkeys((b"ZPOPMIN", b"ZPOPMAX"), (b"*0\r\n",)),
 }
 """The replies with which a write says that it changed nothing. Such a write need not be replicated, because

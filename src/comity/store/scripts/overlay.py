@@ -122,7 +122,6 @@ class Overlay(CommandContext):
         self.keys = below.keys
         """The number of keys."""
         self.execute = execute_nested
-        self.flush_all = self._flush_all
         self.all_keys_deleted = False
         """Whether a command has flushed the overlay, which hides all underlying keys."""
         self.script_flushed_all = False
@@ -221,7 +220,10 @@ class Overlay(CommandContext):
         below = ((place, cell) for place, cell in self.underlying.walk(position) if place[8:] not in changed)
         return merge(above, below, key=lambda found: found[0])
 
-    def _flush_all(self) -> None:
+    def flush_all(self) -> None:
+        """Hide all keys. Storing a bound method in the base class's attribute would form a cycle, and leave
+        each overlay to the garbage collector.
+        """
         self.restart(MemoryEngine())
         self.all_keys_deleted = True
 
