@@ -34,6 +34,9 @@ MAX_MESSAGES = 0xFFFF
 decode.
 """
 
+MAX_ORDINARY_MESSAGES = 4096
+"""The maximum number of messages that `FrameParser.single_frame` returns."""
+
 PART_KIND = 251
 """The message type code of one part of a split message."""
 PART_BYTES = 1 << 20
@@ -57,6 +60,11 @@ _Decode = Callable[[bytes | memoryview], list[Message]]
 _decode = cast("_Decode", msgspec.msgpack.Decoder(list[tuple[int, int, bytes]]).decode)
 _decode_long = cast("_Decode", msgspec.msgpack.Decoder(list[tuple[int, int, memoryview]]).decode)
 """Like `_decode`, but it returns views of the frame instead of copies."""
+_OrdinaryMessage = tuple[int, Annotated[int, msgspec.Meta(lt=PART_KIND)], bytes]
+_OrdinaryFrame = Annotated[
+    list[_OrdinaryMessage], msgspec.Meta(min_length=1, max_length=MAX_ORDINARY_MESSAGES)
+]
+_decode_ordinary = cast("_Decode", msgspec.msgpack.Decoder(_OrdinaryFrame).decode)
 
 
 def encode_frame(messages: Sequence[Message]) -> bytes:
@@ -133,17 +141,18 @@ class FrameParser:
         """The size below which `single_frame` applies; 0 in the middle of a frame and after an error."""
 
     def single_frame(self, data: bytes) -> list[Message] | None:
-        """Return the messages of `data` if it is exactly one small and valid frame, as most reads are.
+        """Return the messages of `data` if it is exactly one small and valid frame, as most reads are, and
+        has no part of a split message.
 
         Otherwise return None, and the caller must `feed` the data. The parser's state does not change.
         """
-        if HEADER_BYTES < len(data) < self._single_frame_bytes:
+        if len(data) < self._single_frame_bytes:
             body = data[HEADER_BYTES:]
-            if data.startswith(_pack_header(len(body), crc32c(body))) and body[0] != _LONG_ARRAY_MARKER:
+            if data.startswith(_pack_header(len(body), crc32c(body))):
                 try:
-                    return _decode(body)
+                    return _decode_ordinary(body)
                 except msgspec.DecodeError:
-                    pass  # `feed` reports it.
+                    pass  # `feed` accepts or reports it.
         return None
 
     def feed(self, data: bytes) -> list[list[Message]]:

@@ -47,6 +47,7 @@ SUFFIX = ".wal"
 
 _HEADER = struct.Struct(">4sIQI")
 _CRC = struct.Struct(">I")
+_pack_header, _pack_crc = _HEADER.pack, _CRC.pack
 _TRAILER_BASE = 0xF0
 _UNMASKED_TRAILER = bytes((_TRAILER_BASE,))
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
@@ -108,18 +109,18 @@ def encode_frame(sequence: int, records: Sequence[LogRecord], encrypt: CipherFun
     body = _encode(records)
     if encrypt is not None:
         body = encrypt(body, _associated_data(sequence))
-    end = _UNMASKED_TRAILER
     if _ZERO_BLOCK in body:
         mask = next((mask for mask, run in enumerate(_BLOCKS_MASKED_TO_ZERO) if run not in body), 0)
-        body = body.translate(_MASKS[mask])
-        end = bytes((_TRAILER_BASE + mask,))
-    size = len(body) + 1
+        body = body.translate(_MASKS[mask]) + bytes((_TRAILER_BASE + mask,))
+    else:
+        body += _UNMASKED_TRAILER
+    size = len(body)
     if size > MAX_BODY_BYTES:
         raise ValueError(
             f"a frame of {size} bytes exceeds the log's limit of {MAX_BODY_BYTES}: write less at once"
         )
-    head = _HEADER.pack(MAGIC, size, sequence, crc32c(end, crc32c(body)))
-    return b"".join((head, _CRC.pack(crc32c(head)), body, end))
+    head = _pack_header(MAGIC, size, sequence, crc32c(body))
+    return head + _pack_crc(crc32c(head)) + body
 
 
 def _associated_data(sequence: int) -> bytes:

@@ -351,7 +351,7 @@ class Host(Components):
         """Set `deadline_ns` to the earliest deadline of the timers, the groups and a graceful shutdown."""
         context = self.context
         timers_ns = context.timers.cached_deadline_ns or context.timers.deadline_ns()
-        self.deadline_ns = min(timers_ns, self.scheduler.heap[0][0])
+        self.deadline_ns = min(timers_ns, self.scheduler.heap[0][0], self.scheduler.tentative_ns)
         # After the grace period only storage jobs remain, and an expired deadline would spin the loop.
         if context.stopping and context.now_ns < self._stop_deadline_ns:
             self.deadline_ns = min(self.deadline_ns, self._stop_deadline_ns, self.client_drain.deadline_ns)
@@ -425,7 +425,8 @@ class Host(Components):
         context.timers.check()
         if context.on_fast_path:
             self.fast_path.check()
-            assert self.deadline_ns <= self.scheduler.heap[0][0], "the fast path has missed a deadline"
+            earliest_ns = min(self.scheduler.heap[0][0], self.scheduler.tentative_ns)
+            assert self.deadline_ns <= earliest_ns, "the fast path has missed a deadline"
         assert context.reconcile_due or not self.reconciler.has_unfinished_work, "the reconciler is not due"
         assert context.background_due or not (
             context.offloaded_tasks or context.engine_calls or self.audit.lines or self.peers.links_changed

@@ -14,7 +14,6 @@ from functools import partial
 from typing import cast
 
 from comity.formats.requests import SINGLE_BYTES
-from comity.node import Turn
 from comity.node.clients.connection import MASTER
 from comity.server.host_loop import HostLoop
 from comity.server.lingering_close import close_after_input
@@ -299,11 +298,12 @@ class ClientPort:
         if self.chunks and self.driver.step(self._deliver_all_collected):
             self.driver.flush()
 
-    def _deliver_all_collected(self) -> Turn | None:
-        chunks, self.chunks, host = self.chunks, {}, self.driver.host
+    def _deliver_all_collected(self) -> None:
+        chunks, host = self.chunks, self.driver.host
+        self.chunks = {}
         for number in host.client_input.on_chunks(chunks):
             self._pause(number)
-        return host.fast_path.after_client_input()
+        host.fast_path.after_client_input()
 
     def _pause(self, number: int) -> None:
         client = self.clients.get(number)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from comity.node import Host, Job, Turn, WalWrite
+from comity.node.fast_path import StepOutput
 from comity.server.audit import AuditLog
 from comity.server.clients import ClientPort
 from comity.server.cluster_key import ClusterKeyFile
@@ -70,6 +71,16 @@ class AsyncioDriver(HostLoop):
         self._low_on_space = False
         """Whether disk space is low, with a timer pending to check it again."""
         self._closed = False
+        self._record_fsync = host.metrics.wal_appends.uncounted.append
+        host.fast_path.connect(
+            StepOutput(
+                self.peers.broadcast,
+                self.peers.send,
+                self.clients.write_all,
+                self._write_now,
+                self._append_soon,
+            )
+        )
 
     def start(self) -> None:
         """Start the node, perform its first batch of I/O, and fill the ballast file (reserved disk space)."""
@@ -109,23 +120,9 @@ class AsyncioDriver(HostLoop):
             return
         if turn.frames or turn.replies:
             # Socket writes may be flushed only when this callback ends, so do not block on the disk yet.
-            self.loop.call_soon(self._append, turn.wal_write)
+            self._append_soon(turn.wal_write)
         else:
             self._append(turn.wal_write)
-
-    def execute_step(self, turn: Turn) -> None:
-        """Perform the I/O of a step on the fast path, which has only frames, replies and a WAL write."""
-        write = turn.wal_write
-        is_buffered = turn.frames and self.peers.send(turn.frames, write is not None)
-        if turn.replies:
-            self.clients.write_all(turn.replies)
-            is_buffered = True
-        if write is None:
-            return
-        if is_buffered:
-            self.loop.call_soon(self._append, write)
-        else:
-            self._append(write)
 
     def _execute_occasional_work(self, turn: Turn) -> None:
         """Perform the parts of a turn other than frames, replies and the WAL write. Most turns have none."""
@@ -152,6 +149,30 @@ class AsyncioDriver(HostLoop):
             self.peers.auth.save_cluster_key(turn.cluster_key)
 
     # -- disk
+
+    def _write_now(self, sequence: int, frame: bytes) -> int | None:
+        """Append to the WAL within a step of the fast path, see `StepOutput.write_now`."""
+        try:
+            took_ns = self.files.append_in_place(sequence, frame)
+        except DiskFailedError as error:
+            self.fail(str(error))
+            return None
+        if took_ns is not None:
+            self._record_fsync(took_ns)
+            if took_ns >= self._sync_policy.relevant_from_ns:
+                self._observe_fsync(sequence, took_ns)
+        elif self._sync_policy.inline:
+            self._unchecked_bytes = SPACE_CHECK_BYTES  # The check allows further writes in place.
+        return took_ns
+
+    def _observe_fsync(self, sequence: int, took_ns: int) -> None:
+        self._sync_policy.observe(sequence, took_ns)
+        if not self._sync_policy.inline:
+            self.files.allow_in_place(0)
+
+    def _append_soon(self, write: WalWrite) -> None:
+        """Append to the WAL once the event loop has flushed its socket writes."""
+        self.loop.call_soon(self._append, write)
 
     def _append(self, write: WalWrite) -> None:
         """Append to the WAL: on the event loop if the disk is fast, no segment has to be created and the WAL
@@ -182,13 +203,13 @@ class AsyncioDriver(HostLoop):
     def _on_appended(self, write: WalWrite) -> None:
         """Record the latency of a durable write, check the disk space if that is due, and tell the node."""
         took_ns = self.files.sync_ns
-        self.host.metrics.sync.observe(took_ns)
+        self._record_fsync(took_ns)
         self._unchecked_bytes += len(write.data)
         if write.creates:
             self._manage_space(write)
         else:
             if took_ns >= self._sync_policy.relevant_from_ns:
-                self._sync_policy.observe(write.sequence, took_ns)
+                self._observe_fsync(write.sequence, took_ns)
             if self._unchecked_bytes >= SPACE_CHECK_BYTES or self.files.low_space_reason:
                 self._manage_space(write)
         # Run the turn immediately, because acknowledgements are waiting for this write.
@@ -204,6 +225,9 @@ class AsyncioDriver(HostLoop):
             self._on_low_space(self.files.low_space_reason)
         elif self.headroom is not None and (shortage := self.headroom.low_space_reason()):
             self._on_low_space(shortage)
+        elif self._sync_policy.inline:
+            self.files.allow_in_place(SPACE_CHECK_BYTES)
+        self.host.metrics.wal_appends.settle()
         if self.files.needs_preallocation and not self._preallocating:
             self._preallocating = True
             self._engine_worker.submit(self.files.extend, self._on_preallocated)

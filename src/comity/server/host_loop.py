@@ -52,12 +52,8 @@ class HostLoop(ABC):
     def execute_turn(self, turn: Turn) -> None:
         """Perform the network and disk I/O that the node produced in one event-loop iteration."""
 
-    @abstractmethod
-    def execute_step(self, turn: Turn) -> None:
-        """Perform the I/O of a step on the fast path, which has only frames, replies and a WAL write."""
-
-    def step(self, handler: Callable[[*Args], Turn | None], *args: *Args) -> bool:
-        """Pass an input event to `handler`, an entry point of `FastPath`, and perform the resulting I/O.
+    def step(self, handler: Callable[[*Args], None], *args: *Args) -> bool:
+        """Pass an input event to `handler`, an entry point of `FastPath`.
 
         Return True if the node needs a turn, which the caller must start with `flush` or `flush_soon`.
         """
@@ -66,12 +62,13 @@ class HostLoop(ABC):
         host = self.host
         host.set_time(elapsed_ns(), time.time_ns() // 1_000_000, True)
         try:
-            turn = handler(*args)
-            if turn is not None:
-                self.execute_step(turn)
-            if not host.context.on_fast_path and (self._turn_scheduled or host.has_work()):
+            handler(*args)
+            if host.context.on_fast_path:
+                if host.deadline_ns != self._timer_ns:
+                    self._move_timer(host.deadline_ns)
+            elif self._turn_scheduled or host.has_work():
                 return not self._turn_scheduled
-            if host.deadline_ns < self._timer_ns:
+            elif host.deadline_ns < self._timer_ns:
                 self.set_timer(host.deadline_ns)
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
             self._fail_after(error)
@@ -145,6 +142,10 @@ class HostLoop(ABC):
         """
         if self._timer is not None and self._timer_ns <= deadline_ns > self.host.context.now_ns:
             return
+        self._move_timer(deadline_ns)
+
+    def _move_timer(self, deadline_ns: int) -> None:
+        """Wake the host at the deadline, and not before."""
         now_ns = elapsed_ns()
         if deadline_ns <= now_ns:
             # Reschedule each time, so that this turn's socket writes leave before the next turn starts.

@@ -192,6 +192,8 @@ class PeerLink:
         """
         self.transport: asyncio.Transport | None = None
         """The transport while the connection is established and authenticated; otherwise None."""
+        self._plaintext_transport: asyncio.Transport | None = None
+        """`transport`, unless it uses TLS."""
         self._plaintext_fd = -1
         """The file descriptor of `transport`, or -1 if it uses TLS."""
         self._try_plaintext = False
@@ -264,6 +266,7 @@ class PeerLink:
             if reason:
                 raise HandshakeRejected(reason)
             self.transport, self._plaintext_fd = outbound.transport, _plaintext_fd(outbound.transport)
+            self._plaintext_transport = self.transport if self._plaintext_fd >= 0 else None
             self._large_messages, self._large_bytes = asyncio.Queue(), 0
             sending = loop.create_task(self._send_parts(outbound))
             began_s = loop.time()
@@ -271,7 +274,7 @@ class PeerLink:
             await outbound.lost
             return loop.time() - began_s
         finally:
-            self.transport = None
+            self.transport = self._plaintext_transport = None
             if sending is not None:
                 sending.cancel()
             outbound.abort()
@@ -293,32 +296,33 @@ class PeerLink:
             self._try_plaintext = tls is not None and context is not None and tls.optional
             raise
 
-    def write(self, frame: bytes, at_once: bool = False) -> bool:
-        """Write an encoded frame, or drop it if the connection is down or full. Return whether the transport
-        has buffered any of it.
-
-        uvloop buffers a write until the current callback ends. With `at_once`, a frame bypasses an empty
-        buffer, unless it must be encrypted.
-        """
+    def write(self, frame: bytes) -> bool:
+        """Write an encoded frame and return True, or drop it if the connection is down or full."""
         transport = self.transport
         # A broken connection keeps its transport until the task notices.
         if (
             transport is None
             or transport.is_closing()
-            or (buffered_bytes := transport.get_write_buffer_size()) > MAX_WRITE_BUFFER_BYTES
+            or transport.get_write_buffer_size() > MAX_WRITE_BUFFER_BYTES
         ):
             self.auth.frames_dropped += 1
             return False
-        if at_once and not buffered_bytes and self._plaintext_fd >= 0:
-            try:
-                frame = frame[os.write(self._plaintext_fd, frame) :]
-            except OSError:
-                transport.write(frame)  # The transport waits for room, or reports the error.
-                return True
-            if not frame:
-                return False
         transport.write(frame)
         return True
+
+    def write_at_once(self, frame: bytes) -> bool:
+        """Do what `write` does, but bypass the transport's buffer if that is empty and the frame need not be
+        encrypted. uvloop would buffer it until the current callback ends. Return whether any of it is
+        buffered.
+        """
+        transport = self._plaintext_transport
+        if transport is None or transport.is_closing() or transport.get_write_buffer_size():
+            return self.write(frame)
+        try:
+            written = os.write(self._plaintext_fd, frame)
+        except OSError:
+            written = 0  # The transport waits for room, or reports the error.
+        return written < len(frame) and self.write(frame[written:])
 
     def send_large(self, messages: Sequence[Message]) -> None:
         """Send messages of which the last is large, or drop them if the connection is down or full.

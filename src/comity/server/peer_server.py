@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 import hmac
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import cast
 
 from comity.formats.errors import FrameError
 from comity.formats.frames import (
     MAX_FRAME_BYTES,
+    MAX_ORDINARY_MESSAGES,
     PART_BYTES,
-    PART_KIND,
     ZERO_COPY_BYTES,
     FrameParser,
     Message,
@@ -57,7 +57,7 @@ MAX_OPENING_CONNECTIONS = 8
 """Without TLS, the most accepted connections that are set up at once. Each can evict an unauthenticated
 connection, so this is kept small.
 """
-MAX_MESSAGES_PER_STEP = 4096
+MAX_MESSAGES_PER_STEP = MAX_ORDINARY_MESSAGES
 """Larger batches of messages are delivered in pieces, so that other work can run in between."""
 
 
@@ -69,6 +69,7 @@ class Inbound(asyncio.Protocol):
         """The `PeerPort` that accepted this connection."""
         self._driver = port.driver
         self._host = port.driver.host
+        self._on_frame, self._rejected_peers = self._host.fast_path.on_frame, self._host.peers.rejected
         self.parser = FrameParser(MAX_HANDSHAKE_BYTES)
         self.assembler = MessageAssembler(MAX_STORED_BYTES + port.auth.frame_bytes)
         self.peer = 0
@@ -89,14 +90,14 @@ class Inbound(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Process handshake messages or, once the peer is authenticated, its frames."""
         frame = self.parser.single_frame(data)
-        if frame and self.peer and frame[0][1] != PART_KIND and len(frame) <= MAX_MESSAGES_PER_STEP:
+        if frame and self.peer:
             driver = self._driver
             if driver.deliver_collected is not None:
                 # The frame may complete a batch, and `BatchLinger` must then know how many commands wait.
                 driver.deliver_collected()
-            if driver.step(self._host.fast_path.on_frame, self.peer, frame):
+            if driver.step(self._on_frame, self.peer, frame):
                 driver.flush_soon()
-            if self._host.peers.rejected:
+            if self._rejected_peers:
                 self._close_if_rejected()
         else:
             self._on_stream_data(data)
@@ -356,25 +357,35 @@ class PeerPort:
             if peer not in self.links:
                 self.links[peer] = PeerLink(self.auth, peer, address)
 
-    def send(self, frames: Sequence[tuple[int, Sequence[Envelope]]], at_once: bool = False) -> bool:
+    def send(self, frames: Sequence[tuple[int, Sequence[Envelope]]]) -> None:
         """Send one frame to each listed peer. Consecutive identical frames are encoded only once, unless they
         end with a large message.
-
-        Return whether a frame may stay buffered until the event loop runs again, which `at_once` tries to
-        avoid.
         """
-        encoded, frame, is_buffered = None, b"", False
+        encoded, frame = None, b""
         for peer, envelopes in frames:
             link = self.links.get(peer)
             if link is None:
                 self.auth.frames_dropped += 1
             elif envelopes == encoded:
-                is_buffered |= link.write(frame, at_once)
+                link.write(frame)
             elif len(envelopes[-1][2]) < self._large_bytes:
                 encoded, frame = envelopes, encode_frame(envelopes)
-                is_buffered |= link.write(frame, at_once)
+                link.write(frame)
             else:
                 link.send_large(envelopes)
+
+    def broadcast(self, peers: Iterable[int], envelope: Envelope) -> bool:
+        """Send one message to each peer, past the event loop's buffers if possible. Return whether it may
+        stay buffered until the loop runs again.
+        """
+        if len(envelope[2]) >= self._large_bytes:
+            self.send([(peer, [envelope]) for peer in peers])
+            return True
+        frame, is_buffered = encode_frame((envelope,)), False
+        for peer in peers:
+            if (link := self.links.get(peer)) is None:
+                self.auth.frames_dropped += 1
+            elif link.write_at_once(frame):
                 is_buffered = True
         return is_buffered
 

@@ -13,7 +13,7 @@ import errno
 import os
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from comity.node.runtime.turn import WalWrite
 from comity.server.ballast import BallastFile
@@ -38,7 +38,7 @@ PREALLOCATE_BYTES = 4 << 20
 wait for the file system's journal.
 """
 LARGE_FRAME_BYTES = 64 << 10
-"""Above this average frame size, writing zeros first costs more than it saves, and fallocate is
+"""Above this frame size, writing zeros first costs more than it saves, and fallocate is
 used instead.
 """
 
@@ -54,6 +54,7 @@ class WalFiles:
     def __init__(self, directory: str, reserve: BallastFile | None = None, mark: str = "") -> None:
         self._directory = directory
         self._mark = WalMark(mark) if mark else None
+        self._advance_mark: Callable[[int], None] = self._mark.advance if self._mark else lambda _: None
         self._ballast = reserve
         self.low_space_reason = ""
         """Why disk space is low, so that the ballast file (reserved disk space) is below its full size; "" if
@@ -67,10 +68,10 @@ class WalFiles:
         """The length of the open segment's records, and so the offset of the next append."""
         self._file_bytes = 0
         """The size of the open segment's file, including preallocated space."""
-        self._frames = 0
-        """The number of frames appended since the last preallocation."""
+        self._in_place_end = 0
+        """The offset up to which `append_in_place` may write."""
         self._frame_bytes = 0
-        """The total size of those frames."""
+        """The size of the last frame that `append` has written."""
         self._resize_lock = threading.Lock()
         """Held while changing the file's size or switching segments."""
         self.sync_ns = 0
@@ -98,12 +99,37 @@ class WalFiles:
         except OSError as error:
             self._on_write_error(write, "fdatasync", error, _DISK_FULL_ERRORS)
             return
-        if self._mark is not None:
-            self._mark.advance(write.sequence)
+        self._advance_mark(write.sequence)
         self._data_bytes += size
-        self._frames += 1
-        self._frame_bytes += size
+        self._frame_bytes = size
         self.sync_ns = time.perf_counter_ns() - began_ns
+
+    def allow_in_place(self, size_bytes: int) -> None:
+        """Let `append_in_place` write this many further bytes, as far as they are preallocated."""
+        self._in_place_end = min(self._data_bytes + size_bytes, self._file_bytes)
+
+    def append_in_place(self, sequence: int, frame: bytes) -> int | None:
+        """Do what `append` does for a frame of the open segment, and return the nanoseconds that it took.
+
+        Return None if the frame is beyond what `allow_in_place` has allowed, or the disk is full. It must
+        then be passed to `append`. Raises `DiskFailedError`.
+        """
+        offset = self._data_bytes
+        if (end := offset + len(frame)) > self._in_place_end:
+            return None
+        began_ns = time.perf_counter_ns()
+        try:
+            if (written := os.pwrite(self._fd, frame, offset)) < end - offset:
+                self._write_rest(frame, written)
+            file_calls.fdatasync(self._fd)
+        except OSError as error:
+            if error.errno not in _DISK_FULL_ERRORS:
+                raise DiskFailedError(self._describe("write", self._segment, error)) from error
+            self._roll_back(self._segment)
+            return None
+        self._advance_mark(sequence)
+        self._data_bytes = end
+        return time.perf_counter_ns() - began_ns
 
     def _write_and_grow(self, write: WalWrite) -> None:
         """Write data that starts a new segment, or that may end beyond the preallocated space."""
@@ -131,7 +157,7 @@ class WalFiles:
         """
         if self._ballast is None or not self._ballast.shrink(wanted):
             return False
-        self.low_space_reason = reason
+        self.low_space_reason, self._in_place_end = reason, 0
         return True
 
     def refill_ballast(self) -> None:
@@ -161,6 +187,7 @@ class WalFiles:
             self._close()
 
     def _close(self) -> None:
+        self._in_place_end = 0
         with contextlib.suppress(OSError):
             self._truncate_preallocation()  # If this fails, the next start truncates the segment.
         if self._fd >= 0:
@@ -199,10 +226,8 @@ class WalFiles:
         # ignored here still reaches the WAL's own descriptor.
         with contextlib.suppress(OSError):
             fd = os.open(os.path.join(self._directory, self._segment), os.O_WRONLY | os.O_CLOEXEC)
-            large = self._frame_bytes > self._frames * LARGE_FRAME_BYTES
-            self._frames = self._frame_bytes = 0
             try:
-                if large:
+                if self._frame_bytes > LARGE_FRAME_BYTES:
                     self._allocate(fd)
                 else:
                     self._file_bytes += os.pwrite(fd, bytes(PREALLOCATE_BYTES), self._file_bytes)
@@ -219,6 +244,7 @@ class WalFiles:
             self._file_bytes = max(self._file_bytes, os.fstat(fd).st_size)
 
     def _open(self, segment: str) -> None:
+        self._in_place_end = 0
         self._truncate_preallocation()
         fd = os.open(os.path.join(self._directory, segment), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         if self._fd >= 0:
@@ -246,6 +272,7 @@ class WalFiles:
 
     def _roll_back(self, segment: str) -> None:
         """Truncate the open segment to its length before the failed write. Raises `DiskFailedError`."""
+        self._in_place_end = 0
         if self._segment != segment:
             return  # The segment could not even be created.
         try:
@@ -278,6 +305,13 @@ class NoFiles:
 
     def append(self, write: WalWrite) -> None:
         """Discard the write."""
+
+    def allow_in_place(self, size_bytes: int) -> None:
+        """Do nothing."""
+
+    def append_in_place(self, sequence: int, frame: bytes) -> int | None:
+        """Leave the frame to `append`."""
+        return None
 
     def remove(self, segments: Sequence[str]) -> None:
         """Do nothing."""

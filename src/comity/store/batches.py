@@ -150,6 +150,8 @@ def encode_batch(
     """Encode a `Batch`, using the compact form if it has at least `MIN_COMPACT_COMMANDS` commands and all are
     plain SETs.
     """
+    if len(commands) < MIN_COMPACT_COMMANDS and not refusals:
+        return _encode((origin, incarnation, sequence, after, version, protocol, commands))
     head = (origin, incarnation, sequence, after, version, protocol)
     last = (refusals,) if refusals else ()
     if len(commands) >= MIN_COMPACT_COMMANDS and set(map(len, commands)) == {3}:

@@ -107,7 +107,7 @@ def execute_batch(
             apply = _HANDLERS_BY_LENGTH[args[0]][len(args)]
         except LookupError:
             apply = execute
-        if apply is set_ and len(args) == 3 and not is_watched:
+        if apply is _set_without_options and not is_watched:
             ctx.put_string(args[1], args[2])
             answers.append(OK)
             continue
@@ -224,14 +224,19 @@ def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
     return answer
 
 
+def _set_without_options(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """Execute `SET key value`. `execute_batch` recognizes this handler, and usually takes a shorter way."""
+    return set_(ctx, args)
+
+
 @cache
 def _handlers_by_length(apply: Apply, min_args: int, max_args: int, writes: bool) -> tuple[Apply, ...]:
-    return tuple(
-        [
-            apply if writes and min_args <= count <= max_args else execute
-            for count in range(_TABULATED_LENGTHS)
-        ]
-    )
+    handlers = [
+        apply if writes and min_args <= count <= max_args else execute for count in range(_TABULATED_LENGTHS)
+    ]
+    if apply is set_:
+        handlers[3] = _set_without_options
+    return tuple(handlers)
 
 
 _TABULATED_LENGTHS = 24

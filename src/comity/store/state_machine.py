@@ -246,47 +246,52 @@ class StateMachine:
             or self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES
         ):
             return 0
+        misses = context.misses
         for entry in entries:
             try:
-                proposal = decode_ordinary_proposal(entry.payload)
+                proposal = decode_ordinary_proposal(payload := entry.payload)
                 batch = decode_ordinary_batch(proposal.batches[0])
-                row = rows[batch.origin]
+                row = rows[origin := batch.origin]
             except (msgspec.MsgspecError, KeyError):
                 break
             if (
                 entry.kind
-                or entry.index != self.applied + 1
-                or INTERNAL_COMMAND_PREFIX in entry.payload
+                or (index := entry.index) != self.applied + 1
+                or INTERNAL_COMMAND_PREFIX in payload
                 or batch.incarnation != row.incarnation
-                or not batch.after <= row.last_sequence < batch.sequence
+                or batch.after > row.last_sequence
+                or batch.sequence <= row.last_sequence
                 or batch.version < context.frozen_version
                 or row.rejected_batches
             ):
                 break
-            self.applied = context.index = row.last_used_index = index = entry.index
+            self.applied = context.index = row.last_used_index = index
+            misses = context.misses
             self.applied_term = entry.term
             row.last_sequence = batch.sequence
-            self._origins.changed_origins[batch.origin] = None
+            self._origins.changed_origins[origin] = None
             context.format = proposal.format
             context.reset_work_counters()
             context.rows.last_collection_id = index << VALUE_COUNTER_BITS
-            if proposal.stamp_ms > context.now_ms:
-                self.stamp_ms = context.now_ms = proposal.stamp_ms
+            if (stamp_ms := proposal.stamp_ms) > context.now_ms:
+                self.stamp_ms = context.now_ms = stamp_ms
             if context.expiry.count:
                 context.reclaim_expired_keys(self._replicated_limits.reclaimed_per_entry)
             if context.field_expiry.count:
                 context.reclaim_expired_fields(self._replicated_limits.reclaimed_per_entry)
             if batch.protocol != context.protocol:
                 context.set_protocol(batch.protocol)
-            is_own = self.answers_for == (batch.origin, batch.incarnation)
-            context.reply_budget = self._answer_bytes if is_own else 0
-            replies: list[bytes] = []
-            misses = context.misses
-            execute_batch(context, batch.commands, replies, self._on_command_failure)
-            self._last_batch_cache_misses = context.misses - misses
-            size += len(entry.payload) + context.generated_bytes
-            if is_own:
+            if self.answers_for == (origin, batch.incarnation):
+                context.reply_budget = self._answer_bytes
+                replies: list[bytes] = []
+                execute_batch(context, batch.commands, replies, self._on_command_failure)
+                size += len(payload) + context.generated_bytes
                 on_answer(batch.sequence, replies)
+            else:
+                context.reply_budget = 0
+                execute_batch(context, batch.commands, [], self._on_command_failure)
+                size += len(payload) + context.generated_bytes
+        self._last_batch_cache_misses = context.misses - misses
         if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()
         return size

@@ -14,6 +14,7 @@ import pytest
 from comity.elapsed import elapsed_ns
 from comity.formats.versions import SUPPORTED
 from comity.node import Host, Job, NodeLimits, Turn, WalWrite
+from comity.node.fast_path import StepOutput
 from comity.node.runtime.metrics import Metrics
 from comity.server import driver as driver_module
 from comity.server.clients import Client
@@ -78,6 +79,9 @@ class FakeHost:
             self.on_data(connection, data)
         return []
 
+    def connect(self, output: StepOutput) -> None:
+        self.output = output
+
     def after_client_input(self) -> None:
         """Leave all work to a turn."""
 
@@ -118,6 +122,9 @@ class Disk:
         answer = self.answers.pop(0) if self.answers else None
         if answer is not None:
             raise answer
+
+    def allow_in_place(self, size_bytes: int) -> None:
+        """Ignore the allowance, because the fake node has no fast path."""
 
     def remove(self, segments: tuple[str, ...]) -> None:
         self.calls.append(("remove", segments))

@@ -75,7 +75,7 @@ def test_listed_nodes_connect_with_or_without_cluster_key(
         assert two.peers.received == [(1, [(7, 1, b"a")])]
         # Frames that bypass the transport keep their order, even when the socket fills up.
         frames = [[(7, 1, bytes([number]) * 60_000)] for number in range(250)]
-        buffered = [one.port.send([(2, frame)], at_once=True) for frame in frames]
+        buffered = [one.port.broadcast([2], *frame) for frame in frames]
         await until(lambda: len(two.peers.received) == 251)
         assert [frame for _, frame in two.peers.received[1:]] == frames
         assert (buffered[0], buffered[-1]) == (False, True)

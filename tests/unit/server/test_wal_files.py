@@ -18,6 +18,7 @@ from comity.server.wal_files import (
     DiskFullError,
     WalFiles,
 )
+from comity.system.calls import file_calls
 
 
 def wal_write(data: bytes, segment: str = "1.wal") -> WalWrite:
@@ -254,3 +255,45 @@ def test_partial_fallocate_is_truncated(tmp_path: Path, monkeypatch: pytest.Monk
         files.extend()
     files.append(wal_write(b"next", "2.wal"))
     assert (tmp_path / "1.wal").stat().st_size == PREALLOCATE_BYTES, "only the last segment may end in zeros"
+
+
+def test_appends_in_place_stay_within_their_allowance_and_segment(tmp_path: Path) -> None:
+    files = WalFiles(str(tmp_path), mark=str(tmp_path / "mark"))
+    files.append(wal_write(b"one"))
+    assert files.append_in_place(2, b"two") is None
+    files.allow_in_place(8)
+    assert files.append_in_place(2, b"two") is not None
+    assert files.append_in_place(3, b"too long") is None
+    assert int((tmp_path / "mark").read_bytes()) == 2
+    files.append(wal_write(b"three", "2.wal"))
+    assert files.append_in_place(4, b"4") is None
+    files.allow_in_place(2 * PREALLOCATE_BYTES)
+    assert files.append_in_place(4, bytes(PREALLOCATE_BYTES)) is None
+    files.close()
+    assert [(tmp_path / name).read_bytes() for name in ("1.wal", "2.wal")] == [b"onetwo", b"three"]
+
+
+@pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
+def test_failed_append_in_place_is_rolled_back_or_fatal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, code: int
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(code, os.strerror(code))
+
+    files = WalFiles(str(tmp_path))
+    files.append(wal_write(b"one"))
+    files.allow_in_place(100)
+    with monkeypatch.context() as patch:
+        patch.setattr(os if call == "pwrite" else file_calls, call, fail)
+        if code == errno.EIO:
+            with pytest.raises(DiskFailedError):
+                files.append_in_place(2, b"two")
+        else:
+            assert files.append_in_place(2, b"two") is None
+            assert (tmp_path / "1.wal").read_bytes() == b"one"
+    if code == errno.ENOSPC:
+        assert files.append_in_place(2, b"two") is None
+        files.append(wal_write(b"two"))
+        assert (tmp_path / "1.wal").read_bytes() == b"onetwo"
+    files.close()

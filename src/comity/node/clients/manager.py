@@ -33,6 +33,7 @@ from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.clients.wording import naming_database, reworded, reworded_within
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED
+from comity.node.runtime.metrics import Histogram
 from comity.node.runtime.turn import Turn
 
 READ_BYTES_PER_TURN = 8 << 20
@@ -43,6 +44,7 @@ turn, which bounds the output buffered for a client that does not read it.
 UNCOUNTED_INPUT_BYTES = 64 << 10
 """Undispatched input up to this size per client does not count toward `NodeLimits.waiting_bytes`."""
 
+_NO_HISTOGRAM = Histogram()
 _is_plain = attrgetter("connection.is_plain")
 
 
@@ -282,13 +284,10 @@ class ClientManager:
 
     def deliver(self, requests: Sequence[ClientRequest], replies: list[bytes]) -> None:
         """Deliver the replies to several requests. `replies` has one item for each command, in order."""
-        now, metrics, slow_ns = self.context.now_ns, self.context.metrics, self.monitor.threshold_ns
-        if len(replies) == 1 and not replies[0].startswith(b"-"):
-            took_ns = now - requests[0].arrived_ns
-            if took_ns < slow_ns and deliver_one(
-                requests[0], replies[0], self.plain_replies, metrics, took_ns
-            ):
-                return
+        context, slow_ns = self.context, self.monitor.threshold_ns
+        if len(replies) == 1 and deliver_one(requests[0], replies[0], self.plain_replies, context, slow_ns):
+            return
+        now, metrics = context.now_ns, context.metrics
         position = 0
         failed = has_error(replies)
         if requests:
@@ -303,7 +302,7 @@ class ClientManager:
             and deliver_plain(requests, replies, self.plain_replies, self.stats, now, slow_ns)
         ):
             return
-        info, histogram = None, metrics.sync
+        info, histogram = None, _NO_HISTOGRAM
         plain_get = inspects = False
         several = len(requests) > 1
         for request in requests:
@@ -572,11 +571,9 @@ class ClientManager:
         )
 
     @property
-    def has_other_work(self) -> bool:
-        """Whether the next turn has more to do for clients than to send `plain_replies`."""
-        return bool(
-            self._connections_to_flush or self.resumable or self._deferred or self._connections_to_unpause
-        )
+    def has_other_work(self) -> object:
+        """A true value if the next turn has more to do for clients than to send `plain_replies`."""
+        return self._connections_to_flush or self.resumable or self._deferred or self._connections_to_unpause
 
     def collect_output(self, turn: Turn) -> None:
         """Add to `turn` the pending replies and the connections to close or to resume reading from, and reset

@@ -12,18 +12,25 @@ from operator import attrgetter, not_
 
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats
 from comity.node.clients.connection import IDLE, ClientRequest
-from comity.node.runtime.metrics import Metrics
+from comity.node.runtime.context import NodeContext
 
 _name_and_arrival = attrgetter("info", "arrived_ns")
 _commands = attrgetter("commands")
 
 
 def deliver_one(
-    request: ClientRequest, reply: bytes, output: list[tuple[int, bytes]], metrics: Metrics, took_ns: int
+    request: ClientRequest, reply: bytes, output: list[tuple[int, bytes]], context: NodeContext, slow_ns: int
 ) -> bool:
-    """Do what `deliver_plain` does for a single request that is not slow, unless it needs `count_lookups`."""
-    connection, info = request.connection, request.info
-    if not connection.is_plain or request.done or connection.flush_scheduled:
+    """Do what `deliver_plain` does for a single request unless it has failed or needs `count_lookups`."""
+    connection, info, metrics = request.connection, request.info, context.metrics
+    took_ns = context.now_ns - request.arrived_ns
+    if (
+        not connection.is_plain
+        or request.done
+        or connection.flush_scheduled
+        or took_ns >= slow_ns
+        or reply[:1] == b"-"
+    ):
         return False
     if info.looks_up_keys:
         if info.name != "get":
@@ -38,8 +45,7 @@ def deliver_one(
     connection.answered_commands += 1
     connection.sent_bytes += len(reply)
     output.append((connection.number, reply))
-    metrics.histogram(info.name).observe(took_ns)
-    metrics.group_histogram(connection.group_id).observe(took_ns)
+    metrics.observe_one(info.name, connection.group_id, took_ns)
     return True
 
 

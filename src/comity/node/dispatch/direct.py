@@ -61,9 +61,9 @@ class DirectDispatch:
         connections, tables = clients.connections, self.router.tables
         declined: Declined = []
         sorts: dict[_Alike, list[_Arrival]] = defaultdict(list)
-        for connection, (number, data) in zip(map(connections.get, chunks), chunks.items(), strict=True):
+        for number, data in chunks.items():
             if (
-                connection is None
+                (connection := connections.get(number)) is None
                 or connection.outstanding
                 or (args := parse_single(data)) is None
                 or not (connection.is_plain or connection.become_plain())
@@ -129,11 +129,12 @@ class DirectDispatch:
             requests.append(ClientRequest(connection, group, info, kind, level, [args], now_ns, size))
         if not requests:
             return
-        info.calls += len(requests)
-        if len(requests) < clients.sampler.countdown:
-            clients.sampler.countdown -= len(requests)
+        count, sampler = len(requests), clients.sampler
+        info.calls += count
+        if count < sampler.countdown:
+            sampler.countdown -= count
         else:
-            clients.sampler.count_down(requests)
+            sampler.count_down(requests)
         if clients.monitor.monitors:
             for request in requests:
                 clients.monitor.broadcast(request)

@@ -2,11 +2,11 @@
 
 A turn asks many components whether they have work. While a node only replicates plain commands, the answers
 stay the same from one event to the next. The fast path therefore checks them once, and then handles each
-event in one step that ends with its I/O, until any event takes the general path (`NodeContext.on_fast_path`).
+event and its I/O in one step, until any event takes the general path (`NodeContext.on_fast_path`).
 
 Both paths work on the same state, so either can continue what the other began. An I/O driver may offer any
-subset of the events to the fast path. After each call, it performs the returned I/O. If `on_fast_path` is
-then false, it proceeds as after any other input event, by asking `Host.has_work`.
+subset of the events to the fast path, once it has called `FastPath.connect`. If `on_fast_path` is false after
+a call, it proceeds as after any other input event, by asking `Host.has_work`.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ import msgspec
 from comity.node.assemble import Components
 from comity.node.fast_path.follower import Follower
 from comity.node.fast_path.leader import Leader
-from comity.node.fast_path.replica import DECLINED, StableReplica
+from comity.node.fast_path.output import StepOutput
+from comity.node.fast_path.replica import StableReplica
 from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
-from comity.node.runtime.turn import Envelope, Turn
+from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore, fast_path
 from comity.protocols.raft.messages import CODEC
 from comity.replica import NodeId
@@ -43,61 +44,79 @@ class FastPath:
         self.node = node
         self.context = node.context
         self.update_deadline = update_deadline
+        self._output: StepOutput | None = None
+        self._metrics = node.context.metrics
+        self._last_contact_ns = node.peers.last_contact_ns
         self.replicas: dict[int, StableReplica] = {}
         """The replicas that are known to be stable, by group ID. Valid only while `on_fast_path` is true."""
 
-    def on_frame(self, peer: NodeId, envelopes: Sequence[Envelope]) -> Turn | None:
-        """Handle a peer's frame, and return the resulting I/O."""
-        context = self.context
-        if len(envelopes) == 1 and not context.dirty_groups:
-            number, kind, body = envelopes[0]
-            replica = (context.on_fast_path and self.replicas.get(number)) or self._find(number)
-            if replica:
-                try:
-                    if kind == KIND_CORE:
-                        turn = replica.receive(peer, _decode(body))
-                    else:
-                        turn = replica.on_forward(peer, body) if kind == KIND_FORWARD else DECLINED
-                except msgspec.DecodeError:
-                    turn = DECLINED
-                if turn is not DECLINED:
-                    self.node.peers.last_contact_ns[peer] = context.now_ns
-                    context.metrics.peer_frames += 1
-                    return turn
-        context.on_fast_path = False
-        self.node.peer_input.on_frame(peer, envelopes)
-        return None
+    def connect(self, output: StepOutput) -> None:
+        """Set the functions that perform the I/O of steps. Until then, all events take the general path."""
+        self._output = output
+        self.context.on_fast_path = False
 
-    def after_client_input(self) -> Turn | None:
-        """Send what `ClientInput.on_chunks` has queued, and return the resulting I/O."""
+    def on_frame(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
+        """Handle a peer's frame."""
+        context = self.context
+        try:
+            ((number, kind, body),) = envelopes
+        except ValueError:
+            self._decline(peer, envelopes)
+            return
+        if context.dirty_groups or not (
+            replica := (context.on_fast_path and self.replicas.get(number)) or self._find(number)
+        ):
+            is_handled = False
+        elif kind != KIND_CORE:
+            is_handled = kind == KIND_FORWARD and replica.on_forward(peer, body)
+        else:
+            try:
+                message = _decode(body)
+            except msgspec.DecodeError:
+                is_handled = False
+            else:
+                is_handled = replica.receive(peer, message)
+        if is_handled:
+            self._last_contact_ns[peer] = context.now_ns
+            self._metrics.peer_frames += 1
+        else:
+            self._decline(peer, envelopes)
+
+    def _decline(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
+        self.context.on_fast_path = False
+        self.node.peer_input.on_frame(peer, envelopes)
+
+    def after_client_input(self) -> None:
+        """Send what `ClientInput.on_chunks` has queued."""
         context = self.context
         dirty = context.dirty_groups
         if len(dirty) == 1:
             (number,) = dirty
             if context.on_fast_path and (replica := self.replicas.get(number)):
-                if not (self.node.clients.plain_replies or replica.has_other_work()):
-                    return replica.send_pending()
+                if not (replica.clients.plain_replies or replica.has_other_work()):
+                    replica.send_pending()
+                    return
             elif not self.node.clients.has_work and (replica := self._find(number)):
-                turn = None if replica.has_other_work() else replica.send_pending()
+                if not replica.has_other_work():
+                    replica.send_pending()
                 replica.schedule()  # An earlier event may have marked the group instead of scheduling it.
                 context.on_fast_path = context.on_fast_path and not context.dirty_groups
-                return turn
+                return
         elif not (dirty or context.frames or context.background_due or self.node.clients.has_work):
-            return None  # The commands wait for a batch in flight.
+            return  # The commands wait for a batch in flight.
         context.on_fast_path = False
-        return None
 
-    def on_wal_written(self, sequence: int) -> Turn | None:
-        """Handle a durable WAL write, and return the resulting I/O."""
+    def on_wal_written(self, sequence: int) -> None:
+        """Handle a durable WAL write."""
         context, node = self.context, self.node
         replica = self.replicas.get(node.wal.last_sole_group)
-        if not (context.on_fast_path and replica and replica.write_sequence == sequence):
+        if context.on_fast_path and replica and replica.write_sequence == sequence:
+            node.wal.on_one_written()
+            node.disk.on_wal_written()
+            replica.on_wal_written()
+        else:
             context.on_fast_path = False
             self._on_any_wal_write(sequence)
-            return None
-        node.wal.on_one_written()
-        node.disk.on_wal_written()
-        return replica.on_wal_written()
 
     def check(self) -> None:
         """Assert that the steps have kept the node and its replicas stable, and have set their timers."""
@@ -107,7 +126,8 @@ class FastPath:
             assert fast_path.is_stable(stable.core), f"group {replica.name} is no longer stable"
             # Expiry times are whole milliseconds.
             assert (
-                replica.scheduled_ns <= max(replica.deadline_ns(), self.context.now_ns) + 2 * MILLISECOND_NS
+                self.node.scheduler.wakeup_ns(replica)
+                <= max(replica.deadline_ns(), self.context.now_ns) + 2 * MILLISECOND_NS
             ), "a deadline is not scheduled"
 
     def _find(self, number: int) -> StableReplica | None:
@@ -115,7 +135,11 @@ class FastPath:
         node, context = self.node, self.context
         replica = node.router.replicas.get(number)
         # A subclass may have changed the rules that the fast path repeats.
-        if type(replica) is not LogReplica or type(core := replica.core) is not RaftCore:
+        if (
+            type(replica) is not LogReplica
+            or type(core := replica.core) is not RaftCore
+            or self._output is None
+        ):
             return None
         if not context.on_fast_path:
             if not self._is_node_stable():
@@ -127,7 +151,7 @@ class FastPath:
         if replica.leader != core.leader or replica.installing_snapshot or not fast_path.is_stable(core):
             return None
         role = Leader if replica.leader == context.node else Follower
-        found = role(node, replica, core, self.update_deadline)
+        found = role(node, replica, self._output, self.update_deadline)
         if not found.is_stable():
             return None
         self.replicas[number] = found

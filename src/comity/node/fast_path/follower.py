@@ -2,38 +2,41 @@
 
 from __future__ import annotations
 
-from comity.node.fast_path.replica import DECLINED, StableReplica, encode
+from comity.node.fast_path.replica import SLOW_WRITE_NS, StableReplica, encode
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.outgoing_frames import pack_frames
-from comity.node.runtime.turn import Envelope, Turn
-from comity.protocols.raft import fast_path
+from comity.node.runtime.turn import Envelope
+from comity.protocols.raft.fast_path import StableFollower
 from comity.protocols.raft.messages import Append, AppendReply, Heartbeat, Message, ReadIndexReply
 from comity.replica import NEVER, NodeId
 
 
 class Follower(StableReplica):
-    """A stable follower."""
+    """A stable follower. It acknowledges a new entry before it applies earlier ones, because the leader waits
+    only for the former.
+    """
 
-    may_postpone = False
+    rules: StableFollower
+    may_postpone: bool
     """True only if nothing waits for entries to be applied."""
     acknowledgement: Envelope
-    """The message that waits for the write `write_sequence`."""
+    """The message that waits for the last WAL write."""
 
     def is_stable(self) -> bool:
         replica = self.replica
-        self.may_postpone = replica.may_postpone_entries
+        self.rules, self.may_postpone = StableFollower(self.core), replica.may_postpone_entries
         # Entries that wait for another reason than `LazyApply` need a turn.
         has_backlog = replica.committed_entries and replica.lazy.deadline_ns == NEVER
         return self.context.events.is_announced_to((replica.leader,)) and not (
             has_backlog or replica.is_standby or replica.traced_entries
         )
 
-    def send_pending(self) -> Turn | None:
+    def send_pending(self) -> None:
         """Forward the open batch to the leader, and ask it for a read index."""
         context, core, replica = self.context, self.core, self.replica
         if replica.committed_entries or replica.reads.awaiting_apply or self.node.jobs.needs_tick:
             self.leave()
-            return None
+            return
         context.dirty_groups.clear()
         context.admission_epoch += 1  # Postponed entries may have been applied.
         self.may_postpone = False
@@ -44,53 +47,56 @@ class Follower(StableReplica):
         if context.frames:
             frames += pack_frames(context.frames, context.bounds.frame_bytes)
             context.frames = {}
-        return Turn(frames)
+        self.send(frames)
 
-    def receive(self, peer: NodeId, message: Message) -> Turn | None:
-        now_ns = self.context.now_ns
+    def receive(self, peer: NodeId, message: Message) -> bool:
+        now_ns, log = self.context.now_ns, self.log
         if type(message) is Append:
+            wal = self.wal
             if not (
-                self.wal.can_write_one(self.wal_limit_bytes)
-                and (record := fast_path.on_append(self.core, now_ns, peer, message))
+                wal.bytes_written < self.wal_limit_bytes
+                and wal.inflight is None
+                and (record := self.rules.on_append(now_ns, peer, message))
             ):
-                return DECLINED
-            index = self.log.last
-            self.acknowledgement = envelope = (
-                self.number,
-                KIND_CORE,
-                encode(AppendReply(message.term, index)),
-            )
-            write = self.wal.write_one(self.number, index, record, [(peer, envelope)])
-            self.write_sequence = write.sequence
-            self.node.disk.writing_since_ns = now_ns
-            turn = Turn([], write)
+                return False
+            frame = wal.write_one(self.number, log.last, record)
+            acknowledgement = (self.number, KIND_CORE, encode(AppendReply(message.term, log.last)))
+            if (took_ns := self.write_now(wal.last_sequence, frame)) is None:
+                self.acknowledgement = acknowledgement
+                self.start_write(frame, [(peer, acknowledgement)])
+            else:
+                self.broadcast((peer,), acknowledgement)
+                log.all_persisted()
+                if took_ns < SLOW_WRITE_NS:
+                    self.disk.fsyncs_ns.append((now_ns, took_ns))
+                else:
+                    self.on_slow_write(took_ns)
         elif type(message) is Heartbeat:
-            reply = fast_path.on_heartbeat(self.core, now_ns, peer, message)
+            reply = self.rules.on_heartbeat(now_ns, peer, message)
             if reply is None:
-                return DECLINED
-            turn = Turn([(peer, [(self.number, KIND_CORE, encode(reply))])] if message.round else [])
-        elif type(message) is ReadIndexReply and message.term == self.core.term and not message.refused:
-            return self._on_read_index_reply(peer, message)
+                return False
+            if message.round:
+                self.broadcast((peer,), (self.number, KIND_CORE, encode(reply)))
         else:
-            return DECLINED
-        if message.commit > self.log.commit:
-            replica, entry = self.replica, self.log.commit_next()
+            return type(message) is ReadIndexReply and self._on_read_index_reply(peer, message)
+        if message.commit > log.commit:
+            replica, entry = self.replica, log.commit_next()
             replica.committed_entries.append(entry)
-            replica.committed_bytes += len(entry.payload)
-            if not (self.may_postpone and replica.lazy.postpone(now_ns, entry, replica.committed_bytes)):
-                turn.replies = self._apply().replies
-            elif len(replica.committed_entries) == 1:
+            replica.committed_bytes = size_bytes = replica.committed_bytes + len(entry.payload)
+            if not (self.may_postpone and replica.lazy.postpone(now_ns, entry, size_bytes)):
+                self._apply()
+            elif replica.committed_entries[0] is entry:
                 self.context.groups_with_postponed_entries[self.number] = None
                 if replica.lazy.deadline_ns < replica.scheduled_ns:
                     self.schedule()
-        return turn
+        return True
 
-    def on_wal_written(self) -> Turn:
+    def on_wal_written(self) -> None:
         self.log.all_persisted()
-        return Turn([(self.replica.leader, [self.acknowledgement])])
+        self.broadcast((self.replica.leader,), self.acknowledgement)
 
-    def _apply(self) -> Turn:
-        """Apply the queued entries, and return the replies."""
+    def _apply(self) -> None:
+        """Apply the queued entries, and send the replies."""
         replica = self.replica
         entries = replica.committed_entries
         replica.lazy.deadline_ns = NEVER
@@ -103,19 +109,22 @@ class Follower(StableReplica):
         if entries:
             self.apply_queued()
         elif self.may_postpone:
-            return Turn()  # No client waits here.
+            return  # No client waits here.
         if not self.may_postpone:
             self.schedule()
             self.may_postpone = replica.may_postpone_entries
-        return self.with_replies([])
+        self.send_replies()
 
-    def _on_read_index_reply(self, peer: NodeId, message: ReadIndexReply) -> Turn:
+    def _on_read_index_reply(self, peer: NodeId, message: ReadIndexReply) -> bool:
         """Answer the reads, unless entries must be applied first."""
         core, replica = self.core, self.replica
+        if message.term != core.term or message.refused:
+            return False
         core.on_read_index_reply(self.context.now_ns, peer, message)
         if core.effects.apply or core.read_index.waiting_reads or replica.committed_entries:
             self.leave()
-            return Turn()
-        self.complete_reads()
-        self.schedule()
-        return self.with_replies([])
+        else:
+            self.complete_reads()
+            self.schedule()
+            self.send_replies()
+        return True

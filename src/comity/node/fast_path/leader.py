@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from comity.node.fast_path.replica import DECLINED, Frames, StableReplica, encode
+import msgspec
+
+from comity.node.fast_path.replica import SLOW_WRITE_NS, StableReplica, encode
 from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
 from comity.node.runtime.messages import KIND_CORE
-from comity.node.runtime.turn import Envelope, Turn
-from comity.protocols.raft import fast_path
+from comity.protocols.raft.fast_path import StableLeader
 from comity.protocols.raft.messages import AppendReply, HeartbeatReply, Message, ReadIndex
 from comity.replica import NEVER, NodeId
 from comity.store.batches import encode_proposal
@@ -15,12 +16,15 @@ from comity.store.batches import encode_proposal
 class Leader(StableReplica):
     """A stable leader. Its heartbeat timer fires before a request can time out, so those set no timer."""
 
-    announces_at_once = True
+    rules: StableLeader
+    followers: list[NodeId]
+    announces_at_once: bool
     """False only if no follower has to learn of a commit at once."""
 
     def is_stable(self) -> bool:
         replica, core, now_ns = self.replica, self.core, self.context.now_ns
         peers, writes = core.followers.peers, replica.writes
+        self.rules, self.followers = StableLeader(core), [peer.node for peer in peers]
         self.announces_at_once = (
             core.options.eager_commit
             or not peers
@@ -33,116 +37,134 @@ class Leader(StableReplica):
             and self.context.events.is_announced_to(core.followers.progress)
         )
 
-    def send_pending(self) -> Turn | None:
+    def send_pending(self) -> None:
         """Propose the open batch, or start a ReadIndex round. Doing both takes a turn."""
-        replica = self.replica
-        writes = replica.writes
+        replica, writes = self.replica, self.writes
         if replica.eviction.budget is not None:
             replica.eviction.tick()
         if writes.linger.until_ns != NEVER:
             writes.linger.tick(self.context.now_ns, writes.waiting_commands)
         if replica.reads.awaiting_round and not replica.reads.held:
             if not (writes.waiting_commands and not writes.held) and not writes.has_unsent_batches:
-                return self._start_read_round()
+                self._start_read_round()
+                return
         elif (
-            self.wal.can_write_one(self.wal_limit_bytes)
-            and fast_path.can_append(self.core)
+            self.wal.bytes_written < self.wal_limit_bytes
+            and self.wal.inflight is None
+            and self.rules.can_append()
             and (batch := writes.take_sole_batch())
         ):
-            return self._append(batch)
+            self._append(batch)
+            return
         self.leave()
-        return None
 
-    def on_forward(self, peer: NodeId, body: bytes | memoryview) -> Turn | None:
-        writes = self.replica.writes
-        writes.on_forward(peer, body)
+    def on_forward(self, peer: NodeId, body: bytes | memoryview) -> bool:
+        writes = self.writes
+        try:
+            writes.on_forward(peer, body)
+        except msgspec.DecodeError:
+            return False
         self.announces_at_once = True
         if (
-            self.wal.can_write_one(self.wal_limit_bytes)
-            and fast_path.can_append(self.core)
+            self.wal.bytes_written < self.wal_limit_bytes
+            and self.wal.inflight is None
+            and self.rules.can_append()
             and self.replica.eviction.budget is None
             and (batch := writes.take_sole_forwarded_batch())
         ):
-            return self._append(batch)
-        self.leave()
-        return None
+            self._append(batch)
+        else:
+            self.leave()
+        return True
 
-    def _append(self, batch: bytes) -> Turn:
-        """Append a batch to the log, and return the frames for the followers with the WAL write."""
-        context, core = self.context, self.core
+    def _append(self, batch: bytes) -> None:
+        """Append a batch to the log, send it to the followers, and write it while they do."""
+        context = self.context
         context.dirty_groups.clear()
-        string_bytes = context.request_limits.string_bytes
-        payload = encode_proposal(context.wall_ms, [batch], context.format, string_bytes)
-        record, message = fast_path.append(core, context.now_ns, payload)
-        self.replica.writes.last_proposal_index = index = self.log.last
-        write = self.wal.write_one(self.number, index, record, [])
-        self.write_sequence = write.sequence
-        self.node.disk.writing_since_ns = context.now_ns
-        envelopes: list[Envelope] = [(self.number, KIND_CORE, encode(message))]
-        frames = []
-        for peer in core.followers.peers:
-            frames.append((peer.node, envelopes))  # noqa: PERF401 - a comprehension is a further call
-        return Turn(frames, write)
+        payload = encode_proposal(
+            context.wall_ms, [batch], context.format, context.request_limits.string_bytes
+        )
+        record, message = self.rules.append(context.now_ns, payload)
+        self.writes.last_proposal_index = index = self.log.last
+        is_buffered = self.broadcast(self.followers, (self.number, KIND_CORE, encode(message)))
+        frame = self.wal.write_one(self.number, index, record)
+        if is_buffered or (took_ns := self.write_now(self.wal.last_sequence, frame)) is None:
+            self.start_write(frame, [])
+            return
+        if took_ns < SLOW_WRITE_NS:
+            self.disk.fsyncs_ns.append((context.now_ns, took_ns))
+        else:
+            self.on_slow_write(took_ns)
+        self.rules.on_own_write()
+        if self.rules.is_only_voter:
+            self._commit()
 
-    def on_wal_written(self) -> Turn | None:
-        return self._commit() if fast_path.on_own_write(self.core) else None
+    def on_wal_written(self) -> None:
+        self.rules.on_own_write()
+        if self.rules.can_commit():
+            self._commit()
 
-    def receive(self, peer: NodeId, message: Message) -> Turn | None:
+    def receive(self, peer: NodeId, message: Message) -> bool:
         if type(message) is AppendReply:
-            commits = fast_path.on_append_reply(self.core, self.context.now_ns, peer, message)
-            return self._commit() if commits else DECLINED if commits is None else None
+            if commits := self.rules.on_append_reply(self.context.now_ns, peer, message):
+                self._commit()
+            return commits is not None
         core = self.core
         if type(message) is HeartbeatReply:
-            if not fast_path.on_heartbeat_reply(core, self.context.now_ns, peer, message):
-                return DECLINED
+            if not self.rules.on_heartbeat_reply(self.context.now_ns, peer, message):
+                return False
         elif type(message) is ReadIndex and message.term == core.term and peer != core.node:
             core.on_read_index(self.context.now_ns, peer, message)
         else:
-            return DECLINED
-        return self._continue_reads()
+            return False
+        self._continue_reads()
+        return True
 
-    def _commit(self) -> Turn:
-        """Commit, announce and apply the last entry, and return the replies."""
+    def _commit(self) -> None:
+        """Commit, announce and apply the last entry, and send the replies."""
         replica, rounds = self.replica, self.core.rounds
         entry = self.log.commit_next()
-        frames: Frames = []
         if self.announces_at_once:
             rounds.announce_commit(self.context.now_ns, self.core.options.eager_commit)
-            frames = self.take_messages()
+            self.send(self.take_messages())
         elif rounds.commit_deadline_ns == NEVER:
             rounds.commit_deadline_ns = self.context.now_ns + rounds.commit_notice_delay_ns
         if not (len(entry.payload) < self.ordinary_bytes and self.apply_ordinary((entry,))):
             replica.commit((entry,))
             self.apply_queued()
-        deadline_ns = min(
-            rounds.commit_deadline_ns, replica.writes.linger.until_ns, replica.expiry_deadline_ns()
+        if replica.reads.awaiting_round or replica.expiry_deadline_ns() < replica.scheduled_ns:
+            self.node.scheduler.schedule(replica)
+        # The next batch usually ends both waits.
+        self.node.scheduler.set_tentative(
+            replica, min(rounds.commit_deadline_ns, self.writes.linger.until_ns)
         )
-        if deadline_ns < replica.scheduled_ns or replica.reads.awaiting_round:
-            self.schedule()
-        return self.with_replies(frames)
+        self.update_deadline()
+        self.send_replies()
 
-    def _start_read_round(self) -> Turn | None:
+    def _start_read_round(self) -> None:
         reads = self.replica.reads
         if reads.awaiting_apply:
             self.leave()
-            return None
+            return
         self.context.dirty_groups.clear()
         reads.start_round(self.context.now_ns)
         if reads.awaiting_round:
             self.schedule()
-        return self._continue_reads()
+        self._continue_reads()
 
-    def _continue_reads(self) -> Turn | None:
+    def _continue_reads(self) -> None:
         """Start the heartbeat round that reads wait for, and answer the reads that a round has confirmed."""
         core, replica = self.core, self.replica
         if core.followers.has_pending_sends:
-            fast_path.send_read_round(core, self.context.now_ns)
+            self.rules.send_read_round(self.context.now_ns)
             if core.read_quorum.deadline_ns < replica.scheduled_ns:
                 self.schedule()
-        effects = core.effects
-        if not effects.reply:
-            return Turn(self.take_messages()) if effects.send else None
-        self.complete_reads()
-        if replica.reads.awaiting_round or replica.reads.linger.until_ns < replica.scheduled_ns:
-            self.schedule()
-        return self.with_replies(self.take_messages() if effects.send else [])
+        if core.effects.send:
+            self.send(self.take_messages())
+        if core.effects.reply:
+            self.complete_reads()
+            if replica.reads.awaiting_round or replica.reads.linger.until_ns < replica.scheduled_ns:
+                self.schedule()
+            if core.effects.send:
+                self.send(self.take_messages())
+            self.send_replies()

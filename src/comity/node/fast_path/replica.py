@@ -6,19 +6,21 @@ import abc
 from collections.abc import Callable, Iterable
 
 from comity.node.assemble import Components
+from comity.node.fast_path.output import Frames, StepOutput
 from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.messages import KIND_CORE
-from comity.node.runtime.turn import Envelope, Turn
+from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore
 from comity.protocols.raft.messages import CODEC, Message
 from comity.replica import Committed, NodeId
 from comity.replica.logged import COMMAND
 from comity.store.batches import INTERNAL_COMMAND_PREFIX
 
-Frames = list[tuple[int, list[Envelope]]]
-
-DECLINED = Turn()
-"""The result for a message that has changed nothing and must take the general path. Compare by identity."""
+SLOW_WRITE_NS = MILLISECOND_NS
+"""A faster write is no event for the latency monitor, and the step need not advance its clock for it."""
+STALLED_WRITE_NS = 5 * MILLISECOND_NS
+"""After a write that takes this long, a turn reads the clocks again and recomputes the deadlines."""
 
 encode = CODEC.encode
 
@@ -26,23 +28,30 @@ encode = CODEC.encode
 class StableReplica:
     """A Raft replica in one role and term. It is discarded when the node leaves the fast path.
 
-    The methods that handle events return the resulting I/O, or None if there is none. Whatever they cannot
-    finish they `leave` to the next turn.
+    The methods that handle events start their I/O themselves. Whatever they cannot finish they `leave` to the
+    next turn.
     """
 
     def __init__(
-        self, node: Components, replica: LogReplica, core: RaftCore, update_deadline: Callable[[], None]
+        self, node: Components, replica: LogReplica, output: StepOutput, update_deadline: Callable[[], None]
     ) -> None:
+        assert isinstance(replica.core, RaftCore)
         self.node = node
         self.context = node.context
         self.wal = node.wal
+        self.disk = node.disk
+        self.clients = node.clients
+        self.jobs = node.jobs
+        self.machine = replica.machine
+        self.writes = replica.writes
         self.replica = replica
         self.number = replica.number
-        self.core = core
-        self.log = core.log
+        self.core = replica.core
+        self.log = replica.core.log
+        self.broadcast, self.send, self.reply, self.write_now, self._start_write = output
         self.update_deadline = update_deadline
         self.write_sequence = 0
-        """The sequence number of the last WAL write that this object has started."""
+        """The sequence number of the last WAL write that this object has started with `start_write`."""
         self.wal_limit_bytes = node.jobs.uneventful_wal_bytes()
         """The value of `WriteAheadLog.bytes_written` from which writes take the general path."""
         is_observed = (
@@ -62,20 +71,36 @@ class StableReplica:
         """Return whether the parts of the replica outside its core allow the fast path."""
 
     @abc.abstractmethod
-    def send_pending(self) -> Turn | None:
+    def send_pending(self) -> None:
         """Send the commands that clients have just submitted."""
 
     @abc.abstractmethod
-    def receive(self, peer: NodeId, message: Message) -> Turn | None:
-        """Handle a Raft message, or return `DECLINED`."""
+    def receive(self, peer: NodeId, message: Message) -> bool:
+        """Handle a Raft message. Return False if it has changed nothing, and must take the general path."""
 
     @abc.abstractmethod
-    def on_wal_written(self) -> Turn | None:
-        """Handle the completion of the write `write_sequence`."""
+    def on_wal_written(self) -> None:
+        """Handle the completion of the last WAL write."""
 
-    def on_forward(self, peer: NodeId, body: bytes | memoryview) -> Turn | None:
-        """Handle a batch that a peer has forwarded, or return `DECLINED`."""
-        return DECLINED
+    def on_forward(self, peer: NodeId, body: bytes | memoryview) -> bool:
+        """Handle a batch that a peer has forwarded. Return what `receive` does."""
+        return False
+
+    def start_write(self, frame: bytes, released: list[tuple[int, Envelope]]) -> None:
+        """Start a write that the driver reports later. The general path would then send `released`."""
+        self.log.await_last()
+        write = self.wal.await_one(self.number, frame, released)
+        self.write_sequence = write.sequence
+        self.disk.writing_since_ns = self.context.now_ns
+        self._start_write(write)
+
+    def on_slow_write(self, took_ns: int) -> None:
+        """Account for a write of `SLOW_WRITE_NS` or longer that this step has waited for."""
+        self.disk.writing_since_ns = self.context.now_ns
+        self.context.now_ns += took_ns
+        self.disk.on_wal_written()
+        if took_ns >= STALLED_WRITE_NS:
+            self.leave()
 
     def leave(self) -> None:
         """Leave the fast path, and have the next turn run this group."""
@@ -87,29 +112,29 @@ class StableReplica:
         self.node.scheduler.schedule(self.replica)
         self.update_deadline()
 
-    def has_other_work(self) -> bool:
-        """Return whether a client's command or an applied entry has caused work outside the groups, other
-        than replies to plain connections.
+    def has_other_work(self) -> object:
+        """Return a true value if a client's command or an applied entry has caused work outside the groups,
+        other than replies to plain connections.
         """
-        context, node = self.context, self.node
-        return bool(
+        context = self.context
+        return (
             context.frames
             or context.background_due
             or not context.timers.cached_deadline_ns
-            or node.clients.has_other_work
-            or node.coordinator.has_pending_work
-            or node.scripts.has_pending_work
+            or self.clients.has_other_work
+            or self.node.coordinator.has_pending_work
+            or self.node.scripts.committer.dirty_groups
         )
 
     def apply_ordinary(self, entries: Iterable[Committed]) -> bool:
         """Apply entries with `StateMachine.apply_ordinary`. Return False if it has applied none."""
-        replica, jobs = self.replica, self.node.jobs
-        size = replica.machine.apply_ordinary(entries, replica.writes.on_batch_applied)
+        size = self.machine.apply_ordinary(entries, self.writes.on_batch_applied)
         if not size:
             return False
+        jobs = self.jobs
         jobs.on_applied(size)
-        if jobs.needs_tick or jobs.at_unflushed_limit or replica.machine.command_exception_count:
-            replica.log_command_failure()
+        if jobs.needs_tick or jobs.at_unflushed_limit or self.machine.command_exception_count:
+            self.replica.log_command_failure()
             self.leave()
         return True
 
@@ -148,12 +173,12 @@ class StableReplica:
         if replica.reads.awaiting_apply:
             self.leave()
 
-    def with_replies(self, frames: Frames) -> Turn:
-        """Return the frames, and the replies to clients unless a turn is needed anyway."""
+    def send_replies(self) -> None:
+        """Send the replies to clients, unless a turn is needed anyway."""
         if self.context.dirty_groups or self.has_other_work():
             self.leave()
-            return Turn(frames)
-        clients = self.node.clients
-        replies, clients.plain_replies = clients.plain_replies, []
+            return
+        clients = self.clients
+        self.reply(clients.plain_replies)
+        clients.plain_replies = []
         clients.read_bytes = 0
-        return Turn(frames, None, replies)

@@ -21,6 +21,9 @@ class GroupScheduler:
         """Pairs of a deadline and a group's key. Each group has an entry at or before its real deadline.
         Entries that are too early are harmless, so postponing a deadline costs nothing. The initial entry
         is never due, so the heap is never empty."""
+        self.tentative_ns = NEVER
+        """One more deadline, of the group `_tentative`. Unlike an entry of the heap, it can be postponed."""
+        self._tentative: ActiveGroup | None = None
 
     def schedule(self, group: ActiveGroup) -> None:
         """Add a heap entry for the group if its deadline is now earlier than its existing entry."""
@@ -28,6 +31,25 @@ class GroupScheduler:
         if deadline_ns < group.scheduled_ns:
             group.scheduled_ns = deadline_ns
             heappush(self.heap, (deadline_ns, group.key))
+
+    def set_tentative(self, group: ActiveGroup, deadline_ns: int) -> None:
+        """Replace the group's tentative deadline: one that usually moves before it is due. A heap entry for
+        it would wake the node in vain.
+        """
+        if group is not self._tentative:
+            self._settle_tentative()
+            self._tentative = group
+        self.tentative_ns = deadline_ns
+
+    def _settle_tentative(self) -> None:
+        """Move the tentative deadline to the heap, unless its group was dropped."""
+        group, self._tentative, self.tentative_ns = self._tentative, None, NEVER
+        if group is not None and self.router.by_schedule_key(group.key) is group:
+            self.schedule(group)
+
+    def wakeup_ns(self, group: ActiveGroup) -> int:
+        """Return the time at which the group's deadline is next examined."""
+        return min(group.scheduled_ns, self.tentative_ns if group is self._tentative else NEVER)
 
     def on_input(self, group: Replica) -> None:
         """Include a group in the next turn if a peer's message or a disk write has given its core work."""
@@ -42,6 +64,8 @@ class GroupScheduler:
     def on_timer(self) -> None:
         """Wake the groups whose deadlines have passed."""
         now_ns, heap = self.context.now_ns, self.heap
+        if self.tentative_ns <= now_ns:
+            self._settle_tentative()
         while heap[0][0] <= now_ns:
             deadline_ns, key = heappop(heap)
             group = self.router.by_schedule_key(key)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from dataclasses import dataclass, field, fields
+from functools import partial
 
 BUCKETS_NS = (*(50_000 << power for power in range(12)), 500_000_000, 1_000_000_000, 5_000_000_000)
 """The upper bounds of the latency buckets, in nanoseconds. One more bucket counts all slower values."""
@@ -44,6 +46,24 @@ class Histogram:
             if left <= 0:
                 return edge_ns
         return BUCKETS_NS[-1]
+
+
+class BufferedHistogram:
+    """A histogram whose values can be recorded by appending them to a list, and are counted in bulk."""
+
+    def __init__(self) -> None:
+        self.uncounted: list[int] = []
+        """The latest values. Whoever appends to this list must call `settle` before it grows large."""
+        self._counted = Histogram()
+
+    def settle(self) -> Histogram:
+        """Count the latest values, and return the histogram of all values."""
+        counted = self._counted
+        for bucket, count in Counter(map(partial(bisect_left, BUCKETS_NS), self.uncounted)).items():
+            counted.buckets[bucket] += count
+        counted.sum_ns += sum(self.uncounted)
+        self.uncounted.clear()
+        return counted
 
 
 def counter(text: str) -> int:
@@ -91,13 +111,29 @@ class Metrics:
     """The time from arrival to reply, by group ID."""
     errors: dict[str, int] = field(default_factory=dict)
     """The number of error replies, by error code."""
-    sync: Histogram = field(default_factory=Histogram)
-    """The duration of a WAL append with its fdatasync."""
+    wal_appends: BufferedHistogram = field(default_factory=BufferedHistogram)
+
+    @property
+    def sync(self) -> Histogram:
+        """The duration of a WAL append with its fdatasync."""
+        return self.wal_appends.settle()
 
     def counters(self) -> list[tuple[str, str, int]]:
         """Return the name, help text and value of every counter."""
         described = [(each.name, each.metadata.get("text")) for each in fields(self)]
         return [(name, text, getattr(self, name)) for name, text in described if text]
+
+    def observe_one(self, command: str, group: int, latency_ns: int) -> None:
+        """Record the latency of one command, both under its name and under its group."""
+        try:
+            by_name, by_group = self.latency[command], self.groups[group]
+        except KeyError:
+            by_name, by_group = self.histogram(command), self.group_histogram(group)
+        bucket = bisect_left(BUCKETS_NS, latency_ns)
+        by_name.buckets[bucket] += 1
+        by_name.sum_ns += latency_ns
+        by_group.buckets[bucket] += 1
+        by_group.sum_ns += latency_ns
 
     def observe(self, command: str, latency_ns: int, times: int = 1) -> None:
         """Record the latency of `times` commands."""

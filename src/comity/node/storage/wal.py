@@ -11,6 +11,7 @@ its entries, that group needs no older segment.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
@@ -109,19 +110,20 @@ class WriteAheadLog:
         self._recovered: dict[int, list[Record]] = {}
         self._segments: list[_Segment] = []
         self._current: _Segment | None = None
-        self._last_sequence = 0
+        self.last_sequence = 0
         """The sequence number of the newest frame, which may be in flight."""
         self._recovered_sequence = 0
-        """The value of `_last_sequence` when recovery ended."""
+        """The value of `last_sequence` when recovery ended."""
         self.write_due = False
         """Whether there is something to write and no write is in flight."""
         self.queued_bytes = 0
         """The size of the records queued for the next write."""
         self.last_sole_group = HOST_GROUP
-        """The group that last called `write_one`."""
+        """The group that last called `await_one`."""
         self._open_batch = Batch()
-        self._inflight: Batch | None = None
-        self._record_count_by_group: dict[int, int] = {}
+        self.inflight: Batch | None = None
+        """The batch that is being written."""
+        self._record_count_by_group: defaultdict[int, int] = defaultdict(int)
         self._forgotten: dict[int, None] = {}
         self._new_segment_due = False
 
@@ -154,12 +156,12 @@ class WriteAheadLog:
                     segment.record_index(group, index)
                     log._restore(segment, group, index, record)
             log._segments.append(segment)
-            log._last_sequence = scan.frames[-1].sequence
+            log.last_sequence = scan.frames[-1].sequence
         if not log._segments and ordered:
             # Every segment is torn. Do not go back to sequence numbers that may have been used.
-            log._last_sequence = max(wal.first_sequence(name) for name, _ in ordered) - 1
+            log.last_sequence = max(wal.first_sequence(name) for name, _ in ordered) - 1
         log.unnumbered = log.format == FIRST and any(each.unnumbered for each in log._segments)
-        end = log._recovered_sequence = log._last_sequence
+        end = log._recovered_sequence = log.last_sequence
         if end < durable:
             name = log._segments[-1].name if log._segments else wal.segment_name(1)
             size = log._segments[-1].size if log._segments else 0
@@ -230,7 +232,7 @@ class WriteAheadLog:
         """Make the next write, which is now due, start a new segment and delete those that no group needs."""
         self._current = None
         self._new_segment_due = True
-        self.write_due = self._inflight is None
+        self.write_due = self.inflight is None
 
     def format_1_until(self, group: int) -> int:
         """Return the highest log index of a group in the WAL segments that have the first release's format.
@@ -252,7 +254,7 @@ class WriteAheadLog:
         for record in records:
             batch.records.append((group, record.index, record.data))
             self.queued_bytes += len(record.data)
-            self.write_due = self._inflight is None
+            self.write_due = self.inflight is None
         totals = self._record_count_by_group
         batch.counts[group] = totals[group] = totals.get(group, 0) + len(records)
 
@@ -260,8 +262,8 @@ class WriteAheadLog:
         """Hold a message until all records queued so far are durable. Return False if it can be sent now."""
         if self._open_batch.records:
             self._open_batch.released.append((peer, envelope))
-        elif self._inflight is not None:
-            self._inflight.released.append((peer, envelope))
+        elif self.inflight is not None:
+            self.inflight.released.append((peer, envelope))
         else:
             return False
         return True
@@ -269,12 +271,12 @@ class WriteAheadLog:
     @property
     def idle(self) -> bool:
         """Whether no records are queued and no write is in flight."""
-        return self._inflight is None and not self._open_batch.records
+        return self.inflight is None and not self._open_batch.records
 
     @property
     def write_in_flight(self) -> bool:
         """Whether a write is in flight."""
-        return self._inflight is not None
+        return self.inflight is not None
 
     def write(
         self,
@@ -289,11 +291,11 @@ class WriteAheadLog:
         """
         if not self.write_due:
             return None
-        batch = self._inflight = self._open_batch
+        batch = self.inflight = self._open_batch
         self._open_batch = Batch()
         self.write_due = False
         self.queued_bytes = 0
-        sequence = self._last_sequence = self._last_sequence + 1
+        sequence = self.last_sequence = self.last_sequence + 1
         segment = self._current
         if segment is not None and segment.size < segment_bytes:
             creates = False
@@ -310,34 +312,33 @@ class WriteAheadLog:
         self.bytes_written += len(data)
         return WalWrite(sequence, segment.name, data, creates, removes)
 
-    def can_write_one(self, limit_bytes: int) -> bool:
-        """Return whether no write is in flight, and `bytes_written` is below the limit."""
-        return self._inflight is None and self.bytes_written < limit_bytes
-
-    def write_one(
-        self, group: int, index: int, record: bytes, released: list[tuple[int, Envelope]]
-    ) -> WalWrite:
-        """Do what `add`, `hold_until_durable` and `write` do for one record.
+    def write_one(self, group: int, index: int, record: bytes) -> bytes:
+        """Do what `add`, `write` and `on_written` do for one record, and return the frame `last_sequence`.
+        Unless the caller makes that durable before it uses this object again, it must call `await_one`.
 
         No write may be due or in flight, and the current segment must have room.
         """
-        segment, totals = self._segments[-1], self._record_count_by_group
-        records = [(group, index, record)]
-        totals[group] = count = totals[group] + 1 if group in totals else 1
-        self._inflight = Batch(records, {group: count}, released)
-        self.last_sole_group = group
-        self._last_sequence = sequence = self._last_sequence + 1
+        segment = self._segments[-1]
+        self._record_count_by_group[group] += 1
+        self.last_sequence = sequence = self.last_sequence + 1
         if index > segment.highest_index_by_group.get(group, 0):
             segment.highest_index_by_group[group] = index
-        data = wal.encode_frame(sequence, records, None if self.cipher is None else self.cipher.encrypt)
-        size = len(data)
+        records = ((group, index, record),)
+        frame = wal.encode_frame(sequence, records, None if self.cipher is None else self.cipher.encrypt)
+        size = len(frame)
         segment.size += size
         self.bytes_written += size
-        return WalWrite(sequence, segment.name, data, False)
+        return frame
+
+    def await_one(self, group: int, frame: bytes, released: list[tuple[int, Envelope]]) -> WalWrite:
+        """Return the write of the frame from `write_one`, which is now in flight. `released` waits for it."""
+        self.inflight = Batch([], {group: self._record_count_by_group[group]}, released)
+        self.last_sole_group = group
+        return WalWrite(self.last_sequence, self._segments[-1].name, frame, False)
 
     def on_one_written(self) -> None:
-        """Complete the write that `write_one` has started, if this object has not been used since."""
-        self._inflight = None
+        """Complete the write that `await_one` has marked, if this object has not been used since."""
+        self.inflight = None
 
     def _start_segment(
         self,
@@ -359,7 +360,7 @@ class WriteAheadLog:
                     segment.highest_index_by_group.pop(group, None)
         # The new boot records supersede queued ones, which may name an earlier format.
         batch.records = head + [record for record in batch.records if record[0] != HOST_GROUP]
-        self._current = _Segment(wal.segment_name(self._last_sequence), unnumbered=self.unnumbered)
+        self._current = _Segment(wal.segment_name(self.last_sequence), unnumbered=self.unnumbered)
         removes = () if self.pinned else self._drop_unneeded_segments(compacted)
         self._segments.append(self._current)
         return self._current, removes
@@ -368,9 +369,9 @@ class WriteAheadLog:
         """Complete the write in flight and return its batch. Return None if there is none, or `sequence` is
         not its number.
         """
-        if sequence != self._last_sequence:
+        if sequence != self.last_sequence:
             return None
-        batch, self._inflight = self._inflight, None
+        batch, self.inflight = self.inflight, None
         self.write_due = True if self._open_batch.records else self._new_segment_due
         return batch
 
@@ -406,7 +407,7 @@ class WriteAheadLog:
     @property
     def frames_written(self) -> int:
         """How many writes were started since the node started."""
-        return self._last_sequence - self._recovered_sequence
+        return self.last_sequence - self._recovered_sequence
 
     @property
     def current_segment_bytes(self) -> int:

@@ -66,15 +66,20 @@ class DurableLog(Log):
         self.unsynced.append((written, index))
 
     def write_one(self, entry: Entry) -> bytes:
-        """Append an entry of the last entry's term. Return its WAL record, which the caller must write."""
+        """Append an entry of the last entry's term. Return its WAL record, which the caller must write. It
+        must then call `all_persisted` or `await_last`.
+        """
         size_bytes = len(entry.payload) + ENTRY_OVERHEAD_BYTES
         self.entries.append(entry)
-        self.last = index = self.last + 1
+        self.last += 1
         self.size_bytes += size_bytes
         self.uncommitted_bytes += size_bytes
-        self.disk.written = written = self.disk.written + 1
-        self.unsynced.append((written, index))
+        self.disk.written += 1
         return encode_record(Appended(entry.term, entry.kind, entry.payload))
+
+    def await_last(self) -> None:
+        """Record that the entry from `write_one` is not durable yet."""
+        self.unsynced.append((self.disk.written, self.last))
 
     def holds(self, index: int, term: int) -> bool:
         """Return True if the entry at `index` has `term`. Compacted entries are committed, so they match."""
@@ -227,12 +232,12 @@ class DurableLog(Log):
         while self.unsynced_bases and self.unsynced_bases[0][0] <= records:
             self.compacted = max(self.compacted, self.unsynced_bases.popleft()[1])
 
-    def all_persisted(self) -> int:
-        """Do what `persisted` does if the only unsynced records were entries. Return the durable index."""
+    def all_persisted(self) -> None:
+        """Do what `persisted` does if the only unsynced records were entries."""
         self.disk.synced = self.disk.written
-        self.unsynced.clear()
+        if self.unsynced:
+            self.unsynced.clear()
         self.durable = self.last
-        return self.last
 
     def flaw(self) -> str:
         """Describe a violated invariant that needs no scan of the entries, or return ""."""

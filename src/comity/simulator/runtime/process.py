@@ -12,6 +12,7 @@ from comity.formats import resp
 from comity.formats.errors import CorruptLog
 from comity.formats.versions import SUPPORTED, Formats
 from comity.node import DriverHooks, Host, HostConfig, KeyspaceConfig, NodeLimits, WalWrite, WriteAheadLog
+from comity.node.fast_path import CollectedOutput
 from comity.node.runtime.turn import Envelope, Job, Turn
 from comity.placement import UNLABELLED, Machine
 from comity.protocols.byzantine.charter import write_charters
@@ -32,6 +33,8 @@ from comity.store.engines.memory import MemoryEngine
 MICROSECOND_NS = 1_000
 MILLISECOND_NS = 1_000_000
 DISK_RETRY_NS = 1_000 * MILLISECOND_NS
+IMMEDIATE_WRITE_SHARE = 0.25
+"""The share of the fast path's WAL writes that complete within their step."""
 """Time until a WAL write that found the disk full is retried, and until a freed disk regains its reserve."""
 NO_SPACE = "No space left on device"
 CHECK_EVERY_TURNS = 4
@@ -207,6 +210,8 @@ class Process:
             environment.limits,
             hooks,
         )
+        self._step_output = CollectedOutput(self._write_now)
+        host.fast_path.connect(self._step_output.functions)
         environment.inject_suspicions(host)
         if self.number in case.liars:
             self.faulty_node = faulty_node_for(case, host, control=not environment.trial.prefix)
@@ -331,9 +336,9 @@ class Process:
         host = self.host
         assert host is not None
 
-        def on_input() -> Turn | None:
+        def on_input() -> None:
             host.client_input.on_data(connection, data)
-            return host.fast_path.after_client_input()
+            host.fast_path.after_client_input()
 
         if self._offers_fast_path(generation):
             self._step(on_input)
@@ -347,7 +352,7 @@ class Process:
             return False
         return self._fast_path_stream.chance(share)
 
-    def _step(self, handler: Callable[..., Turn | None], *arguments: Any) -> None:
+    def _step(self, handler: Callable[..., None], *arguments: Any) -> None:
         """Pass an event to an entry point of the fast path, and perform the resulting I/O at once."""
         host, generation = self.host, self.generation
         assert host is not None
@@ -355,7 +360,7 @@ class Process:
         logs = [(group, group.core) for group in host.router.replicas.values()]
         commits = [(group, core.log, core.log.commit) for group, core in logs if isinstance(core, RaftCore)]
         try:
-            turn = handler(*arguments)
+            handler(*arguments)
             if host.context.on_fast_path:
                 host.check()
         except (InvariantBroken, AssertionError) as error:
@@ -365,14 +370,25 @@ class Process:
         for group, log, commit in commits:
             if log.commit > commit and not log.disk.effects.apply:  # The oracle sees effects in a turn.
                 self.environment.oracle.check_entry(self.number, group, log.commit, log.entry(log.commit))
-        if turn is not None:
-            self._perform_effects(turn)
+        self._perform_effects(self._step_output.take())
         if generation != self.generation or self._turn_due:
             return
         if not host.context.on_fast_path and host.has_work():
             self._schedule_turn()
         else:
             self._schedule_wake()
+
+    def _write_now(self, sequence: int, frame: bytes) -> int | None:
+        """Complete some of the steps' WAL writes at once, as the server does on a fast disk. The others are
+        reported later, so that a crash can interrupt them.
+        """
+        disk = self.disk
+        if disk.full or disk.slowdown_factor > 1 or not self._fast_path_stream.chance(IMMEDIATE_WRITE_SHARE):
+            return None
+        self.world.trace(frame)
+        disk.begin(WalWrite(sequence, max(disk.files), frame, creates=False))
+        disk.complete()
+        return 0
 
     def link_made(self, generation: int, peer: int) -> None:
         if self.host is not None:

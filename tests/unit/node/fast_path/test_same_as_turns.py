@@ -2,12 +2,14 @@
 
 import random
 from collections import Counter, defaultdict, deque
+from functools import partial
 
 import msgspec
 import pytest
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster, encode
 
 from comity.node import KeyspaceConfig, NodeLimits
+from comity.node.fast_path import CollectedOutput
 from comity.node.fast_path.follower import Follower
 from comity.node.fast_path.leader import Leader
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
@@ -31,12 +33,21 @@ COMMANDS = (
 class Interleaved(Cluster):
     """A cluster whose frames and WAL writes stay pending until a seeded schedule picks them."""
 
-    def __init__(self, count, keyspaces, options, is_fast):
-        self.options, self.is_fast = options, is_fast
+    def __init__(self, count, keyspaces, options, is_fast, writes_at_once=False):
+        self.options, self.is_fast, self.writes_at_once = options, is_fast, writes_at_once
         self.pending = defaultdict(deque)
         """The events on their way to a node, by (node, source). Source 0 is the node's disk."""
         self.sent = defaultdict(list)
         super().__init__(count, keyspaces, NodeLimits(segment_bytes=8 << 10, flush_bytes=8 << 10))
+        self.outputs = {node: CollectedOutput(partial(self.write_now, node)) for node in self.hosts}
+        for node, output in self.outputs.items():
+            self.hosts[node].fast_path.connect(output.functions)
+
+    def write_now(self, node, sequence, frame):
+        if not self.writes_at_once:
+            return None
+        self.sent[node, 0].append(frame)
+        return 0
 
     def configured(self, config):
         keyspaces = tuple(KeyspaceConfig(name=each.name, options=self.options) for each in config.keyspaces)
@@ -46,14 +57,15 @@ class Interleaved(Cluster):
         """Pass an event to a node as an I/O driver does, and run the turns that it needs."""
         host = self.hosts[node]
         host.set_time(self.now_ns, self.wall_ms, self.is_fast)
-        turn = (fast if self.is_fast else general)(*arguments)
-        if self.is_fast and turn is not None:
-            self.perform(node, turn)
+        (fast if self.is_fast else general)(*arguments)
+        self.perform(node, self.outputs[node].take())
         while (not host.context.on_fast_path and host.has_work()) or (
             host.deadline_ns <= self.now_ns and host.on_timer()
         ):
             self.perform(node, host.turn())
         host.check()
+        if self.writes_at_once and (writes := self.pending[node, 0]):
+            self.handle(node, host.on_wal_written, host.fast_path.on_wal_written, writes.popleft())
 
     def perform(self, node, turn):
         for connection, data in turn.replies:
@@ -83,7 +95,7 @@ class Interleaved(Cluster):
 
         def fast(chunks):
             host.client_input.on_chunks(chunks)
-            return host.fast_path.after_client_input()
+            host.fast_path.after_client_input()
 
         self.handle(node, host.client_input.on_chunks, fast, chunks)
 
@@ -99,10 +111,10 @@ class Interleaved(Cluster):
                 self.handle(node, fire, fire)
 
 
-def observe(seed, count, keyspaces, options, is_fast):
+def observe(seed, count, keyspaces, options, writes_at_once, is_fast):
     """Run a random workload, and return everything that clients, peers, disks and operators can see."""
     rng = random.Random(seed)
-    cluster = Interleaved(count, keyspaces, options, is_fast)
+    cluster = Interleaved(count, keyspaces, options, is_fast, writes_at_once)
     leader = cluster.elect()
     cluster.run(200)
     nodes = [leader] * 4 + [leader % count + 1]
@@ -142,8 +154,11 @@ def observe(seed, count, keyspaces, options, is_fast):
         (5, 1, ("default",), {"eager_commit": False}),
     ],
 )
-def test_random_workload_looks_the_same_on_both_paths(monkeypatch, seed, count, keyspaces, options):
-    expected = observe(seed, count, keyspaces, options, is_fast=False)
+@pytest.mark.parametrize("writes_at_once", [False, True])
+def test_random_workload_looks_the_same_on_both_paths(
+    monkeypatch, seed, count, keyspaces, options, writes_at_once
+):
+    expected = observe(seed, count, keyspaces, options, writes_at_once, is_fast=False)
     calls = Counter()
 
     def count_calls(owner, name):
@@ -152,8 +167,11 @@ def test_random_workload_looks_the_same_on_both_paths(monkeypatch, seed, count, 
 
     for owner, name in ((Leader, "_append"), (Leader, "complete_reads"), (StateMachine, "apply_ordinary")):
         count_calls(owner, name)
-    count_calls(Follower if count > 1 else Leader, "on_wal_written")
-    seen = observe(seed, count, keyspaces, options, is_fast=True)
+    if writes_at_once:
+        count_calls(Interleaved, "write_now")
+    else:
+        count_calls(Follower if count > 1 else Leader, "on_wal_written")
+    seen = observe(seed, count, keyspaces, options, writes_at_once, is_fast=True)
     assert len(calls) == 4
     assert min(calls.values()) > 15
     for key, value in expected.items():

@@ -29,7 +29,7 @@ def test_leaderless_replication_does_not_pile_up_in_memory(kind: str) -> None:
     assert cluster.hosts[victim].wal.queued_bytes < 500_000
     assert cluster.call(victim, ("GET", "k:1")).startswith(b"-MISCONF")
     cluster.disk_full.clear()
-    cluster.hosts[victim].on_wal_written(cluster.hosts[victim].wal._last_sequence)
+    cluster.hosts[victim].on_wal_written(cluster.hosts[victim].wal.last_sequence)
     cluster.run(20_000)
     assert cluster.call(victim, ("GET", "k:299"), within_ms=500).startswith(b"$1000\r\n")
 

@@ -12,7 +12,7 @@ from comity.replica import NEVER, Committed
 from comity.replica.logged import COMMAND
 from comity.store.batches import INTERNAL_COMMAND_PREFIX
 
-APPLY_INTERVAL_NS = 10 * MILLISECOND_NS
+APPLY_INTERVAL_NS = 25 * MILLISECOND_NS
 """Entries are postponed only for this long after the last time that `LazyApply.postpone` returned False."""
 MAX_DELAY_NS = 50 * MILLISECOND_NS
 """The time, counted like `APPLY_INTERVAL_NS`, at which a timer applies the postponed entries if nothing else
@@ -39,11 +39,12 @@ class LazyApply:
         """Return whether to postpone the unapplied entries, which end with `newest` and have this size. If
         not, the caller must apply them.
         """
-        checked, self._checked_index = self._checked_index, newest.index
+        new_entries = newest.index - self._checked_index
+        self._checked_index = newest.index
         if (
             now_ns - self._applied_ns < APPLY_INTERVAL_NS
             and size_bytes <= MAX_POSTPONED_BYTES
-            and newest.index - checked <= 1  # Entries that were committed together are a batch already.
+            and new_entries <= 1  # Entries that were committed together are a batch already.
             and newest.kind == COMMAND
             and INTERNAL_COMMAND_PREFIX not in newest.payload  # Other components wait for these.
         ):

@@ -52,8 +52,9 @@ class BatchLinger:
         if the answered and waiting commands are fewer than two.
         """
         if now_ns != self._answered_ns:
-            self._answered_ns, self._answered_commands = now_ns, 0
-        self._answered_commands += count
+            self._answered_ns, self._answered_commands = now_ns, count
+        else:
+            self._answered_commands += count
         if self._answered_commands + waiting < 2:
             return
         if self._batches_to_skip:

@@ -112,7 +112,7 @@ class LogReplica(LogReplicaBase):
 
     @property
     def has_locks(self) -> bool:  # type: ignore[override]
-        return bool(self.machine.context.txns)
+        return bool(self.machine.context.txns.votes)
 
     def is_blocked(self, args: list[bytes]) -> bool:
         return is_blocked(self.machine.context.txns, args)

@@ -181,8 +181,8 @@ class WritePipeline:
         """Add commands to the open batch, as described at `GroupHandle.submit_all`."""
         builder = self.builders[requests[0].connection.protocol]
         bounds, group_id = self.bounds, self.replica.number
-        commands, size = builder.commands, builder.size + sum(map(_size, requests))
-        if size >= bounds.batch_bytes or len(commands) + len(requests) >= bounds.batch_commands:
+        size, waiting = builder.size + sum(map(_size, requests)), self.waiting_commands + len(requests)
+        if size >= bounds.batch_bytes or waiting >= bounds.batch_commands:
             for request in requests:
                 self.submit(request)
             return
@@ -191,11 +191,11 @@ class WritePipeline:
             connection.mode = LOG
             connection.group_id = group_id
             connection.outstanding = 1
-        commands += chain.from_iterable(map(_commands, requests))
+        builder.commands += chain.from_iterable(map(_commands, requests))
         builder.requests += requests
         builder.size = size
-        self.waiting_commands += len(requests)
-        if self.waiting_commands >= bounds.commands_waiting:
+        self.waiting_commands = waiting
+        if waiting >= bounds.commands_waiting:
             self.replica.admission_epoch = STALE_EPOCH
 
     def _split(self, request: ClientRequest, builder: BatchBuilder) -> BatchBuilder:
@@ -296,7 +296,7 @@ class WritePipeline:
         for pending in self.inflight_batches.values():
             if pending.awaited:
                 return True
-        return self.linger.is_lingering(self.waiting_commands)
+        return self.linger.until_ns != NEVER and self.linger.is_lingering(self.waiting_commands)
 
     def _close_batches(self, leader: int) -> None:
         """Give the batches that are ready their sequence numbers, as far as the limit in flight allows."""
@@ -336,11 +336,13 @@ class WritePipeline:
         """If the only commands are in one small and untraced open batch that need not wait, put it in flight
         and return it. The caller must append it to the log.
         """
-        builder = self.builders[2] if self.builders[2].commands else self.builders[3]
-        commands, context = builder.commands, self.context
+        if not (builder := self.builders[2]).commands:
+            builder = self.builders[3]
+        commands, context, count = builder.commands, self.context, self.waiting_commands
         if (
             self.inflight_batches
-            or not 0 < self.waiting_commands == len(commands)
+            or not count
+            or count != len(commands)
             or builder.size > COUNTED_BATCH_BYTES
             or commands[0][0] == DECIDE
             or (self.linger.until_ns != NEVER and self.held)
@@ -358,7 +360,7 @@ class WritePipeline:
             sequence, builder, payload, sent=True, maybe_logged=True, closed_ns=context.now_ns
         )
         context.metrics.batches += 1
-        context.metrics.batched_commands += len(commands)
+        context.metrics.batched_commands += count
         return payload
 
     def take_sole_forwarded_batch(self) -> bytes | None:
