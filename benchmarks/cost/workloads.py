@@ -4,6 +4,7 @@ import asyncio
 import gc
 import tempfile
 from collections import Counter
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +16,7 @@ from comity.server.node import Node
 NODES = (1, 2, 3)
 VALUE = b"v" * 256
 KEYS = 256
+ELEMENTS = 1000  # Of a collection, before it is measured.
 SETTLE_S = 3.0
 TIMEOUT_S = 60.0  # Of virtual time.
 
@@ -27,14 +29,34 @@ class Workload(NamedTuple):
     rounds: int
     # Between the starts of two rounds. It fixes the share of periodic work, such as heartbeats.
     interval_s: float
+    # For a write on one collection: its arguments after the key, given the number of the command.
+    arguments: Callable[[int], Sequence[bytes]] | None = None
 
 
-# Each workload spans 0.4 s, a multiple of the nodes' report interval, at a rate close to that of real nodes.
+def _on_collection(command: bytes, arguments: Callable[[int], Sequence[bytes]]) -> Workload:
+    """Return a workload in which 64 clients write to one key. It has few rounds, to save test time."""
+    return Workload(command, clients=64, rounds=5, interval_s=0.01, arguments=arguments)
+
+
+def _element(number: int) -> bytes:
+    return b"element%d" % (number % ELEMENTS)
+
+
+_PUSH = _on_collection(b"LPUSH", lambda _: [VALUE])
+
+# Each workload on strings spans 0.4 s, a multiple of the nodes' report interval, at a rate close to that of
+# real nodes.
 WORKLOADS = {
     "set_1_client": Workload(b"SET", clients=1, rounds=200, interval_s=0.002),
     "get_1_client": Workload(b"GET", clients=1, rounds=400, interval_s=0.001),
     "set_64_clients": Workload(b"SET", clients=64, rounds=40, interval_s=0.01),
     "get_64_clients": Workload(b"GET", clients=64, rounds=80, interval_s=0.005),
+    "lpush_64_clients": _PUSH,
+    "rpop_64_clients": _on_collection(b"RPOP", lambda _: []),
+    "hset_64_clients": _on_collection(b"HSET", lambda number: [_element(number), b"%0256d" % number]),
+    "sadd_64_clients": _on_collection(b"SADD", lambda number: [b"%d" % number]),
+    "xadd_64_clients": _on_collection(b"XADD", lambda _: [b"*", b"field", b"value"]),
+    "zadd_64_clients": _on_collection(b"ZADD", lambda number: [b"%d" % (number**2 % 9973), _element(number)]),
 }
 
 
@@ -77,9 +99,14 @@ async def _measure(directory: Path) -> dict[str, dict[str, float]]:
                 (await loop.create_connection(Client, "127.0.0.1", leader.redis_port))[1]
                 for _ in range(workload.clients)
             ]
-            # The warm-up writes every key, and leaves caches and batching in their steady state.
-            await _run(workload._replace(command=b"SET", rounds=KEYS // workload.clients), clients)
-            await _run(workload._replace(rounds=10), clients)
+            # The warm-up writes every key or element, and leaves caches and batching in their steady state.
+            if workload.arguments is None:
+                await _run(workload._replace(command=b"SET", rounds=KEYS // workload.clients), clients)
+                await _run(workload._replace(rounds=10), clients)
+            else:
+                await clients[0].send(b"DEL", b"collection")
+                fill = _PUSH if workload.command == b"RPOP" else workload
+                await _run(fill._replace(rounds=ELEMENTS // workload.clients + 1), clients, first_round=100)
             counts = await _count(workload, clients)
             results[name] = {file: n / (workload.rounds * workload.clients) for file, n in counts.items()}
             for client in clients:
@@ -110,18 +137,25 @@ async def _count(workload: Workload, clients: list[Client]) -> Counter[str]:
     return counts
 
 
-async def _run(workload: Workload, clients: list[Client]) -> None:
+def _command(workload: Workload, number: int) -> Sequence[bytes]:
+    if workload.arguments is not None:
+        return [workload.command, b"collection", *workload.arguments(number)]
+    return [workload.command, b"key%04d" % (number % KEYS), *([VALUE] if workload.command == b"SET" else [])]
+
+
+def _is_expected(command: bytes, reply: bytes) -> bool:
+    if command in (b"GET", b"RPOP"):
+        return reply == b"$%d\r\n%s\r\n" % (len(VALUE), VALUE)
+    return reply == b"+OK\r\n" if command == b"SET" else reply[:1] in (b":", b"$")
+
+
+async def _run(workload: Workload, clients: list[Client], first_round: int = 0) -> None:
     loop = asyncio.get_running_loop()
-    writes = workload.command == b"SET"
-    expected = b"+OK\r\n" if writes else b"$%d\r\n%s\r\n" % (len(VALUE), VALUE)
     start_s = loop.time()
     for round_number in range(workload.rounds):
-        first = round_number * len(clients)
-        replies = [
-            client.send(workload.command, b"key%04d" % (number % KEYS), *([VALUE] if writes else []))
-            for number, client in enumerate(clients, first)
-        ]
+        first = (first_round + round_number) * len(clients)
+        replies = [client.send(*_command(workload, number)) for number, client in enumerate(clients, first)]
         for reply in replies:
-            if await reply != expected:
+            if not _is_expected(workload.command, await reply):
                 raise RuntimeError(f"unexpected reply to {workload.command.decode()}: {reply.result()!r}")
         await asyncio.sleep(start_s + (round_number + 1) * workload.interval_s - loop.time())

@@ -1,5 +1,6 @@
 """The bytecodes executed per command stay within their committed budgets."""
 
+import functools
 import json
 import subprocess
 import sys
@@ -22,8 +23,11 @@ def count_bytecodes():
     return json.loads(subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout)
 
 
+first_count = functools.cache(count_bytecodes)
+
+
 def test_bytecodes_per_command_are_within_budget():
-    counts = count_bytecodes()
+    counts = first_count()
     assert counts.keys() == BUDGETS.keys()
     budgets = {name: limits["budget"] for name, limits in BUDGETS.items()}
     over = {name: count for name, count in counts.items() if count > budgets[name] * TOLERANCE}
@@ -35,7 +39,7 @@ def test_bytecodes_per_command_are_within_budget():
 
 @pytest.mark.slow
 def test_count_is_the_same_in_every_process():
-    assert count_bytecodes() == count_bytecodes()
+    assert first_count() == count_bytecodes()
 
 
 @pytest.mark.parametrize("name", BUDGETS)
