@@ -28,6 +28,7 @@ from comity.node.control.migration.external_source import ExternalSource
 from comity.node.control.migration.keyed_source import DirtyKeyFeeds, KeyedSource
 from comity.node.control.migration.log_source import KeyCopies, LogSource, MigrationSource
 from comity.node.control.migration.pacing import Pacing
+from comity.node.control.migration.targets import UnusedTargets
 from comity.node.control.migration.verify import CopyVerifier
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.external.replica import ExternalGroup
@@ -532,8 +533,9 @@ class MigrationWorkers:
     feeds: DirtyKeyFeeds
     workers: dict[int, MigrationWorker] = field(default_factory=dict)
     """The workers, by the ID of their source group."""
-    _unused_targets: set[int] = field(default_factory=set)
-    """The IDs of the target groups of all migrations that have not reached their cutover."""
+
+    def __post_init__(self) -> None:
+        self.targets = UnusedTargets(self.router.replicas)
 
     def on_catalogue_changed(self, catalogue: Catalogue) -> None:
         """Start, update and stop workers to match the catalogue's assignments for this node."""
@@ -546,12 +548,7 @@ class MigrationWorkers:
         for source in [source for source in self.workers if source not in assigned]:
             self.workers.pop(source).stop()
         self.feeds.on_catalogue_changed(catalogue)
-        self._unused_targets = {
-            target
-            for migration in catalogue.migrations.values()
-            if migration.stage != CLEARING
-            for target in migration.targets
-        }
+        self.targets.on_catalogue_changed(catalogue)
         for source, (name, migration) in assigned.items():
             group, worker = self.router.replicas.get(source), self.workers.get(source)
             if worker is not None and (
@@ -606,7 +603,7 @@ class MigrationWorkers:
         """Step every worker that is due, and request a report if its state has changed."""
         for worker in self.workers.values():
             if worker.deadline_ns <= self.context.now_ns:
-                worker.pacing.update(self._unused_targets)
+                worker.pacing.update(self.targets.numbers)
                 worker.step()
                 state = worker.migration.since, worker.stage_done, worker.error + worker.fatal_error
                 if worker.last_reported_state != state:

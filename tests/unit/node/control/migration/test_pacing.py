@@ -133,6 +133,15 @@ def test_migration_starts_again_when_its_backlog_overflows(
     assert [client(f"GET k:{number}") for number in range(10)] == [b"y"] * 10
 
 
+def test_targets_share_one_cache_until_the_cutover(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, worker = stalled_split(monkeypatch)
+    targets = [worker.router.replicas[number].machine for number in worker.migration.targets]
+    assert [2 * each.context.cache_bytes for each in targets] == [targets[0].limits.cache_bytes] * 2
+    monkeypatch.undo()
+    finish(cluster)
+    assert [each.context.cache_bytes for each in targets] == [targets[0].limits.cache_bytes] * 2
+
+
 def test_cleanup_finishes_after_losing_track_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = started(1)
     client, machine = Client(cluster), cluster.hosts[1].default.machine
