@@ -18,6 +18,7 @@ VALUE = b"v" * 256
 KEYS = 256
 ELEMENTS = 1000  # Of a collection, before it is measured.
 SETTLE_S = 3.0
+CATCH_UP_S = 0.06  # Longer than followers postpone applying an entry.
 TIMEOUT_S = 60.0  # Of virtual time.
 
 
@@ -159,3 +160,5 @@ async def _run(workload: Workload, clients: list[Client], first_round: int = 0) 
             if not _is_expected(workload.command, await reply):
                 raise RuntimeError(f"unexpected reply to {workload.command.decode()}: {reply.result()!r}")
         await asyncio.sleep(start_s + (round_number + 1) * workload.interval_s - loop.time())
+    if workload.arguments is not None:  # With so few rounds, one unapplied round would distort the count.
+        await asyncio.sleep(CATCH_UP_S)
