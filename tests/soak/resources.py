@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections import defaultdict
 from contextlib import suppress
@@ -64,3 +65,9 @@ class Samples:
                 with suppress(FileNotFoundError):
                     total += Path(parent, file).stat().st_size
         self.series[f"{name} disk"].append((at_s, total))
+
+    def save(self, path: Path) -> None:
+        """Replace `path` with the series as JSON. A reader never sees a partial file."""
+        partial = path.with_suffix(".tmp")
+        partial.write_text(json.dumps(self.series))
+        partial.replace(path)

@@ -32,6 +32,7 @@ from comity.ops.processes import ProcessFailed, ServerProcess
 
 CLIENTS = 6
 SETTLE_TIMEOUT_S = 120.0
+SAVE_EVERY_S = 60.0
 PLANTS = ("lost-write", "stray-key", "stale-restore")
 """The defects that a run can plant, to show that its checks fail."""
 
@@ -66,6 +67,7 @@ class Soak:
         self.result, self._samples = Result(), Samples()
         self._began_ms = 0
         """The Unix time at which the clients started."""
+        self._saved_at_s = 0.0
         self._backup_words = (
             f"file://{self.directory / 'backup'}",
             f"--encryption-key=file:{self.directory / 'backup.key'}",
@@ -160,9 +162,12 @@ class Soak:
             self._samples.add_memory(name, at_s, node.pid)
             self._samples.add_disk(name, at_s, node.data)
         self._samples.add_memory("backup", at_s, backup.pid)
+        if at_s - self._saved_at_s >= SAVE_EVERY_S:
+            self._saved_at_s = at_s
+            self._samples.save(self.directory / "samples.json")
 
     def _judge_samples(self) -> None:
-        (self.directory / "samples.json").write_text(json.dumps(self._samples.series))
+        self._samples.save(self.directory / "samples.json")
         for name, samples in self._samples.series.items():
             if (found := trend(samples, self.duration_s)) is None:
                 self.result.untested.append(name)
