@@ -8,6 +8,9 @@ retried.
 A change wakes one client for each data type and consumer group that clients wait for, and each client that
 succeeds wakes two more. This serves many clients quickly with few wasted attempts. Reads consume nothing, so
 a change wakes all blocked readers. No client is woken for a list or sorted set that is already empty again.
+
+A null reply promises that an attempt was executed and found nothing. Until one has been, the command outlasts
+a short timeout, and it ends with an error like any other command that cannot be executed.
 """
 
 from __future__ import annotations
@@ -31,10 +34,11 @@ from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM
+from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
 from comity.store.command_table import keys_of
+from comity.store.errors import CommandError
 from comity.store.types.blocking import timeout_ms
 from comity.store.types.streams.read_options import option_value, streams_position
 
@@ -42,8 +46,8 @@ NULL_REPLIES = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 """The null replies with which a blocking command reports that it found nothing."""
 
 POLL_MIN_NS = 50 * MILLISECOND_NS
-"""The initial polling interval, as when this node cannot observe changes to the keys. It doubles each time,
-up to `POLL_MAX_NS`.
+"""The initial polling interval, as when this node cannot observe changes to the keys. Once an attempt has
+found nothing, it doubles each time, up to `POLL_MAX_NS`.
 """
 POLL_MAX_NS = 1000 * MILLISECOND_NS
 
@@ -73,7 +77,11 @@ class Waiter(msgspec.Struct, eq=False):
     in_flight: bool = False
     """Whether an attempt has been submitted and is not answered yet."""
     deadline_ns: int = NEVER
-    """The time at which the command times out."""
+    """The time at which the command's own timeout ends."""
+    found_nothing: bool = False
+    """Whether an attempt has been executed and found nothing, which justifies a null reply."""
+    give_up_ns: int = 0
+    """The request deadline, until which the command is retried in any case if no attempt is executed."""
     poll_ns: int = POLL_MIN_NS
     """The delay before the next retry, if the client has to poll."""
     unblock_reply: bytes = b""
@@ -84,6 +92,16 @@ class Waiter(msgspec.Struct, eq=False):
     """Whether the client has been answered, has disconnected, or has had its command requeued."""
     on_attempt_answered: Callable[[], None] | None = None
     """Called once, when the attempt in flight is answered."""
+
+    @property
+    def expires_ns(self) -> int:
+        """The time from which no more attempts are made."""
+        return self.deadline_ns if self.found_nothing else max(self.deadline_ns, self.give_up_ns)
+
+    def last_reply(self, error: bytes = PARK_TIMEOUT) -> bytes:
+        """Return the reply that ends the wait without data. It is `error` if no attempt was executed."""
+        null = resp.null_array(self.request.connection.protocol)
+        return self.unblock_reply or (null if self.found_nothing else error)
 
 
 @dataclass(eq=False)
@@ -169,31 +187,35 @@ class BlockedClients:
             waiter.on_attempt_answered = None
             answered()
         reply = replies[0]
-        nothing = reply in NULL_REPLIES
+        nothing, postponed = reply in NULL_REPLIES, reply in (HELD, MOVED)
+        waiter.found_nothing |= nothing
         if waiter.request.connection.closed:
             self._finish(waiter)
             return [reply]
         if waiter.blocked and waiter.request.info.name != "xreadgroup":
             # A blocked client stays blocked through elections, and until its key has the right type.
             nothing |= reply == NO_QUORUM or (
-                reply.startswith(b"-WRONGTYPE") and not self._source_is_list(waiter)
+                waiter.found_nothing and reply.startswith(b"-WRONGTYPE") and not self._source_is_list(waiter)
             )
-        if reply in (HELD, MOVED) and not waiter.finished and not waiter.unblock_reply:
-            if self._block(waiter, poll=True):
-                return None
-            self._finish(waiter)
-            self.clients.requeue_commands(waiter.request.connection, [waiter.args], hold=True)
-            return None
+        nothing |= postponed
         if nothing and not waiter.finished:
-            if waiter.unblock_reply or waiter.deadline_ns <= self.context.now_ns:
-                reply = waiter.unblock_reply or resp.null_array(waiter.request.connection.protocol)
+            if waiter.expires_ns <= self.context.now_ns:
+                reply = waiter.last_reply(PARK_TIMEOUT if postponed else reply)
             elif self._block(waiter, poll=reply not in NULL_REPLIES):
+                return None
+            elif postponed:
+                self._requeue(waiter)
                 return None
         self._finish(waiter)
         if not nothing:
             for wait_key in waiter.keys:
                 self._wake(wait_key, waiter.wait_class, 2)
         return [reply]
+
+    def _requeue(self, waiter: Waiter) -> None:
+        """Let a command that has not blocked wait for its keys like any other command."""
+        self._finish(waiter)
+        self.clients.requeue_commands(waiter.request.connection, [waiter.args], hold=True)
 
     def _source_is_list(self, waiter: Waiter) -> bool:
         """Return whether this is a command like BLMOVE whose source is a list on the local replica. A
@@ -209,6 +231,9 @@ class BlockedClients:
     def _on_last_ids(self, waiter: Waiter, replies: list[bytes]) -> list[bytes] | None:
         """Replace each `$` with the stream's last ID from `replies`, then make the first attempt."""
         waiter.in_flight = False
+        if replies[0] in (HELD, MOVED):
+            self._requeue(waiter)
+            return None
         if replies[0][:1] == b"-":
             return replies
         ids = iter(_STREAM_ID.findall(replies[0]))
@@ -232,9 +257,13 @@ class BlockedClients:
         request, now_ns = waiter.request, self.context.now_ns
         number = request.connection.number
         if not waiter.blocked:
-            timeout = timeout_ms(request.info.command, waiter.args)
+            try:
+                timeout = timeout_ms(request.info.command, waiter.args)
+            except CommandError:  # The attempt was postponed. Its execution will report the error.
+                return False
             if timeout is None:
                 return False
+            waiter.give_up_ns = now_ns + self.context.request_timeout_ns
             if timeout:
                 waiter.deadline_ns = now_ns + int(timeout * MILLISECOND_NS)
                 self._schedule(waiter, waiter.deadline_ns)
@@ -245,7 +274,8 @@ class BlockedClients:
         poll = poll or _claims_idle_entries(waiter)
         if not isinstance(group, LogReplicaBase) or poll or group is not request.executor:
             self._schedule(waiter, now_ns + waiter.poll_ns)
-            waiter.poll_ns = min(2 * waiter.poll_ns, POLL_MAX_NS)
+            if waiter.found_nothing:
+                waiter.poll_ns = min(2 * waiter.poll_ns, POLL_MAX_NS)
         return True
 
     def _register(self, waiter: Waiter) -> GroupHandle:
@@ -311,7 +341,7 @@ class BlockedClients:
         waiter = self.waiters.get(number)
         if waiter is None:
             return False
-        waiter.unblock_reply, waiter.deadline_ns = reply, 0
+        waiter.unblock_reply, waiter.deadline_ns, waiter.give_up_ns = reply, 0, 0
         self._time_out(waiter)
         return True
 
@@ -322,9 +352,7 @@ class BlockedClients:
         request = waiter.request
         request.done, request.finish, request.arrived_ns = False, None, self.context.now_ns
         self._finish(waiter)
-        self.clients.deliver(
-            [request], [waiter.unblock_reply or resp.null_array(request.connection.protocol)]
-        )
+        self.clients.deliver([request], [waiter.last_reply()])
 
     # -- waking
 
@@ -396,7 +424,7 @@ class BlockedClients:
             _, _, waiter = heappop(self._deadline_heap)
             if waiter.finished:
                 continue
-            if waiter.deadline_ns <= now_ns:
+            if waiter.expires_ns <= now_ns:
                 self._time_out(waiter)
             else:
                 self._retry(waiter)
