@@ -17,6 +17,7 @@ from comity.backup.idle import IdleAwarePacker
 from comity.backup.node_client import Nodes
 from comity.backup.spool import Spool
 from comity.node.runtime.backup_messages import Progress
+from comity.server.memory import MemoryReclaimer
 
 CAPTURE_LEAD_MS = 100
 """How long before each full second a recovery point is captured, so that `--at` with that second
@@ -125,6 +126,7 @@ class Service:
         for work in (spool.upload_until_closed, self._keep_house, self._verify):
             threading.Thread(target=work, daemon=True).start()
         wanted_s = time.monotonic()
+        reclaimer = MemoryReclaimer(wanted_s)
         try:
             while not self.stopping and not (
                 taker.run_cancelled and time.monotonic() > wanted_s + CANCELLED_EXIT_DELAY_S
@@ -136,6 +138,7 @@ class Service:
                 pause_s = (-self.nodes.wall_ms() - CAPTURE_LEAD_MS) % 1000 / 1000 if taken else 0.0
                 self._fetch_snapshots(time.monotonic() + max(RETRY_S, pause_s))
                 each_time(self.progress())
+                reclaimer.poll(time.monotonic())
             if self.stopping and not spool.full:
                 taker.capture()
             self.packer.close()

@@ -33,7 +33,7 @@ from comity.server.export_processes import ExportProcesses
 from comity.server.headroom import Headroom
 from comity.server.joining import choose_cluster_key, remember_choice
 from comity.server.listener import MAX_OPEN_TABLE_FILES, allocate_descriptors, bind
-from comity.server.memory import keep_freed_memory, tune_gc
+from comity.server.memory import RECLAIM_INTERVAL_S, MemoryReclaimer, keep_freed_memory, tune_gc
 from comity.server.notifier import AlertNotifier
 from comity.server.process_info import LocalProcess
 from comity.server.resources import resource_reader
@@ -450,3 +450,13 @@ async def _announce_ready(node: Node, ready: Callable[[Node], None]) -> None:
     if not node.driver.ended.is_set():
         ready(node)
         tune_gc()
+        await _reclaim_memory()
+
+
+async def _reclaim_memory() -> None:
+    """Free unused memory from time to time, until the task is cancelled."""
+    clock = asyncio.get_running_loop().time
+    reclaimer = MemoryReclaimer(clock())
+    while True:
+        await asyncio.sleep(RECLAIM_INTERVAL_S / 4)
+        reclaimer.poll(clock())
