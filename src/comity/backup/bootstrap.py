@@ -146,6 +146,8 @@ async def _bootstrap(
     try:
         driver = await node.open(listen=False)
         await node.wait_until_ready()
+        # A full cache would evict some of its keys while they are loaded, and a test restore would differ.
+        driver.deliver(driver.host.reconciler.memory_limits.lift, driver.host.metadata_group.catalogue)
         counts, total = dict.fromkeys(image.shard_maps, 0), sum(map(image.count_keys, image.shard_maps))
         for name in image.shard_maps:
             database = databases.database_of(image.catalogue, name)

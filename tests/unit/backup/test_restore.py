@@ -17,6 +17,7 @@ from tests.support.memory_cluster import Cluster
 from comity.backup.restore_online import restore_commands
 from comity.cli import recover
 from comity.cli.backup import verify
+from comity.node.groups.log.eviction import Eviction
 from comity.ops.backup import recovery
 from comity.server.datadir import _LOCK, DataDirectory
 from comity.store.engines.rocksdb import RocksEngine
@@ -102,6 +103,18 @@ def test_verify_writes_no_plaintext_of_an_encrypted_backup_to_disk(
     for data in (repr(written).encode(), (tmp_path / "aside").read_bytes()):
         assert len(data) > 20
         assert not data.count(b"a secret")
+
+
+def test_verify_accepts_a_keyspace_that_is_over_its_memory_limit(tmp_path: Path) -> None:
+    backup = start_backup(count=1)
+    backup.do("MSET", *[word for key in range(100) for word in (key, bytes(2000))])
+    with pytest.MonkeyPatch.context() as patch:  # The recovery point precedes the eviction.
+        patch.setattr(Eviction, "tick", lambda _: None)
+        backup.do("CONFIG", "SET", "maxmemory", "64kb", "maxmemory-policy", "allkeys-lru")
+        backup.moment()
+    for name, data in backup.shelf.objects.items():
+        (tmp_path / name).write_bytes(data)
+    verify(str(tmp_path))
 
 
 def test_replay_of_short_keys_flushes_by_their_size_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:

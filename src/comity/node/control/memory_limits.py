@@ -28,11 +28,17 @@ class MemoryLimits:
         self.router = router
         self.deadline_ns = NEVER
         """The time of the next eviction poll."""
+        self._lifted = False
         self._leaderless_evictions: dict[Replica, LeaderlessEviction] = {}
         self._log_shard_evictions: list[Eviction] = []
         """The eviction state of the log-replicated shards that share one `maxmemory` limit with other shards.
         They are polled, because writes to one shard can require another to evict.
         """
+
+    def lift(self, catalogue: Catalogue) -> None:
+        """Enforce no limit until the node restarts, so that a restore can load every key."""
+        self._lifted = True
+        self.on_catalogue_changed(catalogue)
 
     def on_catalogue_changed(self, catalogue: Catalogue) -> None:
         """Recompute the `maxmemory` limit and eviction policy of every local replica from a new catalogue,
@@ -41,7 +47,7 @@ class MemoryLimits:
         A migration target gets no limit until it serves its keys, and a frozen source that will be removed
         has none.
         """
-        budgets = dict(self._memory_budgets(catalogue))
+        budgets = {} if self._lifted else dict(self._memory_budgets(catalogue))
         past_copying = [
             migration for migration in catalogue.migrations.values() if migration.stage != COPYING
         ]
