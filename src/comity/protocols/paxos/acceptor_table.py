@@ -1,18 +1,21 @@
 """The acceptor state of every key, kept in the replica's local key-value storage.
 
-Each request handler returns a response, which is sent once this turn's write is durable, or None.
+A request handler returns its responses, which are sent once this turn's write is durable.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from itertools import repeat
 from typing import ClassVar
 
 import msgspec
+from msgspec.structs import astuple
 
 from comity.protocols.paxos.acceptor import Acceptance, Acceptor
 from comity.protocols.paxos.ballots import ABOVE_ALL_NODES, NONE, Ballot
 from comity.protocols.paxos.common import BALLOT_FLOOR_KEY, SharedState, encode
-from comity.protocols.paxos.key_cache import KeyCache
+from comity.protocols.paxos.key_cache import BallotCache
 from comity.protocols.paxos.messages import (
     Accept,
     Accepted,
@@ -36,6 +39,7 @@ from comity.protocols.paxos.registers import (
 )
 from comity.replica import NodeId
 from comity.replica.registers import CLIENT
+from comity.replica.term_bound import ALWAYS_PLAUSIBLE_STEP
 
 
 class AcceptorTable:
@@ -52,8 +56,10 @@ class AcceptorTable:
         """The floor: the highest ballot counter of any tombstone erased here, or the highest floor that a
         peer has reported. An absent key accepts only higher ballots.
         """
-        self.known_chosen: KeyCache[Ballot] = KeyCache(common.options.max_cached)
-        """For keys with a recently chosen value, the highest ballot known to be chosen. Not persisted."""
+        self.known_chosen = BallotCache(common.options.max_cached)
+        """For keys with a recently chosen value, the highest ballot known to be chosen, which allows
+        local session reads of its value. Not persisted.
+        """
 
     # -- registers
 
@@ -61,34 +67,25 @@ class AcceptorTable:
         """Return the acceptor state of `key`. An absent key rejects ballots up to that of any erased
         tombstone.
         """
-        cell = self.disk.cells.get(CLIENT + key)
-        if cell is None:
-            return Acceptance(
-                (self.erased_ballot_floor, ABOVE_ALL_NODES) if self.erased_ballot_floor else NONE
-            )
-        return self.decode_state(cell)
+        return self.decode_state(self.disk.cells.get(CLIENT + key))
 
-    def decode_state(self, cell: bytes) -> Acceptance:
-        """Decode a stored acceptor state. Raises `InvariantBroken` if it is corrupt."""
+    def decode_state(self, cell: bytes | None) -> Acceptance:
+        """Decode a stored acceptor state, or return that of an absent key for None. Raises `InvariantBroken`
+        if it is corrupt.
+        """
+        if cell is None:
+            floor = self.erased_ballot_floor
+            return Acceptance((floor, ABOVE_ALL_NODES) if floor else NONE)
         try:
             return decode_acceptance(cell)
         except msgspec.DecodeError as error:
             raise self.common.report.broken(f"a register cannot be read: {error}") from None
-
-    def store(self, key: bytes, acceptance: Acceptance) -> None:
-        """Store a key's acceptor state as part of this turn's write."""
-        self.disk.put(CLIENT + key, encode_acceptance(acceptance))
 
     def is_tombstone(self, cell: bytes | None) -> bool:
         """Return True if the encoded acceptor state `cell` exists but holds no client value: a tombstone, or
         only a promise.
         """
         return cell is not None and decode_register(self.decode_state(cell).value).value is None
-
-    def mark_chosen(self, key: bytes, ballot: Ballot) -> None:
-        """Record that `ballot` is chosen for `key`, which allows local session reads of its value."""
-        known = self.known_chosen.get(key)
-        self.known_chosen.put(key, known if known is not None and known > ballot else ballot)
 
     # -- requests from proposers
 
@@ -102,28 +99,47 @@ class AcceptorTable:
         if after is None:
             return self.conflict(item.key, ballot, held)
         if after != held:
-            self.store(item.key, after)
+            self.disk.put(CLIENT + item.key, encode_acceptance(after))
         return Promised(item.key, item.counter, held.accepted, held.value)
 
-    def accept(self, sender: NodeId, item: Accept) -> Accepted | Conflict | None:
-        """Handle an Accept (phase 2b)."""
-        if item.following and item.following <= item.counter:
-            self.common.report.drop(sender, item, "following ballot is not above")
-            return None
-        if not is_valid_register(item.value, item.counter):
-            self.common.report.drop(sender, item, "not a register")
-            return None
-        if not self.common.observe_counter(sender, item, item.following or item.counter):
-            return None
-        ballot = (item.counter, sender)
-        following = (item.following, sender) if item.following else NONE
-        held = self.load(item.key)
-        after = self.rules.accept(held, ballot, item.value, following)
-        if after is None:
-            return self.conflict(item.key, ballot, held)
-        if after is not held:
-            self.store(item.key, after)
-        return Accepted(item.key, item.counter, after.promise == following)
+    def accept(self, sender: NodeId, items: Iterable[Accept]) -> list[Accepted | Conflict]:
+        """Handle a batch of Accepts (phase 2b)."""
+        answers: list[Accepted | Conflict] = []
+        changed: dict[bytes, bytes] = {}
+        get, accept = self.disk.cells.get, self.rules.accept
+        for item in items if sender == self.common.node else self.valid_accepts(sender, items):
+            key, counter, following_counter, value = astuple(item)
+            ballot = (counter, sender)
+            following = (following_counter, sender) if following_counter else NONE
+            stored_key = CLIENT + key
+            held = self.decode_state(changed[stored_key] if stored_key in changed else get(stored_key))
+            after = accept(held, ballot, value, following)
+            if after is None:
+                answers.append(self.conflict(key, ballot, held))
+                continue
+            if after is not held:
+                changed[stored_key] = encode_acceptance(after)
+            answers.append(Accepted(key, counter, after.promise == following))
+        self.disk.put_all(changed)
+        return answers
+
+    def valid_accepts(self, sender: NodeId, items: Iterable[Accept]) -> Iterator[Accept]:
+        """Yield a peer's well-formed Accepts, and raise our ballot counter to theirs. Drop the others."""
+        common, drop = self.common, self.common.report.drop
+        highest = common.counter.value
+        plausible = highest + ALWAYS_PLAUSIBLE_STEP
+        for item in items:
+            counter = item.counter
+            newest = item.following or counter
+            if item.following and newest <= counter:
+                drop(sender, item, "following ballot is not above")
+            elif not is_valid_register(item.value, counter):
+                drop(sender, item, "not a register")
+            elif newest <= plausible or common.observe_counter(sender, item, newest):
+                if newest > highest:
+                    highest = newest
+                yield item
+        common.counter.advance_past(highest)
 
     def conflict(self, key: bytes, ballot: Ballot, held: Acceptance) -> Conflict:
         """Return the Conflict response for a ballot below the current promise.
@@ -143,8 +159,7 @@ class AcceptorTable:
         if len(item.keys) != len(item.counters):
             self.common.report.drop(sender, item, "ballots without keys")
         elif self.common.observe_counter(sender, item, max(item.counters, default=0)):
-            for key, counter in zip(item.keys, item.counters, strict=True):
-                self.mark_chosen(key, (counter, sender))
+            self.known_chosen.put_highest(zip(item.keys, zip(item.counters, repeat(sender)), strict=True))
 
     def survey(self, sender: NodeId, item: Survey) -> Surveyed:
         """Confirm that this replica is in the view.

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from collections.abc import Collection as Nodes
+from itertools import groupby
 from typing import Any
 
 from comity.protocols.paxos.acceptor_table import AcceptorTable
@@ -11,7 +12,9 @@ from comity.protocols.paxos.common import VIEW_KEY, SharedState, encode
 from comity.protocols.paxos.messages import (
     Accept,
     Accepted,
+    Answer,
     Answers,
+    Ask,
     Asks,
     Conflict,
     Erase,
@@ -28,7 +31,7 @@ from comity.protocols.paxos.messages import (
     Surveyed,
 )
 from comity.protocols.paxos.options import PaxosOptions
-from comity.protocols.paxos.outbox import LearnTimer, Outbox, RequestHandler
+from comity.protocols.paxos.outbox import LearnTimer, Outbox, RequestHandler, answer_each
 from comity.protocols.paxos.proposer_table import ProposerTable
 from comity.protocols.paxos.reading import QuorumRead, Reads
 from comity.protocols.paxos.reconfiguration import KeyMigration, Reconfigurer, WipeTimer
@@ -63,6 +66,19 @@ from comity.replica.registers import Handler, RegisterCore
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
 """The supported consistency levels. Sequential and causal requests are served as linearizable."""
 
+ResponseHandler = Callable[[int, NodeId, Iterable[Any]], None]
+"""A response handler, called with (now_ns, sender, its consecutive responses of one type)."""
+
+
+def handle_each(handler: Handler) -> ResponseHandler:
+    """Make a `ResponseHandler` of a handler for one response."""
+
+    def handle(now_ns: int, sender: NodeId, items: Iterable[Any]) -> None:
+        for item in items:
+            handler(now_ns, sender, item)
+
+    return handle
+
 
 class PaxosCore(RegisterCore):
     """A CASPaxos replica (Rystsov, "CASPaxos", 2018; Lamport, "Paxos Made Simple", 2001).
@@ -91,22 +107,22 @@ class PaxosCore(RegisterCore):
         self.highest_peer_epoch = 0
         """The highest epoch seen from a peer that was ahead of this replica's view."""
         answerers |= {
-            Prepare: self.acceptors.prepare,
+            Prepare: answer_each(self.acceptors.prepare),
             Accept: self.acceptors.accept,
-            Peek: self.acceptors.peek,
-            Learn: self.acceptors.learn,
-            Release: self.proposers.on_release,
-            Erase: self.acceptors.erase,
-            Survey: self.acceptors.survey,
+            Peek: answer_each(self.acceptors.peek),
+            Learn: answer_each(self.acceptors.learn),
+            Release: answer_each(self.proposers.on_release),
+            Erase: answer_each(self.acceptors.erase),
+            Survey: answer_each(self.acceptors.survey),
         }
-        self.response_handlers: dict[type, Handler] = {
+        self.response_handlers: dict[type, ResponseHandler] = {
             Promised: self.proposers.on_promised,
             Accepted: self.proposers.on_accepted,
-            Conflict: self.proposers.on_conflict,
-            Peeked: self.reads.on_peeked,
-            Released: self.collector.on_released,
-            Erased: self.collector.on_erased,
-            Surveyed: self.reconfigurer.on_surveyed,
+            Conflict: handle_each(self.proposers.on_conflict),
+            Peeked: handle_each(self.reads.on_peeked),
+            Released: handle_each(self.collector.on_released),
+            Erased: handle_each(self.collector.on_erased),
+            Surveyed: handle_each(self.reconfigurer.on_surveyed),
         }
         self.timer_handlers: dict[type, Callable[[int, Any], None]] = {
             Slot: self.proposers.on_timer,
@@ -151,8 +167,7 @@ class PaxosCore(RegisterCore):
         # The local acceptor's responses count at once only while nothing awaits an fsync.
         while self.outbox.local_responses and self.outbox.local_state_durable():
             answers, self.outbox.local_responses = self.outbox.local_responses, []
-            for answer in answers:
-                self.response_handlers[type(answer)](now_ns, self.node, answer)
+            self.on_answers(now_ns, self.node, answers)
             self.start_ready_work(now_ns)
         self.common.reserve_ballots()
         self.outbox.flush(now_ns, self.acceptors.erased_ballot_floor)
@@ -200,8 +215,8 @@ class PaxosCore(RegisterCore):
         """
         self.disk.persisted(writes)
         self.common.counter.persisted(writes)
-        for answer in self.outbox.durable_local_responses():
-            self.response_handlers[type(answer)](now_ns, self.node, answer)
+        for answers in self.outbox.durable_local_responses():
+            self.on_answers(now_ns, self.node, answers)
 
     # -- clients
 
@@ -287,25 +302,29 @@ class PaxosCore(RegisterCore):
             else:
                 if message.sent_ns:
                     self.common.rtt.add_sample(sender, now_ns - message.sent_ns)
-                handlers = self.response_handlers
-                for answer in message.items:
-                    handlers[type(answer)](now_ns, sender, answer)
+                self.on_answers(now_ns, sender, message.items)
+
+    def on_answers(self, now_ns: int, sender: NodeId, answers: list[Answer]) -> None:
+        """Handle a batch of responses from an acceptor, in order."""
+        for kind, run in groupby(answers, type):
+            self.response_handlers[kind](now_ns, sender, run)
 
     def on_asks(self, sender: NodeId, message: Asks) -> None:
         """Handle a batch of requests from a proposer."""
         outbox = self.outbox
         if message.sent_ns:
             outbox.echo_ns.setdefault(sender, message.sent_ns)
-        cells, handlers, answers = self.disk.cells, outbox.request_handlers, []
-        for item in message.items:
+        if answers := outbox.answers_to(sender, self.until_turn_is_full(message.items)):
+            outbox.responses.setdefault(sender, []).extend(answers)
+
+    def until_turn_is_full(self, items: list[Ask]) -> Iterator[Ask]:
+        """Yield requests until handling them has used up the turn's limit on storage bytes."""
+        cells = self.disk.cells
+        for item in items:
             if cells.full:
                 self.report.count("put_off")  # The proposer will retry the remaining requests.
-                break
-            answer = handlers[type(item)](sender, item)
-            if answer is not None:
-                answers.append(answer)
-        if answers:
-            outbox.responses.setdefault(sender, []).extend(answers)
+                return
+            yield item
 
     def compare_epochs(self, epoch: int) -> int:
         """Return a negative number, zero or a positive number for an older, the current or a newer epoch.

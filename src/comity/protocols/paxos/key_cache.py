@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Generic, TypeVar
+
+from comity.protocols.paxos.ballots import Ballot
 
 T = TypeVar("T")
 
@@ -12,14 +14,15 @@ T = TypeVar("T")
 class KeyCache(Generic[T]):
     """A two-generation cache that drops its older half when the newer half is full.
 
-    Only `put` renews an entry, so the least recently written ones are dropped. An ordered dict of this size
+    Only writing renews an entry, so the least recently written ones are dropped. An ordered dict of this size
     would pause for tens of milliseconds when it resizes.
     """
 
-    __slots__ = ("_new", "_old", "capacity")
+    __slots__ = ("_generation_size", "_new", "_old", "capacity")
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
+        self._generation_size = capacity // 2
         self._new: dict[bytes, T] = {}
         self._old: dict[bytes, T] = {}
 
@@ -33,14 +36,12 @@ class KeyCache(Generic[T]):
 
     def pop(self, key: bytes) -> T | None:
         """Remove and return the cached value of `key`, or None."""
-        old = self._old.pop(key, None)
-        found = self._new.pop(key, None)
-        return old if found is None else found
+        return self._new.pop(key, self._old.pop(key, None))
 
     def put(self, key: bytes, known: T) -> None:
         """Cache a value for `key`, replacing any earlier one."""
         self._new[key] = known
-        if len(self._new) >= self.capacity // 2:
+        if len(self._new) >= self._generation_size:
             self._old, self._new = self._new, {}
 
     def clear(self) -> None:
@@ -49,3 +50,18 @@ class KeyCache(Generic[T]):
     def latest(self, count: int) -> Iterator[tuple[bytes, T]]:
         """Return up to `count` items of the newer generation, the last inserted first."""
         return islice(reversed(self._new.items()), count)
+
+
+class BallotCache(KeyCache[Ballot]):
+    """A cache of the highest ballot seen for each key."""
+
+    __slots__ = ()
+
+    def put_highest(self, ballots: Iterable[tuple[bytes, Ballot]]) -> None:
+        """For each (key, ballot), cache the ballot, or renew the cached one if that is higher."""
+        new, old, size = self._new, self._old, self._generation_size
+        for key, ballot in ballots:
+            known = new.get(key) or old.get(key, ballot)
+            new[key] = max(ballot, known)
+            if len(new) >= size:
+                self._old, self._new = old, new = new, {}

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import groupby, repeat
 from typing import Any
 
 from comity.protocols.paxos.ballots import Ballot
@@ -15,8 +16,13 @@ from comity.replica import Effects, NodeId, Send
 LEARN_ENTRY_BYTES = 16
 """The estimated size of each key's entry in a `Learn`, excluding the key itself."""
 
-RequestHandler = Callable[[NodeId, Any], Answer | None]
-"""A request handler, which maps (sender, request) to a response or None."""
+RequestHandler = Callable[[NodeId, Iterable[Any]], Iterable[Answer]]
+"""A request handler, which maps a sender and its consecutive requests of one type to the responses."""
+
+
+def answer_each(handler: Callable[[NodeId, Any], Answer | None]) -> RequestHandler:
+    """Make a `RequestHandler` of a function that returns the response to one request, or None."""
+    return lambda sender, items: filter(None, map(handler, repeat(sender), items))
 
 
 class LearnTimer(Timed):
@@ -55,26 +61,27 @@ class Outbox:
 
     def broadcast(self, item: Ask) -> None:
         """Queue a request for all peers, and handle it locally at once."""
-        self.broadcasts.append(item)
-        self.handle_request(self.node, item)
+        self.broadcast_all((item,))
+
+    def broadcast_all(self, items: Sequence[Ask]) -> None:
+        """Queue requests for all peers, and handle them locally at once."""
+        self.broadcasts += items
+        self.local_responses += self.answers_to(self.node, items)
 
     def send(self, nodes: Collection[NodeId], item: Ask) -> None:
         """Queue a request for `nodes`. If they include this replica, handle it locally at once."""
         for node in nodes:
             if node == self.node:
-                self.handle_request(node, item)
+                self.local_responses += self.answers_to(node, (item,))
             else:
                 self.requests.setdefault(node, []).append(item)
 
-    def handle_request(self, sender: NodeId, item: Ask) -> None:
-        """Handle a request and queue its response, which takes effect once this turn's write is durable."""
-        answer = self.request_handlers[type(item)](sender, item)
-        if answer is None:
-            return
-        if sender == self.node:
-            self.local_responses.append(answer)
-        else:
-            self.responses.setdefault(sender, []).append(answer)
+    def answers_to(self, sender: NodeId, items: Iterable[Ask]) -> list[Answer]:
+        """Handle requests in order. The responses may take effect only once this turn's write is durable."""
+        answers: list[Answer] = []
+        for kind, run in groupby(items, type):
+            answers += self.request_handlers[kind](sender, run)
+        return answers
 
     # -- responses to this replica's own requests
 
@@ -82,10 +89,10 @@ class Outbox:
         """Return True if the local acceptor's state is durable, so that its responses count at once."""
         return self.common.disk.durable()
 
-    def durable_local_responses(self) -> Iterator[Answer]:
-        """Yield the local responses whose write has become durable."""
+    def durable_local_responses(self) -> Iterator[list[Answer]]:
+        """Yield the local responses of each turn whose write has become durable."""
         while self.held_local_responses and self.held_local_responses[0][0] <= self.common.disk.synced:
-            yield from self.held_local_responses.popleft()[1]
+            yield self.held_local_responses.popleft()[1]
 
     def drop(self) -> None:
         """Discard all queued requests and responses, on a view change."""
@@ -95,13 +102,17 @@ class Outbox:
 
     # -- notices of chosen ballots, which let other acceptors serve session reads locally
 
-    def announce_chosen(self, now_ns: int, key: bytes, ballot: Ballot) -> None:
-        """Queue a notice that our `ballot` is chosen for `key`."""
-        if self.common.quorums.peers:
+    def announce_chosen(self, now_ns: int, ballots: Iterable[tuple[bytes, Ballot]]) -> None:
+        """For each (key, ballot), queue a notice that our ballot is chosen for the key."""
+        if not self.common.quorums.peers:
+            return
+        max_keys = self.options.max_message_items
+        for key, ballot in ballots:
             self.unsent_learns[key] = ballot[0]
-            if len(self.unsent_learns) >= self.options.max_message_items:
+            count = len(self.unsent_learns)
+            if count >= max_keys:
                 self.flush_chosen(now_ns, self.learn_timer)
-            elif len(self.unsent_learns) == 1:
+            elif count == 1:
                 self.common.timers.arm(self.learn_timer, now_ns + self.options.learn_ns)
 
     def flush_chosen(self, now_ns: int, timer: LearnTimer) -> None:
@@ -110,6 +121,9 @@ class Outbox:
         timer.deadline_ns = -1
         keys: list[bytes] = []
         room = self.options.max_message_bytes
+        if learns and sum(map(len, learns)) + LEARN_ENTRY_BYTES * len(learns) <= room:
+            self.broadcasts.append(Learn([*learns], [*learns.values()]))
+            return
         for key in learns:
             if keys and len(key) > room:
                 self.broadcasts.append(Learn(keys, [learns[key] for key in keys]))

@@ -7,13 +7,16 @@ value found in phase 1.
 from __future__ import annotations
 
 from collections.abc import Collection
+from operator import itemgetter
+
+import msgspec
 
 from comity.protocols.paxos.ballots import NONE, Ballot
-from comity.protocols.paxos.learner import Learner, Quorum
+from comity.protocols.paxos.learner import Quorum
 from comity.replica import NodeId
 
 
-class Proposer:
+class Proposer(msgspec.Struct, eq=False):
     """The state of one ballot at its proposer.
 
     `following` is the next ballot, whose prepare is piggybacked on the accept, or `NONE`. `promises` maps
@@ -21,30 +24,20 @@ class Proposer:
     ballot.
     """
 
-    __slots__ = (
-        "ballot",
-        "following",
-        "learner",
-        "promised_next",
-        "promises",
-        "proposed",
-        "quorum",
-        "refused",
-        "value",
-    )
-
-    def __init__(self, ballot: Ballot, quorum: Quorum) -> None:
-        self.ballot = ballot
-        self.quorum = quorum
-        self.following: Ballot = NONE
-        self.promises: dict[NodeId, tuple[Ballot, bytes | None]] = {}
-        self.value: bytes | None = None
-        self.proposed = False
-        """Whether phase 2 has begun. `value` may be None even then."""
-        self.learner = Learner(quorum)
-        self.promised_next: dict[NodeId, bool] = {}
-        """For each acceptor that accepted the value, whether it also promised the `following` ballot."""
-        self.refused: dict[NodeId, bool] = {}
+    ballot: Ballot
+    quorum: Quorum
+    accept_quorum: Quorum | None = None
+    """The acceptances that choose the value, if other than a `quorum`. They must include one."""
+    following: Ballot = NONE
+    promises: dict[NodeId, tuple[Ballot, bytes | None]] = {}
+    value: bytes | None = None
+    proposed: bool = False
+    """Whether phase 2 has begun. `value` may be None even then."""
+    promised_next: dict[NodeId, bool] = {}
+    """For each acceptor that accepted the value, whether it also promised the `following` ballot."""
+    chosen: bool = False
+    """Whether the value is known to be chosen."""
+    refused: dict[NodeId, bool] = {}
 
     # -- phase 1
 
@@ -57,7 +50,7 @@ class Proposer:
 
     def found(self) -> tuple[Ballot, bytes | None]:
         """Return the highest-ballot proposal among the promises (P2c), or (`NONE`, None) if there is none."""
-        return max(self.promises.values(), key=lambda reported: reported[0], default=(NONE, None))
+        return max(self.promises.values(), key=itemgetter(0), default=(NONE, None))
 
     # -- phase 2
 
@@ -76,20 +69,18 @@ class Proposer:
         if not self.proposed:
             return False
         self.promised_next[node] = promised
-        return self.learner.learn(node, self.ballot)
-
-    @property
-    def chosen(self) -> bool:
-        """Whether the value is known to be chosen."""
-        return self.learner.chosen is not None
+        if (self.accept_quorum or self.quorum)(self.promised_next):
+            self.chosen = True
+        return self.chosen
 
     def holds_next(self) -> bool:
         """Return True if a quorum accepted the value and promised the following ballot.
 
         A prepare of that ballot would find this same value, so it can be skipped.
         """
-        return self.following > self.ballot and self.quorum(
-            [node for node, promised in self.promised_next.items() if promised]
+        return self.following > self.ballot and (
+            (self.chosen and all(self.promised_next.values()))
+            or self.quorum([node for node, promised in self.promised_next.items() if promised])
         )
 
     # -- both phases

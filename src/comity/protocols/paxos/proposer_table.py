@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Sequence
+
+import msgspec
 
 from comity.protocols.paxos.acceptor_table import AcceptorTable
 from comity.protocols.paxos.ballots import NONE, Ballot
 from comity.protocols.paxos.common import SharedState
 from comity.protocols.paxos.key_cache import KeyCache
-from comity.protocols.paxos.learner import Learner
 from comity.protocols.paxos.messages import Accept, Accepted, Conflict, Prepare, Promised, Release, Released
 from comity.protocols.paxos.options import BACKOFF_ROUNDS
 from comity.protocols.paxos.outbox import Outbox
@@ -24,7 +24,7 @@ from comity.protocols.paxos.registers import (
     mark_of,
     with_mark,
 )
-from comity.protocols.paxos.slots import Attempt, PendingOperation, Phase, Slot
+from comity.protocols.paxos.slots import ACCEPT, BACKOFF, IDLE, PREPARE, Attempt, PendingOperation, Slot
 from comity.protocols.paxos.tokens import token_after
 from comity.protocols.paxos.tombstone_gc import MAX_COLLECT_RESENDS, TombstoneCollector
 from comity.replica import Answered, NodeId, Outcome, RegisterSemantics, Reply, RequestId, Unknown
@@ -34,7 +34,7 @@ CHECK_SAMPLE_KEYS = 16
 """The number of keys sampled by one invariant check."""
 
 
-class CachedPromise(NamedTuple):
+class CachedPromise(msgspec.Struct, frozen=True, gc=False):
     """A quorum's promise for our next ballot, given when that quorum accepted our last write of a key.
 
     `counter` is the ballot counter of that write, and `following` that of the promised ballot. The next write
@@ -72,11 +72,14 @@ class ProposerTable:
         self.collector = collector
         self.reconfigurer = reconfigurer
         self.semantics = semantics
+        self.wall_ms = common.context.wall_ms
         self.random = common.context.stream("paxos.backoff")
         self.slots: dict[bytes, Slot] = {}
         """The proposer state of each key that has work to do."""
         self.ready_slots: dict[bytes, Slot] = {}
         """Keys whose next round may start at the end of this turn."""
+        self.unsent_requests: dict[Slot, Prepare | Accept] = {}
+        """The requests of the phases that have just begun. Whoever begins a phase calls `send_requests`."""
         self.pending_operations: dict[RequestId, PendingOperation] = {}
         """The client operations that have no outcome yet."""
         self.promise_cache: KeyCache[CachedPromise] = KeyCache(self.options.max_cached)
@@ -92,7 +95,7 @@ class ProposerTable:
         if slot is None:
             slot = self.slots[key] = Slot(key)
         slot.waiting.append(pending)
-        if slot.phase is Phase.IDLE:
+        if slot.phase is IDLE:
             self.ready_slots[key] = slot
         elif slot.in_tombstone_round:
             self.end_tombstone_round(now_ns, slot, None)
@@ -116,52 +119,64 @@ class ProposerTable:
         """Start a round for every ready key."""
         while self.ready_slots:
             ready, self.ready_slots = self.ready_slots, {}
-            for slot in ready.values():
-                if slot.phase is Phase.IDLE and self.slots.get(slot.key) is slot:
+            slots = self.slots
+            for key, slot in ready.items():
+                if slot.phase is IDLE and slots.get(key) is slot:
                     self.start_round(now_ns, slot)
+            self.send_requests(now_ns)
 
     def start_round(self, now_ns: int, slot: Slot) -> None:
         """Start a round with phase 1, or with phase 2 if a usable promise is cached."""
         if not slot.has_work():
             self.discard_slot(slot)
             return
+        key, node = slot.key, self.node
         slot.in_tombstone_round = not slot.waiting
         slot.resends = 0
-        slot.retry_interval_ns = self.rtt.retry_timeout_ns()
-        cached = self.promise_cache.pop(slot.key)
-        slot.skipped_prepare = False
+        cached = self.promise_cache.pop(key)
         if cached is not None and not slot.in_tombstone_round:
-            held, following = self.acceptors.load(slot.key), (cached.following, self.node)
+            held, following = self.acceptors.load(key), (cached.following, node)
             # Prepare anyway if the local acceptor has since promised a competing ballot: that costs one more
             # round trip, and a rejected accept would cost two.
-            if held.accepted == (cached.counter, self.node) and held.promise <= following:
+            if held.accepted == (cached.counter, node) and held.promise <= following:
                 slot.skipped_prepare = True
-                slot.proposer = Proposer(following, self.accept_quorum)
-                self.propose(now_ns, slot, slot.proposer, held.value)
+                slot.proposer = proposer = Proposer(following, self.accept_quorum)
+                self.propose(now_ns, slot, proposer, held.value)
                 return
+        slot.skipped_prepare = False
         counter = self.counter.allocate()
-        slot.proposer = Proposer((counter, self.node), self.quorums.has_quorum)
-        slot.phase = Phase.PREPARE
-        self.send_phase(now_ns, slot, Prepare(slot.key, counter))
+        slot.proposer = Proposer((counter, node), self.quorums.has_quorum, self.accept_quorum)
+        slot.phase = PREPARE
+        slot.current_request = self.unsent_requests[slot] = Prepare(key, counter)
 
-    def send_phase(self, now_ns: int, slot: Slot, item: Prepare | Accept) -> None:
-        """Send the current phase's request to every acceptor, and start the retry timer."""
-        slot.current_request = item
-        self.timers.arm(slot, now_ns + slot.retry_interval_ns)
-        self.outbox.broadcast(item)
+    def send_requests(self, now_ns: int) -> None:
+        """Send the `unsent_requests` to every acceptor, and start their retry timers."""
+        if not self.unsent_requests:
+            return
+        requests, self.unsent_requests = self.unsent_requests, {}
+        timeout_ns = self.rtt.retry_timeout_ns()
+        for slot in requests:
+            slot.retry_interval_ns = timeout_ns
+        self.timers.arm_all([*requests], now_ns + timeout_ns)
+        self.outbox.broadcast_all([*requests.values()])
 
     def discard_slot(self, slot: Slot) -> None:
-        """Discard the proposer state of a key that has no waiting operations, and cancel its timer."""
-        if self.slots.get(slot.key) is slot:
-            del self.slots[slot.key]
-        slot.become_idle()
+        """Discard the proposer state of a key that has no work left, and cancel its timer."""
+        slot.waiting.clear()
+        self.after_round(slot)
 
     # -- phase 1
 
-    def on_promised(self, now_ns: int, sender: NodeId, item: Promised) -> None:
+    def on_promised(self, now_ns: int, sender: NodeId, items: Iterable[Promised]) -> None:
+        """Record an acceptor's promises, and send the Accepts that they allow."""
+        for item in items:
+            self.record_promise(now_ns, sender, item)
+        self.send_requests(now_ns)
+
+    def record_promise(self, now_ns: int, sender: NodeId, item: Promised) -> None:
         """Record a promise, and start phase 2 once a quorum has promised."""
         slot = self.slots.get(item.key)
-        if slot is None or slot.phase is not Phase.PREPARE or slot.proposer is None:
+        if slot is None or slot.phase is not PREPARE or slot.proposer is None:
             return
         proposer = slot.proposer
         if proposer.ballot[0] != item.counter:
@@ -187,26 +202,24 @@ class ProposerTable:
 
         A tombstone under collection is proposed unchanged, and needs every acceptor (section 3.1, step 2a).
         """
-        register = decode_register(base)
+        register, counter = decode_register(base), proposer.ballot[0]
         if slot.in_tombstone_round:
             if register.value is not None:
                 self.end_tombstone_round(now_ns, slot, None)
                 return
             after, following = register, 0
-            proposer.learner = Learner(self.quorums.has_everyone)
+            proposer.accept_quorum = self.quorums.has_everyone
         else:
-            after = self.evaluate(slot, proposer.ballot[0], register)
+            after = self.evaluate(slot, counter, register)
             if not slot.running:
                 self.after_round(slot)
                 return
             following = self.counter.allocate()
-            proposer.learner.quorum = self.accept_quorum
         slot.proposes_tombstone = after.value is None
         value = base if after is register and base is not None else encode_register(after)
         proposer.propose(value, (following, self.node) if following else NONE)
-        slot.phase = Phase.ACCEPT
-        slot.retry_interval_ns = self.rtt.retry_timeout_ns()
-        self.send_phase(now_ns, slot, Accept(slot.key, proposer.ballot[0], following, value))
+        slot.phase = ACCEPT
+        slot.current_request = self.unsent_requests[slot] = Accept(slot.key, counter, following, value)
 
     def evaluate(self, slot: Slot, counter: int, register: Register) -> Register:
         """Apply the key's waiting operations to `register` in order, keep their replies in `slot`, and return
@@ -217,42 +230,47 @@ class ProposerTable:
         operation has taken effect and keeps its earlier reply. Otherwise it is applied now. It thus takes
         effect at most once, whichever ballot is chosen.
         """
-        if slot.undecided_attempts and not any(
-            pending.reply_by_attempt for pending in slot.waiting if not pending.abandoned
-        ):
-            slot.undecided_attempts = {}  # No remaining operation depends on them.
-        mark = mark_of(register.marks, self.node)
-        history = slot.lineage(mark) if slot.undecided_attempts else []
-        slot.running = []
-        again: list[tuple[PendingOperation, bytes]] = []
-        value = register.value
-        now_ms = self.common.context.wall_ms()
-        waiting = slot.waiting
-        max_operations, room = self.options.max_round_operations, self.options.max_round_bytes
+        waiting, mark = slot.waiting, mark_of(register.marks, self.node)
+        history: Sequence[int] = ()
+        if slot.undecided_attempts:
+            if any(pending.reply_by_attempt for pending in waiting if not pending.abandoned):
+                history = slot.lineage(mark)
+            else:
+                slot.undecided_attempts = {}  # No remaining operation depends on them.
+        running = slot.running = []
+        applied: list[tuple[PendingOperation, bytes]] = []
+        value, now_ms, room = register.value, self.wall_ms(), self.options.max_round_bytes
         # Retried operations ignore the batch limits: `finish` discards the attempts that they depend on.
-        while waiting and (waiting[0].reply_by_attempt or (len(slot.running) < max_operations and room > 0)):
+        while waiting and (
+            not running
+            or waiting[0].reply_by_attempt
+            or (len(running) < self.options.max_round_operations and room > 0)
+        ):
             pending = waiting.popleft()
             if pending.abandoned:
                 continue
             operation = pending.operation
             if operation is None:
-                slot.running.append((pending, b""))
+                running.append((pending, b""))
                 continue
-            reply = self.earlier_reply(pending, history) if pending.reply_by_attempt else None
-            if reply is None:
+            if pending.reply_by_attempt:
+                if (earlier := self.earlier_reply(pending, history)) is not None:
+                    running.append((pending, earlier))
+                    continue
                 if self.undecidable(pending, slot):
                     pending.abandoned = True
                     why = "a write proposed before the membership change is still undecided"
                     self.reply(pending, Unknown(why))
                     continue
-                value, reply = self.semantics.change(operation.payload, value, now_ms)
-                room -= len(reply)
-                again.append((pending, reply))
-            slot.running.append((pending, reply))
+            value, reply = self.semantics.change(operation.payload, value, now_ms)
+            room -= len(reply)
+            result = (pending, reply)
+            applied.append(result)
+            running.append(result)
         if value == register.value:
             return register  # Nothing changed, so a retry cannot apply anything twice.
         slot.undecided_attempts[counter] = Attempt(mark)
-        for pending, reply in again:
+        for pending, reply in applied:
             pending.reply_by_attempt[counter] = reply
             pending.epoch = self.quorums.view.epoch
         return Register(value, with_mark(register.marks, self.node, counter, self.quorums.voters))
@@ -267,46 +285,62 @@ class ProposerTable:
         )
 
     def undecidable(self, pending: PendingOperation, slot: Slot) -> bool:
-        """Return True if it is impossible to tell whether an earlier attempt of the operation took effect.
+        """Return True if it is impossible to tell whether a retried operation has already taken effect.
 
         A membership change may have dropped the register's record of this node's last change, or there may be
         too many undecided attempts.
         """
-        if not pending.reply_by_attempt:
-            return False
         return (
             pending.epoch < self.quorums.membership_since_epoch
             or len(slot.undecided_attempts) >= self.options.max_tries
         )
 
-    def on_accepted(self, now_ns: int, sender: NodeId, item: Accepted) -> None:
-        """Record an acceptance, and finish the round once the value is chosen."""
-        slot = self.slots.get(item.key)
-        if slot is None or slot.phase is not Phase.ACCEPT or slot.proposer is None:
-            return
-        if slot.proposer.ballot[0] == item.counter and slot.proposer.accepted(sender, item.promised):
-            self.finish(now_ns, slot, slot.proposer)
+    def on_accepted(self, now_ns: int, sender: NodeId, items: Iterable[Accepted]) -> None:
+        """Record an acceptor's acceptances, and finish the rounds whose values are now chosen."""
+        slots = self.slots
+        chosen: list[tuple[Slot, Proposer]] = []
+        for item in items:
+            slot = slots.get(item.key)
+            if (
+                slot is not None
+                and (proposer := slot.proposer) is not None
+                and proposer.ballot[0] == item.counter
+                and not proposer.chosen
+                and proposer.accepted(sender, item.promised)
+            ):
+                chosen.append((slot, proposer))
+        if chosen:
+            self.finish(now_ns, chosen)
 
-    def finish(self, now_ns: int, slot: Slot, proposer: Proposer) -> None:
-        """Complete a round whose value is chosen, and reply to its operations."""
-        key, ballot = slot.key, proposer.ballot
-        self.report.count("rounds")
-        self.report.count("one_round_trip" if slot.skipped_prepare else "two_round_trips")
-        self.acceptors.mark_chosen(key, ballot)
-        if slot.in_tombstone_round:
-            self.end_tombstone_round(now_ns, slot, ballot)
-            return
-        if self.may_cache_promise(proposer):
-            self.promise_cache.put(key, CachedPromise(proposer.following[0], ballot[0]))
-        self.outbox.announce_chosen(now_ns, key, ballot)
-        running, slot.running = slot.running, []
-        for pending, reply in running:
-            self.succeed(key, pending, reply, ballot)
-        slot.undecided_attempts = {}
-        slot.consecutive_conflicts = 0
-        if slot.proposes_tombstone:
-            self.collector.enqueue(now_ns, key, self.options.collect_ns)
-        self.after_round(slot)
+    def finish(self, now_ns: int, rounds: list[tuple[Slot, Proposer]]) -> None:
+        """Complete rounds whose values are chosen, and reply to their operations."""
+        ballots: list[tuple[bytes, Ballot]] = []
+        skipped_prepares = 0
+        for slot, proposer in rounds:
+            key, ballot = slot.key, proposer.ballot
+            if slot.in_tombstone_round:
+                self.acceptors.known_chosen.put_highest([(key, ballot)])
+                self.end_tombstone_round(now_ns, slot, ballot)
+                continue
+            ballots.append((key, ballot))
+            skipped_prepares += slot.skipped_prepare
+            if self.may_cache_promise(proposer):
+                self.promise_cache.put(key, CachedPromise(proposer.following[0], ballot[0]))
+            for pending, reply in slot.running:
+                self.succeed(key, pending, reply, ballot)
+            slot.running = []
+            slot.undecided_attempts = {}
+            slot.consecutive_conflicts = 0
+            if slot.proposes_tombstone:
+                self.collector.enqueue(now_ns, key, self.options.collect_ns)
+            self.after_round(slot)
+        self.acceptors.known_chosen.put_highest(ballots)
+        self.outbox.announce_chosen(now_ns, ballots)
+        self.report.count("rounds", len(rounds))
+        if skipped_prepares:
+            self.report.count("one_round_trip", skipped_prepares)
+        if skipped_prepares < len(rounds):
+            self.report.count("two_round_trips", len(rounds) - skipped_prepares)
 
     def may_cache_promise(self, proposer: Proposer) -> bool:
         """Return True if a quorum both accepted the value and promised the next ballot."""
@@ -331,11 +365,11 @@ class ProposerTable:
 
     def after_round(self, slot: Slot) -> None:
         """Schedule the key's next round, or discard its proposer state if nothing is waiting."""
+        slot.become_idle()
         if slot.waiting or slot.tombstone_round_wanted:
-            slot.become_idle()
             self.ready_slots[slot.key] = slot
-        else:
-            self.discard_slot(slot)
+        elif self.slots.get(slot.key) is slot:
+            del self.slots[slot.key]
 
     def end_tombstone_round(self, now_ns: int, slot: Slot, ballot: Ballot | None) -> None:
         """End the round that replicates a tombstone before its collection.
@@ -389,14 +423,14 @@ class ProposerTable:
             self.end_tombstone_round(now_ns, slot, None)
             return
         # A first failure in phase 1 often only means that our counter was behind, so retry at once.
-        too_low = slot.phase is Phase.PREPARE and slot.consecutive_conflicts == 0
+        too_low = slot.phase is PREPARE and slot.consecutive_conflicts == 0
         slot.consecutive_conflicts += 1
         slot.requeue()
         if too_low:
             self.after_round(slot)
             return
         self.report.count("backoffs")
-        slot.phase = Phase.BACKOFF
+        slot.phase = BACKOFF
         self.timers.arm(slot, now_ns + self.backoff_ns(slot.consecutive_conflicts))
 
     def backoff_ns(self, losses: int) -> int:
@@ -418,8 +452,8 @@ class ProposerTable:
         A ballot that some acceptor has rejected is not resent, but given up for a new one. A round ends if
         nothing waits for it any more, or if it replicates a tombstone and has been resent too often.
         """
-        if slot.phase is Phase.BACKOFF:
-            slot.phase = Phase.IDLE
+        if slot.phase is BACKOFF:
+            slot.phase = IDLE
             self.ready_slots[slot.key] = slot
             return
         proposer = slot.proposer
@@ -432,7 +466,7 @@ class ProposerTable:
         if slot.in_tombstone_round and slot.resends > MAX_COLLECT_RESENDS:
             self.end_tombstone_round(now_ns, slot, None)
             return
-        responded = proposer.promises if slot.phase is Phase.PREPARE else proposer.learner.accepted
+        responded = proposer.promises if slot.phase is PREPARE else proposer.promised_next
         missing = self.quorums.voters_except([*responded, *proposer.refused])
         if proposer.refused:
             # Some acceptors rejected the ballot, and the silent ones may be down. Allow those their usual
@@ -507,6 +541,8 @@ class ProposerTable:
                 f"{len(self.promise_cache)} promises and {len(self.acceptors.known_chosen)} ballots "
                 "are cached"
             )
+        if self.unsent_requests:
+            return "a phase has begun, but its request was not sent"
         if self.promise_cache and not self.quorums.active:
             return "promises are cached outside the view"
         for key, slot in itertools.islice(self.slots.items(), CHECK_SAMPLE_KEYS):

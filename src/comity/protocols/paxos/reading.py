@@ -92,13 +92,16 @@ class Reads:
         while self.new_reads:
             fresh, self.new_reads = self.new_reads, {}
             timeout_ns = self.common.rtt.retry_timeout_ns()
+            readings, requests = [], []
             for key, pendings in fresh.items():
                 # The ballot counter gives IDs that stay unique across restarts.
                 item = Peek(key, self.common.counter.allocate())
                 reading = QuorumRead(item, pendings, PollingLearner(self.quorums.has_quorum), timeout_ns)
                 self.inflight[item.number] = reading
-                self.common.timers.arm(reading, now_ns + timeout_ns)
-                self.outbox.broadcast(item)
+                readings.append(reading)
+                requests.append(item)
+            self.common.timers.arm_all(readings, now_ns + timeout_ns)
+            self.outbox.broadcast_all(requests)
 
     def on_peeked(self, now_ns: int, sender: NodeId, item: Peeked) -> None:
         """Record an acceptor's report, and finish the read if a ballot is now known to be chosen."""
@@ -141,7 +144,7 @@ class Reads:
         self.report.count("quorum_reads", len(reading.operations))
         key = reading.request.key
         if ballot > NONE:
-            self.acceptors.mark_chosen(key, ballot)
+            self.acceptors.known_chosen.put_highest([(key, ballot)])
         register = decode_register(value)
         now_ms = self.common.context.wall_ms()
         room = self.options.max_round_bytes

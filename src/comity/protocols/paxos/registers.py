@@ -65,9 +65,9 @@ def is_valid_register(value: bytes | None, counter: int) -> bool:
     if value is None:
         return True
     try:
-        marks = _decode_register(value).marks
+        for _, mark in _decode_register(value).marks:
+            if mark > counter:
+                return False
     except msgspec.DecodeError:
         return False
-    if len(marks) == 1:
-        return marks[0][1] <= counter
-    return all(mark <= counter for _, mark in marks)
+    return True
