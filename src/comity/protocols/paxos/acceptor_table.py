@@ -136,8 +136,7 @@ class AcceptorTable:
             elif not is_valid_register(item.value, counter):
                 drop(sender, item, "not a register")
             elif newest <= plausible or common.observe_counter(sender, item, newest):
-                if newest > highest:
-                    highest = newest
+                highest = max(highest, newest)
                 yield item
         common.counter.advance_past(highest)
 

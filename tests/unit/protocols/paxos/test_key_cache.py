@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from comity.protocols.paxos.key_cache import KeyCache
+from comity.protocols.paxos.key_cache import BallotCache, KeyCache
 
 
 def test_cache_returns_latest_value_of_each_key() -> None:
@@ -32,3 +32,12 @@ def test_pop_removes_key_from_both_generations() -> None:
     assert cache.pop(b"key") == 2
     assert cache.get(b"key") is None
     assert cache.pop(b"key") is None
+
+
+def test_ballot_cache_keeps_the_highest_ballot_across_generations_and_stays_bounded() -> None:
+    cache = BallotCache(4)
+    cache.put_highest([(b"a", (5, 1)), (b"b", (1, 1)), (b"a", (4, 2)), (b"b", (1, 2))])
+    assert (cache.get(b"a"), cache.get(b"b")) == ((5, 1), (1, 2))
+    cache.put_highest((b"%d" % number, (1, 1)) for number in range(100))
+    assert len(cache) <= 4
+    assert cache.get(b"99") == (1, 1)
