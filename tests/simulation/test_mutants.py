@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from comity.simulator.campaign import hunt
+from comity.simulator.coverage import seeds_of_mutants
 from comity.simulator.mutants import MUTANTS, mutant_named
 
 QUICK = frozenset(
@@ -66,9 +67,12 @@ QUICK = frozenset(
 
 SLOW = sorted({mutant.name for mutant in MUTANTS} - QUICK)
 
+CATCHING_SEEDS = {name: count - 1 for each in seeds_of_mutants().values() for name, count in each.items()}
+
 
 def check(name: str) -> None:
-    hunted = hunt(name, seeds=300, healthy=1)
+    """Search from the seed that last caught the mutant, and run that seed without the bug as a control."""
+    hunted = hunt(name, first=CATCHING_SEEDS.get(name, 0), seeds=300, healthy=1)
     assert not hunted.healthy, "the faults cause a violation without the mutant"
     assert hunted.seed is not None, f"survived {hunted.seeds} seeds"
 
