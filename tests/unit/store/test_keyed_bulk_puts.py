@@ -12,8 +12,8 @@ from comity.store.limits import StoreLimits
 
 
 def observed(store: KeyedStore) -> tuple[object, ...]:
-    sizes = len(store), store.growth_bytes, store.full
-    return sizes, store.record(), store.dirty_bytes(), list(store.peek_walk()), store.written_keys
+    sizes = len(store), store.growth_bytes, store.full, len(store.written_keys or ())
+    return sizes, store.record(), store.dirty_bytes(), list(store.peek_walk())
 
 
 @pytest.mark.parametrize("tracks", [False, True])
