@@ -305,6 +305,7 @@ class AsyncioDriver(HostLoop):
         if self._timer is not None:
             self._timer.cancel()
         self._closed = True  # A queued or retried write must not reopen the files.
+        self._halted = True  # A turn that is already scheduled must not read the closed storage engine.
         workers = (self._wal_worker, self._engine_worker, self._task_worker, self._audit_worker)
         ended = [worker.stop(WORKER_STOP_S) for worker in workers]
         self.workers_stopped = all(ended)

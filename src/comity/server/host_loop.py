@@ -37,6 +37,8 @@ class HostLoop(ABC):
         self.loop = asyncio.get_running_loop()
         self.fatal: str | None = None
         """The reason for a fatal error; None while the node is healthy."""
+        self._halted = False
+        """Whether the node has failed or is closed. It then gets no more events, timers or turns."""
         self.ended = asyncio.Event()
         """Set once the node has stopped or failed."""
         self.deliver_collected: Callable[[], None] | None = None
@@ -57,7 +59,7 @@ class HostLoop(ABC):
 
         Return True if the node needs a turn, which the caller must start with `flush` or `flush_soon`.
         """
-        if self.fatal is not None:
+        if self._halted:
             return False
         host = self.host
         host.set_time(elapsed_ns(), time.time_ns() // 1_000_000, True)
@@ -84,7 +86,7 @@ class HostLoop(ABC):
 
         Return its result, or None if the node has failed. An exception from `handler` stops the node.
         """
-        if self.fatal is not None:
+        if self._halted:
             return None
         self.host.set_time(elapsed_ns(), time.time_ns() // 1_000_000)
         try:
@@ -97,7 +99,7 @@ class HostLoop(ABC):
         """Pass an input event to the node: call `handler` as `enter` does, and then schedule the node to
         process the resulting work, or update its timer.
         """
-        if self.fatal is not None:
+        if self._halted:
             return None
         host = self.host
         host.set_time(elapsed_ns(), time.time_ns() // 1_000_000)
@@ -120,7 +122,7 @@ class HostLoop(ABC):
         Timers that are due fire first, unless `timers_fired` says that the caller has just fired them.
         """
         self._turn_scheduled = False
-        if self.fatal is not None:
+        if self._halted:
             return
         host, now_ns = self.host, elapsed_ns()
         host.set_time(now_ns, time.time_ns() // 1_000_000)
@@ -169,7 +171,7 @@ class HostLoop(ABC):
         self._wake()
 
     def _wake(self) -> None:
-        if self.fatal is not None:
+        if self._halted:
             return
         host = self.host
         host.set_time(elapsed_ns(), time.time_ns() // 1_000_000, True)
@@ -190,6 +192,6 @@ class HostLoop(ABC):
     def fail(self, reason: str, error: BaseException | None = None) -> None:
         """Stop the node after a fatal error. It produces no further output."""
         if self.fatal is None:
-            self.fatal = reason
+            self.fatal, self._halted = reason, True
             self.log_event("node failed", reason=reason, exc_info=error)
             self.ended.set()

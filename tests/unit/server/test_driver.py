@@ -449,3 +449,16 @@ def test_pending_write_is_dropped_after_close(
         assert disk.calls[-1] == ("close", None)
 
     asyncio.run(main())
+
+
+def test_closed_driver_runs_no_scheduled_turn_or_timer() -> None:
+    async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
+        await driver.close()
+        host.turns, host.deadline_ns = [Turn()], 0
+        driver.flush_soon()
+        driver.set_timer(0)
+        driver.deliver(host.on_job_done, 1, None)
+        await asyncio.sleep(0)
+        assert (host.calls, len(host.turns)) == ([], 1)
+
+    run(body)
