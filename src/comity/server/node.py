@@ -42,6 +42,7 @@ from comity.server.tracing import Exporter
 from comity.server.wal_files import NoFiles, WalFiles
 from comity.store.errors import REBUILD_ADVICE, StoreError
 from comity.store.limits import StoreLimits
+from comity.system.calls import trim_heap
 from comity.version import __version__
 
 if TYPE_CHECKING:
@@ -450,6 +451,7 @@ async def _announce_ready(node: Node, ready: Callable[[Node], None]) -> None:
     if not node.driver.ended.is_set():
         ready(node)
         tune_gc()
+        trim_heap()  # Recovery has read the whole WAL into memory.
         await _reclaim_memory()
 
 

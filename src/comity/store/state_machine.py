@@ -515,6 +515,8 @@ class StateMachine:
         if self.access_tracker is not None:
             self.access_tracker.record_reads(commands, self.applied)
         self._last_batch_cache_misses += context.misses
+        if context.rows.hot_bytes and 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
+            context.rotate()
         return answers
 
     def versions(self, keys: Sequence[bytes]) -> list[tuple[int, int]]:

@@ -247,7 +247,7 @@ class WriteBackCache:
         """
         self.cold, self.cold_bytes = self.hot, self.hot_bytes
         self.hot, self.hot_bytes = {}, 0
-        if self.rows.hot_bytes:
+        if self.rows.hot_bytes or self.rows.cold:
             self.rows.rotate()
 
     def bytes_to_flush(self) -> int:

@@ -91,3 +91,19 @@ def test_prefetching_changes_no_record_and_keeps_the_cache_within_its_size(cache
         context.prefetch(wanted)
         assert [context.get(key) for key in wanted] == [expected.get(key) for key in wanted]
         assert context.hot_bytes + context.cold_bytes <= cache_bytes + 500  # One more key in each generation.
+
+
+def test_reads_of_strings_and_of_large_collections_share_one_cache_size():
+    cache_bytes = 100_000
+    machine = StateMachine(1, MemoryEngine(), StoreLimits(cache_bytes=cache_bytes))
+    context, names = machine.context, [b"%d" % number for number in range(2000)]
+    context.put_all(names, names)
+    execute(context, [b"RPUSH", b"list", *names])
+    machine.advance(1, 1)
+    job = machine.begin_flush()
+    job.run()
+    machine.end_flush(job)
+    for name in names:
+        machine.read([[b"GET", name], [b"LINDEX", b"list", name]], 2)
+        rows_bytes = context.rows.hot_bytes + sum(node.weight for node in context.rows.cold.values())
+        assert context.hot_bytes + context.cold_bytes + rows_bytes <= 1.1 * cache_bytes

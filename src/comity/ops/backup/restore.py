@@ -39,6 +39,7 @@ from comity.replica import NEVER
 from comity.server import external as drivers
 from comity.server.config import ServerConfig
 from comity.server.replacement import sync_directory
+from comity.system.calls import trim_heap
 from comity.system.limits import scaled_cache_bytes
 
 SCRATCH_MEMORY_BYTES = 32 << 20
@@ -111,6 +112,7 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     with scratch_storage(data, encrypted=bool(data_key), memory_bytes=memory_bytes) as (path, engine):
         with bar("replaying") as advance:
             image = replay(archive, listing, segment, engine, advance, str(path))
+        trim_heap()  # Other threads do the rest, and cannot reuse the memory that this one has freed.
         image.adopt_external = request.engines
         keyspace = _source_keyspace(image, request)
         _check_image(image, keyspace, request)

@@ -34,7 +34,7 @@ from rocksdict import (
 
 from comity.store.engines.block_cache import BlockCache, bulk_read_options
 from comity.store.errors import REBUILD_ADVICE, EngineError
-from comity.system.calls import file_calls, flush_drive_cache, set_thread_priority
+from comity.system.calls import file_calls, flush_drive_cache, set_thread_priority, trim_heap
 from comity.system.limits import scaled_cache_bytes
 
 BLOCK_CACHE_BYTES = 128 << 20
@@ -223,7 +223,7 @@ class RocksEngine:
         """
         batches: list[WriteBatch] = []
         packed: list[bytes] = []
-        written, flush_at_once = 0, False
+        written, flush_at_once, only_clears = 0, False, bool(clear) and not puts
         remaining = iter(puts)
         piece: Puts = ()
         while clear or (piece := list(islice(remaining, SLICE_PUTS))):
@@ -246,6 +246,8 @@ class RocksEngine:
         self._unsynced_writes += packed
         if flush_at_once:
             self._flush_memory_table()
+        if only_clears:  # A group was erased, typically after a migration whose buffers are now free.
+            trim_heap()
 
     def _flush_memory_table(self) -> None:
         self.sync()
