@@ -44,6 +44,10 @@ class Leader(StableReplica):
             replica.eviction.tick()
         if writes.linger.until_ns != NEVER:
             writes.linger.tick(self.context.now_ns, writes.waiting_commands)
+            if writes.linger.until_ns != NEVER and self._only_lingers():
+                self.context.dirty_groups.clear()
+                self.schedule()
+                return
         if replica.reads.awaiting_round and not replica.reads.held:
             if not (writes.waiting_commands and not writes.held) and not writes.has_unsent_batches:
                 self._start_read_round()
@@ -57,6 +61,13 @@ class Leader(StableReplica):
             self._append(batch)
             return
         self.leave()
+
+    def _only_lingers(self) -> bool:
+        """Return whether there is nothing to send, because the open batch waits for more commands."""
+        writes = self.writes
+        return writes.held and not (
+            writes.inflight_batches or self.replica.reads.awaiting_round or self.replica.eviction.budget
+        )
 
     def on_forward(self, peer: NodeId, body: bytes | memoryview) -> bool:
         writes = self.writes

@@ -2,6 +2,10 @@
 
 Most clients send their next command as soon as they get a reply. Without a delay they split into two
 alternating cohorts, and the batch of each costs as much as one combined batch would.
+
+A batch waits for a quarter of the answered clients. It then waits for the rest as long as their commands
+arrive in bursts, which shows that the clients are faster than this node. Waiting for slower clients would
+leave the node idle.
 """
 
 from __future__ import annotations
@@ -9,11 +13,10 @@ from __future__ import annotations
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
 
-LATENCY_DIVISOR = 4
-"""A batch lingers for the latency of the previous batch divided by this number, but for at least
-`MIN_LINGER_NS` and at most `MAX_LINGER_NS`.
-"""
+BURST_COMMANDS = 3
+"""The number of commands that make a burst if they arrive between two calls of `BatchLinger.tick`."""
 MIN_LINGER_NS, MAX_LINGER_NS = MILLISECOND_NS // 10, 5 * MILLISECOND_NS
+"""A batch lingers at most for the latency of the previous batch, adjusted to lie within these limits."""
 MAX_BACKOFF_BATCHES = 64
 """The maximum number of batches for which lingering is skipped after it has timed out."""
 
@@ -22,10 +25,12 @@ class BatchLinger:
     """Decides how long the next batch of reads or writes waits for more commands."""
 
     __slots__ = (
+        "_all_commands",
         "_answered_commands",
         "_answered_ns",
         "_backoff_batches",
         "_batches_to_skip",
+        "_seen_commands",
         "enough_commands",
         "until_ns",
     )
@@ -34,12 +39,16 @@ class BatchLinger:
         self.until_ns = NEVER
         """The time at which lingering ends, or `NEVER` if the batch is not lingering."""
         self.enough_commands = 0
-        """The number of waiting commands that ends lingering early."""
+        """The number of waiting commands at which `tick` must be called, and may end lingering."""
+        self._all_commands = 0
+        """The number of waiting commands once all answered clients have returned."""
+        self._seen_commands = 0
+        """The number of waiting commands when `enough_commands` was set."""
         self._answered_commands = 0
         """The number of commands that were answered at the time `_answered_ns`."""
         self._answered_ns = 0
         self._backoff_batches = 0
-        """The number of batches to skip that the last timeout set, or 0 if lingering has succeeded since."""
+        """The number of batches to skip that the last timeout set, halved for each success since."""
         self._batches_to_skip = 0
         """How many more batches are answered before lingering is tried again. The count grows exponentially
         while lingering keeps timing out without enough new commands.
@@ -61,9 +70,8 @@ class BatchLinger:
             self._batches_to_skip -= 1
             return
         self.enough_commands = waiting + (self._answered_commands + 3) // 4
-        self.until_ns = now_ns + min(
-            max((now_ns - arrived_ns) // LATENCY_DIVISOR, MIN_LINGER_NS), MAX_LINGER_NS
-        )
+        self._seen_commands, self._all_commands = waiting, waiting + self._answered_commands
+        self.until_ns = now_ns + min(max(now_ns - arrived_ns, MIN_LINGER_NS), MAX_LINGER_NS)
 
     def is_lingering(self, waiting: int) -> bool:
         """Return whether a batch with `waiting` commands should keep lingering."""
@@ -74,7 +82,12 @@ class BatchLinger:
         if self.until_ns == NEVER:
             return
         if waiting >= self.enough_commands:
-            self.until_ns, self._backoff_batches = NEVER, 0
+            is_burst = waiting - self._seen_commands >= BURST_COMMANDS
+            if is_burst and waiting < self._all_commands and now_ns < self.until_ns:
+                self._seen_commands, self.enough_commands = waiting, waiting + 1
+            else:
+                self.until_ns = NEVER
+                self._backoff_batches //= 2
         elif now_ns >= self.until_ns:
             self.until_ns = NEVER
             self._batches_to_skip = self._backoff_batches = min(
