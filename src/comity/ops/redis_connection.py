@@ -203,8 +203,11 @@ def unreachable_message(addresses: list[str], cause: str = "") -> str:
     """
     if cause and "refused" not in cause:
         return f"cannot query any node: {cause}"
+    # Other addresses may be those of a production cluster, which `comity up` does not start.
+    is_local = set(addresses) <= set(DEFAULT_NODES)
+    start = "start a local cluster with `comity up`" if is_local else "start the cluster"
     return (
-        f"no node is reachable at {', '.join(addresses)}; start a cluster with `comity up`, "
+        f"no node is reachable at {', '.join(addresses)}; {start}, "
         "or set its address with --url or COMITY_URL"
     )
 

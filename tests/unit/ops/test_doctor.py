@@ -13,6 +13,7 @@ import pytest
 
 from comity.ops.doctor import cluster, machine
 from comity.ops.node_status import NodeStatus
+from comity.ops.redis_connection import DEFAULT_NODES, unreachable_message
 
 
 def test_port_in_use_low_file_limit_and_leftovers_are_found_before_start(tmp_path: Path) -> None:
@@ -66,3 +67,8 @@ def test_node_with_an_empty_directory_is_advised_to_rebuild_and_not_to_open_port
     findings = [*cluster.check_nodes(seen), *cluster.check_links(seen)]
     (remedy,) = [each.remedy for each in findings if each.level == "problem"]
     assert "comity rebuild 2" in remedy
+
+
+def test_local_launcher_is_advised_only_for_its_own_addresses() -> None:
+    assert "comity up" in unreachable_message(list(DEFAULT_NODES))
+    assert "comity up" not in unreachable_message(["10.0.0.1:7001", "10.0.0.2:7001"])
