@@ -38,6 +38,14 @@ def _open_pki(directory: Path) -> PkiDirectory:
         fail("certs", str(error), 2)
 
 
+def _encryption_key_hint(secrets: Path) -> str:
+    """Return a reminder of the key for encryption at rest, which the operator creates and distributes."""
+    key = secrets / "encryption.key"  # The name that the deployment guide gives it.
+    if key.exists():
+        return f"also copy {key}, which is not in that directory: the node needs it for --encryption-key"
+    return "if the nodes use --encryption-key, this one needs a key too; that directory has none"
+
+
 @app.command()
 def issue(
     who: Annotated[str, typer.Argument(help="N=HOST[,HOST] for a node, or a user name.")],
@@ -59,6 +67,7 @@ def issue(
             ((node, hosts),) = hosts_of([who]).items()
             created = pki.issue_node(node, hosts, days)
             typer.echo(f"created {created}: copy it to node {node} and pass it as --secrets")
+            typer.echo(_encryption_key_hint(secrets), err=True)
             typer.echo(f"next, if the node is new: comity member add {node} PEER REDIS", err=True)
             return
     except ValueError as error:

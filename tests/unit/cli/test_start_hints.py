@@ -1,4 +1,4 @@
-"""The start commands that `comity member add` and `comity restore` print."""
+"""The hints for starting a node that `comity member add`, `restore` and `certs issue` print."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from comity.cli import member, restore
+from comity.cli import certs, member, restore
 from comity.ops.node_status import NodeStatus
+from comity.server.pki_dir import create_pki_directory
 
 
 def test_member_add_hint_lists_the_members_and_mentions_the_settings_file() -> None:
@@ -21,3 +22,14 @@ def test_member_add_hint_lists_the_members_and_mentions_the_settings_file() -> N
 def test_restore_hint_names_the_tls_option_only_if_the_cluster_had_users(cluster: str, option: str) -> None:
     assert f"add {option}" in restore._start_hint(Path("d"), cluster, "", has_users=True)
     assert option not in restore._start_hint(Path("d"), cluster, "", has_users=False)
+
+
+def test_certs_issue_says_that_the_node_also_needs_the_encryption_key(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    create_pki_directory(tmp_path, "prod", {})
+    certs.issue("4=h4", tmp_path)
+    assert "if the nodes use --encryption-key" in capsys.readouterr().err
+    (tmp_path / "encryption.key").touch()
+    certs.issue("5=h5", tmp_path)
+    assert f"also copy {tmp_path}/encryption.key" in capsys.readouterr().err
