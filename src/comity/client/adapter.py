@@ -91,6 +91,7 @@ class AsyncConnection(redis.asyncio.Connection):
         await super()._connect()  # type: ignore[no-untyped-call]
 
     def _connection_arguments(self) -> Mapping[str, Any]:
+        # redis-py has no public way to connect to an IP address and still verify the host name with TLS.
         arguments = {**super()._connection_arguments(), "host": self._ip_address}
         return arguments | {"server_hostname": self.host} if arguments.get("ssl") else arguments
 
@@ -277,8 +278,9 @@ def _check_interfaces() -> None:
     async_client: Any = redis.asyncio.Redis()
     connection: Any = redis.Connection()  # type: ignore[no-untyped-call]
     async_connection: Any = redis.asyncio.Connection()
-    _require(connection, *_CONNECTION_ATTRIBUTES, "_sock", "can_read")
+    _require(connection, *_CONNECTION_ATTRIBUTES, "_sock", "_connect", "can_read")
     _require(async_connection, *_CONNECTION_ATTRIBUTES, "_reader", "_writer")
+    _require(async_connection, "_connect", "_connection_arguments")
     _require(async_connection._parser, "on_disconnect")  # noqa: SLF001
     for each in (connection, async_connection):
         inspect.signature(each.read_response).bind(True, disconnect_on_error=False, push_request=True)

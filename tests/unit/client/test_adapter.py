@@ -56,6 +56,11 @@ class TestConstructor:
         with pytest.raises(IncompatibleRedisError, match=f"has no {name}"):
             client(single_connection_client=True)
 
+    def test_names_missing_private_method(self, client, monkeypatch):
+        monkeypatch.delattr(redis.asyncio.Connection, "_connection_arguments")
+        with pytest.raises(IncompatibleRedisError, match="has no _connection_arguments"):
+            client(single_connection_client=True)
+
     def test_refuses_redis_py_that_cannot_parse_a_replayed_reply(self, client, monkeypatch):
         monkeypatch.setattr(redis.Redis, "parse_response", lambda _, connection, name: connection.unheard_of)
         with pytest.raises(IncompatibleRedisError, match="unheard_of"):
