@@ -38,6 +38,7 @@ from comity.ops.backup.control import (
     create_service,
     stop_backup,
     verify_in_subprocess,
+    wait_for_exit,
 )
 from comity.values.scalars import InvalidValueError, parse_size, parse_whole_duration
 
@@ -187,6 +188,8 @@ def stop(url: Url = "") -> None:
     """
     with exit_on_error("backup stop"):
         progress, whole = stop_backup(url)
+    if not wait_for_exit(progress):
+        typer.echo(f"process {progress.process} may still be running; it exits by itself", err=True)
     newest = (
         f"the latest recovery point is {format_time(progress.newest_ms)} UTC"
         if progress.newest_ms

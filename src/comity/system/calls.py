@@ -132,6 +132,17 @@ def _is_same_file(path: str, file: os.stat_result) -> bool:
 # -- processes
 
 
+def is_running(process: int) -> bool:
+    """Return whether the process with this positive ID exists. On Linux, a zombie does not count."""
+    try:
+        os.kill(process, 0)
+    except (ProcessLookupError, OverflowError):
+        return False
+    except PermissionError:
+        pass  # It belongs to another user.
+    return _read_proc(f"{process}/stat").rpartition(")")[2].split()[:1] != ["Z"]
+
+
 def peak_resident_bytes() -> int:
     """Return the most memory that this process has had resident."""
     unit_bytes = 1 if sys.platform == "darwin" else 1024

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import shutil
+import socket
 import subprocess
 import sys
 import time
@@ -18,11 +19,12 @@ import msgspec
 from comity.backup.archive import Archive
 from comity.backup.errors import BackupError
 from comity.backup.node_client import RespNodes
-from comity.backup.service import Plan, Service
+from comity.backup.service import CANCELLED_EXIT_DELAY_S, FINAL_UPLOAD_TIMEOUT_S, Plan, Service
 from comity.backup.spool import Spool
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, SESSION_ID_SETTING, Progress
 from comity.ops.errors import CommandError
 from comity.ops.redis_connection import connect, execute, resolve_url
+from comity.system.calls import is_running
 
 RECOVERY_POINT_TIMEOUT_S = 20.0
 """How long starting a backup waits for the first recovery point. Stopping gives up once the latest recovery
@@ -32,6 +34,8 @@ STOP_GRACE_S = 1.5
 """The time allowed for the backup process to notice that the backup has stopped. If the cluster shut down
 first, the process would keep waiting for it.
 """
+EXIT_TIMEOUT_S = CANCELLED_EXIT_DELAY_S + FINAL_UPLOAD_TIMEOUT_S + 3.0
+"""How long to wait after that for a backup process on this machine to exit."""
 
 
 def backup_progress(url: str) -> Progress | None:
@@ -82,6 +86,23 @@ def stop_backup(url: str) -> tuple[Progress, bool]:
     execute(url, "CONFIG", "SET", SESSION_ID_SETTING, "")
     time.sleep(STOP_GRACE_S)
     return progress, complete
+
+
+def wait_for_exit(progress: Progress) -> bool:
+    """Wait until the process of a stopped backup has exited. Return False if it is still running after
+    `EXIT_TIMEOUT_S`, or at once if it runs on another machine, where its exit cannot be observed.
+    """
+    number, _, host = progress.process.partition(" on ")
+    if not progress.process:  # No process has reported to the node.
+        return True
+    if host != socket.gethostname() or not number.isdecimal() or int(number) in (0, os.getpid()):
+        return False
+    until_s = time.monotonic() + EXIT_TIMEOUT_S
+    while is_running(int(number)):
+        if time.monotonic() >= until_s:
+            return False
+        time.sleep(0.05)
+    return True
 
 
 def open_connection(address: str) -> Any:
