@@ -145,6 +145,20 @@ def test_command_on_excerpts_has_the_reply_and_effect_of_one_shard(kind):
     assert patched > 10
 
 
+@pytest.mark.parametrize("name", [b"ZPOPMIN", b"ZPOPMAX"])
+def test_script_that_pops_members_one_by_one_needs_few_excerpts(name):
+    shard, found = Replica(Log()), FetchedKeys(0, 1)
+    shard.run([b"ZADD", b"k", *[b"%d" % (number // 2) for number in range(6000)]])
+    for _ in range(4):
+        request = excerpts.encode_fetch(1 << 20, 0, {b"k": found.wanted_rows(b"k", 1 << 20)})
+        found.add([b"k"], shard.machine.read([request], 2)[0].partition(b"\r\n")[2][:-2])
+        overlay = OutcomeRecorder(found).overlay
+        # A script ends at its first error, so each error costs a round of fetching.
+        if all(overlay.call([name, b"k"])[:1] == b"*" for _ in range(20)) and not found.keys_to_fetch():
+            return
+    pytest.fail("the attempts find the missing rows one at a time")
+
+
 @pytest.mark.parametrize(
     ("kind", "length", "edit", "error"),
     [

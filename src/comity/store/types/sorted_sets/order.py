@@ -140,7 +140,9 @@ def pop_one(ctx: CommandContext, key: bytes, value: Value, lowest: bool) -> Scor
         ctx.delete(key)
     else:
         place = order.pop(lowest, _charge_popped, ctx)
-        members.drop(member_key(place[SCORE_BYTES:]))
+        # Unlike `drop`, `remove` passes over a leaf that has not been fetched from another shard. One
+        # attempt of a cross-shard script then finds the missing leaves of all its pops.
+        members.remove(member_key(place[SCORE_BYTES:]))
         ctx.save(key, value)
     return place[SCORE_BYTES:], score_of(place)
 
