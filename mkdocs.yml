@@ -55,6 +55,7 @@ nav:
   - Operating:
       - Deployment: operating/deployment.md
       - Kubernetes, Docker and systemd: operating/kubernetes.md
+      - Sizing: operating/sizing.md
       - Production checklist: operating/production-checklist.md
       - Security: operating/security.md
       - TLS and mTLS: operating/tls.md
