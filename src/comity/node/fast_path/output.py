@@ -1,8 +1,8 @@
 """The I/O that a step of the fast path asks of its driver.
 
 A turn returns all its I/O at the end. A step starts each part as soon as it is known, so a follower can write
-an entry, acknowledge it and then apply earlier entries within one call. Only `reply`, the last call of a step, may
-report an event to the node before it returns: that a client's buffer is full.
+an entry, acknowledge it and then apply earlier entries within one call. Only `reply`, the last call of a
+step, may report an event to the node before it returns: that a client's buffer is full.
 """
 
 from __future__ import annotations
