@@ -52,6 +52,15 @@ BATCH_COMMANDS, BATCH_BYTES = 1000, 512 << 10
 REQUEST_TIMEOUT_NS = 600 * 10**9
 CACHE_BYTES, BLOCK_CACHE_BYTES = 4 << 20, 32 << 20
 """The cache sizes of the node that receives the keys. They are small, because no key is read back."""
+UNFLUSHED_BYTES = 32 << 20
+"""The memory of the unflushed keys at which loading waits for the flush. The loader never idles, so the flush
+thread must compete for the GIL and can fall behind.
+"""
+LOG_BYTES = 64 << 20
+"""That node's `NodeLimits.log_bytes`. Until a sync, which starts at a quarter of it, each key is in memory
+three times: in the log, in the memtable and in the engine's replay copy. A lower limit would make smaller SST
+files, and so more compactions.
+"""
 
 
 def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
@@ -127,7 +136,11 @@ def bootstrap_cluster(
     settings = replace(
         settings,
         admin="",
-        bounds={"request_deadline_ns": REQUEST_TIMEOUT_NS},
+        bounds={
+            "request_deadline_ns": REQUEST_TIMEOUT_NS,
+            "unflushed_bytes": UNFLUSHED_BYTES,
+            "log_bytes": LOG_BYTES,
+        },
         cache_bytes=CACHE_BYTES,
         block_cache_bytes=scaled_cache_bytes(BLOCK_CACHE_BYTES),
     )

@@ -55,6 +55,12 @@ def flush(machine: StateMachine) -> None:
         machine.end_flush(job)
 
 
+def _empty_cache(machine: StateMachine) -> None:
+    """Evict both the hot and the cold half of a state machine's read cache."""
+    machine.context.rotate()
+    machine.context.rotate()
+
+
 @dataclass(eq=False)
 class Image:
     """The restored state of all replication groups of a cluster. A group without a state machine is empty.
@@ -127,6 +133,17 @@ class Image:
             for number in voted:
                 apply_commands(self.machines[number], [encode_decide(name, participants, committed, 0)])
 
+    def release_memory(self) -> None:
+        """Move all keys to the storage engine's files. A scan of the image needs none of them in memory.
+
+        Do not call this on a salvaged image: it would write to the survivors' data directories.
+        """
+        for machine in self.machines.values():
+            flush(machine)
+            _empty_cache(machine)
+        for engine in {machine.engine for machine in self.machines.values()}:
+            engine.sync()
+
     def cells(self, keyspace: str) -> Iterator[tuple[StateMachine, bytes, Cell]]:
         """Yield (state machine, key, stored record) for each unexpired key of a keyspace, except the
         consistency probe's keys. A key appears once, even if an unfinished migration left it in two groups.
@@ -145,6 +162,7 @@ class Image:
                     yield machine, key, cell
                 if context.rows.hot_bytes > context.cache_bytes:
                     context.rotate()
+            _empty_cache(machine)
 
     def count_keys(self, keyspace: str) -> int:
         """Return the approximate number of keys in a keyspace."""

@@ -112,6 +112,7 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     with scratch_storage(data, encrypted=bool(data_key), memory_bytes=memory_bytes) as (path, engine):
         with bar("replaying") as advance:
             image = replay(archive, listing, segment, engine, advance, str(path))
+        image.release_memory()
         trim_heap()  # Other threads do the rest, and cannot reuse the memory that this one has freed.
         image.adopt_external = request.engines
         keyspace = _source_keyspace(image, request)
