@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache
+from itertools import chain
 from operator import itemgetter
 
 from comity.formats.resp import OK
@@ -132,7 +133,8 @@ def _execute_run(
         return commands
     done: list[bytes] = []
     try:
-        done += handler(ctx, commands[0][1], commands)  # An exception leaves the earlier replies in the list.
+        # An exception leaves the earlier replies in the list.
+        done += chain.from_iterable(handler(ctx, commands[0][1], commands))
     except CommandError as error:
         done.append(replies.error(error.text))
     except Exception as error:  # noqa: BLE001 - an entry that stopped one replica would stop all

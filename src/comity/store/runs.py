@@ -5,17 +5,18 @@ that changes the collection with the ordinary handler, which checks the type, sa
 clients. Within one log entry, none of that needs repeating (see `CommandContext.save`), so the later
 commands edit the trees directly. Replies and state are those of executing the commands one by one.
 
-A run handler yields one reply per command. It may stop early, at a command that needs the ordinary handler.
-It must not be used while changes are being reported, because these are attributed to single commands. A
-replica that does not reply to the clients has no `reply_budget`, and may get empty replies.
+A run handler yields one reply per command, in groups, so that it is not resumed for each. It may stop early,
+at a command that needs the ordinary handler. It must not be used while changes are being reported, because
+these are attributed to single commands. A replica that does not reply to the clients has no `reply_budget`,
+and may get empty replies.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import repeat
-from operator import countOf, itemgetter, mod
+from itertools import repeat, takewhile
+from operator import countOf, is_, itemgetter, mod
 
 from comity.store.commands.arguments import INTEGER_MAX
 from comity.store.context import CommandContext
@@ -36,7 +37,9 @@ MIN_RUN_COMMANDS = 5
 """For a shorter batch, recognizing a run would cost more than it saves."""
 
 Run = Sequence[list[bytes]]
-RunHandler = Callable[[CommandContext, bytes, Run], Iterator[bytes]]
+ReplyGroups = Iterator[Iterable[bytes]]
+"""Each group is consumed before the next one is requested, so it may execute its commands lazily."""
+RunHandler = Callable[[CommandContext, bytes, Run], ReplyGroups]
 """Takes the context, the key and the commands, and yields the replies."""
 
 _name_of, _key_of, _third_of, _fourth_of = map(itemgetter, range(4))
@@ -65,77 +68,77 @@ def _integers_after(ctx: CommandContext, start: int, count: int) -> Iterable[byt
     return _if_wanted(ctx, map(mod, repeat(b":%d\r\n"), range(start + 1, start + count + 1)), count)
 
 
-def _incr(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
-    yield incr(ctx, run[0])
+def _one_if_new(old_values: Iterable[object]) -> Iterator[bytes]:
+    """Return the reply 1 for each old value that is None, and 0 for the others."""
+    return map((ZERO, ONE).__getitem__, map(is_, old_values, repeat(None)))
+
+
+def _incr(ctx: CommandContext, key: bytes, run: Run) -> ReplyGroups:
+    yield [incr(ctx, run[0])]
     cell = ctx.dirty[key]
     start, count = int(cell[0]), len(run) - 1
     if start + count <= INTEGER_MAX:
         ctx.replace_string(key, cell, b"%d" % (start + count))
-        yield from _integers_after(ctx, start, count)
+        yield _integers_after(ctx, start, count)
 
 
-def _push(ctx: CommandContext, key: bytes, run: Run, *, left: bool) -> Iterator[bytes]:
-    yield (lpush if left else rpush)(ctx, run[0])
+def _push(ctx: CommandContext, key: bytes, run: Run, *, left: bool) -> ReplyGroups:
+    yield [(lpush if left else rpush)(ctx, run[0])]
     tree = ctx.for_update(key, LIST).trees[0]
     before = len(tree)
     tree.extend(list(map(_third_of, run[1:])), left=left)
-    yield from _integers_after(ctx, before, len(run) - 1)
+    yield _integers_after(ctx, before, len(run) - 1)
 
 
-def _pop(ctx: CommandContext, key: bytes, run: Run, *, left: bool) -> Iterator[bytes]:
-    yield (lpop if left else rpop)(ctx, run[0])
+def _pop(ctx: CommandContext, key: bytes, run: Run, *, left: bool) -> ReplyGroups:
+    yield [(lpop if left else rpop)(ctx, run[0])]
     value = ctx.value(key, LIST)
     if value is None:
-        yield from repeat(ctx.null, len(run) - 1)
+        yield repeat(ctx.null, len(run) - 1)
         return
     tree, charge = value.trees[0], partial(try_to_charge_returned, ctx)
     count = min(len(run), len(tree)) - 1  # Taking the last element would delete the key.
     while count and (found := tree.pop_from_leaf(left, count, charge)):
         count -= len(found)
-        yield from _if_wanted(ctx, map(bulk, found), len(found))
+        yield _if_wanted(ctx, map(bulk, found), len(found))
 
 
-def _hset(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
-    yield hset(ctx, run[0])
+def _hset(ctx: CommandContext, key: bytes, run: Run) -> ReplyGroups:
+    yield [hset(ctx, run[0])]
     trees = ctx.for_update(key, HASH).trees
     if len(trees) > 1:  # Fields may have TTLs.
         return
     _, _, fields, values = zip(*run[1:], strict=True)
     places = member_keys(fields)
     done = len(trees[0].overwrite_leading(places, values))
-    yield from repeat(ZERO, done)
-    for old in map(trees[0].put, places[done:], values[done:]):
-        yield ONE if old is None else ZERO
+    yield repeat(ZERO, done)
+    yield _one_if_new(map(trees[0].put, places[done:], values[done:]))
 
 
-def _sadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
+def _sadd(ctx: CommandContext, key: bytes, run: Run) -> ReplyGroups:
     places = member_keys(list(map(_third_of, run)))
     value = ctx.value(key, SET)
     known = 0
     if value is not None:
-        for is_known in map(value.trees[0].__contains__, places):
-            if not is_known:
-                break
-            known += 1
-            yield ZERO
-        else:
+        known = len(list(takewhile(value.trees[0].__contains__, places)))
+        yield repeat(ZERO, known)
+        if known == len(run):
             return
-    yield sadd(ctx, run[known])
+    yield [sadd(ctx, run[known])]
     del places[: known + 1]
     tree = ctx.for_update(key, SET).trees[0]
     added = tree.add_leading(places)
-    yield from repeat(ONE, added)
-    for old in map(tree.put, places[added:]):
-        yield ONE if old is None else ZERO
+    yield repeat(ONE, added)
+    yield _one_if_new(map(tree.put, places[added:]))
 
 
-def _zadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
+def _zadd(ctx: CommandContext, key: bytes, run: Run) -> ReplyGroups:
     _, _, texts, members = zip(*run[1:], strict=True)
     try:
         scores = parse_doubles(texts)
     except CommandError:
         return  # The text may be an option, which has another error.
-    yield zadd(ctx, run[0])
+    yield [zadd(ctx, run[0])]
     value = ctx.for_update(key, SORTED_SET)
     done = 0
     if ctx.is_saved(key, value):  # The first command has not saved the set if it changed nothing.
@@ -143,9 +146,16 @@ def _zadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
         done = len(old_scores)
         if old_scores != scores[:done]:
             ctx.signal_ready(key)
-        yield from repeat(ZERO, done)
+        yield repeat(ZERO, done)
+    yield _put_scored(ctx, key, value, zip(members[done:], scores[done:], strict=True))
+
+
+def _put_scored(
+    ctx: CommandContext, key: bytes, value: Value, scored: Iterable[order.Scored]
+) -> Iterator[bytes]:
+    """Set the score of each member of a writable sorted set, and yield ZADD's replies."""
     is_saved = False
-    for member, score in zip(members[done:], scores[done:], strict=True):
+    for member, score in scored:
         old = order.put(value, member, score)
         if old == score:
             if not score:
@@ -157,7 +167,7 @@ def _zadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
         yield ONE if old is None else ZERO
 
 
-def _xadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
+def _xadd(ctx: CommandContext, key: bytes, run: Run) -> ReplyGroups:
     """Execute `XADD key [MAXLEN ~ length] * field value...`. The ordinary handler does the trimming."""
     is_capped = not len(run[0]) % 2
     fields_at = 6 if is_capped else 3
@@ -169,7 +179,7 @@ def _xadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
     entries = list(map(pack, map(itemgetter(slice(fields_at, None)), run)))
     done = 0
     while done < len(run):
-        yield xadd(ctx, run[done])
+        yield [xadd(ctx, run[done])]
         done += 1
         value = ctx.for_update(key, STREAM)
         count = len(run) - done
@@ -178,7 +188,7 @@ def _xadd(ctx: CommandContext, key: bytes, run: Run) -> Iterator[bytes]:
             count = min(count, room_before_trim(max_length, len(value.trees[0]), metadata_of(value).added))
         if count <= 0 or int.from_bytes(metadata_of(value).last[8:]) + count > MAX_ID_PART:
             return
-        yield from _append_entries(ctx, value, entries[done : done + count])
+        yield _append_entries(ctx, value, entries[done : done + count])
         done += count
 
 

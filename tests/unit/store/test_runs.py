@@ -11,6 +11,7 @@ from comity.store.batches import encode_batch, encode_proposal
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.state_machine import StateMachine
+from comity.store.values.tree import Tree
 
 RUNS = {
     "list": ["LPUSH k value", "RPUSH k value", "LPOP k", "RPOP k"],
@@ -141,3 +142,17 @@ def test_zadd_of_the_other_zero_changes_nothing_whenever_a_replica_flushes(
 def content_of(replica: Replica) -> str:
     """Return what the digest covers of the key `k`, as text, in which the two zeros differ."""
     return repr(list(replica.machine.context.cell(b"k")[0].content()))
+
+
+def test_unexpected_exception_within_a_group_of_replies_fails_only_its_command(monkeypatch):
+    put = Tree.put
+
+    def put_or_fail(tree, key, value=None):
+        if key.endswith(b"bad"):
+            raise RuntimeError("unexpected")
+        return put(tree, key, value)
+
+    monkeypatch.setattr(Tree, "put", put_or_fail)
+    fields = [b"a", b"b", b"a", b"bad", b"c", b"c"]
+    (replies,) = Replica().apply([[b"HSET", b"k", field, b"v"] for field in fields])
+    assert replies == [b":1\r\n", b":1\r\n", b":0\r\n", execution.INTERNAL_ERROR, b":1\r\n", b":0\r\n"]

@@ -387,9 +387,35 @@ class Tree:
                 leaf.values[:0] = values[start:stop][::-1]
             else:
                 leaf.values += values[start:stop]
-            if stop < len(values):  # This one may split the leaf.
-                self._finish_insert(path, leaf, 0 if left else len(leaf.values), 0, values[stop])
+            if stop < len(values):
+                self._push_beyond_room(path, leaf, values[stop], left)
             start = stop + 1
+
+    def _push_beyond_room(self, path: Path, leaf: Node, value: bytes, left: bool) -> None:
+        """Push a value for which `_reserve` found no room in the outermost leaf.
+
+        Splitting that leaf would leave the value on its own, so the two halves are built without copying.
+        """
+        rows = self.nodes.rows
+        if not path or rows.journals or len(leaf.values) > rows.leaf_entries:
+            self._finish_insert(path, leaf, 0 if left else len(leaf.values), 0, value)
+            return
+        size = len(value)
+        self._adjust_counts(path, 1)
+        self.nodes.content_bytes += size
+        rows.dirty_bytes += ENTRY_BYTES + size
+        moved = [value]
+        if left:  # As in any split, the left half keeps its row.
+            moved, leaf.values = leaf.values, moved
+        right = Node([], moved, None, rows.epoch, sum(map(len, moved)))
+        leaf.size += size - right.size
+        parent, place = path.pop()
+        assert parent.counts is not None
+        parent.values.insert(place + 1, self.nodes.add(right))
+        parent.counts[place : place + 1] = len(leaf.values), len(moved)
+        parent.size += 8
+        if 0 < rows.inner_entries < len(parent.values):
+            self._split(path, parent, place + 1)
 
     def _reserve(self, path: Path, leaf: Node, sizes: list[int], start: int) -> int:
         """Return how many entries with the sizes `sizes[start:]` fit into a writable leaf, and add them to

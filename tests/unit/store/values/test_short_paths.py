@@ -144,6 +144,25 @@ def test_edits_of_several_entries_build_the_same_nodes_as_single_ones(inline_lim
             general.flush()
 
 
+@pytest.mark.parametrize("inline_limit", [0, 4, 16])
+def test_extending_builds_the_same_nodes_as_single_pushes(inline_limit, monkeypatch):
+    monkeypatch.setattr(trees, "MAX_LEAF_BYTES", 300)
+    chooser = random.Random(inline_limit)
+    short, general = Collection(inline_limit, is_general=False), Collection(inline_limit, is_general=True)
+    for step in range(100):
+        values = [chooser.randbytes(chooser.choice([0, 5, 5, 5, 140, 400])) for _ in range(15)]
+        left = chooser.random() < 0.5
+        short.sequence.extend(values, left=left)
+        for value in values:
+            general.sequence.push(value, left)
+        assert short.state() == general.state()
+        if chooser.random() < 0.2:
+            for each in (short, general):
+                each.flush()
+                each.rows.restart(each.rows.engine)  # A leaf from the engine has its encoded size.
+                each.rows.set_inline_limit(inline_limit if step < 50 else inline_limit // 2)
+
+
 def test_cancelled_pop_leaves_the_counts_unchanged():
     def cancel(*_):
         raise ValueError("cancelled")
