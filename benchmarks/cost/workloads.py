@@ -160,5 +160,5 @@ async def _run(workload: Workload, clients: list[Client], first_round: int = 0) 
             if not _is_expected(workload.command, await reply):
                 raise RuntimeError(f"unexpected reply to {workload.command.decode()}: {reply.result()!r}")
         await asyncio.sleep(start_s + (round_number + 1) * workload.interval_s - loop.time())
-    if workload.arguments is not None:  # With so few rounds, one unapplied round would distort the count.
+    if workload.arguments is not None:  # Unapplied entries would distort the count of this short run.
         await asyncio.sleep(CATCH_UP_S)

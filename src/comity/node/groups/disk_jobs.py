@@ -200,7 +200,7 @@ class StorageJobs:
     def _back_off(self, error: EngineError) -> None:
         """Delay the failed job, and with it the whole queue, with exponential backoff."""
         self.context.metrics.state_failures += 1
-        self._resume_applying()  # Reads must go on. `DiskHealth` rejects writes instead.
+        self._resume_applying()  # Reads need applied entries. `DiskHealth` rejects writes.
         if not self._write_error:
             self.context.log_event("state engine cannot write, and is tried until it can", error=str(error))
         self._write_error = error.what

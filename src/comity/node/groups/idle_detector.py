@@ -23,7 +23,7 @@ STALE_NS = SECOND_NS
 
 class IdleDetector:
     """A leaky bucket of the operations on this node's groups: commands answered, log entries applied, and
-    reads confirmed for other replicas. It samples existing counters, so it costs nothing while nobody asks.
+    reads confirmed for other replicas. It samples existing counters, so it adds no work to commands.
 
     A burst of operations ends the idle state at the next sample, and a second without any restores it.
     """

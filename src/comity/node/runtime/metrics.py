@@ -53,7 +53,7 @@ class BufferedHistogram:
 
     def __init__(self) -> None:
         self.uncounted: list[int] = []
-        """The latest values. Whoever appends to this list must call `settle` before it grows large."""
+        """The latest values. Code that appends to this list must call `settle` before it grows large."""
         self._counted = Histogram()
 
     def settle(self) -> Histogram:

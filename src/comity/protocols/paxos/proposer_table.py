@@ -79,7 +79,7 @@ class ProposerTable:
         self.ready_slots: dict[bytes, Slot] = {}
         """Keys whose next round may start at the end of this turn."""
         self.unsent_requests: dict[Slot, Prepare | Accept] = {}
-        """The requests of the phases that have just begun. Whoever begins a phase calls `send_requests`."""
+        """The unsent requests of new phases. Code that begins a phase must call `send_requests`."""
         self.pending_operations: dict[RequestId, PendingOperation] = {}
         """The client operations that have no outcome yet."""
         self.promise_cache: KeyCache[CachedPromise] = KeyCache(self.options.max_cached)
