@@ -37,6 +37,10 @@ PREALLOCATE_BYTES = 4 << 20
 """The zeros written ahead of the WAL's end. An append then changes no file metadata, so fdatasync need not
 wait for the file system's journal.
 """
+PREALLOCATE_STEP_BYTES = 512 << 10
+"""While appends continue, the zeros are written and synced in pieces of this size, because an append's
+fdatasync also waits for all zeros that are not synced yet.
+"""
 LARGE_FRAME_BYTES = 64 << 10
 """Above this frame size, writing zeros first costs more than it saves, and fallocate is
 used instead.
@@ -219,9 +223,9 @@ class WalFiles:
         """
         with self._resize_lock:
             if self.needs_preallocation:
-                self._preallocate()
+                self._preallocate(PREALLOCATE_STEP_BYTES)
 
-    def _preallocate(self) -> None:
+    def _preallocate(self, step_bytes: int = PREALLOCATE_BYTES) -> None:
         # The kernel reports a write-back error once per open file. Use a separate one, so that an error
         # ignored here still reaches the WAL's own descriptor.
         with contextlib.suppress(OSError):
@@ -229,9 +233,12 @@ class WalFiles:
             try:
                 if self._frame_bytes > LARGE_FRAME_BYTES:
                     self._allocate(fd)
-                else:
-                    self._file_bytes += os.pwrite(fd, bytes(PREALLOCATE_BYTES), self._file_bytes)
-                file_calls.fdatasync(fd)
+                    file_calls.fdatasync(fd)
+                    return
+                zeros = bytes(step_bytes)
+                for _ in range(PREALLOCATE_BYTES // step_bytes):
+                    self._file_bytes += os.pwrite(fd, zeros, self._file_bytes)
+                    file_calls.fdatasync(fd)
             finally:
                 os.close(fd)
 

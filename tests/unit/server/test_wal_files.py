@@ -14,6 +14,7 @@ from comity.server.ballast import BallastFile
 from comity.server.wal_files import (
     LARGE_FRAME_BYTES,
     PREALLOCATE_BYTES,
+    PREALLOCATE_STEP_BYTES,
     DiskFailedError,
     DiskFullError,
     WalFiles,
@@ -207,6 +208,15 @@ def test_preallocation_is_truncated_when_its_sync_fails(
         files.extend()
     files.append(wal_write(b"next", "2.wal"))
     assert room.stat().st_size == PREALLOCATE_BYTES, "only the last segment may end in zeros"
+
+
+def test_extend_syncs_the_zeros_in_small_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files, sizes = WalFiles(str(tmp_path)), [PREALLOCATE_BYTES]
+    files.append(wal_write(bytes(PREALLOCATE_BYTES - 5)))
+    files.append(wal_write(b"small"))
+    monkeypatch.setattr(os, "fdatasync", lambda fd: sizes.append(os.fstat(fd).st_size))
+    files.extend()
+    assert sizes == list(range(PREALLOCATE_BYTES, 2 * PREALLOCATE_BYTES + 1, PREALLOCATE_STEP_BYTES))
 
 
 def test_repeated_extend_preallocates_once(tmp_path: Path) -> None:
