@@ -131,18 +131,19 @@ TEMPLATES = (
     "EXISTS K;DEL K;UNLINK K;LLEN K;SCARD K;ZCARD K;SREM K F;GET K;SET K V;SET K V PX N;SET K V EX N;INCR K;"
     "HGET K F;HMGET K F F F;HGETALL K;HSET K F V;HSET K F V F V;HSET K F V F;HMSET K F V F V;HINCRBY K F N;"
     "ZADD K N F;ZADD K 0 F;ZRANGEBYSCORE K N N;ZRANGEBYSCORE K 0 N LIMIT N N;XADD K * F V;XADD K * F V F;"
-    "XADD K MAXLEN ~ N * F V;XADD K MAXLEN ~ N * F;XADD K MAXLEN N * F V;XTRIM K MAXLEN ~ N;XTRIM K MAXLEN N"
+    "XADD K MAXLEN ~ N * F V;XADD K MAXLEN ~ N * F;XADD K MAXLEN N * F V;XTRIM K MAXLEN ~ N;XTRIM K MAXLEN N;"
+    "LPUSH K V;RPUSH K F F;LPOP K;RPOP K;RPOP K N;LREM K 1 F;LREM K -1 F;LREM K N F"
 )
 """Commands with shortcuts, in which K is a key, F a field, V a value and N mostly a number."""
 SETTLING_TEMPLATES = (
-    "PTTL K;TYPE K;XLEN K;XREVRANGE K + - COUNT 2;HLEN K;HDEL K F;ZRANGE K 0 -1 WITHSCORES;LPUSH K V;"
+    "PTTL K;TYPE K;XLEN K;XREVRANGE K + - COUNT 2;HLEN K;HDEL K F;ZRANGE K 0 -1 WITHSCORES;LSET K 0 V;"
     "SADD K F;RPOPLPUSH K K;SMOVE K K F;RENAME K K;COPY K K REPLACE;DEL K K;MGET K K;KEYS *;PEXPIRE K N;"
     "APPEND K V;XSETID K 18446744073709551615-18446744073709551614;HPEXPIRE K 99 FIELDS 1 F;"
     "SORT l BY * GET s;FLUSHDB"
 )
 NUMBERS = "0 1 1 2 3 7 7 120 120 -1 -0 01 1.5 x 9223372036854775807 -9223372036854775808"
 KEYS = "s h z x l t many ttl gone none"
-KEY_OF_TYPE = {"H": "h", "Z": "z", "X": "x", "I": "s", "G": "s"}
+KEY_OF_TYPE = {"H": "h", "Z": "z", "X": "x", "I": "s", "G": "s", "L": "l", "R": "l"}
 
 
 def random_command(draw):
@@ -188,6 +189,29 @@ def test_random_commands_give_the_same_replies_and_state_with_shortcuts(is_long)
         assert effects(context, encode_effects([], fast.effects, fast.now_ms)) == b"+OK\r\n"
         assert dump(context) == dump(general), seed
     assert bool(deferred) != is_long
+
+
+@pytest.mark.parametrize("length", [0, 3, 100, 400])
+def test_list_shortcuts_match_the_handlers_at_both_ends(length):
+    lua, text, draw = Lua(print), b"return {redis.pcall(unpack(ARGV))}", random.Random(length)
+    templates = ["LPUSH K F", "RPUSH K F F", "LLEN K", "LREM K 1 F", "LREM K -1 F", "RPOPLPUSH K K", "RPOPLPUSH K s"]
+    for pops in ("LPOP K", "RPOP K", "RPOPLPUSH l t"):
+        context = new_context(WITH_DATABASES)
+        context.index = 1
+        for args in parse("SET s 1" + "".join(f";RPUSH l {number % 9}" for number in range(length))):
+            execute(context, args)
+        execute(context, [b"PEXPIRE", b"l", b"500"])
+        general, fast = Overlay(context), Overlay(context)
+        call, choices = with_fast_path(fast.call, fast, 1 << 30, None), {"K": "lllt", "F": "0123456789"}
+        for _ in range(150):
+            template = draw.choice([*templates, *[pops] * 7])
+            args = [draw.choice(choices.get(word, [word])).encode() for word in template.split()]
+            expected = run_script(lua, text, args, general.call, general)
+            assert run_script(lua, text, args, call, fast) == expected, args
+        context.index = 2
+        assert effects(context, encode_effects([], fast.effects, fast.now_ms)) == b"+OK\r\n"
+        for args in parse("LRANGE l 0 -1;LRANGE t 0 -1;PTTL l"):
+            assert execute(context, args) == call(args) == general.call(args)
 
 
 def test_overlay_does_not_refer_to_itself():

@@ -11,9 +11,16 @@ from comity.store.command import Apply, Command
 from comity.store.command_table import SINGLE_KEY_COMMANDS, TABLE
 from comity.store.errors import CommandError
 from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR, execute
+from comity.store.scripts.list_shortcuts import move_tail_to_head
 from comity.store.scripts.lua import Call, Reply
-from comity.store.scripts.overlay import COMMANDS_READING_UNDECLARED_KEYS, NONDETERMINISTIC_COMMANDS, Overlay
-from comity.store.scripts.shortcuts import MAX_REPLY_BYTES, MAX_STRING_BYTES, SHORTCUTS, UNCHANGED, Shortcut
+from comity.store.scripts.overlay import (
+    COMMANDS_READING_UNDECLARED_KEYS,
+    MAX_SHORTCUT_BYTES,
+    NONDETERMINISTIC_COMMANDS,
+    UNCHANGED,
+    Overlay,
+)
+from comity.store.scripts.shortcuts import MAX_REPLY_BYTES, SHORTCUTS, Shortcut
 
 _ORDINARY_FLAGS = frozenset(
     {"write", "readonly", "fast", "denyoom", "elements", "removes", "basic", "per_key"}
@@ -124,7 +131,7 @@ def with_fast_path(
                 return call(args)
             overlay.written_bytes += size
         touch(key)
-        if shortcut and size <= MAX_STRING_BYTES and overlay.protocol == 2:
+        if shortcut and size <= MAX_SHORTCUT_BYTES and overlay.protocol == 2:
             draft = drafts.get(key) or overlay.open_draft(key)
             try:
                 reply = shortcut(draft, args)
@@ -136,12 +143,15 @@ def with_fast_path(
                     overlay.effects.append(args)
                 return reply
         apply, no_op_replies, has_two_keys = handling
-        if key in drafts:
-            overlay.settle(key)
         if has_two_keys:
             touch(args[2])
+            may_defer = commands is _COMMANDS and overlay.protocol == 2 and args[0].upper() == b"RPOPLPUSH"
+            if may_defer and (reply := move_tail_to_head(overlay, args)):
+                return reply
             if args[2] in drafts:
                 overlay.settle(args[2])
+        if key in drafts:
+            overlay.settle(key)
         overlay.reply_budget = overlay.reply_bytes_left
         try:
             reply = apply(overlay, args)

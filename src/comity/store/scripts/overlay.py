@@ -45,6 +45,13 @@ STALE = b"-TRYAGAIN a key that the script had read has changed\r\n"
 OUTGROWN = b"-TRYAGAIN the script is too long to run without interruption\r\n"
 """The `Overlay.abort_reason` of a run that has to be repeated as a long script."""
 
+MAX_SHORTCUT_BYTES = 8 << 10
+"""The size limit of a write that takes a shortcut, of a string that one returns, and of a hash that one
+loads.
+"""
+UNCHANGED = (0,)
+"""A shortcut's reply 0 to a write that has changed nothing, and so need not be replicated."""
+
 _FORBIDDEN_FLAGS = frozenset({"connection", "noscript", "internal"})
 """The flags of commands that scripts may not call."""
 _CROSSSLOT_ERROR = (

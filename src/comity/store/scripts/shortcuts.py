@@ -19,24 +19,19 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, integer, recurring_integer
+from comity.store.scripts import list_shortcuts
 from comity.store.scripts.lua import EMPTY_ARRAY, MAX_DIRECT_ELEMENTS, OK_STATUS, Reply
 from comity.store.scripts.merged_appends import approximate_excess
-from comity.store.scripts.overlay import Draft
+from comity.store.scripts.overlay import MAX_SHORTCUT_BYTES, UNCHANGED, Draft
 from comity.store.types.elements import HASH_BYTES, member_key
 from comity.store.types.streams.state import MAX_ID_PART, metadata_of
 from comity.store.values.tree import Tree
-from comity.store.values.value import HASH, LIST, SET, SORTED_SET, STREAM, Kind, Value
+from comity.store.values.value import HASH, SET, SORTED_SET, STREAM, Kind, Value
 
 Shortcut = Callable[[Draft, list[bytes]], Reply | None]
 
-MAX_STRING_BYTES = 8 << 10
-"""The size limit of a write that takes a shortcut, of a string that one returns, and of a hash that one
-loads.
-"""
 MAX_REPLY_BYTES = 1 << 20
 """An upper bound on the encoded size of a shortcut's reply. A lower limit on replies needs the handlers."""
-UNCHANGED: Reply = (0,)
-"""The reply 0 to a write that has changed nothing, and so need not be replicated."""
 
 _MAX_FIELDS = MAX_DIRECT_ELEMENTS // 2
 _MAX_EXACT_DIGITS = 15
@@ -78,7 +73,7 @@ def _get(draft: Draft, args: list[bytes]) -> Reply | None:
     data = draft.content
     if data is None:
         return False
-    return (data,) if type(data) is bytes and len(data) <= MAX_STRING_BYTES else None
+    return (data,) if type(data) is bytes and len(data) <= MAX_SHORTCUT_BYTES else None
 
 
 def _set(draft: Draft, args: list[bytes]) -> Reply | None:
@@ -111,7 +106,7 @@ def _fields(draft: Draft) -> dict[bytes, bytes] | None:
     if type(value) is not Value or value.kind is not HASH or value.metadata:
         return None
     root = value.trees[0].root
-    if root.counts is not None or root.size > MAX_STRING_BYTES or len(root.keys) > _MAX_FIELDS:
+    if root.counts is not None or root.size > MAX_SHORTCUT_BYTES or len(root.keys) > _MAX_FIELDS:
         return None
     fields = draft.content = dict(zip(map(_without_hash, root.keys), root.values))  # noqa: B905 - slower
     return fields
@@ -274,7 +269,12 @@ SHORTCUTS: dict[bytes, Shortcut] = {
     b"EXISTS": _exists,
     b"DEL": _delete,
     b"UNLINK": _delete,
-    b"LLEN": partial(_count, LIST),
+    b"LLEN": list_shortcuts.length,
+    b"LPUSH": partial(list_shortcuts.push, True),
+    b"RPUSH": partial(list_shortcuts.push, False),
+    b"LPOP": partial(list_shortcuts.pop, True),
+    b"RPOP": partial(list_shortcuts.pop, False),
+    b"LREM": list_shortcuts.remove,
     b"SCARD": partial(_count, SET),
     b"ZCARD": partial(_count, SORTED_SET),
     b"SREM": _remove_from_missing,

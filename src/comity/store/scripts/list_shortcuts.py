@@ -1,0 +1,131 @@
+"""The `shortcuts` for lists, which job queues use at both ends."""
+
+from __future__ import annotations
+
+import msgspec
+
+from comity.store.scripts.lua import Reply
+from comity.store.scripts.overlay import MAX_SHORTCUT_BYTES, UNCHANGED, Draft, Overlay
+from comity.store.values.tree import Tree
+from comity.store.values.value import LIST, Value
+
+READ_AHEAD_ELEMENTS = 32
+"""Pops copy this many elements at a time from the list's tree."""
+MAX_SEARCHED_ELEMENTS = 128
+"""The length limit of a list that the shortcut of LREM searches."""
+
+
+class _List(msgspec.Struct):
+    """The model of a list: a range of the tree that it had before the deferred writes, and copies of the
+    elements on either side of that range.
+    """
+
+    tree: Tree | None
+    start: int
+    stop: int
+    head: list[bytes] = []
+    """The elements before the range. As in `tail`, the outermost comes last."""
+    tail: list[bytes] = []
+
+    def length(self) -> int:
+        return len(self.head) + self.stop - self.start + len(self.tail)
+
+    def end(self, left: bool) -> list[bytes]:
+        """Return `head` or `tail`, after moving elements into it if it is empty."""
+        end = self.head if left else self.tail
+        if not end:
+            self._extend_inwards(left, READ_AHEAD_ELEMENTS)
+        return end
+
+    def whole(self, left: bool) -> list[bytes]:
+        """Move all elements into `head` or `tail`, and return it."""
+        while self.start < self.stop or (self.tail if left else self.head):
+            self._extend_inwards(left, MAX_SEARCHED_ELEMENTS)
+        return self.head if left else self.tail
+
+    def _extend_inwards(self, left: bool, count: int) -> None:
+        """Move up to `count` elements to one end: from the range, or else from the other end."""
+        end, other = (self.head, self.tail) if left else (self.tail, self.head)
+        if self.tree is None or self.start == self.stop:
+            end[:0] = reversed(other[:count])
+            del other[:count]
+        elif left:
+            start, self.start = self.start, min(self.start + count, self.stop)
+            end[:0] = reversed(self.tree.span_values(start, self.start))
+        else:
+            stop, self.stop = self.stop, max(self.stop - count, self.start)
+            end[:0] = self.tree.span_values(self.stop, stop)
+
+
+def _list(draft: Draft) -> _List | None:
+    """Return the model of a list, a new empty one for a missing key, or None for another type."""
+    value = draft.content
+    if type(value) is _List:
+        return value
+    if value is None:
+        return _List(None, 0, 0)
+    if type(value) is not Value or value.kind is not LIST:
+        return None
+    model = draft.content = _List(value.trees[0], 0, len(value.trees[0]))
+    return model
+
+
+def length(draft: Draft, args: list[bytes]) -> Reply | None:
+    """Answer LLEN."""
+    model = _list(draft)
+    return None if model is None else model.length()
+
+
+def push(left: bool, draft: Draft, args: list[bytes]) -> Reply | None:
+    """Answer LPUSH or RPUSH."""
+    model = _list(draft)
+    if model is None:
+        return None
+    (model.head if left else model.tail).extend(args[2:])
+    draft.content = model
+    return model.length()
+
+
+def pop(left: bool, draft: Draft, args: list[bytes]) -> tuple[bytes] | None:
+    """Answer LPOP or RPOP without a count, if the list exists."""
+    if len(args) > 2 or draft.content is None or (model := _list(draft)) is None:
+        return None
+    end = model.end(left)
+    if len(end[-1]) > MAX_SHORTCUT_BYTES:
+        return None
+    element = end.pop()
+    if not (end or model.length()):
+        draft.content = None
+    return (element,)
+
+
+def remove(draft: Draft, args: list[bytes]) -> Reply | None:
+    """Answer an LREM of one element from a short list."""
+    model = _list(draft)
+    if model is None or args[2] not in (b"1", b"-1") or model.length() > MAX_SEARCHED_ELEMENTS:
+        return None
+    elements = model.whole(left=args[2] == b"-1")  # The search starts at the other end.
+    try:
+        elements.remove(args[3])
+    except ValueError:
+        return UNCHANGED
+    if not elements:
+        draft.content = None
+    return 1
+
+
+def move_tail_to_head(overlay: Overlay, args: list[bytes]) -> Reply | None:
+    """Answer and record RPOPLPUSH, if the source exists. Each draft defers its half of the command."""
+    source = overlay.drafts.get(args[1]) or overlay.open_draft(args[1])
+    if source.content is None:
+        return None
+    target = overlay.drafts.get(args[2]) or overlay.open_draft(args[2])
+    popping = [b"RPOP", args[1]]
+    if _list(target) is None or (reply := pop(False, source, popping)) is None:
+        return None
+    pushing = [b"LPUSH", args[2], reply[0]]
+    push(True, target, pushing)
+    source.writes.append(popping)
+    target.writes.append(pushing)
+    overlay.effects.append(args)
+    return reply
