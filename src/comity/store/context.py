@@ -365,9 +365,10 @@ class CommandContext(WriteBackCache):
     def _put_in_one_pass(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         dirty, index, grown = self.dirty, self.index, 0
         created: list[bytes] = []
+        uncached = _NOT_CACHED if self.highest_evicted_hash or self.cold else ABSENT
         for key, data in zip(keys, values, strict=True):
             cell = dirty.get(key)
-            old, _, expires_ms = cell or self.flushing.get(key) or self.hot.get(key, _NOT_CACHED)
+            old, _, expires_ms = cell or self.flushing.get(key) or self.hot.get(key, uncached)
             if expires_ms or old.__class__ is not bytes:
                 if old is None and cell is None and self.ordered_index is None:
                     created.append(key)

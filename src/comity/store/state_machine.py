@@ -145,6 +145,8 @@ class StateMachine:
             for node, row in self._scan_family(prefix, layout.FAMILY_ORIGINS)
         )
         context = CommandContext(self.engine, prefix, self.limits.cache_bytes, clients)
+        if data is None:
+            context.assume_empty_engine()
         context.keys = meta.keys
         context.expiry.count = meta.expires
         if context.field_expiry.first() is not None:

@@ -29,6 +29,8 @@ from comity.store.values.rows import Rows
 LOADED_KEY_OVERHEAD_BYTES = KEY_OVERHEAD_BYTES + 40
 """A record from the engine has an int object of its own for its log index. Written records share one."""
 
+ABOVE_ALL_HASHES = b"\xff" * (layout.HASH_BYTES + 1)
+
 _value_of, _expiry_of = itemgetter(0), itemgetter(2)
 
 
@@ -54,6 +56,11 @@ class CreatedKeys:
         buckets = self._buckets
         for place in map(add, map(xxh3_64_digest, keys), keys):
             buckets[place[0]].append(place)
+
+    def highest_hash(self) -> bytes:
+        """Return the highest hash of a key, or b"" if there is no key."""
+        buckets = self._buckets
+        return max(buckets[max(buckets)])[: layout.HASH_BYTES] if buckets else b""
 
     def hashed_keys_from(self, start: bytes) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key in order from `start`, possibly with duplicates."""
@@ -82,6 +89,8 @@ class WriteBackCache:
         "flushing",
         "flushing_bytes",
         "flushing_created",
+        "highest_evicted_hash",
+        "highest_stored_hash",
         "hot",
         "hot_bytes",
         "misses",
@@ -109,10 +118,21 @@ class WriteBackCache:
         self.created_keys = CreatedKeys()
         self.flushing_created = CreatedKeys()
         """The keys that were created before the current flush began, and that it is writing."""
+        self.highest_stored_hash = ABOVE_ALL_HASHES
+        """An upper bound on the hashes of the keys that are in the engine or being flushed."""
+        self.highest_evicted_hash = ABOVE_ALL_HASHES
+        """An upper bound on the hashes of the keys that are only in the engine, or b"" if there are none. An
+        uncached key with a higher hash does not exist. That spares the lookups of new keys while a new group
+        fits into its cache, and during a migration, which copies the keys in hash order.
+        """
         self.misses = 0
         """The number of key lookups that went to the engine."""
         self.weight = 0
         """The approximate memory that all keys would take, whether cached or not."""
+
+    def assume_empty_engine(self) -> None:
+        """Declare that the engine holds no key of this group. Call this before the first write."""
+        self.highest_stored_hash = self.highest_evicted_hash = b""
 
     # -- one key
 
@@ -122,6 +142,8 @@ class WriteBackCache:
         """
         cell = self.flushing.get(key) or self.hot.get(key)
         if cell is None:
+            if not (self.highest_evicted_hash or self.cold):
+                return ABSENT
             cell = self._read_through(key)
             self._add_to_hot_cache(key, cell)
         return cell
@@ -130,6 +152,8 @@ class WriteBackCache:
         """Return a key's record from the cold cache or else the engine, without caching it."""
         cell = self.cold.get(key)
         if cell is None:
+            if not self.highest_evicted_hash:
+                return ABSENT
             self.misses += 1
             value = self.engine.get(layout.cell_key(self.family, key))
             cell = ABSENT if value is None else decode_cell(value, self.rows)
@@ -143,13 +167,17 @@ class WriteBackCache:
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
         """Load the records of the uncached `keys` with a single engine call, if there are at least two."""
+        if not self.highest_evicted_hash:
+            return
         wanted = list(filterfalse(self.dirty.__contains__, dict.fromkeys(keys)))
         for cache in filter(None, (self.hot, self.cold, self.flushing)):
             wanted = list(filterfalse(cache.__contains__, wanted))
         if len(wanted) < 2:
             return
         self.misses += len(wanted)
-        found = self.engine.get_many(list(layout.cell_keys(self.family, wanted)))
+        found: list[bytes | None] = [None] * len(wanted)
+        if any(map(self.highest_evicted_hash.__ge__, map(xxh3_64_digest, wanted))):
+            found = self.engine.get_many(list(layout.cell_keys(self.family, wanted)))
         size = sum(map(len, wanted)) + KEY_OVERHEAD_BYTES * len(wanted)
         if not any(found) and 2 * (self.hot_bytes + size) <= self.cache_bytes:  # All keys are new.
             self.hot.update(dict.fromkeys(wanted, ABSENT))
@@ -245,6 +273,8 @@ class WriteBackCache:
         """Make the hot cache the cold one and start an empty hot cache, evicting the keys unused since the
         previous call.
         """
+        if self.cold:
+            self.highest_evicted_hash = self.highest_stored_hash
         self.cold, self.cold_bytes = self.hot, self.hot_bytes
         self.hot, self.hot_bytes = {}, 0
         if self.rows.hot_bytes or self.rows.cold:
@@ -316,6 +346,7 @@ class WriteBackCache:
         self.flushing_bytes = self.dirty_bytes + len(self.flushing) * KEY_OVERHEAD_BYTES
         self.dirty_bytes = 0
         self.rows.begin_flush()
+        self.highest_stored_hash = max(self.highest_stored_hash, self.created_keys.highest_hash())
         self.flushing_created, self.created_keys = self.created_keys, CreatedKeys()
         return self.flushing
 
@@ -330,6 +361,7 @@ class WriteBackCache:
         if 2 * size > self.cache_bytes:
             # Too large to cache. Also drop the stale copies that these cells were shadowing.
             self.cold, self.cold_bytes = {}, 0
+            self.highest_evicted_hash = self.highest_stored_hash
         else:
             self.hot.update(self.flushing)
             self.hot_bytes += size

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.state_machines import Log, Replica, words
+from xxhash import xxh3_64_digest
 
 from comity.store import layout
 from comity.store.engines.memory import MemoryEngine
@@ -16,6 +17,7 @@ from comity.store.errors import StateError
 from comity.store.limits import StoreLimits
 from comity.store.meta import decode_buckets, decode_meta, encode_buckets, encode_meta
 from comity.store.state_machine import StateMachine
+from comity.store.write_back_cache import ABOVE_ALL_HASHES
 
 
 def test_cache_stays_within_size_limit() -> None:
@@ -37,8 +39,9 @@ def test_cached_bytes_equal_size_of_cached_cells() -> None:
     replica = Replica(Log())
     replica.run(words("SET a 12345"), words("APPEND a 67"), words("SET b v"), words("DEL b"), words("GET c"))
     replica.flush()
-    replica.run(words("GET a"), words("GET c"))
     context = replica.machine._context
+    context.highest_evicted_hash = ABOVE_ALL_HASHES  # As after a restart.
+    replica.run(words("GET a"), words("GET c"))
     expected = sum(len(key) + len(cell[0] or b"") + 200 for key, cell in context.hot.items())
     assert context.hot_bytes == expected + 40  # Only c was loaded from the engine, which costs more.
 
@@ -176,3 +179,52 @@ def test_reads_stay_correct_while_another_thread_flushes(kind: str, tmp_path: Pa
     replica.flush()
     assert StateMachine(7, engine).digest() == digest
     engine.close()
+
+
+class CountingEngine(MemoryEngine):
+    lookups = 0
+
+    def get(self, key):
+        self.lookups += 1
+        return super().get(key)
+
+    def get_many(self, keys):
+        return [self.get(key) for key in keys]
+
+
+def flush(machine: StateMachine) -> None:
+    machine.advance(machine.applied + 1, 1)
+    job = machine.begin_flush()
+    job.run()
+    machine.end_flush(job)
+
+
+def test_new_group_looks_up_no_key_until_one_is_evicted() -> None:
+    engine = CountingEngine()
+    machine = StateMachine(1, engine)
+    context, before = machine.context, engine.lookups
+    context.put(b"old", b"1")
+    flush(machine)
+    for _ in range(2):
+        context.prefetch([b"a", b"b"])
+        assert (context.get(b"missing"), engine.lookups) == (None, before)
+        context.rotate()
+    assert (context.get(b"old"), engine.lookups) == (b"1", before + 1)
+    assert StateMachine(1, engine).context.get(b"old") == b"1"
+
+
+@pytest.mark.parametrize("cache_bytes", [1000, 100_000])
+def test_keys_copied_in_hash_order_need_no_lookups_and_are_found_again(cache_bytes: int) -> None:
+    engine = CountingEngine()
+    machine = StateMachine(1, engine, StoreLimits(cache_bytes=cache_bytes))
+    context, before = machine.context, engine.lookups
+    keys = sorted([b"%d" % number for number in range(1500)], key=xxh3_64_digest)
+    for is_copying in (True, False):
+        for start in range(0, len(keys), 150):
+            batch = keys[start : start + 150]
+            context.prefetch(batch)
+            context.put_all(batch, batch)
+            flush(machine)
+        assert context.keys == len(keys)
+        if cache_bytes > 1000:  # A smaller cache forgets the prefetched keys before they are written.
+            assert (engine.lookups == before) is is_copying
