@@ -467,7 +467,8 @@ class _Upcalls:
         self._node = node
 
     def on_flush_begin(self) -> None:
-        self._node.reclaimer.on_flush_begin()
+        targets = self._node.reconciler.migration_workers.targets
+        self._node.reclaimer.on_flush_begin(is_bulk_loading=targets.local_count > 0)
 
     def refresh_catalogue(self) -> None:
         self._node.reconciler.adopt_catalogue()

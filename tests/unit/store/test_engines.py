@@ -13,9 +13,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from comity.ops.processes import wait_until
 from comity.store.engines import Engine
 from comity.store.engines.memory import MemoryEngine
-from comity.store.engines.rocksdb import SLICE_PUTS, RocksEngine
+from comity.store.engines.rocksdb import BULK_LEVEL_ZERO_FILES, LEVEL_ZERO_FILES, SLICE_PUTS, RocksEngine
 from comity.store.errors import EngineError
 
 Crash = Callable[[], Engine]
@@ -376,4 +377,24 @@ def test_indexes_and_filters_share_the_block_cache_at_any_number_of_keys(tmp_pat
     engine = RocksEngine(str(tmp_path), block_cache_bytes=budget)
     assert engine.get_many([b"0-00007", b"2-00007", b"2-00007x"]) == [b"", b"", None]
     assert used_bytes() == budget
+    engine.close()
+
+
+def test_bulk_load_postpones_compaction_for_a_bounded_number_of_files(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("comity.store.engines.rocksdb.TABLES_PER_DISK", 1)  # Any disk counts as large.
+    engine = RocksEngine(str(tmp_path))
+    engine.is_bulk_loading = True
+
+    def add_file() -> int:
+        engine.write([(b"first", b"value"), (b"last", b"value")])
+        engine.sync()
+        return len(engine._require_database().live_files())
+
+    assert [add_file() for _ in range(BULK_LEVEL_ZERO_FILES - 1)] == list(range(1, BULK_LEVEL_ZERO_FILES))
+    add_file()
+    wait_until(lambda: len(engine._require_database().live_files()) <= 2, 30, "the compaction")
+    engine.is_bulk_loading = False
+    for _ in range(LEVEL_ZERO_FILES):
+        add_file()
+    wait_until(lambda: len(engine._require_database().live_files()) < LEVEL_ZERO_FILES, 30, "the compaction")
     engine.close()

@@ -107,12 +107,13 @@ class SpaceReclaimer:
         if known and tables.table_bytes(*layout.ALL_GROUPS) > 2 * live + MIN_WAL_BYTES:
             self._queue_full_compaction()
 
-    def on_flush_begin(self) -> None:
+    def on_flush_begin(self, is_bulk_loading: bool = False) -> None:
         """Record each group's logical size as a flush begins, and schedule the next check for reclaimable
-        space.
+        space. `is_bulk_loading` says whether a migration is filling a local replica.
         """
         if self.tables is not None:
             self._measure_groups()
+            self.tables.is_bulk_loading = is_bulk_loading
         elif self.jobs.wal.size <= MIN_WAL_BYTES:
             return
         self.timer.advance(self.jobs.context.now_ns + self._interval_ns)

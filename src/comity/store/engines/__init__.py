@@ -72,6 +72,11 @@ class Engine(Protocol):
 class Tables(Protocol):
     """The files of an engine in which deleted data takes space until they are compacted."""
 
+    is_bulk_loading: bool
+    """Whether a group is being filled with copied keys. Compactions then wait for more files, because each
+    rewrites the end of what was copied before.
+    """
+
     def table_bytes(self, start: bytes, end: bytes) -> int:
         """Return the size of the files that may hold keys in the range [start, end)."""
 

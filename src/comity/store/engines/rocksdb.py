@@ -80,6 +80,12 @@ BASE_LEVEL_TABLES, TABLES_PER_COMPACTION, HEADROOM_TABLES = 4, 8, 16
 """As multiples of the SST file size: the size of the first sorted level, the input of one compaction, and the
 most free space that is kept for compactions.
 """
+LEVEL_ZERO_FILES = 8
+"""The number of level-0 files that start a compaction, unless the disk is small. Twice RocksDB's default, it
+halves how often the next level is rewritten.
+"""
+BULK_LEVEL_ZERO_FILES = 20
+"""Replaces `LEVEL_ZERO_FILES` during a bulk load. That many full memtables fit into `HEADROOM_TABLES`."""
 SMALL_DISK_MAX_LEVEL_ZERO_FILES = 6
 """Replaces `MAX_LEVEL_ZERO_FILES` on a disk that is too small for SST files of `TABLE_BYTES`."""
 
@@ -161,6 +167,8 @@ class RocksEngine:
         self._read_only = False
         """Whether RocksDB has become read-only after a write error."""
         self._views: list[RocksView] = []
+        self.is_bulk_loading = False
+        """See `Tables.is_bulk_loading`."""
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]
         self._write_options.no_slowdown = True
@@ -182,6 +190,7 @@ class RocksEngine:
             self._block_cache.open_tables(database, self._open_tables)
         except Exception as error:
             raise _engine_error(error, self.path) from error
+        self._compactions_paused = False
         _lower_thread_priority()
         return database
 
@@ -354,6 +363,8 @@ class RocksEngine:
     def sync(self) -> None:
         """Flush the memory table to a file and wait for the disk."""
         database = self._writable_database()
+        if self.is_bulk_loading or self._compactions_paused:
+            self._pace_compactions(database)
         try:
             database.flush(wait=True)
             flush_drive_cache(self.path)
@@ -362,6 +373,24 @@ class RocksEngine:
         self._written_bytes = 0
         self._unsynced_writes = []
         self._block_cache.rebalance(database)
+
+    def _pace_compactions(self, database: Rdict) -> None:
+        """Pause compactions while a bulk load has added few level-0 files. Once they have started, let them
+        finish first.
+        """
+        pause = (
+            self.is_bulk_loading
+            and self._table_bytes == TABLE_BYTES
+            and (database.property_int_value("rocksdb.num-files-at-level0") or 0) + 1 < BULK_LEVEL_ZERO_FILES
+            and (
+                self._compactions_paused or not database.property_int_value("rocksdb.num-running-compactions")
+            )
+        )
+        if pause != self._compactions_paused:
+            # This writes a file, so it fails on a full disk. The next call tries again.
+            with contextlib.suppress(Exception):
+                database.set_options({"disable_auto_compactions": "true" if pause else "false"})
+                self._compactions_paused = pause
 
     @property
     def _opening_bytes(self) -> int:
@@ -475,6 +504,11 @@ def _options(block_cache: Cache, open_tables: int, table_bytes: int) -> Options:
     options.set_memtable_prefix_bloom_ratio(0.002)
     options.set_max_background_jobs(2)
     options.set_compression_type(DBCompressionType.lz4())
+    if table_bytes == TABLE_BYTES:
+        # A large disk trades some space for cheaper compactions. The last level holds most of the data.
+        options.set_level_zero_file_num_compaction_trigger(LEVEL_ZERO_FILES)
+        options.set_compression_type(DBCompressionType.none())
+        options.set_bottommost_compression_type(DBCompressionType.lz4())
     options.set_target_file_size_base(table_bytes)
     options.set_max_bytes_for_level_base(BASE_LEVEL_TABLES * table_bytes)
     options.set_max_compaction_bytes(TABLES_PER_COMPACTION * table_bytes)

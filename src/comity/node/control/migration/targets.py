@@ -22,11 +22,16 @@ class UnusedTargets:
         self.numbers: set[int] = set()
         """The IDs of the groups, whether or not this node has replicas of them."""
 
+    @property
+    def local_count(self) -> int:
+        """The number of targets that have a replica on this node."""
+        return sum(number in self._replicas for number in self.numbers)
+
     def on_catalogue_changed(self, catalogue: Catalogue) -> None:
         """Update `numbers`, and resize the caches of the present and the former targets."""
         copying = [migration for migration in catalogue.migrations.values() if migration.stage != CLEARING]
         before, self.numbers = self.numbers, {number for each in copying for number in each.targets}
-        divisor = min(sum(number in self._replicas for number in self.numbers), MAX_CACHE_DIVISOR)
+        divisor = min(self.local_count, MAX_CACHE_DIVISOR)
         for number in sorted(before | self.numbers):
             group = self._replicas.get(number)
             if group is not None and group.has_log:
