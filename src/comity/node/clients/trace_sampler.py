@@ -13,12 +13,17 @@ from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.descriptions import describe_command, describe_error, error_code
 from comity.node.clients.hot_keys import HotKeys
 from comity.node.clients.own_traffic import sender_of
+from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.observe.log import EventRateLimiter
 
 KEY_SAMPLE_INTERVAL = 251
 """The sampling interval for hot keys, in commands. It is prime to avoid aliasing with periodic workloads."""
+SPARSE_ONE_IN, SPARSE_INTERVAL_NS = 1000, 250 * MILLISECOND_NS
+"""If at most one command in this many is traced, the traces are also this far apart. Each takes its whole
+batch off the fast path.
+"""
 
 
 class TraceSampler:
@@ -41,6 +46,8 @@ class TraceSampler:
         """The commands left until `sample` must be called. The caller decrements it."""
         self._commands_since_trace = 0
         """The number of commands since the last sampled trace."""
+        self._next_trace_ns = 0
+        """The earliest time for the next sampled trace."""
         self._commands_since_key_sample = 0
         self._rate_limiter = EventRateLimiter()
         context.settings.watch(self._configure)
@@ -48,7 +55,7 @@ class TraceSampler:
     def _configure(self) -> None:
         self._trace_one_in = self.context.settings.number("comity-trace-one-in")
         self._countdown_start = min(KEY_SAMPLE_INTERVAL, self._trace_one_in or KEY_SAMPLE_INTERVAL)
-        self.countdown = min(self.countdown, self._countdown_start)
+        self.countdown, self._next_trace_ns = min(self.countdown, self._countdown_start), 0
 
     def on_disconnect(self, connection: Connection) -> None:
         """End the span of a closed connection, if it has one."""
@@ -84,9 +91,12 @@ class TraceSampler:
             request.follows_traced = True
             return
         parent, connection.trace_parent = connection.trace_parent, None
-        due = 0 < self._trace_one_in <= self._commands_since_trace
+        now_ns = self.context.now_ns
+        due = 0 < self._trace_one_in <= self._commands_since_trace and now_ns >= self._next_trace_ns
         if due:
             self._commands_since_trace = 0
+            if self._trace_one_in >= SPARSE_ONE_IN:
+                self._next_trace_ns = now_ns + SPARSE_INTERVAL_NS
         if not due and parent is None:
             return
         args = request.commands[0] if request.commands else ()

@@ -295,7 +295,8 @@ SETTINGS = {
     "comity-trace-one-in": Setting(
         "1000",
         integer_parser(0, 1 << 31),
-        "Trace one in N commands. With 0, only slow, failed and explicitly traced commands are traced.",
+        "Trace one in N commands, but at most four a second if N is 1000 or more. With 0, only slow, failed "
+        "and explicitly traced commands are traced.",
         per_node=True,
     ),
     "comity-traces-to": Setting(

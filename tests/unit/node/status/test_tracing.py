@@ -103,6 +103,17 @@ def test_sampling_traces_one_request_in_n(cluster: Cluster) -> None:
     assert 18 <= len(requests(cluster, 2)) - before <= 22
 
 
+def test_default_sampling_traces_at_most_four_requests_a_second(cluster: Cluster) -> None:
+    cluster.call(2, ("CONFIG", "SET", "comity-trace-one-in", "1000"))
+    connection = cluster.connect(2)
+    cluster.send(2, connection, ("COMITY.CONSISTENCY", "eventual"))
+    for expected in (1, 2):
+        for _ in range(25):
+            cluster.send(2, connection, *[("GET", "a")] * 100)
+        assert len(requests(cluster, 2)) == expected
+        cluster.run(250)
+
+
 def test_failed_and_slow_requests_are_traced_without_sampling(cluster: Cluster) -> None:
     cluster.call(2, ("SET", "a", "1"))
     assert requests(cluster, 2) == []
