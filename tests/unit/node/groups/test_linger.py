@@ -13,13 +13,13 @@ def after_answering(count, latency_ns=2 * MILLISECOND_NS):
     return linger
 
 
-def batch_size(linger, arrivals):
+def batch_size(linger, arrivals, interval_ns=25_000):
     """Return how many commands wait when lingering ends, or None if it outlasts the arrivals."""
     waiting = 0
     for count in arrivals:
         waiting += count
         if not linger.is_lingering(waiting):
-            linger.tick(NOW_NS + 1, waiting)
+            linger.tick(NOW_NS + waiting * interval_ns, waiting)
             if not linger.is_lingering(waiting):
                 return waiting
     return None
@@ -35,6 +35,10 @@ def test_a_batch_waits_for_all_clients_that_return_in_bursts():
 
 def test_a_batch_waits_for_about_a_quarter_of_slow_clients():
     assert batch_size(after_answering(64), [1] * 64) == 17
+
+
+def test_a_batch_waits_for_all_clients_that_return_one_by_one_but_quickly():
+    assert batch_size(after_answering(64), [1] * 64, interval_ns=10_000) == 64
 
 
 def test_the_wait_is_limited_by_the_last_latency_and_a_maximum():

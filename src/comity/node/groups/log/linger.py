@@ -4,8 +4,8 @@ Most clients send their next command as soon as they get a reply. Without a dela
 alternating cohorts, and the batch of each costs as much as one combined batch would.
 
 A batch waits for a quarter of the answered clients. It then waits for the rest as long as their commands
-arrive in bursts, which shows that the clients are faster than this node. Waiting for slower clients would
-leave the node idle.
+arrive in bursts, which shows that the clients are faster than this node, or at a rate that brings them all
+back well within the last batch's latency. Waiting for slower clients would leave the node idle.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from comity.replica import NEVER
 
 BURST_COMMANDS = 3
 """The number of commands that make a burst if they arrive between two calls of `BatchLinger.tick`."""
+RETURN_SHARE = 0.6
+"""Clients are fast if they will all have returned after this share of the longest wait."""
 MIN_LINGER_NS, MAX_LINGER_NS = MILLISECOND_NS // 10, 5 * MILLISECOND_NS
 """A batch lingers at most for the latency of the previous batch, adjusted to lie within these limits."""
 MAX_BACKOFF_BATCHES = 64
@@ -83,7 +85,11 @@ class BatchLinger:
             return
         if waiting >= self.enough_commands:
             is_burst = waiting - self._seen_commands >= BURST_COMMANDS
-            if is_burst and waiting < self._all_commands and now_ns < self.until_ns:
+            if (
+                waiting < self._all_commands
+                and now_ns < self.until_ns
+                and (is_burst or self._are_clients_fast(now_ns, waiting))
+            ):
                 self._seen_commands, self.enough_commands = waiting, waiting + 1
             else:
                 self.until_ns = NEVER
@@ -93,3 +99,9 @@ class BatchLinger:
             self._batches_to_skip = self._backoff_batches = min(
                 2 * self._backoff_batches + 1, MAX_BACKOFF_BATCHES
             )
+
+    def _are_clients_fast(self, now_ns: int, waiting: int) -> bool:
+        """Return whether all answered clients will soon have returned, at the rate seen so far."""
+        returned = self._answered_commands - (self._all_commands - waiting)
+        expected_ns = (now_ns - self._answered_ns) * self._answered_commands / max(returned, 1)
+        return 0 < expected_ns <= RETURN_SHARE * (self.until_ns - self._answered_ns)
