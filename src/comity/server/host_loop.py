@@ -33,6 +33,7 @@ class HostLoop(ABC):
 
     def __init__(self, host: Host, log_event: Callable[..., None]) -> None:
         self.host = host
+        self._context = host.context
         self.log_event = log_event
         self.loop = asyncio.get_running_loop()
         self.fatal: str | None = None
@@ -65,7 +66,7 @@ class HostLoop(ABC):
         host.set_time(elapsed_ns(), time.time_ns() // 1_000_000, True)
         try:
             handler(*args)
-            if host.context.on_fast_path:
+            if self._context.on_fast_path:
                 if host.deadline_ns != self._timer_ns:
                     self._move_timer(host.deadline_ns)
             elif self._turn_scheduled or host.has_work():

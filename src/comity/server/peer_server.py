@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import secrets
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import cast
 
 from comity.formats.errors import FrameError
@@ -43,6 +43,7 @@ from comity.formats.handshake import (
 from comity.node import Envelope
 from comity.observe.log import error_text
 from comity.server.cluster_key import ClusterKeyFile
+from comity.server.delayed_messages import DelayedMessages
 from comity.server.host_loop import HostLoop
 from comity.server.listener import MAX_HANDSHAKES, Listener, PendingConnections, bind, split_address
 from comity.server.peer_auth import PeerAuthenticator, not_added_reason
@@ -59,6 +60,8 @@ connection, so this is kept small.
 """
 MAX_MESSAGES_PER_STEP = MAX_ORDINARY_MESSAGES
 """Larger batches of messages are delivered in pieces, so that other work can run in between."""
+ACKNOWLEDGEMENTS_BYTES = 96
+"""A read up to this size has a few acknowledgements at most, and no entries that should share an fsync."""
 
 
 class Inbound(asyncio.Protocol):
@@ -107,7 +110,11 @@ class Inbound(asyncio.Protocol):
         try:
             frames = self.parser.feed(data)
             if self.peer:
-                self._on_frames([whole for frame in frames if (whole := self.assembler.join(frame))])
+                frames = [whole for frame in frames if (whole := self.assembler.join(frame))]
+                if len(data) <= ACKNOWLEDGEMENTS_BYTES:
+                    self._step_through(frames)
+                else:
+                    self._on_frames(frames)
             else:
                 for frame in frames:
                     self._on_handshake_frame(frame)
@@ -210,6 +217,16 @@ class Inbound(asyncio.Protocol):
 
     # -- after the handshake
 
+    def _step_through(self, frames: list[list[Message]]) -> None:
+        """Offer each frame to the fast path, as `data_received` does for a single one."""
+        driver = self._driver
+        if driver.deliver_collected is not None:
+            driver.deliver_collected()
+        for frame in frames:
+            if driver.step(self._on_frame, self.peer, frame):
+                driver.flush_soon()
+        self._close_if_rejected()
+
     def _on_frames(self, frames: list[list[Message]]) -> None:
         if not frames:
             return
@@ -263,6 +280,7 @@ class PeerPort:
         self.auth = PeerAuthenticator(driver, secret, advertised, tls, addresses or {})
         if tls is not None:
             tls.on_reload.append(self._close_revoked)
+        self.delayed = DelayedMessages(driver.loop, self.send)
         self.links: dict[int, PeerLink] = {}
         """The outgoing connection to each peer, by node ID."""
         self.inbound: set[Inbound] = set()
@@ -361,6 +379,8 @@ class PeerPort:
         """Send one frame to each listed peer. Consecutive identical frames are encoded only once, unless they
         end with a large message.
         """
+        if self.delayed.envelopes:
+            self.delayed.release()
         encoded, frame = None, b""
         for peer, envelopes in frames:
             link = self.links.get(peer)
@@ -374,10 +394,12 @@ class PeerPort:
             else:
                 link.send_large(envelopes)
 
-    def broadcast(self, peers: Iterable[int], envelope: Envelope) -> bool:
+    def broadcast(self, peers: Sequence[int], envelope: Envelope) -> bool:
         """Send one message to each peer, past the event loop's buffers if possible. Return whether it may
         stay buffered until the loop runs again.
         """
+        if self.delayed.envelopes and self.delayed.peer in peers:
+            self.delayed.release()
         if len(envelope[2]) >= self._large_bytes:
             self.send([(peer, [envelope]) for peer in peers])
             return True

@@ -83,6 +83,23 @@ def test_listed_nodes_connect_with_or_without_cluster_key(
     run(body)
 
 
+def test_delayed_messages_arrive_together_and_before_later_ones() -> None:
+    async def body() -> None:
+        one, two = Node(1, KEY), Node(2, KEY)
+        one.add_peers(two)
+        await until(lambda: one.peers.up)
+        a, b, c = [(7, 1, name) for name in (b"a", b"b", b"c")]
+        for send_later in (lambda: one.port.send([(2, [c])]), lambda: one.port.broadcast([2], c)):
+            one.port.delayed.add(2, a, 10**12)
+            one.port.delayed.add(2, b, 10**12)
+            send_later()
+        one.port.delayed.add(2, a, 0)  # Only the timer sends this one.
+        await until(lambda: len(two.peers.received) == 5)
+        assert [frame for _, frame in two.peers.received] == [[a, b], [c], [a, b], [c], [a]]
+
+    run(body)
+
+
 def test_unlisted_node_with_cluster_key_is_accepted() -> None:
     async def body() -> None:
         old, new = Node(1, KEY), Node(4, KEY)

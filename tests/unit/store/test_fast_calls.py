@@ -194,7 +194,8 @@ def test_random_commands_give_the_same_replies_and_state_with_shortcuts(is_long)
 @pytest.mark.parametrize("length", [0, 3, 100, 400])
 def test_list_shortcuts_match_the_handlers_at_both_ends(length):
     lua, text, draw = Lua(print), b"return {redis.pcall(unpack(ARGV))}", random.Random(length)
-    templates = ["LPUSH K F", "RPUSH K F F", "LLEN K", "LREM K 1 F", "LREM K -1 F", "RPOPLPUSH K K", "RPOPLPUSH K s"]
+    templates = ["LPUSH K F", "RPUSH K F F", "LLEN K", "LREM K 1 F", "LREM K -1 F"]
+    templates += ["RPOPLPUSH K K", "RPOPLPUSH K s"]
     for pops in ("LPOP K", "RPOP K", "RPOPLPUSH l t"):
         context = new_context(WITH_DATABASES)
         context.index = 1

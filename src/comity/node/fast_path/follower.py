@@ -50,7 +50,8 @@ class Follower(StableReplica):
         self.send(frames)
 
     def receive(self, peer: NodeId, message: Message) -> bool:
-        now_ns, log = self.context.now_ns, self.log
+        now_ns = self.context.now_ns
+        log = self.log
         if type(message) is Append:
             wal = self.wal
             if not (
@@ -68,7 +69,7 @@ class Follower(StableReplica):
                 self.broadcast((peer,), acknowledgement)
                 log.all_persisted()
                 if took_ns < SLOW_WRITE_NS:
-                    self.disk.fsyncs_ns.append((now_ns, took_ns))
+                    self.record_fsync((now_ns, took_ns))
                 else:
                     self.on_slow_write(took_ns)
         elif type(message) is Heartbeat:
@@ -80,7 +81,8 @@ class Follower(StableReplica):
         else:
             return type(message) is ReadIndexReply and self._on_read_index_reply(peer, message)
         if message.commit > log.commit:
-            replica, entry = self.replica, log.commit_next()
+            replica = self.replica
+            entry = log.commit_next()
             replica.committed_entries.append(entry)
             replica.committed_bytes = size_bytes = replica.committed_bytes + len(entry.payload)
             if not (self.may_postpone and replica.lazy.postpone(now_ns, entry, size_bytes)):

@@ -6,17 +6,26 @@ import msgspec
 
 from comity.node.fast_path.replica import SLOW_WRITE_NS, StableReplica, encode
 from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
+from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.messages import KIND_CORE
+from comity.node.runtime.turn import Envelope
 from comity.protocols.raft.fast_path import StableLeader
 from comity.protocols.raft.messages import AppendReply, HeartbeatReply, Message, ReadIndex
 from comity.replica import NEVER, NodeId
+from comity.replica.logged.heartbeats import HeartbeatRounds
 from comity.store.batches import encode_proposal
+
+USEFUL_DELAYS_NS = range(MILLISECOND_NS // 2, 3 * MILLISECOND_NS)
+"""An Append is delayed only if the commit notice that it replaces is due after such a time."""
+MAX_DELAYED_BYTES = 1 << 10
+"""A larger entry is sent at once, because it has enough commands to be worth its own fsync."""
 
 
 class Leader(StableReplica):
     """A stable leader. Its heartbeat timer fires before a request can time out, so those set no timer."""
 
     rules: StableLeader
+    rounds: HeartbeatRounds
     followers: list[NodeId]
     announces_at_once: bool
     """False only if no follower has to learn of a commit at once."""
@@ -25,6 +34,7 @@ class Leader(StableReplica):
         replica, core, now_ns = self.replica, self.core, self.context.now_ns
         peers, writes = core.followers.peers, replica.writes
         self.rules, self.followers = StableLeader(core), [peer.node for peer in peers]
+        self.rounds = core.rounds
         self.announces_at_once = (
             core.options.eager_commit
             or not peers
@@ -90,25 +100,47 @@ class Leader(StableReplica):
 
     def _append(self, batch: bytes) -> None:
         """Append a batch to the log, send it to the followers, and write it while they do."""
-        context = self.context
+        context, wal = self.context, self.wal
         context.dirty_groups.clear()
         payload = encode_proposal(
             context.wall_ms, [batch], context.format, context.request_limits.string_bytes
         )
+        notice_ns = self.rounds.commit_deadline_ns - context.now_ns
         record, message = self.rules.append(context.now_ns, payload)
         self.writes.last_proposal_index = index = self.log.last
-        is_buffered = self.broadcast(self.followers, (self.number, KIND_CORE, encode(message)))
-        frame = self.wal.write_one(self.number, index, record)
-        if is_buffered or (took_ns := self.write_now(self.wal.last_sequence, frame)) is None:
+        envelope = (self.number, KIND_CORE, encode(message))
+        if notice_ns in USEFUL_DELAYS_NS:
+            is_buffered = self._send_to_majority_first(envelope, notice_ns)
+        else:
+            is_buffered = self.broadcast(self.followers, envelope)
+        frame = wal.write_one(self.number, index, record)
+        if is_buffered or (took_ns := self.write_now(wal.last_sequence, frame)) is None:
             self.start_write(frame, [])
             return
         if took_ns < SLOW_WRITE_NS:
-            self.disk.fsyncs_ns.append((context.now_ns, took_ns))
+            self.record_fsync((context.now_ns, took_ns))
         else:
             self.on_slow_write(took_ns)
         self.rules.on_own_write()
         if self.rules.is_only_voter:
             self._commit()
+
+    def _send_to_majority_first(self, envelope: Envelope, notice_ns: int) -> bool:
+        """Do what `broadcast` does, but let one follower that the majority does not need wait until its
+        commit notice is due. While small writes follow each other closely, it then stores several with one
+        wake-up and one fsync.
+        """
+        followers, progress = self.followers, self.rules.progress
+        if (
+            len(self.core.members.voters) < 3
+            or self.announces_at_once
+            or len(envelope[2]) > MAX_DELAYED_BYTES
+        ):
+            return self.broadcast(followers, envelope)
+        followers.sort(key=lambda peer: -progress[peer].match)  # The one that lags most waits.
+        is_buffered = self.broadcast(followers[:-1], envelope)
+        self.send_within(followers[-1], envelope, notice_ns)
+        return is_buffered
 
     def on_wal_written(self) -> None:
         self.rules.on_own_write()
@@ -133,7 +165,7 @@ class Leader(StableReplica):
 
     def _commit(self) -> None:
         """Commit, announce and apply the last entry, and send the replies."""
-        replica, rounds = self.replica, self.core.rounds
+        replica, rounds = self.replica, self.rounds
         entry = self.log.commit_next()
         if self.announces_at_once:
             rounds.announce_commit(self.context.now_ns, self.core.options.eager_commit)
@@ -144,11 +176,9 @@ class Leader(StableReplica):
             replica.commit((entry,))
             self.apply_queued()
         if replica.reads.awaiting_round or replica.expiry_deadline_ns() < replica.scheduled_ns:
-            self.node.scheduler.schedule(replica)
+            self.scheduler.schedule(replica)
         # The next batch usually ends both waits.
-        self.node.scheduler.set_tentative(
-            replica, min(rounds.commit_deadline_ns, self.writes.linger.until_ns)
-        )
+        self.scheduler.set_tentative(replica, min(rounds.commit_deadline_ns, self.writes.linger.until_ns))
         self.update_deadline()
         self.send_replies()
 

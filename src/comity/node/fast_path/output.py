@@ -7,7 +7,7 @@ step, may report an event to the node before it returns: that a client's buffer 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from comity.node.runtime.turn import Envelope, Turn, WalWrite
@@ -19,8 +19,10 @@ Frames = list[tuple[int, list[Envelope]]]
 class StepOutput(NamedTuple):
     """The functions with which an I/O driver performs the I/O of steps."""
 
-    broadcast: Callable[[Iterable[NodeId], Envelope], bool]
+    broadcast: Callable[[Sequence[NodeId], Envelope], bool]
     """Sends one message to each peer without delay. Returns True if it leaves only after the step."""
+    send_within: Callable[[NodeId, Envelope, int], None]
+    """Sends one message within this many nanoseconds, and before any later message to that peer."""
     send: Callable[[Frames], object]
     """Sends frames, like `Turn.frames`."""
     reply: Callable[[list[tuple[int, bytes]]], None]
@@ -38,16 +40,21 @@ class CollectedOutput:
 
     def __init__(self, write_now: Callable[[int, bytes], int | None]) -> None:
         self._turn = Turn()
-        self.functions = StepOutput(self._broadcast, self._send, self._reply, write_now, self._start_write)
+        self.functions = StepOutput(
+            self._broadcast, self._send_within, self._send, self._reply, write_now, self._start_write
+        )
 
     def take(self) -> Turn:
         """Return and forget the I/O that has been collected."""
         turn, self._turn = self._turn, Turn()
         return turn
 
-    def _broadcast(self, peers: Iterable[NodeId], envelope: Envelope) -> bool:
+    def _broadcast(self, peers: Sequence[NodeId], envelope: Envelope) -> bool:
         self._turn.frames += [(peer, [envelope]) for peer in peers]
         return False
+
+    def _send_within(self, peer: NodeId, envelope: Envelope, delay_ns: int) -> None:
+        self._turn.frames.append((peer, [envelope]))
 
     def _send(self, frames: Frames) -> None:
         self._turn.frames += frames

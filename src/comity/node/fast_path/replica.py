@@ -40,15 +40,19 @@ class StableReplica:
         self.context = node.context
         self.wal = node.wal
         self.disk = node.disk
+        self.record_fsync = node.disk.fsyncs_ns.append
         self.clients = node.clients
         self.jobs = node.jobs
+        self.scheduler = node.scheduler
+        self.coordinator = node.coordinator
+        self.committer = node.scripts.committer
         self.machine = replica.machine
         self.writes = replica.writes
         self.replica = replica
         self.number = replica.number
         self.core = replica.core
         self.log = replica.core.log
-        self.broadcast, self.send, self.reply, self.write_now, self._start_write = output
+        self.broadcast, self.send_within, self.send, self.reply, self.write_now, self._start_write = output
         self.update_deadline = update_deadline
         self.write_sequence = 0
         """The sequence number of the last WAL write that this object has started with `start_write`."""
@@ -109,7 +113,7 @@ class StableReplica:
 
     def schedule(self) -> None:
         """Recompute the deadlines of the group and the node."""
-        self.node.scheduler.schedule(self.replica)
+        self.scheduler.schedule(self.replica)
         self.update_deadline()
 
     def has_other_work(self) -> object:
@@ -122,8 +126,8 @@ class StableReplica:
             or context.background_due
             or not context.timers.cached_deadline_ns
             or self.clients.has_other_work
-            or self.node.coordinator.has_pending_work
-            or self.node.scripts.committer.dirty_groups
+            or self.coordinator.has_pending_work
+            or self.committer.dirty_groups
         )
 
     def apply_ordinary(self, entries: Iterable[Committed]) -> bool:

@@ -323,8 +323,9 @@ class WriteAheadLog:
         self.last_sequence = sequence = self.last_sequence + 1
         if index > segment.highest_index_by_group.get(group, 0):
             segment.highest_index_by_group[group] = index
-        records = ((group, index, record),)
-        frame = wal.encode_frame(sequence, records, None if self.cipher is None else self.cipher.encrypt)
+        frame = wal.encode_frame(
+            sequence, ((group, index, record),), None if self.cipher is None else self.cipher.encrypt
+        )
         size = len(frame)
         segment.size += size
         self.bytes_written += size

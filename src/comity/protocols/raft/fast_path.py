@@ -66,13 +66,14 @@ class StableLeader:
         "own",
         "peers",
         "progress",
+        "rounds",
         "term",
     )
 
     def __init__(self, core: RaftCore) -> None:
         self.core, self.log, self.term = core, core.log, core.elections.term
         self.peers, self.progress = core.followers.peers, core.followers.progress
-        self.own = self.progress[core.node]
+        self.own, self.rounds = self.progress[core.node], core.rounds
         self._voters = [self.progress[node] for node in core.members.voters]
         self.is_only_voter = len(self._voters) == 1
         self._quorum_position = (len(self._voters) - 1) // 2
@@ -100,7 +101,7 @@ class StableLeader:
             peer.inflight.append(sent)
             peer.inflight_bytes += size_bytes
             peer.commit_sent = commit
-        self.core.rounds.commit_deadline_ns = NEVER
+        self.rounds.commit_deadline_ns = NEVER
         return record, Append(term, commit, term, commit, [entry])
 
     def on_own_write(self) -> None:
@@ -113,7 +114,7 @@ class StableLeader:
         return bool(sorted(map(_match_of, self._voters))[self._quorum_position] > self.log.commit)
 
     def on_append_reply(self, now_ns: int, sender: NodeId, message: AppendReply) -> bool | None:
-        """Count a follower's acknowledgement of the oldest Append in flight to it. Return whether the last
+        """Count a follower's acknowledgement of Appends in flight to it. Return whether the last
         entry can be committed now. It is of this term, so counting replicas suffices (5.4.2).
         """
         try:
@@ -121,12 +122,17 @@ class StableLeader:
             index, size_bytes = peer.inflight[0]
         except LookupError:
             return None
-        if message.match != index or message.rejected or message.term != self.term:
+        if message.rejected or message.term != self.term:
             return None
-        peer.inflight.popleft()
-        peer.inflight_bytes -= size_bytes
+        if message.match == index:
+            peer.inflight.popleft()
+            peer.inflight_bytes -= size_bytes
+            peer.match = index
+        elif index < message.match <= self.log.last:
+            peer.on_ack(index := message.match)
+        else:
+            return None
         peer.last_contact_ns = now_ns
-        peer.match = index
         return (
             index > self.log.commit and sorted(map(_match_of, self._voters))[self._quorum_position] == index
         )
@@ -147,8 +153,7 @@ class StableLeader:
 
     def send_read_round(self, now_ns: int) -> None:
         """Do what `RaftCore.end_leader_turn` does if only reads wait. The output is queued as `Effects`."""
-        core = self.core
-        rounds = core.rounds
+        core, rounds = self.core, self.rounds
         core.followers.has_pending_sends = False
         if not rounds.read_round and (rounds.waiting_reads or rounds.waiting_peer_reads):
             core.start_read_round(now_ns)

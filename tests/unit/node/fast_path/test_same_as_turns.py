@@ -190,3 +190,47 @@ def test_client_that_blocks_during_a_step_is_woken_by_the_next_write(at_follower
         while any(cluster.pending.values()):
             cluster.deliver_one(rng)
     assert cluster.received(node, waiter) == encode(("q", "x"))
+
+
+def test_close_writes_go_first_to_the_faster_follower_and_a_late_acknowledgement_needs_no_turn(monkeypatch):
+    rng, delayed = random.Random(0), []
+    monkeypatch.setattr(CollectedOutput, "_send_within", lambda _, *message: delayed.append(message))
+    cluster = Interleaved(3, ("default",), {"eager_commit": False}, is_fast=True, writes_at_once=True)
+    leader = cluster.elect()
+    cluster.run(200)
+    host, client = cluster.hosts[leader], cluster.connect(leader)
+
+    def settle():
+        while any(cluster.pending.values()):
+            cluster.deliver_one(rng)
+
+    def submit():
+        cluster.now_ns += 1000
+        cluster.submit(leader, {client: encode(("SET", "k", "v"))})
+
+    def write():
+        submit()
+        settle()
+        return cluster.received(leader, client)
+
+    def release():
+        (peer,) = {peer for peer, _, _ in delayed}
+        follower, envelopes = cluster.hosts[peer], [envelope for _, envelope, _ in delayed]
+        delayed.clear()
+        cluster.handle(peer, None, follower.fast_path.on_frame, leader, envelopes)
+        settle()
+        return peer
+
+    assert [write() for _ in range(4)] == [b"+OK\r\n"] * 4
+    assert [delay_ns for _, _, delay_ns in delayed] == [2 * MILLISECOND_NS - 1000] * 3
+    spare = release()
+    assert host.context.on_fast_path
+    assert host.default.core.followers.progress[spare].match == host.default.core.log.last
+
+    slow = 6 - leader - spare
+    submit()
+    cluster.pending[slow, leader].clear()
+    assert release() == spare
+    assert cluster.received(leader, client) == b"+OK\r\n"
+    submit()
+    assert [peer for peer, _, _ in delayed] == [slow]
