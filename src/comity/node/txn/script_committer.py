@@ -367,7 +367,7 @@ class ScriptCommitter(Commands):
         return SpeculativeRequest(
             self.new_request(connection, group, info, size),
             partial(self.runner.evaluate, group, connection, script_call),
-            frozenset(script_call.keys),
+            frozenset(),  # It runs at once, and the keys that it accesses are recorded then.
             partial(return_script, connection, info, size, args),
             is_pipelined=True,
         )

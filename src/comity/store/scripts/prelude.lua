@@ -38,6 +38,7 @@ end
 -- Work is counted in instructions, and a call into Python counts as CALL_WORK of them. After each slice of work
 -- or time, `end_slice` may suspend the script, or return an error that aborts it.
 local CALL_WORK = 1000
+local CALLS_PER_CHECK = slice_seconds < 0.1 and 8 or 32  -- Reading the CPU clock is a system call.
 local calls, second, time = 0, 0, os.time  -- os.time is cheap enough to call for every command.
 local slice_began, work_before_slice
 local function timely()  -- Call before an operation that may be slow.
@@ -80,7 +81,7 @@ end
 local MOST_GIVEN = kilobytes * 512
 local function cross(...)  -- Call before passing values to Python. Returns their number.
   calls = calls + 1
-  if calls % 8 == 0 or time() ~= second then
+  if calls % CALLS_PER_CHECK == 0 or time() ~= second then
     second = time()
     timely()
   end
@@ -204,7 +205,7 @@ local function caller(raises)
   return function(...)
     if select("#", ...) <= FEW_ARGUMENTS and collectgarbage("count") < SMALL_HEAP and time() == second then
       calls = calls + 1
-      if calls % 8 == 0 then timely() end
+      if calls % CALLS_PER_CHECK == 0 then timely() end
     elseif cross(...) > 100 then
       return (result(call(true, {...})))
     end
