@@ -215,6 +215,19 @@ def test_list_shortcuts_match_the_handlers_at_both_ends(length):
             assert execute(context, args) == call(args) == general.call(args)
 
 
+@pytest.mark.parametrize("write", ["LPOP q", "LREM q 1 a", "RPOPLPUSH q other"])
+@pytest.mark.parametrize("counter", ["scanned_count", "generated_bytes"])
+def test_deferred_write_takes_effect_even_if_the_batch_has_used_up_its_work(write, counter):
+    context = new_context(WITH_DATABASES)
+    execute(context, [b"RPUSH", b"q", b"a", b"b"])
+    overlay = Overlay(context)
+    call = with_fast_path(overlay.call, overlay, 10_000, None)
+    setattr(overlay, counter, max(overlay.limits.visited_per_entry, overlay.limits.made_per_entry))
+    call(*parse(write))
+    assert overlay.effects == parse(write)
+    assert overlay.call([b"LLEN", b"q"]) == b":1\r\n"
+
+
 def test_overlay_does_not_refer_to_itself():
     overlay = Overlay(new_context(WITH_DATABASES))
     assert not any(getattr(each, "__self__", each) is overlay for each in gc.get_referents(overlay))

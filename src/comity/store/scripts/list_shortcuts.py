@@ -58,7 +58,7 @@ class _List(msgspec.Struct):
 
 
 def _list(draft: Draft) -> _List | None:
-    """Return the model of a list, a new empty one for a missing key, or None for another type."""
+    """Return the model of a list, a new empty one for a missing key, or None if shortcuts do not apply."""
     value = draft.content
     if type(value) is _List:
         return value
@@ -66,7 +66,10 @@ def _list(draft: Draft) -> _List | None:
         return _List(None, 0, 0)
     if type(value) is not Value or value.kind is not LIST:
         return None
-    model = draft.content = _List(value.trees[0], 0, len(value.trees[0]))
+    count = len(value.trees[0])
+    if value.rows.content_bytes > count * MAX_SHORTCUT_BYTES:
+        return None  # Reading ahead would load megabytes.
+    model = draft.content = _List(value.trees[0], 0, count)
     return model
 
 

@@ -193,9 +193,15 @@ class Overlay(CommandContext):
         return draft
 
     def settle(self, key: bytes) -> None:
-        """Discard the draft of a key, and execute its writes."""
-        for args in self.drafts.pop(key).writes:
-            execute_nested(self, args)
+        """Discard the draft of a key, and execute its writes. The script has their replies already, so as on
+        the replicas, the limits on work must not reject them.
+        """
+        if writes := self.drafts.pop(key).writes:
+            limits, generated_bytes, scanned_count = self.limits, self.generated_bytes, self.scanned_count
+            self.limits = limits.for_checked_writes()
+            for args in writes:
+                execute_nested(self, args)
+            self.limits, self.generated_bytes, self.scanned_count = limits, generated_bytes, scanned_count
 
     def copy_on_write(self, value: Value) -> Value:
         """Return a copy-on-write view of a collection in the underlying state."""
