@@ -153,7 +153,7 @@ def test_cli_creates_explains_alters_and_drops_keyspace(nodes: Nodes) -> None:
     code, _, err = comity("keyspace", "drop", "carts", *node)
     assert (code, err) == (
         2,
-        "comity keyspace: 'carts' has 1 keys; pass --delete to delete them, "
+        "comity keyspace: 'carts' has 1 key; pass --delete to delete them, "
         "or --keep to move them to 'default'\n",
     )
     assert comity("keyspace", "alter", "carts", "--shards", "2", "--wait", *node)[0] == 0

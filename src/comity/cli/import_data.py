@@ -17,6 +17,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
+from comity.cli.progress import pluralize
 from comity.formats.errors import FormatError
 from comity.ops.importer.report import NO_DATABASE, ImportReport
 from comity.ops.login import current
@@ -190,9 +191,9 @@ def _print_report(report: ImportReport, seconds: float, as_json: bool, dry_run: 
             json.dumps({**result, "dry_run": dry_run, "skipped_databases": skipped, "rejected": listed})
         )
     elif dry_run:
-        typer.echo(f"would import {report.keys:,} keys; nothing was written")
+        typer.echo(f"would import {pluralize(report.keys, 'key')}; nothing was written")
     else:
-        typer.echo(f"imported {report.keys:,} keys in {seconds:.0f} s")
+        typer.echo(f"imported {pluralize(report.keys, 'key')} in {seconds:.0f} s")
     for number, key, reason in report.rejections():
         typer.echo(f"rejected: {_key_label(number, key)}: {reason}", err=True)
     for number, key in report.different:

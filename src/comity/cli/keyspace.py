@@ -19,6 +19,7 @@ from comity.cli.options import (
     Url,
     complete_from,
 )
+from comity.cli.progress import pluralize
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.observe.tables import format_table
 from comity.ops.keyspace_status import format_progress, is_interactive, keyspace_statuses, poll_change
@@ -196,7 +197,7 @@ def _prompt_delete_keys(name: str, url: str) -> bool:
         known = keyspace_statuses(url, name)[0]
     counts = [shard["keys"] for shard in known.shards]
     # A lagging node may report zero keys for a shard that has some.
-    keys = f"has {sum(counts):,} keys" if counts and all(counts) else "may have keys"
+    keys = f"has {pluralize(sum(counts), 'key')}" if counts and all(counts) else "may have keys"
     if not (sys.stdin.isatty() and is_interactive()):
         fail(
             "keyspace",

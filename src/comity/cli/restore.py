@@ -19,6 +19,7 @@ from comity.cli.backup_options import (
 )
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
+from comity.cli.progress import pluralize
 from comity.ops.backup.node_directory import other_members, own_member
 from comity.ops.backup.restore import RestoreRequest, restore_backup
 from comity.server.config import ServerConfig, load
@@ -128,7 +129,7 @@ def restore(
     typer.echo(f"restored {format_time(point.at_ms)} UTC")
     for each, count in keys.items():
         label = image.label_of(each) if data is not None else name or f"database {as_database}"
-        typer.echo(f"  {label}: {count:,} keys")
+        typer.echo(f"  {label}: {pluralize(count, 'key')}")
     for note in notes:
         typer.echo(note)
     if node is not None:
