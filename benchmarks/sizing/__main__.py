@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.machine import facts
-from benchmarks.sizing.report import MIB, Measurement, markdown, missed_goals
+from benchmarks.sizing.report import MIB, Measurement, markdown, medians, missed_goals
 from benchmarks.sizing.steps import measure
 
 
@@ -32,26 +32,29 @@ def main() -> int:
     """Run the benchmark, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.sizing", description=__doc__)
     parser.add_argument("--keys", type=int, nargs="+", default=[1_000_000, 10_000_000], help="the sizes")
+    parser.add_argument("--repeats", type=int, default=3, help="the runs of the smallest, noisiest size")
     parser.add_argument("--out", type=Path, default=Path("results"), help="the directory for the results")
     parser.add_argument("--base-port", type=int, default=0, help="the first of 12 ports (default: free ones)")
     options = parser.parse_args()
     sizes, machine = sorted(set(options.keys)), facts()
-    if sizes[0] < 1:
-        parser.error("--keys must be 1 or more")
+    if min(sizes[0], options.repeats) < 1:
+        parser.error("--keys and --repeats must be 1 or more")
     if not 0 <= options.base_port <= 65_524:
         parser.error("--base-port must be between 1 and 65524")
     options.out.mkdir(parents=True, exist_ok=True)
     results: list[Measurement] = []
-    for keys in sizes:
+    runs: list[Measurement] = []
+    for keys in [sizes[0]] * options.repeats + sizes[1:]:
         directory = Path(tempfile.mkdtemp(prefix="comity-sizing-"))
         print(f"{keys:,} keys, in {directory}", flush=True)
         for found in measure(keys, directory, options.base_port):
-            results.append(found)
+            runs.append(found)
+            results = medians(runs)
             save(options.out, results, sizes, machine)
             peaks = ", ".join(f"{name} {each.peak_bytes // MIB} MiB" for name, each in found.memory.items())
             figures = f"{found.seconds:7.1f} s, CPU {found.cpu_seconds:7.1f} s  {peaks}"
             print(f"  {found.step:11}{found.error or figures}", flush=True)
-        if not results[-1].error:  # After a failure, the logs and the data are kept.
+        if not runs[-1].error:  # After a failure, the logs and the data are kept.
             shutil.rmtree(directory)
     missed = missed_goals(results)
     print("\n".join(f"missed: {each}" for each in missed) or "all goals were met")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any
 
@@ -69,6 +69,22 @@ class Measurement:
     """Why the step or the verification of its data failed. The other figures are then meaningless."""
     cpu_seconds: float = 0.0
     """The CPU time of all processes during the step, including the benchmark's own."""
+
+
+def medians(runs: Sequence[Measurement]) -> list[Measurement]:
+    """Return one result for each size and step: a failed run if there is one, or else the run with the median
+    time, with each process's highest memory use in any run.
+    """
+    results = []
+    for place in dict.fromkeys((each.keys, each.step) for each in runs):
+        alike = sorted(
+            [each for each in runs if (each.keys, each.step) == place], key=lambda run: run.seconds
+        )
+        peaks = [item for each in alike for item in each.memory.items()]
+        memory = dict(sorted(peaks, key=lambda item: (item[0], item[1].peak_bytes)))
+        median = replace(alike[(len(alike) - 1) // 2], memory=memory)
+        results.append(next((each for each in alike if each.error), median))
+    return results
 
 
 def missed_goals(results: Sequence[Measurement]) -> list[str]:

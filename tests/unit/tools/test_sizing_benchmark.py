@@ -5,7 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 from benchmarks.sizing.data import SAMPLE_KEYS, sample
-from benchmarks.sizing.report import MIB, OVERHEAD_BYTES, STEPS, Measurement, Memory, markdown, missed_goals
+from benchmarks.sizing.report import (
+    MIB,
+    OVERHEAD_BYTES,
+    STEPS,
+    Measurement,
+    Memory,
+    markdown,
+    medians,
+    missed_goals,
+)
 
 MACHINE = {"cores": 2, "processor": "test", "memory_gib": 8, "python": "3.11"}
 AT_LIMIT = {"node 1": Memory(64 * MIB + OVERHEAD_BYTES, 64 * MIB), "node 2": Memory(MIB, 64 * MIB)}
@@ -28,6 +37,16 @@ def test_slow_large_or_failed_step_misses_a_goal() -> None:
     for change in ({"seconds": 12.1}, {"memory": too_large}, {"error": "data:7 is missing"}):
         (missed,) = missed_goals([*RESULTS[:-1], replace(RESULTS[-1], **change)])
         assert missed.startswith("restore")
+
+
+def test_repeated_runs_give_the_median_time_the_highest_memory_and_any_failure() -> None:
+    runs = [
+        Measurement(1, "load", seconds, memory={"node": Memory(peak, 0, 0)})
+        for seconds, peak in ((9.0, 5), (1.0, 7), (2.0, 6))
+    ]
+    assert medians(runs) == [Measurement(1, "load", 2.0, memory={"node": Memory(7, 0, 0)})]
+    failed = Measurement(1, "load", error="lost a key")
+    assert medians([*runs, failed]) == [failed]
 
 
 def test_samples_are_repeatable_differ_by_step_and_cover_a_small_data_set() -> None:
