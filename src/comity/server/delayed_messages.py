@@ -12,7 +12,9 @@ MAX_MESSAGES = 16
 
 
 class DelayedMessages:
-    """The waiting messages to one peer. The owner must call `release` before it sends any other message."""
+    """The waiting messages of one group to one peer. The owner must call `release` before it sends
+    that peer any other message.
+    """
 
     def __init__(
         self,
@@ -25,10 +27,10 @@ class DelayedMessages:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, peer: int, envelope: Envelope, delay_ns: int) -> None:
-        """Send a message within `delay_ns`, rounded up to the loop's millisecond resolution. Messages that
-        are added later must not be due earlier.
+        """Send a message within `delay_ns`, rounded up to the loop's millisecond resolution. Of two
+        messages of one group, the later must not be due earlier.
         """
-        if peer != self.peer:
+        if peer != self.peer or (self.envelopes and envelope[0] != self.envelopes[0][0]):
             self.release()
             self.peer = peer
         self.envelopes.append(envelope)

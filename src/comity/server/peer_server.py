@@ -108,13 +108,14 @@ class Inbound(asyncio.Protocol):
     def _on_stream_data(self, data: bytes) -> None:
         """Process a read that is not exactly one small, ordinary frame from an authenticated peer."""
         try:
+            size_bytes = self.parser.pending_bytes + len(data)
             frames = self.parser.feed(data)
             if self.peer:
-                frames = [whole for frame in frames if (whole := self.assembler.join(frame))]
-                if len(data) <= ACKNOWLEDGEMENTS_BYTES:
+                joined = [whole for frame in frames if (whole := self.assembler.join(frame))]
+                if size_bytes <= ACKNOWLEDGEMENTS_BYTES and joined == frames:
                     self._step_through(frames)
                 else:
-                    self._on_frames(frames)
+                    self._on_frames(joined)
             else:
                 for frame in frames:
                     self._on_handshake_frame(frame)
