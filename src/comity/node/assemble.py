@@ -163,7 +163,7 @@ class Components:
         self.scheduler = GroupScheduler(context, router)
         self.disk = DiskHealth(context, self.wal, router.transfer_leaderships)
         self.jobs = StorageJobs(context, self.disk, self.wal, engine, router.replicas, upcalls.on_flush_begin)
-        self.reclaimer = SpaceReclaimer(self.jobs)
+        self.reclaimer = SpaceReclaimer(self.jobs, upcalls.is_receiving_migration)
         self.metadata_group = MetadataGroup(context, router, config.users, upcalls.refresh_catalogue)
         join_tokens = JoinTokens(self.metadata_group)
         self.peers = Peers(
@@ -467,8 +467,10 @@ class _Upcalls:
         self._node = node
 
     def on_flush_begin(self) -> None:
-        targets = self._node.reconciler.migration_workers.targets
-        self._node.reclaimer.on_flush_begin(is_bulk_loading=targets.local_count > 0)
+        self._node.reclaimer.on_flush_begin()
+
+    def is_receiving_migration(self) -> bool:
+        return self._node.reconciler.migration_workers.targets.local_count > 0
 
     def refresh_catalogue(self) -> None:
         self._node.reconciler.adopt_catalogue()

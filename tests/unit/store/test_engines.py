@@ -382,6 +382,7 @@ def test_indexes_and_filters_share_the_block_cache_at_any_number_of_keys(tmp_pat
 
 def test_bulk_load_postpones_compaction_for_a_bounded_number_of_files(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("comity.store.engines.rocksdb.TABLES_PER_DISK", 1)  # Any disk counts as large.
+    monkeypatch.setattr("comity.store.engines.rocksdb.BULK_FREE_BYTES", 0)
     engine = RocksEngine(str(tmp_path))
     engine.is_bulk_loading = True
 

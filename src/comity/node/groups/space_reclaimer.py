@@ -69,6 +69,8 @@ class SpaceReclaimer:
     """
 
     jobs: StorageJobs
+    is_receiving_migration: Callable[[], bool]
+    """Returns whether a migration is filling a local replica."""
     tables: Tables | None = None
     """The storage engine's SST files, or None for an engine that has no files."""
     max_copied_log_bytes: int = 0
@@ -107,13 +109,13 @@ class SpaceReclaimer:
         if known and tables.table_bytes(*layout.ALL_GROUPS) > 2 * live + MIN_WAL_BYTES:
             self._queue_full_compaction()
 
-    def on_flush_begin(self, is_bulk_loading: bool = False) -> None:
+    def on_flush_begin(self) -> None:
         """Record each group's logical size as a flush begins, and schedule the next check for reclaimable
-        space. `is_bulk_loading` says whether a migration is filling a local replica.
+        space.
         """
         if self.tables is not None:
             self._measure_groups()
-            self.tables.is_bulk_loading = is_bulk_loading
+            self.tables.is_bulk_loading |= self.is_receiving_migration()
         elif self.jobs.wal.size <= MIN_WAL_BYTES:
             return
         self.timer.advance(self.jobs.context.now_ns + self._interval_ns)
@@ -139,13 +141,16 @@ class SpaceReclaimer:
         if self.tables is not None:
             if full and jobs.unsynced_bytes:
                 jobs.flush_soon()
+            if self.tables.is_bulk_loading and not self.is_receiving_migration():
+                self.tables.is_bulk_loading = False
+                jobs.add("sync", jobs.engine.sync, lambda: None)
             self._find_garbage(self.tables, full)
             self._compact(self.tables)
         if (
             self._wal_passes_left
             or self._ranges_to_compact
             or jobs.wal.size > MIN_WAL_BYTES
-            or (full and self.tables)
+            or (self.tables and (full or self.tables.is_bulk_loading))
         ):
             self.timer.set(jobs.context.now_ns + self._interval_ns)
 

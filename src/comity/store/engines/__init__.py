@@ -74,7 +74,7 @@ class Tables(Protocol):
 
     is_bulk_loading: bool
     """Whether a group is being filled with copied keys. Compactions then wait for more files, because each
-    rewrites the end of what was copied before.
+    one rewrites the most recently copied keys. A change takes effect at the next sync.
     """
 
     def table_bytes(self, start: bytes, end: bytes) -> int:

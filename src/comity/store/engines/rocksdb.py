@@ -84,8 +84,10 @@ LEVEL_ZERO_FILES = 8
 """The number of level-0 files that start a compaction, unless the disk is small. Twice RocksDB's default, it
 halves how often the next level is rewritten.
 """
-BULK_LEVEL_ZERO_FILES = 20
-"""Replaces `LEVEL_ZERO_FILES` during a bulk load. That many full memtables fit into `HEADROOM_TABLES`."""
+BULK_LEVEL_ZERO_FILES = 36
+"""Replaces `LEVEL_ZERO_FILES` during a bulk load. It stays below `MAX_LEVEL_ZERO_FILES`."""
+BULK_FREE_BYTES = 4 << 30
+"""With less free disk space, a bulk load is compacted as usual, because a larger compaction might not fit."""
 SMALL_DISK_MAX_LEVEL_ZERO_FILES = 6
 """Replaces `MAX_LEVEL_ZERO_FILES` on a disk that is too small for SST files of `TABLE_BYTES`."""
 
@@ -378,19 +380,23 @@ class RocksEngine:
         """Pause compactions while a bulk load has added few level-0 files. Once they have started, let them
         finish first.
         """
-        pause = (
-            self.is_bulk_loading
-            and self._table_bytes == TABLE_BYTES
-            and (database.property_int_value("rocksdb.num-files-at-level0") or 0) + 1 < BULK_LEVEL_ZERO_FILES
-            and (
-                self._compactions_paused or not database.property_int_value("rocksdb.num-running-compactions")
-            )
-        )
-        if pause != self._compactions_paused:
-            # This writes a file, so it fails on a full disk. The next call tries again.
-            with contextlib.suppress(Exception):
-                database.set_options({"disable_auto_compactions": "true" if pause else "false"})
-                self._compactions_paused = pause
+        # Changing an option writes a file, so it fails on a full disk. The next call tries again.
+        with contextlib.suppress(Exception):
+            files = database.property_int_value("rocksdb.num-files-at-level0") or 0
+            if (
+                not self.is_bulk_loading
+                or files + 1 >= BULK_LEVEL_ZERO_FILES
+                or self._table_bytes < TABLE_BYTES
+                or shutil.disk_usage(self.path).free < BULK_FREE_BYTES
+            ):
+                if self._compactions_paused:
+                    database.set_options({"disable_auto_compactions": "false"})
+                    self._compactions_paused = False
+            elif not (
+                self._compactions_paused or database.property_int_value("rocksdb.num-running-compactions")
+            ):
+                self._compactions_paused = True  # The option may take effect even if the call fails.
+                database.set_options({"disable_auto_compactions": "true"})
 
     @property
     def _opening_bytes(self) -> int:

@@ -10,7 +10,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.store import layout
-from comity.store.engines.rocksdb import RocksEngine
+from comity.store.engines.rocksdb import TABLE_BYTES, RocksEngine
 from comity.store.errors import EngineError
 
 OK = b"+OK\r\n"
@@ -49,6 +49,20 @@ def wait_for_space(cluster: Cluster, peak: int, key: str) -> None:
         if tables < peak and wal < 2 << 20:
             return
     raise AssertionError(f"{tables} bytes of tables and {wal} bytes of WAL are left")
+
+
+def test_compactions_resume_after_a_migration_without_further_writes(cluster: Cluster, monkeypatch) -> None:
+    monkeypatch.setattr("comity.store.engines.rocksdb.BULK_FREE_BYTES", 0)
+    host, engine, migrations = cluster.hosts[1], cluster.engines[1], ["running"]
+    engine._table_bytes = TABLE_BYTES  # As on a large disk.
+    host.reclaimer.is_receiving_migration = lambda: bool(migrations)
+    assert cluster.call(1, ("SET", "key", "copied")) == OK
+    host.jobs.sync()
+    cluster.run(6000)
+    assert engine._compactions_paused
+    migrations.clear()
+    cluster.run(6000)
+    assert not engine._compactions_paused
 
 
 def test_flushall_frees_the_tables_and_the_wal(cluster: Cluster) -> None:
