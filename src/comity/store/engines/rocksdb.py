@@ -80,12 +80,14 @@ BASE_LEVEL_TABLES, TABLES_PER_COMPACTION, HEADROOM_TABLES = 4, 8, 16
 """As multiples of the SST file size: the size of the first sorted level, the input of one compaction, and the
 most free space that is kept for compactions.
 """
-LEVEL_ZERO_FILES = 8
-"""The number of level-0 files that start a compaction, unless the disk is small. Twice RocksDB's default, it
-halves how often the next level is rewritten.
+LEVEL_ZERO_FILES, LARGE_DISK_BASE_LEVEL_TABLES = 12, 7
+"""On a large disk: the number of level-0 files that start a compaction, and the size of the first sorted
+level. Larger levels are rewritten less often. Together they still fit into `HEADROOM_TABLES`.
 """
 BULK_LEVEL_ZERO_FILES = 36
-"""Replaces `LEVEL_ZERO_FILES` during a bulk load. It stays below `MAX_LEVEL_ZERO_FILES`."""
+"""A bulk load may add this many level-0 files before compactions continue. `MAX_LEVEL_ZERO_FILES` is raised
+by as many.
+"""
 BULK_FREE_BYTES = 4 << 30
 """With less free disk space, a bulk load is compacted as usual, because a larger compaction might not fit."""
 SMALL_DISK_MAX_LEVEL_ZERO_FILES = 6
@@ -192,7 +194,8 @@ class RocksEngine:
             self._block_cache.open_tables(database, self._open_tables)
         except Exception as error:
             raise _engine_error(error, self.path) from error
-        self._compactions_paused = False
+        self._resume_at_files = 0
+        """While compactions are paused, the number of level-0 files at which they continue; otherwise 0."""
         _lower_thread_priority()
         return database
 
@@ -276,6 +279,8 @@ class RocksEngine:
         max_files = (
             MAX_LEVEL_ZERO_FILES if self._table_bytes == TABLE_BYTES else SMALL_DISK_MAX_LEVEL_ZERO_FILES
         )
+        if self.is_bulk_loading and self._table_bytes == TABLE_BYTES:
+            max_files += BULK_LEVEL_ZERO_FILES
         errors = self._background_errors()
         for _ in range(MAX_COMPACTION_POLLS):
             if self._background_errors() > errors:
@@ -365,7 +370,7 @@ class RocksEngine:
     def sync(self) -> None:
         """Flush the memory table to a file and wait for the disk."""
         database = self._writable_database()
-        if self.is_bulk_loading or self._compactions_paused:
+        if self.is_bulk_loading or self._resume_at_files:
             self._pace_compactions(database)
         try:
             database.flush(wait=True)
@@ -385,17 +390,16 @@ class RocksEngine:
             files = database.property_int_value("rocksdb.num-files-at-level0") or 0
             if (
                 not self.is_bulk_loading
-                or files + 1 >= BULK_LEVEL_ZERO_FILES
+                or files + 1 >= (self._resume_at_files or MAX_LEVEL_ZERO_FILES)
                 or self._table_bytes < TABLE_BYTES
                 or shutil.disk_usage(self.path).free < BULK_FREE_BYTES
             ):
-                if self._compactions_paused:
+                if self._resume_at_files:
                     database.set_options({"disable_auto_compactions": "false"})
-                    self._compactions_paused = False
-            elif not (
-                self._compactions_paused or database.property_int_value("rocksdb.num-running-compactions")
-            ):
-                self._compactions_paused = True  # The option may take effect even if the call fails.
+                    self._resume_at_files = 0
+            elif not (self._resume_at_files or files >= LEVEL_ZERO_FILES or _is_compacting(database)):
+                # Set this first, because the option may take effect even if the call fails.
+                self._resume_at_files = files + BULK_LEVEL_ZERO_FILES
                 database.set_options({"disable_auto_compactions": "true"})
 
     @property
@@ -483,6 +487,10 @@ def _append_write_batches(batches: list[WriteBatch], clear: Ranges, puts: Puts) 
     return size
 
 
+def _is_compacting(database: Rdict) -> bool:
+    return bool(database.property_int_value("rocksdb.num-running-compactions"))
+
+
 def _check_free_space(path: str, size: int) -> None:
     """Raise `OSError` unless a file of `size` bytes can be allocated in `path`."""
     name = os.path.join(path, "room")
@@ -510,13 +518,14 @@ def _options(block_cache: Cache, open_tables: int, table_bytes: int) -> Options:
     options.set_memtable_prefix_bloom_ratio(0.002)
     options.set_max_background_jobs(2)
     options.set_compression_type(DBCompressionType.lz4())
+    options.set_max_bytes_for_level_base(BASE_LEVEL_TABLES * table_bytes)
     if table_bytes == TABLE_BYTES:
         # A large disk trades some space for cheaper compactions. The last level holds most of the data.
         options.set_level_zero_file_num_compaction_trigger(LEVEL_ZERO_FILES)
+        options.set_max_bytes_for_level_base(LARGE_DISK_BASE_LEVEL_TABLES * table_bytes)
         options.set_compression_type(DBCompressionType.none())
         options.set_bottommost_compression_type(DBCompressionType.lz4())
     options.set_target_file_size_base(table_bytes)
-    options.set_max_bytes_for_level_base(BASE_LEVEL_TABLES * table_bytes)
     options.set_max_compaction_bytes(TABLES_PER_COMPACTION * table_bytes)
     options.set_level_compaction_dynamic_level_bytes(True)
     # A stalled write would hold the GIL, so disable stalls; `_wait_for_compaction` throttles instead.

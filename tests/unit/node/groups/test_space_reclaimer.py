@@ -59,10 +59,10 @@ def test_compactions_resume_after_a_migration_without_further_writes(cluster: Cl
     assert cluster.call(1, ("SET", "key", "copied")) == OK
     host.jobs.sync()
     cluster.run(6000)
-    assert engine._compactions_paused
+    assert engine._resume_at_files
     migrations.clear()
     cluster.run(6000)
-    assert not engine._compactions_paused
+    assert not engine._resume_at_files
 
 
 def test_flushall_frees_the_tables_and_the_wal(cluster: Cluster) -> None:
