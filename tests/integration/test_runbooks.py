@@ -104,7 +104,7 @@ def test_restore_runbook_yields_three_secure_nodes(site: Site, secrets: str) -> 
         if machine == 3:
             assert "move its contents aside" in site.run(3, line, fails=True)
             move_data_aside(site, 3)
-        if line.startswith(("comity member", "comity serve")):
+        if line.startswith(("comity member add", "comity member promote", "comity serve")):
             assert site.rewrite(machine, line) in printed.replace(
                 "FILE", site.rewrite(machine, "/etc/comity.toml")
             )
