@@ -16,7 +16,7 @@ from comity.replica.logged.heartbeats import HeartbeatRounds
 from comity.store.batches import encode_proposal
 
 USEFUL_DELAYS_NS = range(MILLISECOND_NS // 2, 3 * MILLISECOND_NS)
-"""An Append is delayed only if the commit notice that it replaces is due in 0.5 to 3 ms."""
+"""An Append is delayed only if the follower must be told the commit index in 0.5 to 3 ms anyway."""
 MAX_DELAYED_BYTES = 1 << 10
 """A larger entry is sent at once, because it has enough commands to be worth its own fsync."""
 

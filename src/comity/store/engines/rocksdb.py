@@ -382,15 +382,15 @@ class RocksEngine:
         self._block_cache.rebalance(database)
 
     def _pace_compactions(self, database: Rdict) -> None:
-        """Pause compactions while a bulk load has added few level-0 files. Once they have started, let them
-        finish first.
+        """Pause compactions until a bulk load has added `BULK_LEVEL_ZERO_FILES` files, or has ended.
+        Pause them again only after they have caught up.
         """
         # Changing an option writes a file, so it fails on a full disk. The next call tries again.
         with contextlib.suppress(Exception):
             files = database.property_int_value("rocksdb.num-files-at-level0") or 0
             if (
                 not self.is_bulk_loading
-                or files + 1 >= (self._resume_at_files or MAX_LEVEL_ZERO_FILES)
+                or 0 < self._resume_at_files <= files + 1
                 or self._table_bytes < TABLE_BYTES
                 or shutil.disk_usage(self.path).free < BULK_FREE_BYTES
             ):

@@ -16,7 +16,7 @@ from comity.replica import NEVER
 BURST_COMMANDS = 3
 """The number of commands that make a burst if they arrive between two calls of `BatchLinger.tick`."""
 RETURN_SHARE = 0.6
-"""Clients are fast if they will all have returned after this share of the longest wait."""
+"""Clients count as fast if all will have sent their next command within this share of the maximum wait."""
 MIN_LINGER_NS, MAX_LINGER_NS = MILLISECOND_NS // 10, 5 * MILLISECOND_NS
 """A batch lingers at most for the latency of the previous batch, adjusted to lie within these limits."""
 MAX_BACKOFF_BATCHES = 64
