@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Collection
 
 from comity.formats.versions import WITH_DATABASES
@@ -44,9 +43,12 @@ _KEY_LISTS = frozenset({b"DEL", b"UNLINK", b"EXISTS"})
 _MOVES = frozenset({b"LMOVE", b"RPOPLPUSH", b"SMOVE"})
 """Commands whose first two arguments are their keys."""
 
-_Entry = tuple[Shortcut | None, range, bool, tuple[Apply, tuple[bytes, ...], bool]]
-"""(shortcut, valid argument counts, whether it writes, (handler, `_NO_OP_REPLIES`, whether it has two
-keys)).
+_ANY_NUMBER = (1 << 30) - 1
+"""Stands for no limit on the number of arguments. Python compares larger integers more slowly."""
+
+_Entry = tuple[Shortcut | None, int, int, bool, tuple[Apply, tuple[bytes, ...], bool]]
+"""(shortcut, minimum and maximum argument count, whether it writes, (handler, `_NO_OP_REPLIES`, whether it
+has two keys)).
 """
 
 
@@ -64,10 +66,11 @@ def _entry(command: Command, shortcuts: Collection[bytes]) -> _Entry:
     name = command.name
     # A slow read goes through `execute`, which counts its work apart from that of the writes.
     apply = execute if command.flags.isdisjoint({"write", "fast"}) else command.apply
-    max_args = 2 if name in _KEY_LISTS else command.arity if command.arity > 0 else sys.maxsize
+    max_args = 2 if name in _KEY_LISTS else command.arity if command.arity > 0 else _ANY_NUMBER
     return (
         SHORTCUTS[name] if name in shortcuts else None,
-        range(abs(command.arity), max_args + 1),
+        abs(command.arity),
+        max_args,
         "write" in command.flags,
         (apply, _NO_OP_REPLIES.get(name, ()), name in _MOVES),
     )
@@ -119,20 +122,21 @@ def with_fast_path(
             if args[0].upper() == b"SELECT":
                 commands = {}  # Later keys may be in another database.
             return call(args)
-        shortcut, lengths, writes, handling = entry
-        if len(args) not in lengths or overlay.revalidates:
+        shortcut, min_args, max_args, writes, handling = entry
+        if not min_args <= len(args) <= max_args or overlay.revalidates:
             return call(args)
         key, size = args[1], 0
         if owns_key and not (owns_key(key) and (not handling[2] or owns_key(args[2]))):
             return call(args)
         if writes:
             size = len(b"".join(args))
-            if overlay.written_bytes + size > max_written_bytes:
+            if (written_bytes := overlay.written_bytes + size) > max_written_bytes:
                 return call(args)
-            overlay.written_bytes += size
+            overlay.written_bytes = written_bytes
         touch(key)
         if shortcut and size <= MAX_SHORTCUT_BYTES and overlay.protocol == 2:
-            draft = drafts.get(key) or overlay.open_draft(key)
+            if (draft := drafts.get(key)) is None:
+                draft = overlay.open_draft(key)
             try:
                 reply = shortcut(draft, args)
             except CommandError:

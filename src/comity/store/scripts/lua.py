@@ -6,6 +6,7 @@ import hashlib
 import math
 import pkgutil
 import re
+import time  # noqa: TID251 - it only decides when to read the CPU clock, which limits scripts
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
@@ -241,6 +242,7 @@ class Lua:
             _guarded(self._on_slice_ended),
             self._limits.slice_work,
             self._limits.slice_seconds,
+            time.monotonic,
         )
 
     @property
@@ -326,7 +328,8 @@ class Lua:
             self.load(program.text, known=True)
             loaded = self._libraries[program.text]
             return loaded.functions[program.name][b"callback"], loaded.globals_table
-        self.ensure_compiled(program.name, program.text)
+        if program.name not in self._scripts:
+            self.ensure_compiled(program.name, program.text)
         return self._scripts[program.name], None
 
     def run(

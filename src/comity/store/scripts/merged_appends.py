@@ -17,8 +17,8 @@ _SPELLINGS = frozenset({b"XADD", b"xadd"})
 _MAY_OVERTAKE = frozenset(
     spelling
     for name in (
-        b"DECR DEL EXPIRE HDEL HINCRBY HMSET HSET INCR INCRBY LMOVE LPOP LPUSH LREM PEXPIRE RPOP RPOPLPUSH "
-        b"RPUSH SADD SET SREM XADD ZADD ZPOPMIN ZREM"
+        b"DECR DEL EXPIRE HDEL HINCRBY HMSET HSET INCR INCRBY LMOVE LPOP LPUSH LREM LTRIM PEXPIRE RPOP "
+        b"RPOPLPUSH RPUSH SADD SET SREM XADD ZADD ZPOPMIN ZREM"
     ).split()
     for spelling in (name, name.lower())
 )
@@ -37,7 +37,7 @@ def approximate_excess(length: int, added: int, max_length: int) -> int:
 class _PendingEntries:
     """The entries that are yet to be appended to a stream that the current log entry has already saved."""
 
-    __slots__ = ("_added", "_entries", "_length", "_value", "key")
+    __slots__ = ("_added", "_entries", "_length", "_max_length", "_options", "_value", "key")
 
     def __init__(self, key: bytes, value: Value) -> None:
         self.key = key
@@ -45,19 +45,26 @@ class _PendingEntries:
         self._length = len(value.trees[0])
         self._added = metadata_of(value).added
         self._entries: list[list[bytes]] = []
+        self._options: list[bytes] = []
+        """The last valid `MAXLEN ~ N *`, whose N is `_max_length`."""
+        self._max_length = 0
 
     def add(self, args: list[bytes]) -> bool:
         """Accept an XADD on the stream if it is valid, generates its ID and trims nothing."""
         if len(args) > 4 and len(args) % 2 and args[2] == b"*":
             self._entries.append(args[3:])
             return True
-        if len(args) < 8 or len(args) % 2 or (args[2], args[3], args[5]) != (b"MAXLEN", b"~", b"*"):
+        if len(args) < 8 or len(args) % 2:
             return False
-        text = args[4]
-        if not text.isdigit() or text.startswith(b"0") or len(text) > _MAX_LENGTH_DIGITS:
-            return False
+        if (options := args[2:6]) != self._options:
+            name, sign, text, entry_id = options
+            if (name, sign, entry_id) != (b"MAXLEN", b"~", b"*"):
+                return False
+            if not text.isdigit() or text.startswith(b"0") or len(text) > _MAX_LENGTH_DIGITS:
+                return False
+            self._options, self._max_length = options, int(text)
         growth = len(self._entries) + 1
-        if approximate_excess(self._length + growth, self._added + growth, int(text)):
+        if approximate_excess(self._length + growth, self._added + growth, self._max_length):
             return False
         self._entries.append(args[6:])
         return True
@@ -93,10 +100,9 @@ def execute_merging_appends(ctx: CommandContext, commands: Iterable[list[bytes]]
     for args in commands:
         name = args[0] if args else b""
         if pending is not None:
-            names_stream = pending.key in args
-            if names_stream and name in _SPELLINGS and args[1:2] == [pending.key] and pending.add(args):
+            if name in _SPELLINGS and len(args) > 1 and args[1] == pending.key and pending.add(args):
                 continue
-            if names_stream or name not in _MAY_OVERTAKE:
+            if pending.key in args or name not in _MAY_OVERTAKE:
                 pending.append(ctx.now_ms)
                 pending = None
         ctx.reply_budget = 1

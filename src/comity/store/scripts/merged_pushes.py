@@ -11,14 +11,14 @@ from operator import itemgetter
 
 MIN_MERGED_COMMANDS = 32
 """Shorter lists of commands are not worth the search."""
-
+MIN_MERGED_PUSHES = 4
 
 _SPELLINGS = frozenset({b"RPUSH", b"rpush"})
 
 
 def has_pushes(commands: Sequence[list[bytes]]) -> bool:
-    """Return whether any command is an RPUSH, much faster than `merge_pushes` would find out."""
-    return not _SPELLINGS.isdisjoint(map(itemgetter(0), filter(None, commands)))
+    """Return whether RPUSH is frequent enough for `merge_pushes` to pay."""
+    return sum(map(_SPELLINGS.__contains__, map(itemgetter(0), filter(None, commands)))) >= MIN_MERGED_PUSHES
 
 
 def merge_pushes(commands: Iterable[list[bytes]]) -> Iterator[list[bytes]]:

@@ -1,5 +1,6 @@
 -- The script sandbox. Takes Python callbacks, and returns functions that compile and run scripts and load libraries.
-local modules, command, call, sha1hex, log, numbers, instructions, kilobytes, end_slice, slice_work, slice_seconds = ...
+local modules, command, call, sha1hex, log, numbers, instructions, kilobytes, end_slice, slice_work, slice_seconds,
+  monotonic = ...
 local error, type, pairs, ipairs, select, tostring, tonumber = error, type, pairs, ipairs, select, tostring, tonumber
 local pcall, unpack, setmetatable, getmetatable, setfenv, loadstring = pcall, unpack, setmetatable, getmetatable, setfenv, loadstring
 local sethook, getinfo = debug.sethook, debug.getinfo
@@ -23,7 +24,10 @@ end
 local STEP = 1000
 local seconds, most  -- The CPU time and instruction limits. Time is needed too: one instruction on long or colliding strings can be slow.
 local clock = os.clock
-local spent, began = 0, nil  -- The clock starts at the first check, because reading it costs more than a short script.
+-- Reading the CPU clock costs more than a short script. So it starts at the first check at which the script has
+-- exceeded UNTIMED_WORK, or UNTIMED_SECONDS of real time.
+local UNTIMED_WORK, UNTIMED_SECONDS = instructions, 0.001
+local spent, began, untimed_until = 0, nil, 0
 local TOO_LONG = "ERR the script ran for too long and was aborted: nothing was done"
 local verdict  -- The error with which `over` aborts the script.
 local run
@@ -39,13 +43,14 @@ end
 -- or time, `end_slice` may suspend the script, or return an error that aborts it.
 local CALL_WORK = 1000
 local CALLS_PER_CHECK = slice_seconds < 0.1 and 8 or 32  -- Reading the CPU clock is a system call.
-local calls, second, time = 0, 0, os.time  -- os.time is cheap enough to call for every command.
+local calls, second, time = 0, 0, os.time  -- os.time is much cheaper than the CPU clock.
 local slice_began, work_before_slice
 local function timely()  -- Call before an operation that may be slow.
+  local work = spent + calls * CALL_WORK
+  if not began and work < UNTIMED_WORK and monotonic() < untimed_until then return end
   local now = clock()
   if not began then began, slice_began = now, now end
   if spent >= most or now - began > seconds then over() end
-  local work = spent + calls * CALL_WORK
   if work - work_before_slice >= slice_work or now - slice_began > slice_seconds then
     local problem = end_slice()
     if problem then
@@ -203,9 +208,12 @@ local function caller(raises)
     return found
   end
   return function(...)
-    if select("#", ...) <= FEW_ARGUMENTS and collectgarbage("count") < SMALL_HEAP and time() == second then
+    if select("#", ...) <= FEW_ARGUMENTS and collectgarbage("count") < SMALL_HEAP then
       calls = calls + 1
-      if calls % CALLS_PER_CHECK == 0 then timely() end
+      if calls % 4 == 0 and (calls % CALLS_PER_CHECK == 0 or time() ~= second) then
+        second = time()
+        timely()
+      end
     elseif cross(...) > 100 then
       return (result(call(true, {...})))
     end
@@ -351,39 +359,43 @@ local function plain(held, depth)
 end
 
 -- Most results are small arrays of strings and numbers. Encoding those as RESP here spares Python from reading
--- them element by element. Returns the number of pieces in `into`, or nil for any other table.
-local MAX_PIECES, MAX_PIECE_BYTES, MAX_ENCODED_DEPTH = 2000, 1024, 4
+-- them element by element. Returns the number of `pieces`, or nil for any other table.
+local MAX_PIECES, MAX_KEPT_PIECES, MAX_PIECE_BYTES, MAX_ENCODED_DEPTH = 2000, 128, 1024, 4
 local function headers(prefix)
   return setmetatable({}, {__index = function(known, size)
     known[size] = prefix .. size .. "\r\n"
     return known[size]
   end})
 end
-local ARRAY_HEADERS, BULK_HEADERS = headers("*"), headers("$")
-local function encode_array(held, into, last, depth)
-  local size = #held
+local ARRAY_HEADERS, BULK_HEADERS, NEXT_BULK_HEADERS = headers("*"), headers("$"), headers("\r\n$")
+local pieces = {}  -- Reused, because growing a table costs more than filling it.
+local function encode_array(held, last, depth)
+  local size, into = #held, pieces
   if depth > MAX_ENCODED_DEPTH or last + 3 * size > MAX_PIECES then return nil end
   if getmetatable(held) ~= nil then return nil end
   if not (held.err == nil and held.ok == nil and held.double == nil and held.map == nil and held.set == nil
     and held.source == nil and held.line == nil) then return nil end  -- These give the table another meaning.
   last = last + 1
   into[last] = ARRAY_HEADERS[size]
+  local bulk_headers = BULK_HEADERS  -- After a string, the next header also supplies its line ending.
   for at = 1, size do
     local value = held[at]
     local kind = type(value)
     if kind == "string" and #value <= MAX_PIECE_BYTES then
-      into[last + 1], into[last + 2], into[last + 3] = BULK_HEADERS[#value], value, "\r\n"
-      last = last + 3
-    elseif kind == "number" and value > -2 ^ 31 and value < 2 ^ 31 then
-      last = last + 1
-      into[last] = format(":%d\r\n", value)
-    elseif kind == "table" then
-      last = encode_array(value, into, last, depth + 1)
-      if not last then return nil end
+      last = last + 2
+      into[last - 1], into[last], bulk_headers = bulk_headers[#value], value, NEXT_BULK_HEADERS
     else
-      return nil
+      if bulk_headers ~= BULK_HEADERS then last = last + 1; into[last], bulk_headers = "\r\n", BULK_HEADERS end
+      if kind == "number" and value > -2 ^ 31 and value < 2 ^ 31 then
+        last = last + 1
+        into[last] = value == 0 and ":0\r\n" or format(":%d\r\n", value)
+      else
+        last = kind == "table" and encode_array(value, last, depth + 1)
+        if not last then return nil end
+      end
     end
   end
+  if bulk_headers ~= BULK_HEADERS then last = last + 1; into[last] = "\r\n" end
   return last
 end
 
@@ -414,7 +426,7 @@ function run(script, place, milliseconds, named, ...)
   defaults()
   calls, second, work_before_slice, verdict = 0, time(), 0, TOO_LONG
   large, step = collectgarbage("count") + MORE, STEP
-  spent, began, seconds = 0, nil, milliseconds / 1000
+  spent, began, seconds, untimed_until = 0, nil, milliseconds / 1000, monotonic() + UNTIMED_SECONDS
   most = instructions * milliseconds
   sethook(count, "", STEP)
   local ok, found = pcall(script, keys, arguments)
@@ -422,10 +434,10 @@ function run(script, place, milliseconds, named, ...)
   env, parts = nil, 0
   local encoded = false
   if type(found) == "table" then
-    local pieces = {}
-    if ok and encode_array(found, pieces, 0, 1) then
-      found, encoded = concat(pieces), true
-    else
+    local last = ok and encode_array(found, 0, 1)
+    if last then found, encoded = concat(pieces, "", 1, last), true end
+    if not last or last > MAX_KEPT_PIECES then pieces = {} end
+    if not last then
       local whole, copy = pcall(plain, found, 1)
       ok, found = ok and whole, copy
     end

@@ -16,14 +16,14 @@ from functools import partial
 from operator import itemgetter
 
 import msgspec
-from xxhash import xxh3_64_digest
+from xxhash import xxh3_64_intdigest
 
 from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, integer, recurring_integer
 from comity.store.scripts import list_shortcuts
 from comity.store.scripts.lua import EMPTY_ARRAY, MAX_DIRECT_ELEMENTS, OK_STATUS, Reply
 from comity.store.scripts.merged_appends import approximate_excess
 from comity.store.scripts.overlay import MAX_SHORTCUT_BYTES, UNCHANGED, Draft
-from comity.store.types.elements import HASH_BYTES, member_key
+from comity.store.types.elements import HASH_BYTES, MAX_DIGITS, member_key
 from comity.store.types.streams.state import MAX_ID_PART, metadata_of
 from comity.store.values.tree import Tree
 from comity.store.values.value import HASH, SET, SORTED_SET, STREAM, Kind, Value
@@ -131,7 +131,7 @@ def _hgetall(draft: Draft, args: list[bytes]) -> Reply | None:
     fields = _fields(draft)
     if fields is None:
         return None
-    names = sorted(sorted(fields), key=xxh3_64_digest)  # The order of `member_key`.
+    names = sorted(fields, key=xxh3_64_intdigest)  # The order of `member_key`, unless two hashes collide.
     elements = names * 2
     elements[::2], elements[1::2] = names, map(fields.__getitem__, names)
     return (None, 0, *elements)
@@ -142,8 +142,9 @@ def _hset(draft: Draft, args: list[bytes]) -> Reply | None:
     if fields is None or len(args) % 2:
         return None
     before = len(fields)
-    for at in range(2, len(args), 2):
-        fields[args[at]] = args[at + 1]
+    fields[args[2]] = args[3]
+    if len(args) > 4:
+        fields.update(zip(args[4::2], args[5::2]))  # noqa: B905 - slower
     draft.content = fields
     return len(fields) - before
 
@@ -197,8 +198,9 @@ def _zrangebyscore(draft: Draft, args: list[bytes]) -> Reply | None:
     """Answer a query of a missing key, such as a job queue's search for delayed jobs that are due."""
     if draft.content is not None or not (len(args) == 4 or (len(args) == 7 and args[4] == b"LIMIT")):
         return None
-    integer(args[3])
-    for text in (args[2], *args[5:]):
+    if not (args[2].isdigit() and args[3].isdigit() and len(args[2]) + len(args[3]) <= MAX_DIGITS):
+        return None
+    for text in args[5:]:
         recurring_integer(text)
     return EMPTY_ARRAY
 
@@ -212,8 +214,9 @@ class _Stream(msgspec.Struct):
     length: int
     added: int
     """The number of entries ever added."""
-    last_id: int
-    """The last ID as one number, with the milliseconds above the 64 bits of the sequence number."""
+    last_ms: int
+    last_sequence: int
+    """The two parts of the last ID."""
 
 
 def _stream(draft: Draft) -> _Stream | None:
@@ -224,10 +227,10 @@ def _stream(draft: Draft) -> _Stream | None:
     if type(value) is not Value or value.kind is not STREAM:
         return None
     metadata = metadata_of(value)
-    last_id = int.from_bytes(metadata.last)
-    if last_id >> 64 == MAX_ID_PART:  # The IDs may run out.
+    last_ms, last_sequence = divmod(int.from_bytes(metadata.last), MAX_ID_PART + 1)
+    if last_sequence > MAX_ID_PART // 2:  # The sequence numbers may run out.
         return None
-    stream = draft.content = _Stream(len(value.trees[0]), metadata.added, last_id)
+    stream = draft.content = _Stream(len(value.trees[0]), metadata.added, last_ms, last_sequence)
     return stream
 
 
@@ -237,8 +240,8 @@ def _approximate_max_length(args: list[bytes]) -> int:
 
 
 def _xadd(draft: Draft, args: list[bytes]) -> Reply | None:
-    stream = _stream(draft)
-    if stream is None:
+    stream = draft.content
+    if type(stream) is not _Stream and (stream := _stream(draft)) is None:
         return None
     if len(args) % 2:
         if args[2] != b"*":
@@ -249,11 +252,11 @@ def _xadd(draft: Draft, args: list[bytes]) -> Reply | None:
     else:
         return None
     stream.added += 1
-    number = draft.now_ms << 64
-    if number <= stream.last_id:
-        number = stream.last_id + 1
-    stream.last_id = number
-    return (b"%d-%d" % (number >> 64, number & MAX_ID_PART),)
+    if draft.now_ms > stream.last_ms:
+        stream.last_ms, stream.last_sequence = draft.now_ms, 0
+    else:
+        stream.last_sequence += 1
+    return (b"%d-%d" % (stream.last_ms, stream.last_sequence),)
 
 
 def _xtrim(draft: Draft, args: list[bytes]) -> Reply | None:

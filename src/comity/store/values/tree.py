@@ -108,16 +108,34 @@ class Tree:
 
     def put_all(self, keys: list[bytes], values: list[bytes]) -> int:
         """Insert or update the keys of a map, in order, and return how many are new."""
-        rows = self.nodes.rows
-        if not self.root.keys and len(keys) <= rows.max_inline_entries and not rows.journals:
-            entries = dict(zip(keys, values, strict=True))
-            size = sum(map(len, keys + values))
-            if size <= MAX_LEAF_BYTES and len(entries) == len(keys):  # No insertion would split the root.
-                ordered = sorted(keys)
-                self.root = Node(ordered, list(map(entries.get, ordered)), None, rows.epoch, size)
-                self.nodes.content_bytes += size
-                return len(keys)
-        return list(map(self.put, keys, values)).count(None)
+        root, rows = self.root, self.nodes.rows
+        size = sum(map(len, keys + values))
+        if (
+            root.counts is not None
+            or rows.journals
+            or len(root.keys) + len(keys) > rows.max_inline_entries
+            or root.size + size > MAX_LEAF_BYTES
+        ):
+            return list(map(self.put, keys, values)).count(None)
+        # No insertion can split the root.
+        if not root.keys and len(entries := dict(zip(keys, values, strict=True))) == len(keys):
+            ordered = sorted(keys)
+            self.root = Node(ordered, list(map(entries.get, ordered)), None, rows.epoch, size)
+            self.nodes.content_bytes += size
+            return len(keys)
+        root = self._writable_root()
+        known, before = root.keys, len(root.keys)
+        for key, value in zip(keys, values, strict=True):
+            at = bisect_right(known, key)
+            if at and known[at - 1] == key:
+                size -= len(key) + len(root.values[at - 1])
+                root.values[at - 1] = value
+            else:
+                known.insert(at, key)
+                root.values.insert(at, value)
+        root.size += size
+        self.nodes.content_bytes += size
+        return len(known) - before
 
     def overwrite_leading(self, keys: Sequence[bytes], values: Sequence[Any]) -> list[Any]:
         """Do what `put` does for the leading entries whose keys exist with a value of the same size, and
