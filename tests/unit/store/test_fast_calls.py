@@ -14,6 +14,7 @@ from comity.store.execution import execute
 from comity.store.scripts.effects import effects, encode_effects, ignoring_deletions
 from comity.store.scripts.fast_calls import with_fast_path
 from comity.store.scripts.lua import Lua, Program, sha_of
+from comity.store.scripts.net_writes import net_writes
 from comity.store.scripts.overlay import Overlay
 from comity.store.scripts.shortcuts import SHORTCUTS
 from comity.store.state_machine import StateMachine
@@ -170,6 +171,58 @@ def dump(context):
     return [execute(context, [name, key.encode()]) for key in KEYS.split() for name in (b"DUMP", b"PTTL")]
 
 
+def with_net_writes(context, overlay):
+    commands = net_writes(overlay.effects, overlay.drafts)
+    assert effects(context, encode_effects([], commands, overlay.now_ms)) == b"+OK\r\n"
+    return context
+
+
+@pytest.mark.parametrize(
+    "templates",
+    [
+        "HSET K F F;hmset K F F F F;HINCRBY K F 2;hincrby K F -1",
+        "INCR K;incr K",
+        "ZADD K F F;zadd K 0 F",
+        "LPUSH K F;rpush K F F;LPOP K;RPOP K;RPOP K;LREM K 1 F;LREM K -1 F;RPOPLPUSH K K",
+        "LPUSH K F;LPOP K;RPOP K;RPOPLPUSH K K",
+    ],
+)
+def test_net_writes_give_the_same_values_and_ttls_and_touch_the_same_keys(templates):
+    def prepared(seed):
+        draw, context = random.Random(seed), new_context(WITH_DATABASES)
+        context.index = 1
+        for key in "sh":
+            for _ in range(draw.choice([0, 1, 3, 40, 300])):
+                execute(context, command(templates.partition(";")[0], draw, key))
+            execute(context, [b"PEXPIRE", key.encode(), draw.choice([b"5", b"500", b"500"])])
+        context.index, context.now_ms = 2, context.now_ms + 10
+        return context
+
+    def command(template, draw, keys):
+        words = [draw.choice({"K": keys, "F": "01234"}.get(word, [word])) for word in template.split()]
+        return [word.encode() for word in words]
+
+    saved = 0
+    for seed in range(150):
+        draw, context = random.Random(seed), prepared(seed)
+        overlay, expected = Overlay(context), prepared(seed)
+        call = with_fast_path(overlay.call, overlay, 1 << 30, None)
+        for _ in range(draw.choice([3, 10, 60])):
+            is_other = draw.random() < 0.03
+            choices = "DEL K;PEXPIRE K 99;COPY K K REPLACE;TYPE K" if is_other else templates
+            args = command(draw.choice(choices.split(";")), draw, "sh")
+            call(args)
+            execute(expected, args)
+        saved += len(overlay.effects) - len(net_writes(overlay.effects, overlay.drafts))
+        unmerged = prepared(seed)
+        assert effects(unmerged, encode_effects([], overlay.effects, overlay.now_ms)) == b"+OK\r\n"
+        assert dump(with_net_writes(context, overlay)) == dump(expected), seed
+        for key in (b"s", b"h"):
+            watched = prepared(seed).version(key)
+            assert context.unchanged(key, *watched) == unmerged.unchanged(key, *watched), seed
+    assert saved > 150
+
+
 @pytest.mark.parametrize("is_long", [False, True])
 def test_random_commands_give_the_same_replies_and_state_with_shortcuts(is_long):
     assert {args[0] for args in parse(TEMPLATES)} == SHORTCUTS.keys()
@@ -188,6 +241,7 @@ def test_random_commands_give_the_same_replies_and_state_with_shortcuts(is_long)
         assert dump(context) == before
         assert effects(context, encode_effects([], fast.effects, fast.now_ms)) == b"+OK\r\n"
         assert dump(context) == dump(general), seed
+        assert dump(with_net_writes(filled_context(), fast)) == dump(general), seed
     assert bool(deferred) != is_long
 
 
@@ -224,7 +278,7 @@ def test_deferred_write_takes_effect_even_if_the_batch_has_used_up_its_work(writ
     call = with_fast_path(overlay.call, overlay, 10_000, None)
     setattr(overlay, counter, max(overlay.limits.visited_per_entry, overlay.limits.made_per_entry))
     call(*parse(write))
-    assert overlay.effects == parse(write)
+    assert overlay.effects == parse(write.replace("RPOPLPUSH q other", "LPUSH other b;RPOP q"))
     assert overlay.call([b"LLEN", b"q"]) == b":1\r\n"
 
 
@@ -262,6 +316,10 @@ def test_cmsgpack_unpacks_floats_exactly(code, layout):
         (b"return setmetatable({1}, {__index = function() error('ran') end})", b"*1\r\n:1\r\n"),
         (b"return setmetatable({1}, {__index = {ok='no'}, __metatable = false})", b"*1\r\n:1\r\n"),
         (b"return ''", b"$0\r\n\r\n"),
+        (
+            b"return {'a', '', 0, 'b', {'c'}, 'd'}",
+            b"*6\r\n$1\r\na\r\n$0\r\n\r\n:0\r\n$1\r\nb\r\n*1\r\n$1\r\nc\r\n$1\r\nd\r\n",
+        ),
     ],
 )
 def test_result_is_encoded_by_its_own_fields_without_running_metamethods(text, reply):

@@ -42,6 +42,8 @@ from comity.store.scripts.effects import Read, encode_effects, ignoring_deletion
 from comity.store.scripts.lua import (
     ScriptError,
 )
+from comity.store.scripts.merged_pushes import MIN_MERGED_COMMANDS
+from comity.store.scripts.net_writes import net_writes
 from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
 
 LEADERLESS_UNSUPPORTED = (
@@ -306,10 +308,14 @@ class ScriptCommitter(Commands):
         if waiting:
             queue.incoming.extendleft(reversed(waiting))
             self._schedule(group.number)
+        may_merge = position > 1 and not (split or overlay.abort_reason or self._notifies())
         for conflict_set in {
             id(conflict_set): conflict_set for conflict_set in by_key.values() if conflict_set.items
         }.values():
-            self._propose(group, queue, overlay, conflict_set)
+            self._propose(group, queue, overlay, conflict_set, may_merge)
+
+    def _notifies(self) -> bool:
+        return bool(self.context.settings.text("notify-keyspace-events"))
 
     def _run_across_databases(self, group: GroupHandle, item: SpeculativeRequest) -> None:
         """Pass a request to the cross-shard executor, because its script needs another database."""
@@ -429,9 +435,16 @@ class ScriptCommitter(Commands):
         self.long_scripts.start(script)
 
     def _propose(
-        self, group: LogReplicaBase, queue: SpeculationQueue, overlay: Overlay, conflict_set: ConflictSet
+        self,
+        group: LogReplicaBase,
+        queue: SpeculationQueue,
+        overlay: Overlay,
+        conflict_set: ConflictSet,
+        may_merge: bool = False,
     ) -> None:
-        """Submit the reads and writes of a set of executed requests to the log."""
+        """Submit the reads and writes of a set of executed requests to the log. `may_merge` requires that the
+        set has all the writes to the overlay.
+        """
         conflict_set.swap_epoch = group.swap_epoch
         conflict_set.catalogue_version = self.context.catalogue_version
         queue.on_proposed(conflict_set)
@@ -439,6 +452,8 @@ class ScriptCommitter(Commands):
         if overlay.has_publications:
             conflict_set.publications = [words for words in data if words[0].upper() in PUBLISH_COMMANDS]
             data = [words for words in data if words[0].upper() not in PUBLISH_COMMANDS]
+        if may_merge and len(data) >= MIN_MERGED_COMMANDS:
+            data = net_writes(data, overlay.drafts)
         reads = self._read_set(overlay, conflict_set)
         command = encode_effects(
             with_format_check(reads, overlay.format) if data else reads, data, overlay.now_ms

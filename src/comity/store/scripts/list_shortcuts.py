@@ -13,6 +13,10 @@ READ_AHEAD_ELEMENTS = 32
 """Pops copy this many elements at a time from the list's tree."""
 MAX_SEARCHED_ELEMENTS = 128
 """The length limit of a list that the shortcut of LREM searches."""
+MAX_MOVED_BYTES = 128
+"""The size limit of an element that the shortcut of RPOPLPUSH moves, and so adds to the log."""
+MAX_REWRITTEN_ELEMENTS_PER_WRITE, MAX_REWRITTEN_BYTES = 8, 16 << 10
+"""The limits on the elements that `net_list_writes` logs, some of which the list may have had before."""
 
 
 class _List(msgspec.Struct):
@@ -89,12 +93,14 @@ def push(left: bool, draft: Draft, args: list[bytes]) -> Reply | None:
     return model.length()
 
 
-def pop(left: bool, draft: Draft, args: list[bytes]) -> tuple[bytes] | None:
-    """Answer LPOP or RPOP without a count, if the list exists."""
+def pop(
+    left: bool, draft: Draft, args: list[bytes], max_bytes: int = MAX_SHORTCUT_BYTES
+) -> tuple[bytes] | None:
+    """Answer LPOP or RPOP without a count, if the list exists and the element has at most `max_bytes`."""
     if len(args) > 2 or draft.content is None or (model := _list(draft)) is None:
         return None
     end = model.end(left)
-    if len(end[-1]) > MAX_SHORTCUT_BYTES:
+    if len(end[-1]) > max_bytes:
         return None
     element = end.pop()
     if not (end or model.length()):
@@ -120,15 +126,34 @@ def remove(draft: Draft, args: list[bytes]) -> Reply | None:
 def move_tail_to_head(overlay: Overlay, args: list[bytes]) -> Reply | None:
     """Answer and record RPOPLPUSH, if the source exists. Each draft defers its half of the command."""
     source = overlay.drafts.get(args[1]) or overlay.open_draft(args[1])
-    if source.content is None:
+    if source.content is None or args[1] == args[2]:  # On one list, the order of the halves matters.
         return None
     target = overlay.drafts.get(args[2]) or overlay.open_draft(args[2])
     popping = [b"RPOP", args[1]]
-    if _list(target) is None or (reply := pop(False, source, popping)) is None:
+    if _list(target) is None or (reply := pop(False, source, popping, MAX_MOVED_BYTES)) is None:
         return None
     pushing = [b"LPUSH", args[2], reply[0]]
     push(True, target, pushing)
     source.writes.append(popping)
     target.writes.append(pushing)
-    overlay.effects.append(args)
+    overlay.effects += pushing, popping  # Redis notifies of the two halves in this order.
     return reply
+
+
+def net_list_writes(key: bytes, draft: Draft) -> list[list[bytes]]:
+    """Return commands that turn the list as it was before the deferred writes into its model."""
+    model = draft.content
+    if model is None or not (model.head or model.tail or model.length() < len(model.tree)):
+        return draft.writes  # They may cancel out, and WATCH must still notice them.
+    head, tail = model.head, model.tail
+    if len(head) + len(tail) > MAX_REWRITTEN_ELEMENTS_PER_WRITE * len(draft.writes):
+        return draft.writes
+    if sum(map(len, head + tail)) > MAX_REWRITTEN_BYTES:
+        return draft.writes
+    if model.tree is None:  # The list was missing or has been emptied, so it has no TTL.
+        return [[b"DEL", key], [b"RPUSH", key, *reversed(head), *tail]]
+    if model.start == model.stop:  # Trimming first would delete the key and its TTL.
+        return [[b"RPUSH", key, *reversed(head), *tail], [b"LTRIM", key, b"%d" % len(model.tree), b"-1"]]
+    commands = [[b"LTRIM", key, b"%d" % model.start, b"%d" % (model.stop - 1)]]
+    commands += [[name, key, *end] for name, end in ((b"LPUSH", head), (b"RPUSH", tail)) if end]
+    return commands

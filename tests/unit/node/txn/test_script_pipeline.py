@@ -7,6 +7,7 @@ from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
 
 from comity.formats.versions import WITH_DATABASES
+from comity.node.txn import script_committer
 from comity.store.batches import encode_batch, encode_proposal
 from comity.store.engines.memory import MemoryEngine
 from comity.store.scripts.effects import ANY_DELETION, encode_effects
@@ -41,6 +42,29 @@ def test_scripts_of_many_connections_on_one_key_share_one_log_entry(cluster):
     cluster.run(10)
     assert b"".join(cluster.received(2, client) for client in clients) == integers(range(1, 65))
     assert host.default.machine.applied == before + 1
+
+
+def test_batch_logs_merged_writes_unless_notifications_are_on(cluster, monkeypatch):
+    logged = []
+    monkeypatch.setattr(
+        script_committer, "encode_effects", lambda *args: logged.append(args[1]) or encode_effects(*args)
+    )
+    assert cluster.call(1, *[INCREMENT] * 40) == integers(range(1, 41))
+    assert logged == [[[b"INCRBY", b"n", b"40"]]]
+    assert cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", "KA")) == b"+OK\r\n"
+    subscriber = cluster.connect(2)
+    cluster.send(2, subscriber, ("SUBSCRIBE", "__keyspace@0__:n"))
+    assert cluster.call(1, *[INCREMENT] * 40) == integers(range(41, 81))
+    cluster.run(100)
+    assert cluster.received(2, subscriber).count(b"incrby") == 40
+
+
+def test_merged_writes_leave_out_those_of_an_aborted_script(cluster):
+    long = ("EVAL", "local n = redis.call('INCR', 'n') for _ = 1, 4e6 do end return n", 0)
+    client = cluster.connect(1)
+    cluster.send(1, client, *[INCREMENT] * 40, long, ("GET", "n"))
+    cluster.run(200)
+    assert cluster.received(1, client) == integers(range(1, 42)) + b"$2\r\n41\r\n"
 
 
 def test_replies_of_a_batch_leave_before_the_next_batch_runs(cluster, monkeypatch):
