@@ -13,7 +13,7 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
 from comity.store.scripts.effects import effects, encode_effects, ignoring_deletions
 from comity.store.scripts.fast_calls import with_fast_path
-from comity.store.scripts.lua import Lua, Program, sha_of
+from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, Program, sha_of
 from comity.store.scripts.net_writes import net_writes
 from comity.store.scripts.overlay import Overlay
 from comity.store.scripts.shortcuts import SHORTCUTS
@@ -220,7 +220,25 @@ def test_net_writes_give_the_same_values_and_ttls_and_touch_the_same_keys(templa
         for key in (b"s", b"h"):
             watched = prepared(seed).version(key)
             assert context.unchanged(key, *watched) == unmerged.unchanged(key, *watched), seed
-    assert saved > 150
+    assert saved > 100
+
+
+@pytest.mark.parametrize("commands", ["LPOP l;LPOP l", "HINCRBY h f 1;" * 50 + "HSET h f " + "v" * 8000])
+def test_net_writes_are_not_larger_than_the_commands(commands):
+    context = new_context(WITH_DATABASES)
+    execute(context, [b"RPUSH", b"l", *[b"e" * 500] * 10])
+    overlay = Overlay(context)
+    call = with_fast_path(overlay.call, overlay, 1 << 30, None)
+    for args in parse(commands):
+        call(args)
+    merged = net_writes(overlay.effects, overlay.drafts)
+    assert sum(len(word) for args in merged for word in args) <= overlay.written_bytes
+
+
+def test_one_slow_pattern_match_counts_as_a_whole_slice_of_work():
+    overlay, lua = Overlay(new_context(WITH_DATABASES)), Lua(print, limits=LONG_SCRIPT_LIMITS)
+    run_script(lua, b"return string.find(string.rep('a', 4000), 'a*b')", [], overlay.call, overlay)
+    assert lua.work >= LONG_SCRIPT_LIMITS.slice_work
 
 
 @pytest.mark.parametrize("is_long", [False, True])

@@ -443,7 +443,7 @@ class ScriptCommitter(Commands):
         may_merge: bool = False,
     ) -> None:
         """Submit the reads and writes of a set of executed requests to the log. `may_merge` requires that the
-        set has all the writes to the overlay.
+        set contains every write made on the overlay.
         """
         conflict_set.swap_epoch = group.swap_epoch
         conflict_set.catalogue_version = self.context.catalogue_version

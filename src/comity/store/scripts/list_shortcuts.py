@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import chain
+
 import msgspec
 
 from comity.store.scripts.lua import Reply
@@ -15,8 +17,8 @@ MAX_SEARCHED_ELEMENTS = 128
 """The length limit of a list that the shortcut of LREM searches."""
 MAX_MOVED_BYTES = 128
 """The size limit of an element that the shortcut of RPOPLPUSH moves, and so adds to the log."""
-MAX_REWRITTEN_ELEMENTS_PER_WRITE, MAX_REWRITTEN_BYTES = 8, 16 << 10
-"""The limits on the elements that `net_list_writes` logs, some of which the list may have had before."""
+MAX_REWRITTEN_ELEMENTS_PER_WRITE = 8
+"""The limit on the elements that `net_list_writes` logs, some of which the list may have had before."""
 
 
 class _List(msgspec.Struct):
@@ -148,8 +150,8 @@ def net_list_writes(key: bytes, draft: Draft) -> list[list[bytes]]:
     head, tail = model.head, model.tail
     if len(head) + len(tail) > MAX_REWRITTEN_ELEMENTS_PER_WRITE * len(draft.writes):
         return draft.writes
-    if sum(map(len, head + tail)) > MAX_REWRITTEN_BYTES:
-        return draft.writes
+    if sum(map(len, head + tail)) > sum(map(len, chain.from_iterable(draft.writes))):
+        return draft.writes  # The size limit of a batch counts only these.
     if model.tree is None:  # The list was missing or has been emptied, so it has no TTL.
         return [[b"DEL", key], [b"RPUSH", key, *reversed(head), *tail]]
     if model.start == model.stop:  # Trimming first would delete the key and its TTL.

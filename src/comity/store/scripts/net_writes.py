@@ -21,12 +21,12 @@ _name_of = itemgetter(0)
 
 
 def _hash_writes(key: bytes, draft: Draft) -> Commands:
-    command, fields = [b"HSET", key], draft.content
+    names: list[bytes] = []
     for args in draft.writes:
-        if args[0] in (b"HINCRBY", b"hincrby"):
-            command += args[2], fields[args[2]]
-        else:
-            command += args[2:]
+        names += args[2::2]  # This is the field of HINCRBY too.
+    command, fields = [b"HSET", key], draft.content
+    for name in dict.fromkeys(names):
+        command += name, fields[name]
     return [command]
 
 

@@ -24,8 +24,8 @@ end
 local STEP = 1000
 local seconds, most  -- The CPU time and instruction limits. Time is needed too: one instruction on long or colliding strings can be slow.
 local clock = os.clock
--- Reading the CPU clock costs more than a short script. So it starts at the first check at which the script has
--- exceeded UNTIMED_WORK, or UNTIMED_SECONDS of real time.
+-- Reading the CPU clock costs more than a short script. So it starts before an operation that may be slow, or at
+-- a periodic check once the script has exceeded UNTIMED_WORK, or UNTIMED_SECONDS of real time.
 local UNTIMED_WORK, UNTIMED_SECONDS = instructions, 0.001
 local spent, began, untimed_until = 0, nil, 0
 local TOO_LONG = "ERR the script ran for too long and was aborted: nothing was done"
@@ -47,7 +47,6 @@ local calls, second, time = 0, 0, os.time  -- os.time is much cheaper than the C
 local slice_began, work_before_slice
 local function timely()  -- Call before an operation that may be slow.
   local work = spent + calls * CALL_WORK
-  if not began and work < UNTIMED_WORK and monotonic() < untimed_until then return end
   local now = clock()
   if not began then began, slice_began = now, now end
   if spent >= most or now - began > seconds then over() end
@@ -61,12 +60,15 @@ local function timely()  -- Call before an operation that may be slow.
     began = began + slice_began - now  -- The time for which the script was suspended does not count.
   end
 end
+local function check_periodically()
+  if began or spent + calls * CALL_WORK >= UNTIMED_WORK or monotonic() >= untimed_until then timely() end
+end
 local collectgarbage = collectgarbage
 local MORE, FEW = 8 * 1024, 20  -- After growing by MORE kilobytes, check every FEW instructions, since each may be slow.
 local large, step
 local function count()
   spent = spent + step
-  timely()
+  check_periodically()
   if step > FEW and collectgarbage("count") > large then
     step = FEW
     sethook(count, "", FEW)
@@ -212,7 +214,7 @@ local function caller(raises)
       calls = calls + 1
       if calls % 4 == 0 and (calls % CALLS_PER_CHECK == 0 or time() ~= second) then
         second = time()
-        timely()
+        check_periodically()
       end
     elseif cross(...) > 100 then
       return (result(call(true, {...})))
