@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 
 from comity.ops.processes import wait_until
 from comity.store.engines import Engine
+from comity.store.engines.compaction import BULK_LEVEL_ZERO_FILES, LEVEL_ZERO_FILES
 from comity.store.engines.memory import MemoryEngine
-from comity.store.engines.rocksdb import BULK_LEVEL_ZERO_FILES, LEVEL_ZERO_FILES, SLICE_PUTS, RocksEngine
+from comity.store.engines.rocksdb import SLICE_PUTS, RocksEngine
 from comity.store.errors import EngineError
 
 Crash = Callable[[], Engine]
@@ -381,8 +382,8 @@ def test_indexes_and_filters_share_the_block_cache_at_any_number_of_keys(tmp_pat
 
 
 def test_bulk_load_postpones_compaction_for_a_bounded_number_of_files(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("comity.store.engines.rocksdb.TABLES_PER_DISK", 1)  # Any disk counts as large.
-    monkeypatch.setattr("comity.store.engines.rocksdb.BULK_FREE_BYTES", 0)
+    monkeypatch.setattr("comity.store.engines.compaction.TABLES_PER_DISK", 1)  # Any disk counts as large.
+    monkeypatch.setattr("comity.store.engines.compaction.BULK_FREE_BYTES", 0)
     engine = RocksEngine(str(tmp_path))
     engine.is_bulk_loading = True
 
@@ -392,8 +393,10 @@ def test_bulk_load_postpones_compaction_for_a_bounded_number_of_files(tmp_path: 
         return len(engine._require_database().live_files())
 
     assert [add_file() for _ in range(BULK_LEVEL_ZERO_FILES - 1)] == list(range(1, BULK_LEVEL_ZERO_FILES))
+    assert engine.is_busy()
     add_file()
     wait_until(lambda: len(engine._require_database().live_files()) <= 2, 30, "the compaction")
+    wait_until(lambda: not engine.is_busy(), 30, "an idle engine")
     engine.is_bulk_loading = False
     for _ in range(LEVEL_ZERO_FILES):
         add_file()

@@ -28,6 +28,10 @@ PAUSE_FACTOR, MAX_PAUSE_NS = 10, 30 * SECOND_NS
 """The pause after the last queued compaction, as a multiple of its last step's duration, and the longest such
 pause. There is no pause while the disk is full.
 """
+MAX_BUSY_WAIT_NS = 120 * SECOND_NS
+"""How long compactions may wait while the engine is busy, unless the disk is full. A step holds up all other
+storage jobs, such as flushes and the chunks of a backup, until RocksDB's own compactions have let it finish.
+"""
 
 MIN_WAL_BYTES = 2 << 20
 """The WAL size up to which the reclaimer does not try to delete segments."""
@@ -87,6 +91,8 @@ class SpaceReclaimer:
     _compacting: bool = False
     _retry_ns: int = 0
     """The earliest time for the next compaction step."""
+    _busy_until_ns: int = 0
+    """When the queued compactions stop waiting for a busy engine, or 0 if none has waited."""
     _full_compaction_queued: bool = False
     """Whether a compaction of all groups has been queued, to remove garbage left from before the node
     started.
@@ -235,6 +241,11 @@ class SpaceReclaimer:
             or context.now_ns < self._retry_ns
         ):
             return
+        if not self.jobs.disk.problems and tables.is_busy():
+            self._busy_until_ns = self._busy_until_ns or context.now_ns + MAX_BUSY_WAIT_NS
+            if context.now_ns < self._busy_until_ns:
+                self.timer.advance(context.now_ns + self._interval_ns)
+                return
         end, began_ns = next(iter(self._ranges_to_compact)), context.now_ns
         step = _CompactionStep(tables.compact, self._ranges_to_compact.pop(end), end)
 
@@ -242,6 +253,8 @@ class SpaceReclaimer:
             self._compacting = False
             if step.start < end:
                 self._ranges_to_compact.setdefault(end, step.start)  # A newer request covers the whole range.
+            if not self._ranges_to_compact:
+                self._busy_until_ns = 0
             if step.error:
                 context.log_event("compaction failed and will be retried", error=step.error)
                 self._retry_ns = context.now_ns + RETRY_NS

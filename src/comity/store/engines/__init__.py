@@ -80,6 +80,11 @@ class Tables(Protocol):
     def table_bytes(self, start: bytes, end: bytes) -> int:
         """Return the size of the files that may hold keys in the range [start, end)."""
 
+    def is_busy(self) -> bool:
+        """Return whether `compact` would have to wait for the engine's own compactions, or a snapshot has
+        been read since the last call.
+        """
+
     def compact(self, start: bytes, end: bytes) -> bytes:
         """Compact a bounded first part of the range, and return the key at which to continue (`end` when
         done). This counts as a write: no other write may be in progress."""

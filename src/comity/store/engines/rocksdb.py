@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
@@ -24,7 +23,6 @@ from rocksdict import (
     BlockBasedOptions,
     Cache,
     Checkpoint,
-    DBCompressionType,
     Options,
     Rdict,
     RdictIter,
@@ -33,6 +31,13 @@ from rocksdict import (
 )
 
 from comity.store.engines.block_cache import BlockCache, bulk_read_options
+from comity.store.engines.compaction import (
+    HEADROOM_TABLES,
+    TABLES_PER_COMPACTION,
+    CompactionPolicy,
+    background_errors,
+    has_backlog,
+)
 from comity.store.errors import REBUILD_ADVICE, EngineError
 from comity.system.calls import file_calls, flush_drive_cache, set_thread_priority, trim_heap
 from comity.system.limits import scaled_cache_bytes
@@ -63,35 +68,6 @@ FLUSH_AT_ONCE_SLICE_BYTES = 1 << 20
 """A write with a slice this large is flushed at once, because keeping a replay copy would double
 its memory.
 """
-
-MAX_LEVEL_ZERO_FILES = 40
-"""With more level-0 files than this, reads get slow, so writes wait for compaction to catch up."""
-COMPACTION_POLL_SECONDS = 0.005
-MAX_COMPACTION_POLLS = 2000
-"""Bounds the wait for compaction, which may never catch up on a full disk."""
-
-TABLE_BYTES, SMALLEST_TABLE_BYTES = 64 << 20, 1 << 20
-"""The largest and the smallest target size of an SST file."""
-TABLES_PER_DISK = 128
-"""A disk's size divided by this is its SST file size. A compaction frees its inputs only when it ends, so a
-small disk needs small files.
-"""
-BASE_LEVEL_TABLES, TABLES_PER_COMPACTION, HEADROOM_TABLES = 4, 8, 16
-"""As multiples of the SST file size: the size of the first sorted level, the input of one compaction, and the
-most free space that is kept for compactions.
-"""
-LEVEL_ZERO_FILES, LARGE_DISK_BASE_LEVEL_TABLES = 12, 7
-"""On a large disk: the number of level-0 files that start a compaction, and the size of the first sorted
-level. Larger levels are rewritten less often. Together they still fit into `HEADROOM_TABLES`.
-"""
-BULK_LEVEL_ZERO_FILES = 36
-"""A bulk load may add this many level-0 files before compactions continue. `MAX_LEVEL_ZERO_FILES` is raised
-by as many.
-"""
-BULK_FREE_BYTES = 4 << 30
-"""With less free disk space, a bulk load is compacted as usual, because a larger compaction might not fit."""
-SMALL_DISK_MAX_LEVEL_ZERO_FILES = 6
-"""Replaces `MAX_LEVEL_ZERO_FILES` on a disk that is too small for SST files of `TABLE_BYTES`."""
 
 MAX_OPENING_BYTES = 8 << 20
 """The most disk space that opening a database needs, apart from the replayed writes."""
@@ -137,6 +113,7 @@ class RocksView:
         """Yield the (key, value) pairs with start <= key < end, in byte order. Only one scan may be
         active.
         """
+        self._engine.view_was_scanned = True
         return self._engine.scan_iterator(self._open_iterator(), start, end)
 
     def close(self) -> None:
@@ -171,31 +148,29 @@ class RocksEngine:
         self._read_only = False
         """Whether RocksDB has become read-only after a write error."""
         self._views: list[RocksView] = []
+        self.view_was_scanned = False
+        """Whether a view has been scanned since the last call of `is_busy`."""
         self.is_bulk_loading = False
         """See `Tables.is_bulk_loading`."""
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]
         self._write_options.no_slowdown = True
-        self._table_bytes = TABLE_BYTES
         self._database: Rdict | None = self._open()
-        if self._table_bytes < TABLE_BYTES:
-            self._flush_bytes = min(flush_bytes, 2 * self._table_bytes)
+        if not self._compaction.has_large_disk:
+            self._flush_bytes = min(flush_bytes, 2 * self._compaction.table_bytes)
 
     def _open(self) -> Rdict:
         try:
             os.makedirs(self.path, exist_ok=True)
-            if disk_bytes := shutil.disk_usage(self.path).total:
-                self._table_bytes = min(max(disk_bytes // TABLES_PER_DISK, SMALLEST_TABLE_BYTES), TABLE_BYTES)
+            self._compaction = CompactionPolicy(self.path)
             self._block_cache = BlockCache(self._block_cache_bytes)
-            options = _options(self._block_cache.cache, self._open_tables, self._table_bytes)
+            options = _options(self._block_cache.cache, self._open_tables, self._compaction)
             # Pass the options per column family too, or an existing database keeps its old ones and an 8 MB
             # cache.
             database = Rdict(self.path, options, {"default": options})
             self._block_cache.open_tables(database, self._open_tables)
         except Exception as error:
             raise _engine_error(error, self.path) from error
-        self._resume_at_files = 0
-        """While compactions are paused, the number of level-0 files at which they continue; otherwise 0."""
         _lower_thread_priority()
         return database
 
@@ -265,7 +240,7 @@ class RocksEngine:
 
     def _flush_memory_table(self) -> None:
         self.sync()
-        self._wait_for_compaction()
+        self._compaction.throttle(self._require_database(), self.is_bulk_loading)
 
     def _write(self, batch: WriteBatch) -> None:
         database = self._writable_database()
@@ -273,21 +248,6 @@ class RocksEngine:
             database.write(batch, self._write_options)
         except Exception as error:
             raise self._enter_read_only(error) from error
-
-    def _wait_for_compaction(self) -> None:
-        database = self._require_database()
-        max_files = (
-            MAX_LEVEL_ZERO_FILES if self._table_bytes == TABLE_BYTES else SMALL_DISK_MAX_LEVEL_ZERO_FILES
-        )
-        if self.is_bulk_loading and self._table_bytes == TABLE_BYTES:
-            max_files += BULK_LEVEL_ZERO_FILES
-        errors = self._background_errors()
-        for _ in range(MAX_COMPACTION_POLLS):
-            if self._background_errors() > errors:
-                return
-            if (database.property_int_value("rocksdb.num-files-at-level0") or 0) <= max_files:
-                return
-            time.sleep(COMPACTION_POLL_SECONDS)
 
     def _writable_database(self) -> Rdict:
         if self._read_only:
@@ -370,8 +330,7 @@ class RocksEngine:
     def sync(self) -> None:
         """Flush the memory table to a file and wait for the disk."""
         database = self._writable_database()
-        if self.is_bulk_loading or self._resume_at_files:
-            self._pace_compactions(database)
+        self._compaction.before_flush(database, self.is_bulk_loading)
         try:
             database.flush(wait=True)
             flush_drive_cache(self.path)
@@ -381,34 +340,10 @@ class RocksEngine:
         self._unsynced_writes = []
         self._block_cache.rebalance(database)
 
-    def _pace_compactions(self, database: Rdict) -> None:
-        """Pause compactions until a bulk load has added `BULK_LEVEL_ZERO_FILES` files, or has ended.
-        Pause them again only after they have caught up.
-        """
-        # Changing an option writes a file, so it fails on a full disk. The next call tries again.
-        with contextlib.suppress(Exception):
-            files = database.property_int_value("rocksdb.num-files-at-level0") or 0
-            if (
-                not self.is_bulk_loading
-                or 0 < self._resume_at_files <= files + 1
-                or self._table_bytes < TABLE_BYTES
-                or shutil.disk_usage(self.path).free < BULK_FREE_BYTES
-            ):
-                if self._resume_at_files:
-                    database.set_options({"disable_auto_compactions": "false"})
-                    self._resume_at_files = 0
-            elif not (self._resume_at_files or files >= LEVEL_ZERO_FILES or _is_compacting(database)):
-                # Set this first, because the option may take effect even if the call fails.
-                self._resume_at_files = files + BULK_LEVEL_ZERO_FILES
-                database.set_options({"disable_auto_compactions": "true"})
-
     @property
     def _opening_bytes(self) -> int:
         """The disk space to allow for reopening the database, apart from the replayed writes."""
-        return min(MAX_OPENING_BYTES, 2 * self._table_bytes)
-
-    def _background_errors(self) -> int:
-        return self._require_database().property_int_value("rocksdb.background-errors") or 0
+        return min(MAX_OPENING_BYTES, 2 * self._compaction.table_bytes)
 
     def _overlapping_sst_files(self, start: bytes, end: bytes) -> list[tuple[bytes, int]]:
         """Return the first key and the size of each SST file that overlaps the range."""
@@ -420,11 +355,16 @@ class RocksEngine:
         """Return the size of the SST files that may hold keys in the range [start, end)."""
         return sum(size for _, size in self._overlapping_sst_files(start, end))
 
+    def is_busy(self) -> bool:
+        """See `Tables.is_busy`."""
+        was_scanned, self.view_was_scanned = self.view_was_scanned, False
+        return was_scanned or (self._database is not None and has_backlog(self._database))
+
     def headroom_bytes(self) -> int:
         """Return the free space needed to flush the memtable, reopen the database and run a compaction."""
         database = self._database
         stored = database.property_int_value("rocksdb.live-sst-files-size") if database is not None else 0
-        compaction = min(stored or 0, HEADROOM_TABLES * self._table_bytes)
+        compaction = min(stored or 0, HEADROOM_TABLES * self._compaction.table_bytes)
         return self._written_bytes + self._opening_bytes + compaction
 
     def compact(self, start: bytes, end: bytes) -> bytes:
@@ -434,13 +374,14 @@ class RocksEngine:
         """
         stop, total = end, 0
         for first, size in self._overlapping_sst_files(start, end):
-            if first > start and total >= TABLES_PER_COMPACTION * self._table_bytes:
+            if first > start and total >= TABLES_PER_COMPACTION * self._compaction.table_bytes:
                 stop = first
                 break
             total += size
-        errors = self._background_errors()
-        self._writable_database().compact_range(start, stop)
-        if self._background_errors() > errors:  # rocksdict does not return the status of a compaction.
+        database = self._writable_database()
+        errors = background_errors(database)
+        database.compact_range(start, stop)
+        if background_errors(database) > errors:  # rocksdict does not return the status of a compaction.
             raise self._enter_read_only(OSError("RocksDB could not compact its tables; see its LOG file"))
         return stop
 
@@ -487,10 +428,6 @@ def _append_write_batches(batches: list[WriteBatch], clear: Ranges, puts: Puts) 
     return size
 
 
-def _is_compacting(database: Rdict) -> bool:
-    return bool(database.property_int_value("rocksdb.num-running-compactions"))
-
-
 def _check_free_space(path: str, size: int) -> None:
     """Raise `OSError` unless a file of `size` bytes can be allocated in `path`."""
     name = os.path.join(path, "room")
@@ -502,7 +439,7 @@ def _check_free_space(path: str, size: int) -> None:
         os.close(fd)
 
 
-def _options(block_cache: Cache, open_tables: int, table_bytes: int) -> Options:
+def _options(block_cache: Cache, open_tables: int, compaction: CompactionPolicy) -> Options:
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     table = BlockBasedOptions()
@@ -516,23 +453,7 @@ def _options(block_cache: Cache, open_tables: int, table_bytes: int) -> Options:
     options.set_max_write_buffer_number(8)
     options.set_memtable_whole_key_filtering(True)
     options.set_memtable_prefix_bloom_ratio(0.002)
-    options.set_max_background_jobs(2)
-    options.set_compression_type(DBCompressionType.lz4())
-    options.set_max_bytes_for_level_base(BASE_LEVEL_TABLES * table_bytes)
-    if table_bytes == TABLE_BYTES:
-        # A large disk trades some space for cheaper compactions. The last level holds most of the data.
-        options.set_level_zero_file_num_compaction_trigger(LEVEL_ZERO_FILES)
-        options.set_max_bytes_for_level_base(LARGE_DISK_BASE_LEVEL_TABLES * table_bytes)
-        options.set_compression_type(DBCompressionType.none())
-        options.set_bottommost_compression_type(DBCompressionType.lz4())
-    options.set_target_file_size_base(table_bytes)
-    options.set_max_compaction_bytes(TABLES_PER_COMPACTION * table_bytes)
-    options.set_level_compaction_dynamic_level_bytes(True)
-    # A stalled write would hold the GIL, so disable stalls; `_wait_for_compaction` throttles instead.
-    options.set_level_zero_slowdown_writes_trigger(1 << 20)
-    options.set_level_zero_stop_writes_trigger(1 << 20)
-    options.set_soft_pending_compaction_bytes_limit(0)
-    options.set_hard_pending_compaction_bytes_limit(0)
+    compaction.configure(options)
     options.set_keep_log_file_num(2)
     options.set_max_log_file_size(1 << 20)
     options.set_recycle_log_file_num(0)

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from tests.support.memory_cluster import Cluster
 
+from comity.node.groups.space_reclaimer import MAX_BUSY_WAIT_NS
 from comity.store import layout
-from comity.store.engines.rocksdb import TABLE_BYTES, RocksEngine
+from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import EngineError
 
 OK = b"+OK\r\n"
@@ -52,17 +53,32 @@ def wait_for_space(cluster: Cluster, peak: int, key: str) -> None:
 
 
 def test_compactions_resume_after_a_migration_without_further_writes(cluster: Cluster, monkeypatch) -> None:
-    monkeypatch.setattr("comity.store.engines.rocksdb.BULK_FREE_BYTES", 0)
+    monkeypatch.setattr("comity.store.engines.compaction.BULK_FREE_BYTES", 0)
     host, engine, migrations = cluster.hosts[1], cluster.engines[1], ["running"]
-    engine._table_bytes = TABLE_BYTES  # As on a large disk.
+    engine._compaction.has_large_disk = True
     host.reclaimer.is_receiving_migration = lambda: bool(migrations)
     assert cluster.call(1, ("SET", "key", "copied")) == OK
     host.jobs.sync()
     cluster.run(6000)
-    assert engine._resume_at_files
+    assert engine._compaction._resume_at_files
     migrations.clear()
     cluster.run(6000)
-    assert not engine._resume_at_files
+    assert not engine._compaction._resume_at_files
+
+
+@pytest.mark.parametrize("busy_seconds", [30, MAX_BUSY_WAIT_NS // 10**9 + 20])
+def test_compaction_waits_a_bounded_time_while_a_snapshot_is_read(cluster: Cluster, busy_seconds) -> None:
+    engine = cluster.engines[1]
+    fill(cluster, "")
+    assert cluster.call(1, ("FLUSHALL",)) == OK
+    view = engine.view()
+    for _ in range(busy_seconds):
+        next(view.scan(*layout.ALL_GROUPS))
+        cluster.run(1000)
+    has_waited = engine.table_bytes(*layout.ALL_GROUPS) > KEYS * VALUE_BYTES
+    assert has_waited == (busy_seconds * 10**9 < MAX_BUSY_WAIT_NS)
+    view.close()
+    wait_for_space(cluster, VALUE_BYTES, "tick")
 
 
 def test_flushall_frees_the_tables_and_the_wal(cluster: Cluster) -> None:
