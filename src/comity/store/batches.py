@@ -7,6 +7,8 @@ leader puts the batches of one event-loop turn into one proposal, which is one l
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import reduce
+from operator import iadd
 from typing import Annotated
 
 import msgspec
@@ -155,9 +157,12 @@ def encode_batch(
     head = (origin, incarnation, sequence, after, version, protocol)
     last = (refusals,) if refusals else ()
     if len(commands) >= MIN_COMPACT_COMMANDS and set(map(len, commands)) == {3}:
-        names, keys, values = zip(*commands, strict=True)
-        if SET_SPELLINGS.issuperset(names):
-            return _encode((*head, (), keys, values, *last))
+        words: list[bytes] = reduce(iadd, commands, [])  # `zip` would allocate an iterator for each command.
+        names = words[::3]
+        if names[0] in SET_SPELLINGS and (
+            names.count(names[0]) == len(names) or SET_SPELLINGS.issuperset(names)
+        ):
+            return _encode((*head, (), words[1::3], words[2::3], *last))
     return _encode((*head, commands, (), (), *last) if last else (*head, commands))
 
 

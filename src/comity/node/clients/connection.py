@@ -383,6 +383,8 @@ class ClientRequest(msgspec.Struct, eq=False):
     """The estimated size of the values and replies that the commands produce."""
     follows_traced: bool = False
     """Whether these commands were pipelined behind the traced one, and so are not part of its trace."""
+    is_uniform: bool = False
+    """Whether there are several commands, and `info` is known to describe all of them."""
 
     @property
     def trace(self) -> ActiveSpan | None:

@@ -340,8 +340,12 @@ class ClientManager:
                     plain_get = info is self._get and not failed
                     inspects = failed or info.looks_up_keys or info.has_nested_replies
                 if request.count > 1:
-                    self.stats.observe_pipeline(request.commands[: request.count], took_ns)
-                    self._count_replies(request, own_replies, failed)
+                    if request.is_uniform:
+                        histogram.observe(took_ns, request.count)
+                    else:
+                        self.stats.observe_pipeline(request.commands[: request.count], took_ns)
+                    if inspects or not request.is_uniform:
+                        self._count_replies(request, own_replies, failed)
                 else:
                     histogram.observe(took_ns)
                     if plain_get and connection.number > 0:

@@ -235,6 +235,7 @@ class Dispatcher:
             commands[:] = queue
             queue.clear()
             info.calls += total
+            request.is_uniform = True
         else:
             queue.popleft()
             info.calls += 1

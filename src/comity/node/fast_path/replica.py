@@ -148,8 +148,11 @@ class StableReplica:
         """
         node, replica = self.node, self.replica
         newest, limit = replica.committed_entries[-1], replica.bounds.apply_later_bytes
-        is_internal = newest.kind != COMMAND or INTERNAL_COMMAND_PREFIX in newest.payload
-        if is_internal or replica.committed_bytes >= limit:
+        if (
+            replica.committed_bytes >= limit
+            or newest.kind != COMMAND
+            or INTERNAL_COMMAND_PREFIX in newest.payload
+        ):
             self.leave()
             return
         replica.apply_entries(limit)
