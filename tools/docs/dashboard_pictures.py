@@ -36,7 +36,10 @@ PICTURES = {
     "dashboard-events": (1280, 600, "dark", "events"),
     "dashboard-narrow": (400, 1400, "dark", "overview"),
 }
-REVIEWED_VIEWS = ("overview", "nodes", "nodes/1", "keyspaces", "keyspaces/orders", "events")
+REVIEWED_VIEWS = (
+    *("overview", "nodes", "nodes/1", "keyspaces", "keyspaces/orders", "events", "commands"),
+    *("traces", f"traces/{TRACE}", "keys", "keys/key=orders:17"),
+)
 REVIEWED_LOOKS = ((1280, "light"), (1280, "dark"), (400, "light"), (400, "dark"))
 MAX_HEIGHT = 5000
 

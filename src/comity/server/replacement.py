@@ -65,6 +65,8 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
         if not self.invitation and (directory / "cluster.key").exists():
             (directory / "cluster.key").rename(aside / "cluster.key")
         sync_directory(aside)
+        if not any(aside.iterdir()):  # The disk was new.
+            aside.rmdir()
         sync_directory(directory)
         msgspec.structs.replace(self, begun=True).write(directory)
 
