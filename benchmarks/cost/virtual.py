@@ -149,6 +149,7 @@ def virtual_environment(seed: int) -> Iterator[VirtualLoop]:
         "time.perf_counter_ns": lambda: clock.now_ns,
         "time.process_time_ns": lambda: 0,
         "time.time_ns": lambda: clock.now_ns + WALL_OFFSET_NS,
+        "comity.server.host_loop.time_ns": lambda: clock.now_ns + WALL_OFFSET_NS,
         "os.urandom": _entropy(seed),
         "os.fdatasync": lambda _: None,
         "os.write": _write,

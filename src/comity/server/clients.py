@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import accumulate
 from typing import cast
 
 from comity.formats.requests import SINGLE_BYTES
@@ -33,6 +35,9 @@ CHECK_INTERVAL_BYTES = 16 << 20
 """Slow readers are checked after this time, or after this many further bytes were written to them."""
 STALLED_AFTER_S = 1.0
 """A client that has read nothing for this long is the first to be dropped when buffers are full."""
+SLICE_BYTES = 144 << 10
+"""The collected input of this many bytes is enough for one turn."""
+MAX_UNSLICED_CHUNKS = SLICE_BYTES // SINGLE_BYTES
 
 
 class Client(asyncio.Protocol):
@@ -40,6 +45,7 @@ class Client(asyncio.Protocol):
 
     def __init__(self, port: ClientPort, number: int, clustered: bool, role: str = MASTER) -> None:
         self.port = port
+        self._driver = port.driver
         self.number = number
         self.on_cluster_port = clustered
         """Whether the client connected to the Redis Cluster port."""
@@ -63,7 +69,7 @@ class Client(asyncio.Protocol):
             self.port.receive_now(self.number, data)
             return
         if not chunks:
-            driver = self.port.driver
+            driver = self._driver
             driver.deliver_collected = self.port.end_collecting
             driver.loop.call_soon(driver.deliver_collected)
         chunks[self.number] = data
@@ -301,9 +307,20 @@ class ClientPort:
     def _deliver_all_collected(self) -> None:
         chunks, host = self.chunks, self.driver.host
         self.chunks = {}
+        if len(chunks) > MAX_UNSLICED_CHUNKS:
+            self._postpone_excess(chunks)
         for number in host.client_input.on_chunks(chunks):
             self._pause(number)
         host.fast_path.after_client_input()
+
+    def _postpone_excess(self, chunks: dict[int, bytes]) -> None:
+        """Leave the input beyond `SLICE_BYTES` to the next iteration of the event loop, unless it is
+        little. The replicas then store the first commands while this node parses the others.
+        """
+        if sum(map(len, chunks.values())) > SLICE_BYTES + SLICE_BYTES // 2:
+            count = bisect_left(list(accumulate(map(len, chunks.values()))), SLICE_BYTES) + 1
+            self.chunks = {number: chunks.pop(number) for number in list(chunks)[count:]}
+            self.driver.loop.call_soon(self.end_collecting)
 
     def _pause(self, number: int) -> None:
         client = self.clients.get(number)

@@ -17,7 +17,7 @@ from comity.server.peer_server import PeerPort
 from comity.server.sync_policy import SyncPolicy
 from comity.server.threads import Worker
 from comity.server.tls import Tls
-from comity.server.wal_files import DiskFailedError, DiskFullError, NoFiles, WalFiles
+from comity.server.wal_files import LARGE_FRAME_BYTES, DiskFailedError, DiskFullError, NoFiles, WalFiles
 
 FULL_DISK_RETRY_S = 1.0
 ENGINE_WRITE_BYTES = 1 << 20
@@ -176,12 +176,13 @@ class AsyncioDriver(HostLoop):
         self.loop.call_soon(self._append, write)
 
     def _append(self, write: WalWrite) -> None:
-        """Append to the WAL: on the event loop if the disk is fast, no segment has to be created and the WAL
-        thread is idle, and otherwise on that thread. Either way, set the node's timer.
+        """Append to the WAL: on the event loop if the disk is fast, the frame is small, no segment has to be
+        created and the WAL thread is idle, and otherwise on that thread. Either way, set the node's timer.
         """
         if self.fatal is not None or self._closed:
             return
-        if write.creates or not self._sync_policy.inline or self._wal_worker.pending_tasks:
+        is_slow = write.creates or len(write.data) > LARGE_FRAME_BYTES or not self._sync_policy.inline
+        if is_slow or self._wal_worker.pending_tasks:
             self._wal_worker.submit(partial(self.files.append, write), partial(self._on_thread_done, write))
             if not self.host.stopped:
                 self.set_timer(self.host.deadline_ns)

@@ -12,9 +12,9 @@ status and metrics call the host directly.
 from __future__ import annotations
 
 import asyncio
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from time import time_ns
 from typing import TypeVar, TypeVarTuple
 
 from comity.elapsed import elapsed_ns
@@ -63,7 +63,7 @@ class HostLoop(ABC):
         if self._halted:
             return False
         host = self.host
-        host.set_time(elapsed_ns(), time.time_ns() // 1_000_000, True)
+        host.set_time(elapsed_ns(), time_ns() // 1_000_000, True)
         try:
             handler(*args)
             if self._context.on_fast_path:
@@ -89,7 +89,7 @@ class HostLoop(ABC):
         """
         if self._halted:
             return None
-        self.host.set_time(elapsed_ns(), time.time_ns() // 1_000_000)
+        self.host.set_time(elapsed_ns(), time_ns() // 1_000_000)
         try:
             return handler(*args)
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
@@ -103,7 +103,7 @@ class HostLoop(ABC):
         if self._halted:
             return None
         host = self.host
-        host.set_time(elapsed_ns(), time.time_ns() // 1_000_000)
+        host.set_time(elapsed_ns(), time_ns() // 1_000_000)
         try:
             answer = handler(*args)
             if self._turn_scheduled:
@@ -126,7 +126,7 @@ class HostLoop(ABC):
         if self._halted:
             return
         host, now_ns = self.host, elapsed_ns()
-        host.set_time(now_ns, time.time_ns() // 1_000_000)
+        host.set_time(now_ns, time_ns() // 1_000_000)
         try:
             if host.deadline_ns <= now_ns and not timers_fired:
                 # Under continuous writes, each completion postpones `_on_immediate`, so timers fire here too.
@@ -175,7 +175,7 @@ class HostLoop(ABC):
         if self._halted:
             return
         host = self.host
-        host.set_time(elapsed_ns(), time.time_ns() // 1_000_000, True)
+        host.set_time(elapsed_ns(), time_ns() // 1_000_000, True)
         try:
             has_work = host.on_timer()
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.

@@ -363,12 +363,13 @@ class CommandContext(WriteBackCache):
                 self.put(key, data)
 
     def _put_in_one_pass(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        dirty, index, grown = self.dirty, self.index, 0
+        dirty, flushing, hot, index = self.dirty, self.flushing, self.hot, self.index
+        grown = dirtied = 0
         created: list[bytes] = []
         uncached = _NOT_CACHED if self.highest_evicted_hash or self.cold else ABSENT
         for key, data in zip(keys, values, strict=True):
             cell = dirty.get(key)
-            old, _, expires_ms = cell or self.flushing.get(key) or self.hot.get(key, uncached)
+            old, _, expires_ms = cell or flushing.get(key) or hot.get(key, uncached)
             if expires_ms or old.__class__ is not bytes:
                 if old is None and cell is None and self.ordered_index is None:
                     created.append(key)
@@ -378,7 +379,7 @@ class CommandContext(WriteBackCache):
                     self.put(key, data)
                 continue
             if cell is None:
-                self.dirty_bytes += len(key) + len(old)
+                dirtied += len(key) + len(old)
             dirty[key] = (data, index, 0)
             grown += len(data) - len(old)
         if created:
@@ -386,7 +387,7 @@ class CommandContext(WriteBackCache):
             self.keys += len(created)
             self.weight += KEY_OVERHEAD_BYTES * len(created)
             grown += sum(map(len, created))
-        self.dirty_bytes += grown
+        self.dirty_bytes += dirtied + grown
         self.weight += grown
 
     def for_update(self, key: bytes, kind: Kind) -> Value:

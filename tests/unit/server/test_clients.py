@@ -134,9 +134,9 @@ def test_total_output_limit_closes_clients_with_largest_buffers(
 
 
 class Input:
-    """A Redis port with three clients, whose node records its input and may ask for a pause."""
+    """A Redis port with a few clients, whose node records its input and may ask for a pause."""
 
-    def __init__(self) -> None:
+    def __init__(self, count: int = 3) -> None:
         self.events: list[Any] = []
         self.soon: list[Any] = []
         self.paused: list[int] = []
@@ -163,7 +163,7 @@ class Input:
             flush=lambda: self.events.append("turn"),
         )
         port = ClientPort(cast("HostLoop", driver))
-        self.clients = [Client(port, number, False) for number in range(3)]
+        self.clients = [Client(port, number, False) for number in range(count)]
         for client in self.clients:
             socket = Socket()
             socket.pause_reading = lambda number=client.number: self.paused.append(number)
@@ -176,6 +176,20 @@ def test_small_input_of_one_loop_iteration_reaches_the_node_together() -> None:
         client.data_received(data)
     port.soon.pop()()
     assert (port.events, port.paused, port.soon) == ([{0: b"a", 1: b"b", 2: b"pause"}], [2], [])
+
+
+def test_much_input_reaches_the_node_in_slices_and_in_order() -> None:
+    port, data = Input(64), bytes(8000)
+    for client in port.clients:
+        client.data_received(data)
+    port.soon.pop()()
+    port.clients[0].data_received(b"next")
+    port.clients[63].data_received(b"next")
+    while port.soon:
+        port.soon.pop()()
+    assert max(sum(map(len, chunks.values())) for chunks in port.events) <= 1.5 * clients.SLICE_BYTES
+    received = [b"".join(chunks.get(number, b"") for chunks in port.events) for number in range(64)]
+    assert received == [data + b"next", *[data] * 62, data + b"next"]
 
 
 @pytest.mark.parametrize(

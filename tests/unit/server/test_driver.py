@@ -20,7 +20,7 @@ from comity.server import driver as driver_module
 from comity.server.clients import Client
 from comity.server.driver import AsyncioDriver
 from comity.server.sync_policy import INLINE_SYNC_NS
-from comity.server.wal_files import DiskFailedError, DiskFullError, WalFiles
+from comity.server.wal_files import LARGE_FRAME_BYTES, DiskFailedError, DiskFullError, WalFiles
 
 FAR_NS = 1 << 62
 
@@ -301,6 +301,16 @@ def test_fast_disk_syncs_inline_and_slow_disk_in_thread() -> None:
     run(body)
 
 
+def test_large_frame_is_synced_in_thread() -> None:
+    async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
+        host.turns = [Turn(wal_write=WalWrite(1, "1.wal", bytes(LARGE_FRAME_BYTES + 1), False, ()))]
+        driver.flush()
+        assert ("written", 1) not in host.calls
+        await until(lambda: ("written", 1) in host.calls)
+
+    run(body)
+
+
 def test_disk_space_is_checked_and_preallocated_as_the_wal_grows() -> None:
     async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
         driver.headroom = SimpleNamespace(low_space_reason=lambda resuming=False: "nearly full")
@@ -310,6 +320,7 @@ def test_disk_space_is_checked_and_preallocated_as_the_wal_grows() -> None:
             assert ("low", "nearly full") not in host.calls
             host.turns = [Turn(wal_write=WalWrite(sequence, "1.wal", half, False))]
             driver.flush()
+            await until(lambda sequence=sequence: ("written", sequence) in host.calls)
         assert ("low", "nearly full") in host.calls
         await until(lambda: ("extend", None) in disk.calls)
 
