@@ -36,8 +36,9 @@ CHECK_INTERVAL_BYTES = 16 << 20
 STALLED_AFTER_S = 1.0
 """A client that has read nothing for this long is the first to be dropped when buffers are full."""
 SLICE_BYTES = 144 << 10
-"""The collected input of this many bytes is enough for one turn."""
+"""The approximate amount of collected input that is passed to the node at once."""
 MAX_UNSLICED_CHUNKS = SLICE_BYTES // SINGLE_BYTES
+"""The input of this many clients always fits into one slice."""
 
 
 class Client(asyncio.Protocol):
@@ -172,7 +173,7 @@ class ClientPort:
         self._writers = _Writers(self.write)
         """The `write` method of each socket whose buffer has room, by connection ID."""
         self.chunks: dict[int, bytes] = {}
-        """The input that is being collected in this iteration of the event loop, by connection ID."""
+        """The input that has been collected but not yet passed to the node, by connection ID."""
         self._next_connection_id = 1
         self._unchecked_bytes = 0
         """The bytes written to slow readers since the last check."""
@@ -299,7 +300,7 @@ class ClientPort:
             self.driver.deliver(self.driver.host.client_input.on_data, number, self.chunks.pop(number))
 
     def end_collecting(self) -> None:
-        """Pass on the input that was collected in this iteration of the event loop, and run the node."""
+        """Pass on the collected input, or a slice of it, and run the node."""
         self.driver.deliver_collected = None
         if self.chunks and self.driver.step(self._deliver_all_collected):
             self.driver.flush()
@@ -314,8 +315,8 @@ class ClientPort:
         host.fast_path.after_client_input()
 
     def _postpone_excess(self, chunks: dict[int, bytes]) -> None:
-        """Leave the input beyond `SLICE_BYTES` to the next iteration of the event loop, unless it is
-        little. The replicas then store the first commands while this node parses the others.
+        """Leave the input beyond `SLICE_BYTES` to the next iteration of the event loop, unless that is at most
+        half a slice. The replicas then store the first commands while this node parses the others.
         """
         if sum(map(len, chunks.values())) > SLICE_BYTES + SLICE_BYTES // 2:
             count = bisect_left(list(accumulate(map(len, chunks.values()))), SLICE_BYTES) + 1

@@ -66,7 +66,7 @@ class CompactionPolicy:
         options.set_target_file_size_base(table_bytes)
         options.set_max_compaction_bytes(TABLES_PER_COMPACTION * table_bytes)
         options.set_level_compaction_dynamic_level_bytes(True)
-        # A stalled write would hold the GIL, so disable stalls; `throttle` throttles instead.
+        # A stalled write would hold the GIL, so disable stalls; `throttle` makes writes wait instead.
         options.set_level_zero_slowdown_writes_trigger(1 << 20)
         options.set_level_zero_stop_writes_trigger(1 << 20)
         options.set_soft_pending_compaction_bytes_limit(0)

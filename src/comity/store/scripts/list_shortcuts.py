@@ -151,7 +151,7 @@ def net_list_writes(key: bytes, draft: Draft) -> list[list[bytes]]:
     if len(head) + len(tail) > MAX_REWRITTEN_ELEMENTS_PER_WRITE * len(draft.writes):
         return draft.writes
     if sum(map(len, head + tail)) > sum(map(len, chain.from_iterable(draft.writes))):
-        return draft.writes  # The size limit of a batch counts only these.
+        return draft.writes  # The size limit of a batch counts only the original writes.
     if model.tree is None:  # The list was missing or has been emptied, so it has no TTL.
         return [[b"DEL", key], [b"RPUSH", key, *reversed(head), *tail]]
     if model.start == model.stop:  # Trimming first would delete the key and its TTL.

@@ -5,6 +5,7 @@ import os
 import pytest
 from tests.support.backup_cluster import parse_replies
 from tests.support.info import info, replies, started_cluster
+from tests.support.memory_cluster import encode
 
 from comity.node.commands.memory import human_size
 from comity.server.process_info import LocalProcess
@@ -62,6 +63,14 @@ def test_reads_and_calls_count_once_in_every_kind_of_keyspace(cluster, options):
     assert lookups(cluster, 2) == (1, 5)
     assert found["cmdstat_get"].startswith("calls=6,")
     assert found["cmdstat_dbsize"].startswith("calls=1,")
+
+
+def test_reads_that_join_a_waiting_pipeline_count_under_their_own_command(cluster):
+    client = cluster.connect(2)
+    for commands in ([("DBSIZE",)] * 8, [("GET", "none")] * 3):
+        cluster.hosts[2].client_input.on_data(client, b"".join(map(encode, commands)))
+    cluster.run(100)
+    assert lookups(cluster, 2) == (0, 3)
 
 
 def test_failure_in_a_pipeline_or_transaction_counts_under_its_own_command(cluster):

@@ -66,6 +66,7 @@ class ReadPipeline:
             joined = connection.pending_reads
             joined.commands += request.commands
             joined.count += request.count
+            joined.is_uniform = False
             connection.outstanding += request.count
         elif request.level == LINEARIZABLE:
             connection.add_outstanding(READ, log.number, request.count)
