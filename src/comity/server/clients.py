@@ -315,8 +315,8 @@ class ClientPort:
         host.fast_path.after_client_input()
 
     def _postpone_excess(self, chunks: dict[int, bytes]) -> None:
-        """Leave the input beyond `SLICE_BYTES` to the next iteration of the event loop, unless that is at most
-        half a slice. The replicas then store the first commands while this node parses the others.
+        """Leave the input beyond `SLICE_BYTES` to the next iteration of the event loop, unless that is at
+        most half a slice. The replicas then store the first commands while this node parses the others.
         """
         if sum(map(len, chunks.values())) > SLICE_BYTES + SLICE_BYTES // 2:
             count = bisect_left(list(accumulate(map(len, chunks.values()))), SLICE_BYTES) + 1

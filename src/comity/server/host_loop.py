@@ -43,8 +43,8 @@ class HostLoop(ABC):
         self.ended = asyncio.Event()
         """Set once the node has stopped or failed."""
         self.deliver_collected: Callable[[], None] | None = None
-        """While clients' input waits for the end of the event loop's iteration, passes it on early. It is None
-        for the input that is left over after a slice.
+        """While clients' input waits for the end of the event loop's iteration, passes it on early. It is
+        None for the input that is left over after a slice.
         """
         self._engine_worker = Worker(self.loop, "comity-engine")
         self._timer: asyncio.TimerHandle | None = None
