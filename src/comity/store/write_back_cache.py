@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from heapq import merge
-from itertools import compress, filterfalse, islice, repeat
+from itertools import chain, compress, filterfalse, islice, repeat
 from operator import add, itemgetter, not_
 from typing import Any
 
@@ -21,6 +21,7 @@ from xxhash import xxh3_64_digest
 from comity.store import layout
 from comity.store.change_feed import UNWATCHED
 from comity.store.engines import Engine
+from comity.store.key_filter import KeyFilter
 from comity.store.layout import ABSENT, Cell
 from comity.store.limits import KEY_OVERHEAD_BYTES
 from comity.store.values.records import decode_cell
@@ -56,6 +57,10 @@ class CreatedKeys:
         buckets = self._buckets
         for place in map(add, map(xxh3_64_digest, keys), keys):
             buckets[place[0]].append(place)
+
+    def hashed_keys(self) -> Iterator[bytes]:
+        """Yield xxh3_64(key) || key in no particular order, possibly with duplicates."""
+        return chain.from_iterable(self._buckets.values())
 
     def highest_hash(self) -> bytes:
         """Return the highest hash of a key, or b"" if there is no key."""
@@ -95,6 +100,7 @@ class WriteBackCache:
         "hot_bytes",
         "misses",
         "rows",
+        "stored_keys",
         "weight",
     )
 
@@ -125,14 +131,17 @@ class WriteBackCache:
         uncached key with a higher hash does not exist. That spares the lookups of new keys while a new group
         fits into its cache, and during a migration, which copies the keys in hash order.
         """
+        self.stored_keys: KeyFilter | None = None
+        """A filter of the keys that are in the engine or being flushed, if they are all known."""
         self.misses = 0
-        """The number of key lookups that went to the engine."""
+        """The number of key lookups that the cache could not answer."""
         self.weight = 0
         """The approximate memory that all keys would take, whether cached or not."""
 
     def assume_empty_engine(self) -> None:
         """Declare that the engine holds no key of this group. Call this before the first write."""
         self.highest_stored_hash = self.highest_evicted_hash = b""
+        self.stored_keys = KeyFilter()
 
     # -- one key
 
@@ -155,6 +164,8 @@ class WriteBackCache:
             if not self.highest_evicted_hash:
                 return ABSENT
             self.misses += 1
+            if self.stored_keys is not None and not self.stored_keys.may_contain(xxh3_64_digest(key)):
+                return ABSENT
             value = self.engine.get(layout.cell_key(self.family, key))
             cell = ABSENT if value is None else decode_cell(value, self.rows)
         return cell
@@ -175,16 +186,20 @@ class WriteBackCache:
         if len(wanted) < 2:
             return
         self.misses += len(wanted)
-        found: list[bytes | None] = [None] * len(wanted)
-        if any(map(self.highest_evicted_hash.__ge__, map(xxh3_64_digest, wanted))):
-            found = self.engine.get_many(list(layout.cell_keys(self.family, wanted)))
+        hashes = list(map(xxh3_64_digest, wanted))
+        candidates = wanted if any(map(self.highest_evicted_hash.__ge__, hashes)) else []
+        if candidates and self.stored_keys is not None:
+            candidates = self.stored_keys.candidates(wanted, hashes)
+        found = self.engine.get_many(list(layout.cell_keys(self.family, candidates))) if candidates else []
         size = sum(map(len, wanted)) + KEY_OVERHEAD_BYTES * len(wanted)
         if not any(found) and 2 * (self.hot_bytes + size) <= self.cache_bytes:  # All keys are new.
             self.hot.update(dict.fromkeys(wanted, ABSENT))
             self.hot_bytes += size
             return
-        for key, value in zip(wanted, found, strict=True):
-            self._add_to_hot_cache(key, ABSENT if value is None else decode_cell(value, self.rows))
+        records = dict(zip(candidates, found, strict=True))
+        for key in wanted:
+            record = records.get(key)
+            self._add_to_hot_cache(key, ABSENT if record is None else decode_cell(record, self.rows))
 
     def store(self, key: bytes, cell: Cell) -> Cell:
         """Write a key's (value, log index, expiry time) record, and return the previous one."""
@@ -276,7 +291,9 @@ class WriteBackCache:
         if self.cold:
             self.highest_evicted_hash = self.highest_stored_hash
         self.cold, self.cold_bytes = self.hot, self.hot_bytes
-        self.hot, self.hot_bytes = {}, 0
+        # Each generation pays for half of the filter.
+        filter_bytes = 0 if self.stored_keys is None else self.stored_keys.size_bytes
+        self.hot, self.hot_bytes = {}, min(filter_bytes, self.cache_bytes // 4) // 2
         if self.rows.hot_bytes or self.rows.cold:
             self.rows.rotate()
 
@@ -347,6 +364,10 @@ class WriteBackCache:
         self.dirty_bytes = 0
         self.rows.begin_flush()
         self.highest_stored_hash = max(self.highest_stored_hash, self.created_keys.highest_hash())
+        if self.stored_keys is not None:
+            self.stored_keys.add_all(self.created_keys.hashed_keys(), self.cache_bytes)
+            if self.stored_keys.is_full:
+                self.stored_keys = None
         self.flushing_created, self.created_keys = self.created_keys, CreatedKeys()
         return self.flushing
 

@@ -228,3 +228,31 @@ def test_keys_copied_in_hash_order_need_no_lookups_and_are_found_again(cache_byt
         assert context.keys == len(keys)
         if cache_bytes > 1000:  # A smaller cache forgets the prefetched keys before they are written.
             assert (engine.lookups == before) is is_copying
+
+
+def test_new_group_rarely_looks_up_new_keys_after_evictions_and_finds_all_old_ones() -> None:
+    engine = CountingEngine()
+    context = (machine := StateMachine(1, engine, StoreLimits(cache_bytes=100_000))).context
+    keys = [b"%d" % number for number in range(6000)]
+    for start in range(0, len(keys), 150):
+        batch = keys[start : start + 150]
+        context.prefetch(batch[:140])
+        context.put_all(batch[:140], batch[:140])
+        for key in batch[140:]:
+            context.put(key, key)
+        flush(machine)
+    assert context.highest_evicted_hash
+    assert engine.lookups < len(keys) // 10
+    assert (context.keys, list(map(context.get, keys))) == (len(keys), keys)
+    for start in range(0, len(keys), 150):
+        context.prefetch([*keys[start : start + 150], b"missing"])
+        assert list(map(context.get, keys[start : start + 150])) == keys[start : start + 150]
+
+
+def test_filter_of_stored_keys_is_dropped_when_it_is_full() -> None:
+    machine = StateMachine(1, MemoryEngine(), StoreLimits(cache_bytes=800))
+    keys = [b"%d" % number for number in range(500)]
+    machine.context.put_all(keys, keys)
+    flush(machine)
+    assert machine.context.stored_keys is None
+    assert list(map(machine.context.get, keys)) == keys
