@@ -28,7 +28,7 @@ LEVEL_ZERO_FILES, LARGE_DISK_BASE_LEVEL_TABLES = 12, 7
 """On a large disk: the number of level-0 files that start a compaction, and the size of the first sorted
 level. Larger levels are rewritten less often. Together they still fit into `HEADROOM_TABLES`.
 """
-BULK_LEVEL_ZERO_FILES = 36
+BULK_LEVEL_ZERO_FILES = 60
 """A bulk load may add this many level-0 files before compactions continue. `MAX_LEVEL_ZERO_FILES` is raised
 by as many.
 """
