@@ -69,6 +69,8 @@ class Measurement:
     """Why the step or the verification of its data failed. The other figures are then meaningless."""
     cpu_seconds: float = 0.0
     """The CPU time of all processes during the step, including the benchmark's own."""
+    background_seconds: float = 0.0
+    """How long the nodes stayed busy after the step, mostly with compactions."""
 
 
 def medians(runs: Sequence[Measurement]) -> list[Measurement]:
@@ -120,11 +122,14 @@ def markdown(results: Sequence[Measurement], sizes: Sequence[int], machine: dict
     growth_columns = ["Growth"] * (len(sizes) - 1)
     times = [["Step", *columns, *growth_columns, *(f"CPU, {each}" for each in columns), *growth_columns]]
     memory, disk = [["Step", "Process", "Caches", *columns]], [["Step", *columns]]
+    background = [["Step", *columns]]
     for step in STEPS:
         found = _finished(results, step)
         row = [found.get(keys) for keys in sizes]
         wall, cpu = _times(row, lambda each: each.seconds), _times(row, lambda each: each.cpu_seconds)
         times.append([step, *wall, *cpu])
+        if any(each.background_seconds for each in found.values()):
+            background.append([step, *(f"{each.background_seconds:.0f} s" if each else "-" for each in row)])
         disk.append([step, *(_mib(each.disk_bytes) if each else "-" for each in row)])
         caches = {
             _role(name): used.cache_bytes for each in found.values() for name, used in each.memory.items()
@@ -144,6 +149,8 @@ def markdown(results: Sequence[Measurement], sizes: Sequence[int], machine: dict
         "## Time",
         "The goal applies to the wall time. The CPU time is that of all processes, including the benchmark.",
         _table(times, 1),
+        "After these steps, the nodes stayed busy for this long. The next step waited for them.",
+        _table(background, 1),
         "## Peak memory",
         f"The goal for each process is its caches plus {OVERHEAD_BYTES // MIB} MiB, and for the backup "
         f"{BACKUP_OVERHEAD_BYTES // MIB} MiB. A row for nodes shows the largest.",

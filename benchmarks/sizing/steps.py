@@ -21,6 +21,8 @@ from comity.backup import bootstrap
 from comity.backup.replay import CACHE_BYTES as REPLAY_CACHE_BYTES
 from comity.chaos.cluster import Cluster, Node, serve_command
 from comity.chaos.network import Endpoint, Loopback
+from comity.node.groups.space_reclaimer import INTERVAL_NS
+from comity.node.runtime.config import SECOND_NS
 from comity.ops.admin_http import post_json
 from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
 from comity.ops.keyspace_status import query_keyspaces
@@ -31,6 +33,12 @@ SHARDS = 4
 POLL_S = 0.05
 MIN_TIMEOUT_S, MIN_KEYS_PER_S = 120.0, 1000
 """A wait fails after this long, plus the time that all keys take at this rate."""
+STEPS_WITH_BACKGROUND_WORK = STEPS[1:4]
+"""After these steps, compactions finish before the next step starts. The restart follows the load at once,
+because it then has the most to recover.
+"""
+IDLE_CORES, IDLE_S = 0.2, (INTERVAL_NS + SECOND_NS) / SECOND_NS
+"""The nodes are idle if they use less CPU than this for longer than they take to notice reclaimable space."""
 COMITY = (sys.executable, "-m", "comity")
 
 
@@ -88,7 +96,7 @@ class Run:
         self._watch_nodes(shards=1)
 
     def measure(self, step: str, action: Callable[[], list[Path]]) -> Measurement:
-        """Time a step and verify the data. The peak memory covers both."""
+        """Time a step, wait for its background work, and verify the data. The peak memory covers all."""
         self._peaks = {}
         for process in self._caches:
             with suppress(OSError):  # Without the reset, the peak includes the earlier steps.
@@ -96,6 +104,8 @@ class Run:
         cpu_before_s, began_s = self._cpu_seconds(), time.perf_counter()
         directories = action()
         seconds, cpu_s = time.perf_counter() - began_s, self._cpu_seconds() - cpu_before_s
+        disk_bytes = max(map(_size_of, directories))
+        background_s = self._wait_until_idle() if step in STEPS_WITH_BACKGROUND_WORK else 0.0
         # Every step works on the result of the one before, so the last check finds what a sample missed.
         numbers = range(self._keys) if step == STEPS[-1] else data.sample(self._keys, step)
         data.verify(self._reader.endpoint, self._keys, numbers)
@@ -106,8 +116,22 @@ class Run:
             )
             for each, size in self._caches.items()
         }
-        disk_bytes = max(map(_size_of, directories))
-        return Measurement(self._keys, step, seconds, disk_bytes, memory, cpu_seconds=cpu_s)
+        return Measurement(
+            self._keys, step, seconds, disk_bytes, memory, cpu_seconds=cpu_s, background_seconds=background_s
+        )
+
+    def _wait_until_idle(self) -> float:
+        """Wait until the nodes have finished their background work, and return how long that took."""
+        began_s = busy_s = time.perf_counter()
+        while time.perf_counter() < busy_s + IDLE_S:
+            if busy_s > began_s + self._timeout_s:
+                raise ProcessFailed("the nodes did not become idle")
+            before_s = self._cpu_seconds()
+            time.sleep(1.0)
+            self._sample()
+            if self._cpu_seconds() - before_s > IDLE_CORES:
+                busy_s = time.perf_counter()
+        return busy_s - began_s
 
     # -- the steps
 
