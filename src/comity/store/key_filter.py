@@ -13,9 +13,9 @@ from struct import Struct
 CACHE_DIVISOR = 8
 """The filter takes at most the group's cache size divided by this."""
 BYTES_PER_FIRST_KEY = 128
-"""The filter is allocated once it would have this many bytes for each key, so a small group has none."""
+"""The filter is allocated once the group has created one key for every this many of its bytes."""
 MAX_KEYS_PER_BYTE = 4
-"""With this many keys, the filter rules out only a third of the missing ones."""
+"""With this many keys, the filter rules out little more than half of the missing ones."""
 
 _HASH_START, _HASH_STOP = 3, 8
 """The bytes of a key's hash that are used. The keys of a shard may share the first ones."""

@@ -291,7 +291,7 @@ class WriteBackCache:
         if self.cold:
             self.highest_evicted_hash = self.highest_stored_hash
         self.cold, self.cold_bytes = self.hot, self.hot_bytes
-        # Each generation pays for half of the filter.
+        # The size of each generation includes half of the filter, or less if the cache has shrunk.
         filter_bytes = 0 if self.stored_keys is None else self.stored_keys.size_bytes
         self.hot, self.hot_bytes = {}, min(filter_bytes, self.cache_bytes // 4) // 2
         if self.rows.hot_bytes or self.rows.cold:
@@ -390,13 +390,15 @@ class WriteBackCache:
         self.flushing_created = CreatedKeys()
 
     def restart(self, engine: Engine) -> None:
-        """Drop all cached and unflushed keys, and read from `engine` from now on."""
+        """Drop all cached and unflushed keys, and read from `engine`, which has no keys, from now on."""
         self.engine = engine
         self.rows.restart(engine)
         self.hot, self.cold, self.dirty, self.flushing = {}, {}, {}, {}
         self.hot_bytes = self.cold_bytes = self.dirty_bytes = self.flushing_bytes = 0
         self.created_keys, self.flushing_created = CreatedKeys(), CreatedKeys()
         self.weight = 0
+        if self.stored_keys is not None:
+            self.stored_keys = KeyFilter()
 
 
 def weight_of(key: bytes, data: Any) -> int:

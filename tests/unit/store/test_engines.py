@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
@@ -15,7 +16,7 @@ from hypothesis import strategies as st
 
 from comity.ops.processes import wait_until
 from comity.store.engines import Engine
-from comity.store.engines.compaction import BULK_LEVEL_ZERO_FILES, LEVEL_ZERO_FILES
+from comity.store.engines.compaction import BULK_LEVEL_ZERO_FILES, LEVEL_ZERO_FILES, CompactionPolicy
 from comity.store.engines.memory import MemoryEngine
 from comity.store.engines.rocksdb import SLICE_PUTS, RocksEngine
 from comity.store.errors import EngineError
@@ -379,6 +380,18 @@ def test_indexes_and_filters_share_the_block_cache_at_any_number_of_keys(tmp_pat
     assert engine.get_many([b"0-00007", b"2-00007", b"2-00007x"]) == [b"", b"", None]
     assert used_bytes() == budget
     engine.close()
+
+
+def test_writes_do_not_wait_for_the_files_that_a_bulk_load_has_left(tmp_path: Path, monkeypatch) -> None:
+    policy, files, waits = CompactionPolicy(str(tmp_path)), [], []
+    policy.has_large_disk = True
+    database = SimpleNamespace(property_int_value=lambda name: files[-1] if "level0" in name else 0)
+    monkeypatch.setattr("time.sleep", waits.append)
+    for count, is_bulk_loading in ((60, True), (61, False), (5, False), (61, False)):
+        assert not waits
+        files.append(count)
+        policy.throttle(database, is_bulk_loading)
+    assert waits
 
 
 def test_bulk_load_postpones_compaction_for_a_bounded_number_of_files(tmp_path: Path, monkeypatch) -> None:

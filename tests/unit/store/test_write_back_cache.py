@@ -249,6 +249,19 @@ def test_new_group_rarely_looks_up_new_keys_after_evictions_and_finds_all_old_on
         assert list(map(context.get, keys[start : start + 150])) == keys[start : start + 150]
 
 
+def test_emptied_group_frees_its_filter_and_finds_its_new_keys() -> None:
+    machine = StateMachine(1, MemoryEngine(), StoreLimits(cache_bytes=8000))
+    context, keys = machine.context, [b"%d" % number for number in range(500)]
+    context.put_all(keys, keys)
+    flush(machine)
+    assert context.stored_keys.size_bytes
+    context.flush_all()
+    assert not context.stored_keys.size_bytes
+    context.put_all(keys[:100], keys[:100])
+    flush(machine)
+    assert list(map(context.get, keys)) == keys[:100] + [None] * 400
+
+
 def test_filter_of_stored_keys_is_dropped_when_it_is_full() -> None:
     machine = StateMachine(1, MemoryEngine(), StoreLimits(cache_bytes=800))
     keys = [b"%d" % number for number in range(500)]

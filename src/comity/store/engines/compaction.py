@@ -32,7 +32,7 @@ BULK_LEVEL_ZERO_FILES = 60
 """A bulk load may add this many level-0 files before compactions continue. `MAX_LEVEL_ZERO_FILES` is raised
 by as many.
 """
-BULK_FREE_BYTES = 4 << 30
+BULK_FREE_BYTES = 6 << 30
 """With less free disk space, a bulk load is compacted as usual, because a larger compaction might not fit."""
 SMALL_DISK_MAX_LEVEL_ZERO_FILES = 6
 """Replaces `MAX_LEVEL_ZERO_FILES` on a disk that is too small for SST files of `TABLE_BYTES`."""
@@ -50,6 +50,8 @@ class CompactionPolicy:
         self.has_large_disk = self.table_bytes == TABLE_BYTES
         self._resume_at_files = 0
         """While compactions are paused, the number of level-0 files at which they continue; otherwise 0."""
+        self._has_bulk_files = False
+        """Whether level 0 may still exceed `MAX_LEVEL_ZERO_FILES` because of a bulk load."""
 
     def configure(self, options: Options) -> None:
         """Set the options for levels, compression and compactions."""
@@ -76,7 +78,9 @@ class CompactionPolicy:
         """Wait while level 0 has too many files, unless compactions fail."""
         max_files = SMALL_DISK_MAX_LEVEL_ZERO_FILES
         if self.has_large_disk:
-            max_files = MAX_LEVEL_ZERO_FILES + BULK_LEVEL_ZERO_FILES * is_bulk_loading
+            self._has_bulk_files &= _level_zero_files(database) > MAX_LEVEL_ZERO_FILES
+            self._has_bulk_files |= is_bulk_loading
+            max_files = MAX_LEVEL_ZERO_FILES + BULK_LEVEL_ZERO_FILES * self._has_bulk_files
         errors = background_errors(database)
         for _ in range(MAX_COMPACTION_POLLS):
             if background_errors(database) > errors or _level_zero_files(database) <= max_files:
@@ -99,7 +103,7 @@ class CompactionPolicy:
             ):
                 if self._resume_at_files:
                     database.set_options({"disable_auto_compactions": "false"})
-                    self._resume_at_files = 0
+                    self._resume_at_files, self._has_bulk_files = 0, True
             elif not (self._resume_at_files or has_backlog(database)):
                 # Set this first, because the option may take effect even if the call fails.
                 self._resume_at_files = files + BULK_LEVEL_ZERO_FILES
