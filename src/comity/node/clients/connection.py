@@ -238,6 +238,8 @@ class Connection(msgspec.Struct, eq=False):
     """Push messages that the client's own command caused. They are sent after its reply."""
     last_command: str = ""
     """The name of the last dispatched command."""
+    last_subcommand: bytes = b""
+    """The first argument of the last command that the node ran itself, if that command has subcommands."""
     received_bytes: int = 0
     sent_bytes: int = 0
     answered_commands: int = 0

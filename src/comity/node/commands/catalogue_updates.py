@@ -89,8 +89,8 @@ class CatalogueUpdates:
             return rejection
         connection.add_outstanding(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[connection.last_command.upper().encode()]
-        request = ClientRequest(
-            connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
-        )
+        # The slow log and traces show these words. The other arguments may be secrets.
+        words = [info.command.name, *filter(None, [connection.last_subcommand])]
+        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [words], self.context.now_ns)
         begin(lambda reply: self.clients.deliver([request], [reply]))
         return None

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.descriptions import MAX_NAME_BYTES
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.router import KeyRouter
@@ -63,6 +64,9 @@ class LocalCommands:
         """Run a command's handler and return its result, as described for `Handler`. An exception becomes an
         error reply.
         """
+        connection.last_subcommand = (
+            args[1][:MAX_NAME_BYTES] if info.command.subcommands and args[1:] else b""
+        )
         try:
             handler = self.handlers.get(info.name) or self._subcommand(info.command, args)
             return handler(connection, args)

@@ -51,6 +51,7 @@ SAMPLED_KEYS = 256
 KEY_COUNT_TTL_NS = 10_000 * MILLISECOND_NS
 ALERT_REMEDIES = {rule.name: re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", rule.remedy) for rule in RULES}
 """The remedy for each alert rule, as plain text without Markdown links."""
+_CONTROL_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), 127)}
 HISTOGRAM_LENGTH = len(BUCKETS_NS) + 2
 """The length of an encoded histogram: the sum, the buckets, and the overflow bucket."""
 
@@ -151,7 +152,7 @@ class ClusterStatus:
 
     def _slow_commands(self) -> Iterable[SlowCommand]:
         for slow in list(self.clients.monitor.slow_log)[:MAX_SLOW_COMMANDS]:
-            words = b" ".join(slow.words).decode("utf-8", "backslashreplace")
+            words = b" ".join(slow.words).decode("utf-8", "backslashreplace").translate(_CONTROL_ESCAPES)
             yield SlowCommand(slow.wall_s, slow.took_us, words[:MAX_COMMAND_CHARS], slow.address)
 
     def ineffective_settings(self) -> dict[str, list[str]]:

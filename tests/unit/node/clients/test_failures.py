@@ -129,6 +129,12 @@ def test_cluster_status_hides_data_that_the_user_cannot_read(
     assert [hot["key"] for hot in sight["keys"]] == ["large:1" if sees_key else "(hidden)"]
 
 
+def test_slow_commands_show_subcommands_and_escape_control_characters(cluster: Cluster) -> None:
+    threshold = ("CONFIG", "SET", "slowlog-log-slower-than", "0")
+    run(cluster, threshold, ("SET", "k", "a\0\n"), ("CONFIG", "SET", "maxclients", "500"))
+    assert {"SET k a\\x00\\x0a", "CONFIG SET"} <= {slow["words"] for slow in status(cluster)["slow"]}
+
+
 def test_each_known_error_is_described_by_its_own_text() -> None:
     for text in ERROR_TEXTS:
         described = describe_error(b"-%b\r\n" % text.replace("…", SECRET).encode())
