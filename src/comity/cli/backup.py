@@ -191,7 +191,7 @@ def stop(url: Url = "") -> None:
     if not wait_for_exit(progress):
         typer.echo(f"process {progress.process} may still be running; it exits by itself", err=True)
     newest = (
-        f"the latest recovery point is {format_time(progress.newest_ms)} UTC"
+        f"the latest recovery point is {format_time(progress.newest_ms)} UTC{' or later' if whole else ''}"
         if progress.newest_ms
         else "the backup has no recovery point"
     )
