@@ -27,6 +27,7 @@ class RedisServer:
         self.port = free_ports(1)[0]
         command = ["redis-server", "--port", str(self.port), "--dir", str(directory), "--save", ""]
         command += ["--appendonly", "yes" if append_only else "no", "--enable-debug-command", "yes"]
+        command += ["--appendfsync", "always"]  # With `everysec`, a slow fsync postpones writes to the file.
         self.process = ServerProcess("redis-server", command, directory / "log")
         self.start()
 
