@@ -59,6 +59,35 @@ def test_batch_logs_merged_writes_unless_notifications_are_on(cluster, monkeypat
     assert cluster.received(2, subscriber).count(b"incrby") == 40
 
 
+@pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
+def test_merged_writes_reach_every_replica_after_an_alter_and_a_restart(cluster, mode, monkeypatch):
+    logged = []
+    monkeypatch.setattr(
+        script_committer, "encode_effects", lambda *args: logged.append(len(args[1])) or encode_effects(*args)
+    )
+    text = (
+        "redis.call('LPUSH', KEYS[1], redis.call('HINCRBY', KEYS[3], 'n', 1)) "
+        "return tonumber(redis.call('RPOPLPUSH', KEYS[1], KEYS[2]))"
+    )
+    move = ("EVAL", text, 3, "k:{q}wait", "k:{q}done", "k:{q}meta")
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", mode), within_ms=5000) == b"+OK\r\n"
+    cluster.run(500)
+    for node in (1, 2, 3):
+        assert cluster.call(node, *[move] * 20, within_ms=5000) == integers(
+            range(20 * node - 19, 20 * node + 1)
+        )
+        if node == 1:
+            assert cluster.call(1, ("KEYSPACE", "ALTER", "k", "SHARDS", 2), within_ms=5000) == b"+OK\r\n"
+        elif node == 2:
+            cluster.kill(3)
+            cluster.start(3)
+        cluster.run(5000)
+    assert logged == [43] * 3  # Of 80 writes, the 40 to the list that ends up empty stay unmerged.
+    expected = b"*60\r\n" + b"".join(b"$%d\r\n%d\r\n" % (len(str(n)), n) for n in range(60, 0, -1))
+    for node in (1, 2, 3):
+        assert cluster.call(node, ("LRANGE", "k:{q}done", 0, -1), within_ms=5000) == expected
+
+
 def test_merged_writes_leave_out_those_of_an_aborted_script(cluster):
     long = ("EVAL", "local n = redis.call('INCR', 'n') for _ = 1, 4e6 do end return n", 0)
     client = cluster.connect(1)
