@@ -96,7 +96,7 @@ class Run:
         self._watch_nodes(shards=1)
 
     def measure(self, step: str, action: Callable[[], list[Path]]) -> Measurement:
-        """Time a step, wait for its background work, and verify the data. The peak memory covers all."""
+        """Time a step, wait for its background work, and verify the data. Peak memory spans all three."""
         self._peaks = {}
         for process in self._caches:
             with suppress(OSError):  # Without the reset, the peak includes the earlier steps.

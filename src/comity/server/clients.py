@@ -302,10 +302,10 @@ class ClientPort:
     def end_collecting(self) -> None:
         """Pass on the collected input, or a slice of it, and run the node."""
         self.driver.deliver_collected = None
-        if self.chunks and self.driver.step(self._deliver_all_collected):
+        if self.chunks and self.driver.step(self._deliver_slice):
             self.driver.flush()
 
-    def _deliver_all_collected(self) -> None:
+    def _deliver_slice(self) -> None:
         chunks, host = self.chunks, self.driver.host
         self.chunks = {}
         if len(chunks) > MAX_UNSLICED_CHUNKS:

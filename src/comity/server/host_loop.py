@@ -43,8 +43,8 @@ class HostLoop(ABC):
         self.ended = asyncio.Event()
         """Set once the node has stopped or failed."""
         self.deliver_collected: Callable[[], None] | None = None
-        """While clients' input waits for the end of the event loop's iteration, passes it on early. It is
-        None for the input that is left over after a slice.
+        """A function that passes the collected client input to the node before the event loop's iteration
+        ends. It is None if there is no such input, or if only input postponed by `ClientPort` remains.
         """
         self._engine_worker = Worker(self.loop, "comity-engine")
         self._timer: asyncio.TimerHandle | None = None

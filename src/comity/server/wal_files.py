@@ -42,8 +42,8 @@ PREALLOCATE_STEP_BYTES = 512 << 10
 fdatasync also waits for all zeros that are not synced yet.
 """
 LARGE_FRAME_BYTES = 64 << 10
-"""Above this frame size, writing zeros first costs more than it saves, and fallocate is used instead. Such a
-frame also takes so long to write that the event loop should do other work meanwhile.
+"""After a larger frame, the WAL is extended with fallocate, because writing zeros costs more than it saves.
+The I/O driver also passes larger frames to the WAL thread, so that they do not block the event loop.
 """
 
 

@@ -12,8 +12,8 @@ from struct import Struct
 
 CACHE_DIVISOR = 8
 """The filter takes at most the group's cache size divided by this."""
-BYTES_PER_FIRST_KEY = 128
-"""The filter is allocated once the group has created one key for every this many of its bytes."""
+BYTES_PER_KEY_AT_ALLOCATION = 128
+"""The filter is allocated once the number of created keys times this reaches its size."""
 MAX_KEYS_PER_BYTE = 4
 """With this many keys, the filter rules out little more than half of the missing ones."""
 
@@ -53,7 +53,7 @@ class KeyFilter:
         self._waiting += added
         if not self._bits:
             size = max(cache_bytes // CACHE_DIVISOR, 1)
-            if self._count * BYTES_PER_FIRST_KEY < size:
+            if self._count * BYTES_PER_KEY_AT_ALLOCATION < size:
                 return
             self._bits = bytearray(size)
         bits, size, masks = self._bits, len(self._bits), _MASKS

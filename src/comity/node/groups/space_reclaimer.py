@@ -29,8 +29,8 @@ PAUSE_FACTOR, MAX_PAUSE_NS = 10, 30 * SECOND_NS
 pause. There is no pause while the disk is full.
 """
 MAX_BUSY_WAIT_NS = 120 * SECOND_NS
-"""How long compactions may wait while the engine is busy, unless the disk is full. A step holds up all other
-storage jobs, such as flushes and the chunks of a backup, until RocksDB's own compactions have let it finish.
+"""How long manual compactions wait for a busy engine, unless the disk is full. A manual compaction queues
+behind RocksDB's automatic ones, and meanwhile blocks all other storage jobs, such as flushes and backups.
 """
 
 MIN_WAL_BYTES = 2 << 20

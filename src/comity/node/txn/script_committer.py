@@ -308,13 +308,13 @@ class ScriptCommitter(Commands):
         if waiting:
             queue.incoming.extendleft(reversed(waiting))
             self._schedule(group.number)
-        may_merge = position > 1 and not (split or overlay.abort_reason or self._notifies())
+        may_merge = position > 1 and not (split or overlay.abort_reason or self._has_keyspace_notifications())
         for conflict_set in {
             id(conflict_set): conflict_set for conflict_set in by_key.values() if conflict_set.items
         }.values():
             self._propose(group, queue, overlay, conflict_set, may_merge)
 
-    def _notifies(self) -> bool:
+    def _has_keyspace_notifications(self) -> bool:
         return bool(self.context.settings.text("notify-keyspace-events"))
 
     def _run_across_databases(self, group: GroupHandle, item: SpeculativeRequest) -> None:
