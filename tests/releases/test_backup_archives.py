@@ -9,7 +9,7 @@ from tests.support.backup_cluster import MemoryTarget, image_contents
 from tools.fixtures.archive import unpack
 
 from comity.backup.archive import Archive, newest_recovery_point, restorable_spans
-from comity.backup.format import WHOLE
+from comity.backup.format import WHOLE, PackName
 from comity.backup.housekeeping import Housekeeper
 from comity.backup.replay import replay
 from comity.backup.targets import Folder
@@ -47,7 +47,18 @@ def test_version_2_backup_restores_from_bundles_and_idle_periods(kind, tmp_path)
 
 
 @pytest.mark.parametrize("kind", KEYS)
-def test_label_has_a_header_that_readers_of_version_1_report_as_newer(kind):
+@pytest.mark.parametrize("new_object", ["bundle", "idle period"])
+def test_label_gets_version_2_with_the_first_object_of_that_version(kind, new_object):
     target = MemoryTarget()
+    archive = Archive(target, KEYS[kind])
+    archive.claim_for_cluster("cluster")
+    name = PackName("run", 1, 1, START_MS, WHOLE)
+    archive.write_pack(name, b"segment")
+    assert target.objects["label"].startswith(b"comity back-up 1 ")
+
+    if new_object == "bundle":
+        archive.write_bundle({name: b"segment"})
+    else:
+        archive.write_pack(name._replace(idle_until_ms=START_MS), b"segment")
     Archive(target, KEYS[kind]).claim_for_cluster("cluster")
     assert target.objects["label"].startswith(b"comity back-up 2 ")

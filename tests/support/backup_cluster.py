@@ -84,7 +84,7 @@ class BackupHarness:
         self.taker = BackupCapture(self, list(map(str, cluster.hosts)), packer("run", self._write), Progress)
 
     def _write(self, name: PackName, pack: Pack) -> None:
-        self.shelf.put(str(name), self.archive.encode(str(name), pack))
+        self.archive.write_pack(name, self.archive.encode(str(name), pack))
 
     def connect_to(self, addresses: Collection[str]) -> list[str]:
         return [str(node) for node in sorted(self.cluster.hosts.keys() - self.unreached)]

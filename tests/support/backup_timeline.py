@@ -9,6 +9,7 @@ from comity.backup.format import Base, Chunk, Entries, GroupManifest, Pack, Pack
 from comity.backup.housekeeping import Housekeeper
 from comity.backup.idle import IdleAwarePacker
 from comity.backup.service import Plan, SnapshotSchedule
+from comity.formats.versions import SUPPORTED
 from comity.node.runtime.backup_messages import Group
 from comity.replica import Committed, EntryKind
 from comity.store.batches import encode_batch, encode_proposal
@@ -43,6 +44,7 @@ class Timeline:
         self.archive = Archive(self.target)
         self.archive.claim_for_cluster("cluster")
         self.packer = IdleAwarePacker("run", self._write)
+        self.packer.format = SUPPORTED.newest
         self.log: list[str] = []
         self.housekeeper = Housekeeper(self.archive, "run", plan.keep_s, self.log.append)
         self.schedule = SnapshotSchedule(plan, 0)

@@ -104,10 +104,13 @@ class Archive:
         self._bundle_lock = threading.Lock()
         self._listed_sizes: Mapping[PackName, int] = {}
         """The result of the last `list_packs`."""
+        self._cluster: str | None = None
+        """The cluster ID that this process has written into the label."""
+        self._has_version_2_label = False
 
-    def encode(self, name: str, value: object) -> bytes:
+    def encode(self, name: str, value: object, headers: tuple[bytes, bytes] = (PLAIN, ENCRYPTED)) -> bytes:
         """Serialize, compress, encrypt and checksum `value` as the object `name`."""
-        plain, encrypted = (PLAIN_LABEL, ENCRYPTED_LABEL) if name == LABEL_OBJECT_NAME else (PLAIN, ENCRYPTED)
+        plain, encrypted = headers
         body = zstd.compress(msgspec.msgpack.encode(value), 1)
         data = b"\n".join(
             (encrypted, self._cipher.encrypt(body, name.encode())) if self._cipher else (plain, body)
@@ -148,7 +151,25 @@ class Archive:
                 f"{self.url} holds the backup of another cluster (a restored cluster counts as a new "
                 "one); choose a different target"
             )
-        self.target.put(LABEL_OBJECT_NAME, self.encode(LABEL_OBJECT_NAME, cluster))
+        # Writing an existing label back keeps its version, and shows that the target is writable.
+        label = self.target.get(LABEL_OBJECT_NAME) or self.encode(LABEL_OBJECT_NAME, cluster)
+        self.target.put(LABEL_OBJECT_NAME, label)
+        self._cluster = cluster
+
+    def _upgrade_label(self) -> None:
+        """Give the label version 2, before the first object of that version is stored."""
+        if not self._has_version_2_label and (cluster := self._cluster or self._read_label()):
+            label = self.encode(LABEL_OBJECT_NAME, cluster, (PLAIN_LABEL, ENCRYPTED_LABEL))
+            self.target.put(LABEL_OBJECT_NAME, label)
+            self._cluster = cluster
+            self._read_label()  # Raises if the target has corrupted it, so that the next attempt rewrites it.
+            self._has_version_2_label = True
+
+    def write_pack(self, name: PackName, data: bytes) -> None:
+        """Store an encoded backup segment (pack) as an object of its own."""
+        if name.idle_until_ms:
+            self._upgrade_label()
+        self.target.put(str(name), data)
 
     def list_objects(self) -> tuple[dict[PackName, int], list[BundleName]]:
         """Return the sizes of the segments that are objects of their own, and the bundles. Raise
@@ -202,6 +223,7 @@ class Archive:
             bundle.stem, BundleIndex([(str(name), len(data)) for name, data in segments.items()])
         )
         bundle = bundle._replace(index_bytes=len(index))
+        self._upgrade_label()
         self.target.put(str(bundle), b"".join((index, *segments.values())))
         return bundle
 

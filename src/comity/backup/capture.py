@@ -99,6 +99,7 @@ class BackupCapture:
         )
         self._node_by_address |= {at: each.node for at, each in greetings.items()}
         ours = {at: each for at, each in greetings.items() if each.run == self.packer.run}
+        self.packer.format = max([self.packer.format, *(each.format for each in ours.values())])
         self.run_cancelled = not ours if greetings else self.run_cancelled
         return ours
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.formats.versions import SUPPORTED
+from comity.formats.versions import FIRST, WITH_DATABASES
 from comity.node.runtime.backup_messages import Group, Position, Values
 from comity.replica import Committed
 from comity.store.snapshots import SnapshotChunkData
@@ -182,7 +182,7 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
     """One backup segment: its records (`pieces`), and the recovery point that it ends with, if any
     (`moment`).
 
-    `format` is the newest cluster format version that its writer supports.
+    `format` is the cluster format version that a reader must support.
     """
 
     format: int
@@ -204,6 +204,15 @@ class Packer:
         self._pack_bytes = 0
         self.pieces: list[AnyPiece] = []
         """The records of the unfinished pack."""
+        self.format = FIRST
+        """The highest cluster format version that a node has reported."""
+
+    @property
+    def uses_version_2(self) -> bool:
+        """Whether the backup may have bundles and idle periods. Until the upgrade is finalized it has
+        neither, so that the previous release can read and continue it after a rollback.
+        """
+        return self.format >= WITH_DATABASES
 
     def add(self, piece: AnyPiece, size: int) -> None:
         """Add a record of about `size` bytes, and finish the pack if it is full."""
@@ -226,6 +235,6 @@ class Packer:
         )
 
     def _finish_pack(self, name: PackName, moment: RestorePoint | None) -> None:
-        self._write(name, Pack(SUPPORTED.newest, self.pieces, moment))
+        self._write(name, Pack(self.format, self.pieces, moment))
         self.pieces, self._pack_bytes = [], 0
         self._pack_number += 1

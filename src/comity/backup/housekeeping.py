@@ -71,14 +71,15 @@ class Housekeeper:
         self._summaries: dict[BundleName, list[PackName]] = {}
         """The result of `_summarize` for each readable bundle, so that a pass reads only new indexes."""
 
-    def run_once(self, now_ms: int) -> None:
+    def run_once(self, now_ms: int, *, compact: bool = True) -> None:
         """Make one pass. Retention comes first, because it frees the space that a new bundle needs."""
         try:
             self.expire(now_ms - 1000 * self.keep_s)
         except BackupError as error:
             self.report(f"could not remove expired segments: {error}")
         try:
-            self.compact()
+            if compact:
+                self.compact()
         except BackupError as error:
             self.report(f"could not compact segments: {error}")
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from comity.backup.archive import Archive, is_intact
-from comity.backup.errors import BackupError, TargetError
+from comity.backup.errors import BackupError
 from comity.backup.format import WHOLE, Pack, PackName, parse_pack_name
 
 RETRY_S = 1.0
@@ -80,8 +80,8 @@ class Spool:
                 self.broken_runs.add(name.run)
             if name.run not in self.broken_runs:
                 try:
-                    self.archive.target.put(str(name), data)
-                except TargetError as error:
+                    self.archive.write_pack(name, data)
+                except BackupError as error:
                     self.last_error = str(error)
                     return False
                 self.newest_ms, self.last_error = name.at_ms if name.kind == WHOLE else self.newest_ms, ""

@@ -150,7 +150,7 @@ def test_restore_and_verification_succeed_if_compaction_runs_at_any_of_their_ste
 def test_segments_stay_if_the_target_corrupts_their_bundle() -> None:
     class Corrupting(SteppedTarget):
         def put(self, name: str, data: bytes) -> None:
-            super().put(name, data[:-1])
+            super().put(name, data[:-1] if name.endswith(".bundle") else data)
 
     objects, contents = recorded()
     (line,) = compact(Corrupting(objects))

@@ -208,6 +208,7 @@ class BackupCommands(Commands):
             addresses,
             groups,
             tuple(reachable),
+            context.format,
         )
 
     def describe_groups(self) -> dict[int, Group]:

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import msgspec
 
+from comity.formats.versions import WITH_ENGINES
 from comity.replica import Committed
 from comity.store.batches import Natural
 
@@ -94,6 +95,8 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
     groups: dict[int, Group] | None
     heard: tuple[int, ...] | None = None
     """The peers that this node has heard from recently; None if the response omits them."""
+    format: int = WITH_ENGINES
+    """The cluster format version that the node writes. The default is that of the release that omits it."""
 
 
 class PauseWrites(Request, frozen=True, tag="Hold"):

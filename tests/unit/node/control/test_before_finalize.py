@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from tests.support.backup_cluster import BackupHarness
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
+from comity.backup.idle import IdleAwarePacker
 from comity.formats.versions import FIRST, SUPPORTED, WITH_DATABASES, WITH_ENTRY_FORMATS, Formats
 from comity.security.names import ALL_ACL_NAMES
 from comity.security.rule_formats import COMMANDS_SINCE_FORMAT_9
@@ -112,3 +114,18 @@ def test_setting_stored_under_an_alias_applies_until_it_is_set_or_reset(stored, 
     assert metadata.catalogue.settings == settings
     assert call(cluster, "CONFIG RESET 0 lua-time-limit") == OK
     assert not metadata.catalogue.settings
+
+
+def test_running_backup_keeps_the_old_format_and_stores_idle_points_until_finalization():
+    cluster = UpgradedCluster()
+    backup = BackupHarness(cluster, packer=IdleAwarePacker)
+    names = [backup.moment() for _ in range(6)]
+    assert len(set(names)) == 6
+    assert not any(name.idle_until_ms for name in names)
+    assert backup.archive.read_pack(names[-1]).format == WITH_ENTRY_FORMATS
+    assert not backup.taker.packer.uses_version_2
+
+    cluster.finalize()
+    names = [backup.moment() for _ in range(6)]
+    assert names[-1] == names[-2]
+    assert backup.archive.read_pack(names[-1]).format == SUPPORTED.newest
