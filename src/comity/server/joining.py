@@ -26,9 +26,12 @@ from comity.server.errors import DataDirectoryError, SettingsError
 from comity.server.listener import split_address
 from comity.server.replacement import read_replacement
 from comity.server.tls import Tls
+from comity.system.dialing import open_stream
 
 PROBE_TIMEOUT_S = 2.0
-"""How long a new node waits for the other members to identify their keys. A silent member is ignored."""
+"""How long a new node waits for a connection to another member, and then for the member to identify its key.
+The DNS lookup does not count. A silent member is ignored.
+"""
 
 
 async def choose_cluster_key(settings: ServerConfig, tls: Tls | None) -> ClusterKeyFile:
@@ -88,9 +91,9 @@ async def _key_id_of(member: Member, settings: ServerConfig, tls: Tls) -> str:
     """Begin a handshake with a member, and return its `Challenge.key_id`, or "" if it does not answer."""
     hello = Hello(cluster=settings.cluster, node=settings.node, incarnation=0, nonce=os.urandom(16))
     with suppress(OSError, TimeoutError, ValueError, FrameError):
+        host, port = split_address(member.peer)
+        reader, writer = await open_stream(host, port, tls.outgoing_context, PROBE_TIMEOUT_S)
         async with asyncio.timeout(PROBE_TIMEOUT_S):
-            host, port = split_address(member.peer)
-            reader, writer = await asyncio.open_connection(host, port, ssl=tls.outgoing_context)
             with closing(writer):
                 if tls.verify_node(writer.transport, member.node):
                     return ""

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from comity.node.control.join_tokens import new_token
+from comity.formats.handshake import Challenge, encode_challenge
+from comity.node.control.join_tokens import key_id, new_token
+from comity.server import joining
 from comity.server.cluster_key import ClusterKeyFile
 from comity.server.config import ServerConfig
 from comity.server.datadir import SCRATCH_PREFIX, DataDirectory
-from comity.server.errors import DataDirectoryError
+from comity.server.errors import DataDirectoryError, SettingsError
 from comity.server.joining import choose_cluster_key, remember_choice
 
 OLD_KEY, NEW_KEY = "a" * 64, "b" * 64
@@ -63,3 +68,33 @@ def test_node_does_not_start_on_an_unfinished_restore(tmp_path: Path) -> None:
     (tmp_path / f"{SCRATCH_PREFIX}x").mkdir()
     with pytest.raises(DataDirectoryError, match="a restore into it is running or was interrupted"):
         DataDirectory(str(tmp_path), "comity", 1)
+
+
+def test_member_of_another_cluster_is_found_although_the_lookup_exceeds_the_timeout(tmp_path, monkeypatch):
+    (tmp_path / "cluster.key").write_text(OLD_KEY)
+    look_up = socket.getaddrinfo
+
+    def slow_lookup(host, *args, **options):
+        if host == "restored.invalid":
+            time.sleep(1.2 * joining.PROBE_TIMEOUT_S)
+        return look_up("127.0.0.1", *args, **options)
+
+    async def answer(reader, writer):
+        await reader.read(1)
+        writer.write(encode_challenge(Challenge(node=1, nonce=bytes(16), keyed=True, key_id=key_id(NEW_KEY))))
+        writer.close()
+
+    async def start_node():
+        async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+            port = server.sockets[0].getsockname()[1]
+            members = f"1=restored.invalid:{port}/restored.invalid:1,2=127.0.0.1:2/127.0.0.1:3"
+            settings = ServerConfig(
+                node=2, data=str(tmp_path / "data"), secrets=str(tmp_path), members=members
+            )
+            await choose_cluster_key(
+                settings, SimpleNamespace(outgoing_context=None, verify_node=lambda *_: "")
+            )
+
+    monkeypatch.setattr(socket, "getaddrinfo", slow_lookup)
+    with pytest.raises(SettingsError, match="already runs a cluster"):
+        asyncio.run(start_node())
