@@ -5,7 +5,7 @@ name: comity
 
 x-container: &container
   build: {context: .., dockerfile: deploy/Dockerfile}
-  read_only: true
+  read_only: true  # Exports and test restores write to an anonymous volume at /tmp.
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
@@ -48,17 +48,17 @@ services:
     <<: *node
     command: [serve, --node, "1"]
     ports: ["127.0.0.1:7001:6379", "127.0.0.1:7201:6579"]
-    volumes: ["node1:/data", "node1-secrets:/secrets:ro"]
+    volumes: ["node1:/data", "node1-secrets:/secrets:ro", /tmp]
   node2:
     <<: *node
     command: [serve, --node, "2"]
     ports: ["127.0.0.1:7002:6379", "127.0.0.1:7202:6579"]
-    volumes: ["node2:/data", "node2-secrets:/secrets:ro"]
+    volumes: ["node2:/data", "node2-secrets:/secrets:ro", /tmp]
   node3:
     <<: *node
     command: [serve, --node, "3"]
     ports: ["127.0.0.1:7003:6379", "127.0.0.1:7203:6579"]
-    volumes: ["node3:/data", "node3-secrets:/secrets:ro"]
+    volumes: ["node3:/data", "node3-secrets:/secrets:ro", /tmp]
   backup:
     <<: *client
     command: [backup, run, "file:///data/archive", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key"]
@@ -73,13 +73,13 @@ services:
       interval: 30s
       timeout: 15s
       start_period: 60s
-    volumes: ["backup:/data", "backup-secrets:/secrets:ro"]
+    volumes: ["backup:/data", "backup-secrets:/secrets:ro", /tmp]
   # Runs one `comity` command as the user admin. `up` does not start it.
   admin:
     <<: *client
     profiles: [admin]
     healthcheck: {disable: true}
-    volumes: ["admin-secrets:/secrets:ro"]
+    volumes: ["admin-secrets:/secrets:ro", /tmp]
 
 volumes:
   node1:

@@ -17,6 +17,8 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from comity.system.calls import file_calls
+
 INITIAL_NODES = (1, 2, 3)
 REBUILD_ID_STEP = 1000
 """`comity rebuild` adds this to a node's ID. Nodes 3 and 1003 run in the same pod or container."""
@@ -122,8 +124,13 @@ def write_private(path: Path, data: bytes) -> None:
     with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        file_calls.fsync(file.fileno())
     draft.replace(path)
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        file_calls.fsync(directory)
+    finally:
+        os.close(directory)
 
 
 def print_kubernetes_secrets(authority: Authority, namespace: str | None) -> None:

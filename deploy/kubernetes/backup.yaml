@@ -54,7 +54,9 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: secrets, mountPath: /secrets, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
       volumes:
+        - {name: tmp, emptyDir: {}}  # For `comity backup verify`.
         - name: data
           persistentVolumeClaim: {claimName: comity-backup}
         - name: secrets

@@ -156,7 +156,9 @@ spec:
             - {name: data, mountPath: /data}
             - {name: secrets, mountPath: /secrets, readOnly: true}
             - {name: join, mountPath: /join, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
       volumes:
+        - {name: tmp, emptyDir: {}}  # For `redis-cli --rdb`.
         - name: join  # The join token of a pod that is being added, under the pod's name.
           secret: {secretName: comity-join, optional: true, defaultMode: 288}
         - name: all-secrets

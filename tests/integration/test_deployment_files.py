@@ -140,10 +140,8 @@ def test_secure_pods_survive_a_rolling_restart_and_serve_gossip_without_a_majori
         "--encryption-key",
         "file:/secrets/backup.key",
     ]
-    wait_for(
-        "the backup has all keys",
-        lambda: " 4 keys match" in backup.exec("env", "TMPDIR=/data/spool", *verify),
-    )
+    wait_for("the backup has all keys", lambda: " 4 keys match" in backup.exec(*verify))
+    assert pods[0].exec("mktemp").startswith("/tmp/")
     backup.delete()
 
     pods[1].crash()
@@ -262,6 +260,8 @@ def test_compose_services_become_healthy_and_rebuild_a_lost_volume(engine: Engin
     assert not compose.is_healthy("backup")
     compose.start("backup")
     wait_for("the backup is healthy", lambda: compose.is_healthy("backup"))
+    verify = ("backup", "verify", "file:///data/archive", "--encryption-key", "file:/secrets/backup.key")
+    assert "match" in compose.run("backup", *verify)
 
     certificate = engine.directory / "volumes/node1-secrets/node.crt"
     old_certificate = certificate.read_bytes()

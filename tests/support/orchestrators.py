@@ -161,6 +161,9 @@ class Compose:
     ) -> Container:
         service, image, mounts = self.services[name], self.engine.image, {}
         for mount in (*service["volumes"], *volumes):
+            if mount == "/tmp":  # An anonymous volume, which gets the mode of the image's directory.
+                mounts[mount] = (self.engine.volume(f"{name}-tmp", (0, 0), 0o1777), False)
+                continue
             volume, path, *flags = mount.split(":")
             # A new volume gets the owner of its mount point in the image.
             owner = self.engine.user_id if path in image.own_directories else 0

@@ -32,6 +32,8 @@ spec:
         capabilities: {drop: [ALL]}
       volumeMounts:
         - {name: secrets, mountPath: /secrets, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
   volumes:
+    - {name: tmp, emptyDir: {}}  # For imports and exports.
     - name: secrets
       secret: {secretName: comity-admin, defaultMode: 288}  # 0440
