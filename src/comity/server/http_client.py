@@ -5,6 +5,7 @@ sends the `Authorization` header to the new host.
 """
 
 import base64
+import ipaddress
 import ssl
 import urllib.request
 from typing import Any
@@ -16,6 +17,14 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
         """Return no new request, which makes urllib raise `HTTPError`."""
 
 
+def _is_this_machine(host: str) -> bool:
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host == "localhost"
+    return address.is_loopback or address.is_unspecified
+
+
 def open_url(
     url: str,
     body: bytes | None,
@@ -25,6 +34,8 @@ def open_url(
 ) -> Any:
     """POST `body`, or GET if it is None, and return the response. Raises `HTTPError` unless that is 2xx."""
     handlers: list[urllib.request.BaseHandler] = [_NoRedirects()]
+    if _is_this_machine(urlsplit(url).hostname or ""):
+        handlers.append(urllib.request.ProxyHandler({}))  # A proxy would connect to its own machine.
     if context is not None:
         handlers.append(urllib.request.HTTPSHandler(context=context))
     request = urllib.request.Request(url, body, headers)  # noqa: S310 - callers check the scheme

@@ -74,3 +74,27 @@ def test_mail_password_goes_only_to_a_verified_server(tmp_path, monkeypatch, tru
         _, (note,) = send_alert(f"smtp://me:secret@127.0.0.1:{port}/ops@example.org")
     assert any(line.startswith(b"AUTH") for line in received) == logs_in
     assert ("CERTIFICATE_VERIFY_FAILED" in note["error"]) != logs_in
+
+
+def path_recorder(paths):
+    """Return an HTTP server that answers every POST with an empty object, and appends its path to `paths`."""
+
+    class Recorder(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            paths.append(self.path)
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b"{}")
+
+    return HTTPServer(("127.0.0.1", 0), Recorder)
+
+
+def test_only_requests_to_other_machines_use_the_proxy(monkeypatch):
+    proxied, direct = [], []
+    with serving(path_recorder(proxied)) as proxy_port, serving(path_recorder(direct)) as port:
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{proxy_port}")
+        monkeypatch.setenv("no_proxy", "")
+        for host in ("127.0.0.1", "localhost", "node.invalid"):
+            assert admin_http.post_json(f"{host}:{port}", "/members", {}) == (200, {})
+    assert (direct, proxied) == (["/members"] * 2, [f"http://node.invalid:{port}/members"])
