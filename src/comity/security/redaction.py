@@ -4,7 +4,9 @@ import re
 from urllib.parse import urlsplit
 
 _SCHEME = re.compile(r"\s*[A-Za-z][\w+.-]*:/+")
-_QUERY_SECRET = re.compile(r"([?&](?:password|ssl_password|secret|token))=[^&]*", re.IGNORECASE)
+_QUERY_SECRET = re.compile(
+    r"([?&][\w-]{0,32}(?:password|secret|token|key|sig|signature|auth|code))=[^&]*", re.IGNORECASE
+)
 _MAX_INSPECTED_BYTES = 1024
 
 
@@ -18,9 +20,9 @@ def redact_url(url: str) -> str:
     if not at:
         return url
     scheme = found.group() if (found := _SCHEME.match(credentials)) else ""
-    user, colon, _ = credentials.removeprefix(scheme).partition(":")
-    # Without a colon, the only word is as likely a password as a user name.
-    return f"{scheme}{user + colon if colon else ''}***@{location}"
+    user, colon, password = credentials.removeprefix(scheme).partition(":")
+    # Without a password, the only word is as likely a token as a user name.
+    return f"{scheme}{user + colon if password else ''}***@{location}"
 
 
 def redact_url_list(text: str) -> str:

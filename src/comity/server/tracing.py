@@ -52,7 +52,7 @@ class Exporter:
         self.driver.host.context.settings.watch(self._configure)
 
     def _configure(self) -> None:
-        self._collector_url = self.driver.host.context.settings.text("comity-traces-to").rstrip("/")
+        self._collector_url = self.driver.host.context.settings.text("comity-traces-to")
         self.driver.host.context.tracer.set_export(wanted=bool(self._collector_url))
         self._schedule_export()
 
@@ -89,7 +89,10 @@ class Exporter:
 
 def post(address: str, data: bytes) -> None:
     """Send an encoded request to a collector. Raises `OSError`."""
-    url = address if address.endswith(OTLP_TRACES_PATH) else address + OTLP_TRACES_PATH
+    parts = urlsplit(address)
+    url = parts._replace(
+        path=parts.path.rstrip("/").removesuffix(OTLP_TRACES_PATH) + OTLP_TRACES_PATH
+    ).geturl()
     try:
         post_json(url, data, TIMEOUT_S)
     except HTTPException as error:

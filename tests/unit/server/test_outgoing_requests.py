@@ -98,3 +98,11 @@ def test_only_requests_to_other_machines_use_the_proxy(monkeypatch):
         for host in ("127.0.0.1", "localhost", "node.invalid"):
             assert admin_http.post_json(f"{host}:{port}", "/members", {}) == (200, {})
     assert (direct, proxied) == (["/members"] * 2, [f"http://node.invalid:{port}/members"])
+
+
+@pytest.mark.parametrize("path", ["", "/", "/v1/traces", "/v1/traces/"])
+def test_collector_url_keeps_its_query(path):
+    paths = []
+    with serving(path_recorder(paths)) as port:
+        tracing.post(f"http://127.0.0.1:{port}{path}?token=a/", b"{}")
+    assert paths == ["/v1/traces?token=a/"]

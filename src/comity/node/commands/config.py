@@ -20,10 +20,10 @@ from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.node.runtime.dynamic_config import (
-    ALERT_DESTINATIONS,
     MAX_VALUE_LENGTH,
     SETTING_ALIASES,
     SETTINGS,
+    URL_SETTINGS,
     SettingError,
     parse_setting,
     required_format,
@@ -42,9 +42,9 @@ MAX_PATTERN_BYTES = 256
 
 
 def _redacted(settings: Mapping[str, str | None]) -> dict[str, Any]:
-    """Return settings as clients see them: without the credentials of alert destinations."""
-    urls = settings.get(ALERT_DESTINATIONS)
-    return {**settings, ALERT_DESTINATIONS: redact_url_list(urls)} if urls else dict(settings)
+    """Return settings as clients see them: without the credentials in URLs."""
+    redacted = {name: redact_url_list(urls) for name in URL_SETTINGS if (urls := settings.get(name))}
+    return {**settings, **redacted}
 
 
 @dataclass(eq=False)
@@ -188,9 +188,10 @@ class ConfigCommands(Commands):
                 continue
             try:
                 text = None if value is None else value.decode()
-                if text and len(text) <= 2 * MAX_VALUE_LENGTH and word.decode().lower() == ALERT_DESTINATIONS:
+                name = word.decode().lower()
+                if text and len(text) <= 2 * MAX_VALUE_LENGTH and name in URL_SETTINGS:
                     # A client may write back what CONFIG GET has shown it.
-                    text = restore_url_list(text, self.context.settings.text(ALERT_DESTINATIONS))
+                    text = restore_url_list(text, self.context.settings.text(name))
                 name, text = parse_setting(word.decode(), text)
                 if name in wanted:
                     raise SettingError("duplicate parameter")

@@ -22,7 +22,8 @@ from comity.values.fields import parse_field
 from comity.values.scalars import InvalidValueError, parse_boolean, parse_size
 
 MAX_VALUE_LENGTH = 256
-ALERT_DESTINATIONS = "comity-alert-to"
+URL_SETTINGS = ("comity-alert-to", "comity-traces-to")
+"""The settings whose URLs may contain credentials."""
 """The setting whose URLs may have credentials, which no reply or log shows."""
 MAX_DATABASES = 1000
 MAX_SCRIPT_MS_BEFORE_FORMAT_9 = 60_000
@@ -173,6 +174,8 @@ def validate_collector_url(text: str) -> str:
     parts = urlsplit(text) if is_valid_url(text) else None
     if text and (parts is None or parts.scheme not in ("http", "https") or "@" in parts.netloc):
         raise SettingError("argument must be http(s)://host:port")
+    if parts is not None and "=***" in parts.query:
+        raise SettingError("the URL has *** in place of its credentials; give them in full")
     return text
 
 

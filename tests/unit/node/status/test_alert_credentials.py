@@ -85,3 +85,22 @@ def test_undo_restores_the_credentials(cluster: Cluster) -> None:
     config(cluster, "SET", NAME, "")
     assert config(cluster, "UNDO", "3") == "+OK\r\n"
     assert stored(cluster) == URLS
+
+
+@pytest.mark.parametrize(
+    ("name", "url"),
+    [
+        (NAME, "https://hunter2:@a.example/"),
+        *(
+            (NAME, f"https://a.example/?v=1&{each}=hunter2")
+            for each in ("apiKey", "access_token", "sig", "code")
+        ),
+        ("comity-traces-to", "https://a.example/v1/traces?token=hunter2"),
+    ],
+)
+def test_other_forms_of_credentials_are_hidden_and_can_be_written_back(cluster, name, url):
+    assert config(cluster, "SET", name, url) == "+OK\r\n"
+    shown = config(cluster, "GET", name).split()[-1]
+    assert "hunter2" not in shown + config(cluster, "HISTORY")
+    assert config(cluster, "SET", name, shown) == "+OK\r\n"
+    assert cluster.hosts[1].context.settings.text(name) == url
