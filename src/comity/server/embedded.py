@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import hiredis
 
 from comity.keyspaces.catalogue import ACTIVE
-from comity.observe.log import WARNINGS
+from comity.observe.log import LEVELS, level_of
 from comity.observe.messages import message_of, shown_fields
 from comity.server.clients import Loopback
 from comity.server.config import load
@@ -453,9 +453,7 @@ _LOG = logging.getLogger("comity")
 
 def _log_event(event: str, **fields: Any) -> None:
     error = fields.pop("exc_info", None)
-    level = logging.INFO
-    if "failed" in event:
-        level = logging.WARNING if event in WARNINGS else logging.ERROR
+    level = LEVELS[level_of(event, fields)]
     if _LOG.isEnabledFor(level):
         text = " ".join(f"{name}={value}" for name, value in shown_fields(fields).items())
         _LOG.log(level, "%s %s", message_of(event, fields), text, exc_info=error)
