@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import random
 import struct
+import time
 
 import pytest
 
@@ -238,6 +239,19 @@ def test_net_writes_are_not_larger_than_the_commands(commands):
 def test_one_slow_pattern_match_counts_as_a_whole_slice_of_work():
     overlay, lua = Overlay(new_context(WITH_DATABASES)), Lua(print, limits=LONG_SCRIPT_LIMITS)
     run_script(lua, b"return string.find(string.rep('a', 4000), 'a*b')", [], overlay.call, overlay)
+    assert lua.work >= LONG_SCRIPT_LIMITS.slice_work
+
+
+def test_a_few_slow_calls_count_as_a_whole_slice_of_work():
+    overlay, lua = Overlay(new_context(WITH_DATABASES)), Lua(print, limits=LONG_SCRIPT_LIMITS)
+
+    def slow_call(args):
+        second, until_s = int(time.time()), time.process_time() + LONG_SCRIPT_LIMITS.slice_seconds
+        while int(time.time() - 0.05) <= second or time.process_time() < until_s:
+            pass
+        return overlay.call(args)
+
+    run_script(lua, b"redis.call('GET', 'a') redis.call('GET', 'b')", [], slow_call, overlay)
     assert lua.work >= LONG_SCRIPT_LIMITS.slice_work
 
 

@@ -212,7 +212,7 @@ local function caller(raises)
   return function(...)
     if select("#", ...) <= FEW_ARGUMENTS and collectgarbage("count") < SMALL_HEAP then
       calls = calls + 1
-      if calls % 4 == 0 and (calls % CALLS_PER_CHECK == 0 or time() ~= second) then
+      if calls % CALLS_PER_CHECK == 0 or time() ~= second then
         second = time()
         check_periodically()
       end
