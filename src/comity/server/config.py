@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import ipaddress
 import os
 import re
 from collections.abc import Mapping
@@ -30,7 +29,7 @@ from comity.server.replacement import read_replacement
 from comity.server.tls import CLUSTER_KEY_FILE, USERS_FILE
 from comity.system.limits import scaled_cache_bytes
 from comity.text_input import MAX_LIST_FILE_BYTES, read_utf8
-from comity.values.addresses import host_in
+from comity.values.addresses import host_in, is_loopback
 from comity.values.fields import parse_field
 from comity.values.scalars import InvalidValueError, parse_boolean, parse_log_level
 
@@ -285,11 +284,7 @@ def read_users_file(path: str) -> dict[bytes, bytes]:
 
 def is_externally_reachable(address: str) -> bool:
     """Return True unless host:port is a loopback address."""
-    host = host_in(address)
-    try:
-        return not ipaddress.ip_address(host.partition("%")[0]).is_loopback
-    except ValueError:
-        return host != "localhost"
+    return not is_loopback(host_in(address))
 
 
 def _check_address(name: str, text: str) -> None:

@@ -5,24 +5,17 @@ sends the `Authorization` header to the new host.
 """
 
 import base64
-import ipaddress
 import ssl
 import urllib.request
 from typing import Any
 from urllib.parse import unquote_to_bytes, urlsplit
 
+from comity.values.addresses import is_loopback
+
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
     def redirect_request(self, *args: Any, **options: Any) -> None:
         """Return no new request, which makes urllib raise `HTTPError`."""
-
-
-def _is_this_machine(host: str) -> bool:
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return host == "localhost"
-    return address.is_loopback or address.is_unspecified
 
 
 def open_url(
@@ -34,7 +27,7 @@ def open_url(
 ) -> Any:
     """POST `body`, or GET if it is None, and return the response. Raises `HTTPError` unless that is 2xx."""
     handlers: list[urllib.request.BaseHandler] = [_NoRedirects()]
-    if _is_this_machine(urlsplit(url).hostname or ""):
+    if is_loopback(urlsplit(url).hostname or ""):
         handlers.append(urllib.request.ProxyHandler({}))  # A proxy would connect to its own machine.
     if context is not None:
         handlers.append(urllib.request.HTTPSHandler(context=context))

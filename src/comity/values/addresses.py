@@ -33,6 +33,14 @@ def with_brackets(address: str) -> str:
     return join_address(host, port) if colon else address
 
 
+def is_loopback(host: str) -> bool:
+    """Return True if a host is `localhost` or a loopback IP address."""
+    try:
+        return ipaddress.ip_address(host.partition("%")[0]).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 def host_error(host: str) -> str:
     """Return why the part of an address before the port is a malformed IPv6 host, or "" if it is not one.
 
