@@ -21,7 +21,7 @@ RUN useradd --uid 10001 --user-group --home-dir /data --shell /usr/sbin/nologin 
  && install --directory --owner comity --group comity --mode 750 /data /secrets \
     /setup/authority /setup/node1 /setup/node2 /setup/node3 /setup/admin /setup/backup
 COPY --from=build /opt/comity /opt/comity
-COPY deploy/healthy.py deploy/create_secrets.py /opt/comity/
+COPY --chmod=644 deploy/healthy.py deploy/create_secrets.py /opt/comity/
 # The node listens on all IPv4 and IPv6 addresses, so it requires COMITY_SECRETS or COMITY_INSECURE=true.
 ENV PATH=/opt/comity/bin:/usr/local/bin:/usr/bin:/bin \
     COMITY_DATA=/data \

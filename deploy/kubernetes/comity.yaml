@@ -67,7 +67,7 @@ spec:
     spec:
       enableServiceLinks: false  # Service links set variables such as COMITY_PORT, which a node rejects as unknown settings.
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 35
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -146,6 +146,9 @@ spec:
             httpGet: {path: /livez, port: admin, scheme: HTTPS}
             timeoutSeconds: 5
             failureThreshold: 6
+          lifecycle:
+            preStop:  # The Service sends new connections until kube-proxy has removed the pod.
+              exec: {command: [sleep, "5"]}
           resources:
             requests: {cpu: "1", memory: 1Gi}
           securityContext:

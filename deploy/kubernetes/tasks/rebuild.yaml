@@ -24,7 +24,13 @@ spec:
   containers:
     - name: rebuild
       image: localhost/comity:0.1.0
-      command: [sh, -ec, 'exec comity rebuild $((${POD##*-} + 1)) --data /data']
+      command:
+        - sh
+        - -ec
+        - |
+          # Some network plugins need seconds to apply the NetworkPolicy to a new pod.
+          for attempt in 1 2 3 4 5; do comity member list && break; sleep 3; done
+          exec comity rebuild $((${POD##*-} + 1)) --data /data
       env:
         - name: COMITY_URL
           valueFrom:
