@@ -77,7 +77,7 @@ class OrdinaryProposal(msgspec.Struct, frozen=True, array_like=True, gc=False, f
 
 
 class OrdinaryBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A `Batch` that omits the fields after `commands`."""
+    """A `Batch` that does not use the compact encoding of SETs."""
 
     origin: Natural
     incarnation: Natural
@@ -86,6 +86,9 @@ class OrdinaryBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, forb
     version: Natural
     protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
     commands: Annotated[list[list[bytes]], msgspec.Meta(min_length=1)]
+    keys: tuple[()] = ()
+    values: tuple[()] = ()
+    refusals: Natural = 0
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -264,7 +264,7 @@ class StateMachine:
                 or batch.after > row.last_sequence
                 or batch.sequence <= row.last_sequence
                 or batch.version < context.frozen_version
-                or row.rejected_batches
+                or (row.rejected_batches and batch.refusals < row.rejected_batches)
             ):
                 break
             self.applied = context.index = row.last_used_index = index

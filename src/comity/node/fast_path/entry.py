@@ -47,6 +47,8 @@ class FastPath:
         self._output: StepOutput | None = None
         self._metrics = node.context.metrics
         self._last_contact_ns = node.peers.last_contact_ns
+        self._rejected = node.peers.rejected
+        """The peers whose frames the general path drops."""
         self.replicas: dict[int, StableReplica] = {}
         """The replicas that are known to be stable, by group ID. Valid only while `on_fast_path` is true."""
 
@@ -68,7 +70,9 @@ class FastPath:
         ):
             is_handled = False
         elif kind != KIND_CORE:
-            is_handled = kind == KIND_FORWARD and replica.on_forward(peer, body)
+            is_handled = (
+                kind == KIND_FORWARD and peer not in self._rejected and replica.on_forward(peer, body)
+            )
         else:
             try:
                 message = _decode(body)
@@ -150,6 +154,8 @@ class FastPath:
             context.on_fast_path = True
         if replica.leader != core.leader or replica.installing_snapshot or not fast_path.is_stable(core):
             return None
+        if self._rejected and self._rejected.keys() & {core.leader, *core.members.everyone()}:
+            return None
         role = Leader if replica.leader == context.node else Follower
         found = role(node, replica, self._output, self.update_deadline)
         if not found.is_stable():
@@ -179,6 +185,5 @@ class FastPath:
             or node.clients.has_work
             or node.coordinator.has_pending_work
             or node.scripts.has_pending_work
-            or node.peers.rejected
             or node.peers.own_state_loss_report
         )

@@ -156,7 +156,7 @@ class Leader(StableReplica):
         if type(message) is HeartbeatReply:
             if not self.rules.on_heartbeat_reply(self.context.now_ns, peer, message):
                 return False
-        elif type(message) is ReadIndex and message.term == core.term and peer != core.node:
+        elif type(message) is ReadIndex and message.term == core.term and peer in self.followers:
             core.on_read_index(self.context.now_ns, peer, message)
         else:
             return False

@@ -177,7 +177,7 @@ class StableReplica:
             callback = replica.core_callbacks.pop(reply.request, None)
             if callback is not None:
                 callback(reply.outcome)
-        if replica.reads.awaiting_apply:
+        if replica.reads.awaiting_apply or self.context.reconcile_due:  # The ACL lease is renewed by a read.
             self.leave()
 
     def send_replies(self) -> None:

@@ -1,18 +1,15 @@
 """The fast path gives the same replies, messages, WAL bytes and state as turns do."""
 
 import random
-from collections import Counter, defaultdict, deque
-from functools import partial
+from collections import Counter
 
-import msgspec
 import pytest
-from tests.support.memory_cluster import MILLISECOND_NS, Cluster, encode
+from tests.support.interleaved_cluster import Interleaved
+from tests.support.memory_cluster import MILLISECOND_NS, encode
 
-from comity.node import KeyspaceConfig, NodeLimits
 from comity.node.fast_path import CollectedOutput
 from comity.node.fast_path.follower import Follower
 from comity.node.fast_path.leader import Leader
-from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
 from comity.store.state_machine import StateMachine
 
 COMMANDS = (
@@ -28,87 +25,6 @@ COMMANDS = (
         "PING",
     ),
 )
-
-
-class Interleaved(Cluster):
-    """A cluster whose frames and WAL writes stay pending until a seeded schedule picks them."""
-
-    def __init__(self, count, keyspaces, options, is_fast, writes_at_once=False):
-        self.options, self.is_fast, self.writes_at_once = options, is_fast, writes_at_once
-        self.pending = defaultdict(deque)
-        """The events on their way to a node, by (node, source). Source 0 is the node's disk."""
-        self.sent = defaultdict(list)
-        super().__init__(count, keyspaces, NodeLimits(segment_bytes=8 << 10, flush_bytes=8 << 10))
-        self.outputs = {node: CollectedOutput(partial(self.write_now, node)) for node in self.hosts}
-        for node, output in self.outputs.items():
-            self.hosts[node].fast_path.connect(output.functions)
-
-    def write_now(self, node, sequence, frame):
-        if not self.writes_at_once:
-            return None
-        self.sent[node, 0].append(frame)
-        return 0
-
-    def configured(self, config):
-        keyspaces = tuple(KeyspaceConfig(name=each.name, options=self.options) for each in config.keyspaces)
-        return msgspec.structs.replace(config, keyspaces=keyspaces)
-
-    def handle(self, node, general, fast, *arguments):
-        """Pass an event to a node as an I/O driver does, and run the turns that it needs."""
-        host = self.hosts[node]
-        host.set_time(self.now_ns, self.wall_ms, self.is_fast)
-        (fast if self.is_fast else general)(*arguments)
-        self.perform(node, self.outputs[node].take())
-        while (not host.context.on_fast_path and host.has_work()) or (
-            host.deadline_ns <= self.now_ns and host.on_timer()
-        ):
-            self.perform(node, host.turn())
-        host.check()
-        if self.writes_at_once and (writes := self.pending[node, 0]):
-            self.handle(node, host.on_wal_written, host.fast_path.on_wal_written, writes.popleft())
-
-    def perform(self, node, turn):
-        for connection, data in turn.replies:
-            self.replies[node, connection] = self.replies.get((node, connection), b"") + data
-        if turn.wal_write is not None:
-            self.sent[node, 0].append(turn.wal_write.data)
-            self.pending[node, 0].append(turn.wal_write.sequence)
-        for job in turn.jobs:
-            self.hosts[node].set_time(self.now_ns, self.wall_ms)
-            self._run(self.hosts[node], job)
-        for peer, envelopes in turn.frames:
-            self.pending[peer, node] += envelopes
-            self.sent[node, peer] += [each for each in envelopes if each[1] in (KIND_CORE, KIND_FORWARD)]
-
-    def deliver_one(self, rng):
-        waiting = sorted(key for key, events in self.pending.items() if events)
-        if waiting:
-            node, source = rng.choice(waiting)
-            host, event = self.hosts[node], self.pending[node, source].popleft()
-            if source:
-                self.handle(node, host.peer_input.on_frame, host.fast_path.on_frame, source, [event])
-            else:
-                self.handle(node, host.on_wal_written, host.fast_path.on_wal_written, event)
-
-    def submit(self, node, chunks):
-        host = self.hosts[node]
-
-        def fast(chunks):
-            host.client_input.on_chunks(chunks)
-            host.fast_path.after_client_input()
-
-        self.handle(node, host.client_input.on_chunks, fast, chunks)
-
-    def tick(self):
-        self.now_ns += MILLISECOND_NS
-        self.wall_ms += 1
-        for node, host in self.hosts.items():
-
-            def fire(host=host):
-                host.on_timer()
-
-            if host.deadline_ns <= self.now_ns:
-                self.handle(node, fire, fire)
 
 
 def observe(seed, count, keyspaces, options, writes_at_once, is_fast):
