@@ -160,7 +160,12 @@ def test_operator_transfers_keyspace_leadership(tmp_path: Path) -> None:
         wait_for_text(browser, "Drag over a chart to zoom.")
         cluster.node(1).kill()
         wait_for_text(browser, "Cannot reach this node")
-        assert "Leads" not in browser.find_element(By.CSS_SELECTOR, ".node.down").text
+        states = browser.find_elements(By.CSS_SELECTOR, ".node .split span")
+        assert [each.text for each in states] == ["unreachable", "unknown", "unknown"]
+        shown = browser.find_element(By.ID, "view").text
+        for stale in ("Leads", "ops/s", "without a leader", "no backup", "no TLS"):
+            assert stale not in shown
+        assert "Under-replicated\n–" in shown
 
 
 def test_client_data_is_html_escaped(cluster: Cluster, browser: webdriver.Chrome) -> None:

@@ -1,6 +1,6 @@
 // Derives the state of nodes and shards from the status that the nodes report.
 
-import { element } from "./page.js";
+import { element, formatCount, styledText } from "./page.js";
 
 export const LEADER_ROLES = new Set(["leader", "primary", "head"]);
 const LEADER_MODES = new Set(["raft", "chain", "primary-backup"]);
@@ -21,21 +21,26 @@ export function markUnreachable(cluster, isSettled, pauseMs) {
   }
 }
 
-/** Sets `down` on the serving node, after it has failed to answer the page. */
+/** Sets `down` on the serving node, after it has failed to answer the page. The page hears of the other nodes only
+ * through that one, so their state becomes unknown. */
 export function markServingNodeDown(cluster) {
-  Object.assign(cluster.nodes.find((row) => row.node === cluster.node), { down: true, sight: undefined, last_seen_s: null });
+  for (const row of cluster.nodes) {
+    const isServing = row.node === cluster.node;
+    Object.assign(row, { down: isServing, isUnknown: !isServing, sight: undefined, last_seen_s: null });
+  }
 }
 
 /** Returns [CSS class, text] for a node's state. */
-export function nodeState({ down, sight }) {
+export function nodeState({ down, isUnknown, sight }) {
   if (down) return ["bad", "unreachable"];
-  if (!sight) return ["faint", "connecting"];
+  if (!sight) return ["faint", isUnknown ? "unknown" : "connecting"];
   return sight.ready ? ["good", "healthy"] : ["bad", "not ready"];
 }
 
 /** Returns every shard with its keyspace, `leader`, `keys`, `bytes`, and `copies`, the state of each replica. */
 export function describeShards(cluster) {
   const rows = new Map(cluster.nodes.map((row) => [row.node, row]));
+  const isUnknown = cluster.nodes.every(({ sight }) => !sight);
   const reported = Map.groupBy(
     cluster.nodes.flatMap(({ node, sight }) => (sight?.groups ?? []).map((group) => ({ node, ...group }))),
     (group) => group.number,
@@ -58,9 +63,10 @@ export function describeShards(cluster) {
       keyspace,
       copies,
       live,
+      isUnknown,
       leader: leader?.node,
-      isLeaderless: !leader && LEADER_MODES.has(keyspace.replication) && copies.every((item) => item.role || item.missing),
-      isUnderReplicated: live < shard.replicas,
+      isLeaderless: !isUnknown && !leader && LEADER_MODES.has(keyspace.replication) && copies.every((item) => item.role || item.missing),
+      isUnderReplicated: !isUnknown && live < shard.replicas,
       keys: counted?.keys,
       keys_estimated: counted?.keys_estimated,
       bytes: Math.max(0, ...reports.map((item) => item.bytes ?? 0)),
@@ -76,6 +82,13 @@ export function formatKeys(parts) {
   if (parts.every(({ keys }) => keys === undefined)) return "–";
   const prefix = parts.some((part) => part.keys_estimated) ? "about " : parts.some(({ keys }) => keys === undefined) ? "at least " : "";
   return prefix + sumOf(parts, "keys").toLocaleString("en");
+}
+
+/** Returns how many of some shards are under-replicated. */
+export function underReplicatedText(shards) {
+  if (shards.some((shard) => shard.isUnknown)) return "–";
+  const count = shards.filter((shard) => shard.isUnderReplicated).length;
+  return styledText(count > 0 && "warn", `${formatCount(count)} of ${formatCount(shards.length)}`);
 }
 
 /** Returns how to call a keyspace: by its database's number, or else by its name. */

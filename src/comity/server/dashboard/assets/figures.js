@@ -1,6 +1,6 @@
 // Computes rates and percentiles from the differences between successive counter samples.
 
-import { commandName } from "./page.js";
+import { commandName, formatCount } from "./page.js";
 
 /** Returns the latency in milliseconds at `quantile`, or null without samples. `buckets` has a count
  * for each of `edges`, and one for larger values. */
@@ -61,6 +61,11 @@ export class Rates {
       if (before?.status.incarnation === status.incarnation)
         this.nodes.set(node, ratesBetween(before.status, status, (atMs - before.atMs) / 1000));
     }
+  }
+
+  /** Formats a sum of these rates, which means nothing while no node has any. */
+  format(rate, unit = "") {
+    return this.nodes.size ? formatCount(rate) + unit : "–";
   }
 
   /** Returns the commands per second of all nodes. */

@@ -1,6 +1,6 @@
 // The Keyspaces view, and the page of one keyspace.
 
-import { formatKeys, keyspaceLabel, keyspaceLink, sumOf } from "./cluster.js";
+import { formatKeys, keyspaceLabel, keyspaceLink, sumOf, underReplicatedText } from "./cluster.js";
 import { element, facts, formatBytes, formatCount, formatDuration, formatMilliseconds, styledText, table, tiles } from "./page.js";
 import { latestVerdicts } from "./problems.js";
 import { shardTable } from "./shards.js";
@@ -8,7 +8,7 @@ import { topology } from "./topology.js";
 
 function guaranteeCell(cluster, { name, level }) {
   const verdict = latestVerdicts(cluster).get(name);
-  if (!verdict) return [level, styledText("faint", " (not probed)")];
+  if (!verdict) return [level, cluster.nodes.some(({ sight }) => sight) && styledText("faint", " (not probed)")];
   const [now, checked] = [cluster.at_ms / 1000, verdict.at_s];
   if (!verdict.holds) return styledText("bad", `${verdict.level}: violated, see ${verdict.history}`);
   const summary = `${verdict.level}: verified for ${formatDuration(now - verdict.since_s)}, ${formatCount(verdict.operations)} operations`;
@@ -39,7 +39,7 @@ function keyspaceTable({ cluster, shards, clusterRates, keyspaceActions }) {
     ["Guarantee", (row) => guaranteeCell(cluster, row)],
     ["State", stateCell],
     ["Shards", (row) => formatCount(row.shards.length), true],
-    ["ops/s", (row) => formatCount(rateOf(row, clusterRates)), true],
+    ["ops/s", (row) => clusterRates.format(rateOf(row, clusterRates)), true],
     ["Keys", (row) => formatKeys(shardsOf(row, shards)), true],
     ["Size", (row) => formatBytes(sumOf(shardsOf(row, shards), "bytes")), true],
   ];
@@ -54,14 +54,13 @@ function keyspaceTable({ cluster, shards, clusterRates, keyspaceActions }) {
 
 function keyspacePage({ cluster, shards, clusterRates, keyspaceActions }, keyspace) {
   const own = shardsOf(keyspace, shards);
-  const underReplicated = own.filter((shard) => shard.isUnderReplicated).length;
   return [
     element("div", { class: "split" }, element("h2", { class: "title" }, `Keyspace ${keyspaceLabel(keyspace)}`), cluster.user && actionButtons(keyspace, keyspaceActions)),
     tiles([
-      ["Throughput", `${formatCount(rateOf(keyspace, clusterRates))} ops/s`],
+      ["Throughput", clusterRates.format(rateOf(keyspace, clusterRates), " ops/s")],
       ["Keys", formatKeys(own)],
       ["Data size", formatBytes(sumOf(own, "bytes")), "without replicas"],
-      ["Under-replicated", styledText(underReplicated > 0 && "warn", `${formatCount(underReplicated)} of ${formatCount(own.length)}`), "shards"],
+      ["Under-replicated", underReplicatedText(own), "shards"],
     ]),
     facts([
       ["Replication mode", keyspace.replication],
@@ -112,7 +111,7 @@ function heatMap({ shards }, clusterRates) {
     shards.map(({ start }, at) => {
       const end = shards[at + 1]?.start ?? 16384;
       const style = { "flex-grow": `${end - start}`, "--heat": `${Math.round((35 * rates[at]) / maxRate)}%` };
-      return element("span", { style, title: `slots ${start} to ${end - 1}: ${formatCount(rates[at])} ops/s` }, formatCount(rates[at]));
+      return element("span", { style, title: `slots ${start} to ${end - 1}: ${clusterRates.format(rates[at], " ops/s")}` }, clusterRates.format(rates[at]));
     }),
   );
 }

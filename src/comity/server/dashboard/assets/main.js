@@ -166,6 +166,7 @@ async function poll() {
     if (state.cluster && !isAnswered) {
       markServingNodeDown(state.cluster);
       state.shards = describeShards(state.cluster);
+      state.clusterRates = new Rates();
     }
     $("state").className = "bad";
     patchChildren($("state"), state.error);

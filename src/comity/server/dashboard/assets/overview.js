@@ -1,6 +1,6 @@
 // The Overview view: the cluster's key figures, its topology and its history.
 
-import { formatKeys, sumOf } from "./cluster.js";
+import { formatKeys, sumOf, underReplicatedText } from "./cluster.js";
 import { element, formatBytes, formatCount, formatDateTime, formatDuration, shardName, styledText, table, tiles } from "./page.js";
 import { certificateText } from "./problems.js";
 import { topology } from "./topology.js";
@@ -10,33 +10,28 @@ const MAX_BACKUP_AGE_MS = 30_000;
 
 function backupTile(statuses) {
   const [backup] = statuses.flatMap((status) => status.backup ?? []).sort((a, b) => a.age_ms - b.age_ms);
-  if (!backup) return ["Backup age", styledText("faint", "no backup")];
+  if (!backup) return ["Backup age", statuses.length ? styledText("faint", "no backup") : "–"];
   if (!backup.newest_ms) return ["Backup age", styledText("warn", "none yet"), backup.trouble];
   return ["Backup age", styledText(backup.age_ms > MAX_BACKUP_AGE_MS && "bad", formatDuration(backup.age_ms / 1000)), backup.trouble];
 }
 
 function certificateTile(cluster, statuses) {
   const [first] = statuses.filter((status) => status.certificate_ends_s).sort((a, b) => a.certificate_ends_s - b.certificate_ends_s);
-  return ["Certificate expiry", certificateText(cluster, first), first && `first on node ${first.node}`];
+  return ["Certificate expiry", statuses.length ? certificateText(cluster, first) : "–", first && `first on node ${first.node}`];
 }
 
 export function render({ cluster, shards, clusterRates }) {
   const statuses = cluster.nodes.flatMap(({ sight }) => sight ?? []);
-  const underReplicated = shards.filter((shard) => shard.isUnderReplicated).length;
   const leaderless = shards.filter((shard) => shard.isLeaderless).length;
   return [
     Object.entries(cluster.silences).map(([rule, until]) =>
       element("p", { class: "faint" }, `Alert ${rule} is silenced${until ? ` until ${formatDateTime(1000 * until)}` : ""}.`),
     ),
     tiles([
-      ["Throughput", clusterRates.nodes.size ? `${formatCount(clusterRates.totalRate())} ops/s` : "–"],
+      ["Throughput", clusterRates.format(clusterRates.totalRate(), " ops/s")],
       ["Keys", formatKeys(shards)],
       ["Data size", formatBytes(sumOf(shards, "bytes")), "without replicas"],
-      [
-        "Under-replicated",
-        styledText(underReplicated > 0 && "warn", `${formatCount(underReplicated)} of ${formatCount(shards.length)}`),
-        leaderless ? styledText("bad", `${formatCount(leaderless)} without a leader`) : "shards",
-      ],
+      ["Under-replicated", underReplicatedText(shards), leaderless ? styledText("bad", `${formatCount(leaderless)} without a leader`) : "shards"],
       backupTile(statuses),
       certificateTile(cluster, statuses),
     ]),
