@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 import pytest
@@ -16,6 +17,9 @@ from selenium.webdriver.support.ui import WebDriverWait
 from tests.support.browsers import REQUIRES_BROWSER, running
 
 from comity.chaos.cluster import Cluster
+from comity.node.clients.own_traffic import _TOOL_COMMANDS
+from comity.server.dashboard.pages import PREFIX
+from comity.store.command_table import INTERNAL, TABLE
 
 pytestmark = [*REQUIRES_BROWSER, pytest.mark.slow]
 
@@ -71,6 +75,13 @@ def wait_for_text(
         lambda driver: (meanwhile(), text in driver.find_element(By.TAG_NAME, "body").text)[1],
         f"not on the page: {text!r}",
     )
+
+
+def evaluate(cluster: Cluster, browser: webdriver.Chrome, module: str, expression: str, data: object) -> Any:
+    """Return the value of a JavaScript expression, in which `module` is one of the dashboard's modules."""
+    browser.get(f"http://{cluster.node(1).endpoint.admin_address}/")
+    script = f"const [path, data] = arguments; return import(path).then((module) => {expression});"
+    return browser.execute_script(script, PREFIX + module, data)
 
 
 def test_every_view_renders_and_refreshes_without_console_errors(
@@ -218,6 +229,16 @@ def test_failed_commands_are_filtered_and_handshakes_hidden(
     browser.find_element(By.CSS_SELECTOR, ".filters button").click()
     wait_for_text(browser, "CLIENT MAINT_NOTIFICATIONS")
     browser.refresh()  # Reset the filters.
+
+
+def test_only_commands_that_comity_itself_sends_are_internal(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    names = [name.decode() for name in (*TABLE, *INTERNAL)]
+    hidden = evaluate(
+        cluster, browser, "page.js", "data.filter((name) => module.commandName(name) !== name)", names
+    )
+    assert {name.encode() for name in hidden} == {*_TOOL_COMMANDS, b"COMITY.ROUTES", *INTERNAL}
 
 
 def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browser: webdriver.Chrome) -> None:

@@ -115,8 +115,11 @@ export function formatDuration(seconds) {
 /** Writes the internal name of a shard, `orders:2`, as `orders (shard 2)`. */
 export const shardName = (text) => `${text}`.replace(/^((?:keyspace )?:?[^\s:]+):(\d+)(?=:|$)/, "$1 (shard $2)");
 
-/** Returns the command's name, or "(internal)" if only comity's own tools send it. */
-export const commandName = (name) => (/^comity\.(?!at\b|siblings\b|token\b|quorum\b|session\b|consistency\b)/i.test(name) ? "(internal)" : name);
+/** Every `COMITY.` command but these is internal, or is one that `own_traffic.py` attributes to a tool or a handshake. */
+const APPLICATION_COMMAND = /^comity\.(at|charter|consistency|digest|finalize|lastid|quorum|range|resetclock|scope|session|siblings|signed|token|trace)\b/i;
+
+/** Returns the command's name, or "(internal)" if only comity itself sends it. */
+export const commandName = (name) => (/^comity\./i.test(name) && !APPLICATION_COMMAND.test(name) ? "(internal)" : name);
 
 /** The fields of an event or a span as [name, value] pairs. */
 export const shownFields = (fields) =>
