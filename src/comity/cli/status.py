@@ -81,6 +81,7 @@ def status(
 def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None) -> None:
     """Print one row per node, followed by any health problems."""
     known = {name: group for each in seen for name, group in each.keyspaces.items()}
+    names = sorted(known, key=lambda name: (len(name), name))  # The shards of a keyspace in numeric order.
     databases = keyspaces_by_database(seen)
     numbers = {name: number for number, name in databases.items()}
     if database is not None and keyspace == "default":
@@ -88,18 +89,22 @@ def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None
             keyspace = databases[database]
         else:
             typer.echo(f"database {database} has not been written to, so it has no replicas yet")
-    # A keyspace that has been migrated has only groups with a numbered name.
+    # A keyspace that has been sharded or migrated has only groups with a numbered name.
     shown = (
-        keyspace if keyspace in known else next((n for n in known if keyspace_of_group(n) == keyspace), "")
+        keyspace if keyspace in known else next((n for n in names if keyspace_of_group(n) == keyspace), "")
     )
+    keyspaces = sorted({keyspace_of_group(name) for name in known})
     if not shown:
-        fail("status", f"unknown keyspace {keyspace!r}; available keyspaces: {', '.join(sorted(known))}", 2)
+        fail("status", f"unknown keyspace {keyspace!r}; available keyspaces: {', '.join(keyspaces)}", 2)
     groups = [each.keyspaces.get(shown, {}) for each in seen]
     furthest = max((group.get("commit", 0) for group in groups), default=0)
     rows = [_row(each, group, furthest) for each, group in zip(seen, groups, strict=True)]
     owner = keyspace_of_group(shown)
     label = label_of(owner, numbers.get(owner, 0))
-    title = f"keyspace {shown}" if label == owner else f"{label} (keyspace {shown})"
+    title = f"keyspace {owner}" if label == owner else f"{label} (keyspace {owner})"
+    other_shards = [name for name in names if name != shown and keyspace_of_group(name) == owner]
+    if other_shards and shown != owner:
+        title += f", shard {shown}"
     typer.echo(f"{title}, {known[shown]['protocol']}")
     headings, *lines = format_table([HEADINGS, *rows])
     typer.secho(headings, dim=True)
@@ -109,9 +114,11 @@ def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None
         typer.secho(line, bold=leads or None, fg=None if ready else "yellow" if each.status else "red")
     for note in _health_notes(seen):
         typer.echo(note)
+    if other_shards:
+        typer.secho(f"other shards: {', '.join(other_shards)}", dim=True)
     numbered = {name: number for name, number in numbers.items() if label_of(name, number) != name}
     others = sorted(
-        (name for name in known if name != shown and keyspace_of_group(name) not in numbered),
+        (name for name in keyspaces if name != owner and name not in numbered),
         key=lambda name: (name != "default", name),
     )
     if others:

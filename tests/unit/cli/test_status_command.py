@@ -77,6 +77,38 @@ def test_keyspace_option_reports_missing_replica_and_unknown_name(
     assert err == "comity status: unknown keyspace 'cart'; available keyspaces: carts, default\n"
 
 
+@pytest.mark.parametrize(
+    ("keyspace", "title", "footer"),
+    [
+        ("default", "keyspace default", ["other keyspaces: carts, orders"]),
+        ("orders", "keyspace orders", ["other keyspaces: default, carts"]),
+        (
+            "carts",
+            "keyspace carts, shard carts:5",
+            ["other shards: carts:6, carts:10", "other keyspaces: default, orders"],
+        ),
+        (
+            "carts:6",
+            "keyspace carts, shard carts:6",
+            ["other shards: carts:5, carts:10", "other keyspaces: default, orders"],
+        ),
+    ],
+)
+def test_shards_are_not_listed_as_keyspaces(
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    keyspace: str,
+    title: str,
+    footer: list[str],
+) -> None:
+    shards = {name: {"protocol": "raft"} for name in ("orders:2", "carts:10", "carts:5", "carts:6")}
+    seen = [node(1, "leader", 5, elsewhere=shards)]
+    lines = run(capsys, monkeypatch, seen, "--keyspace", keyspace)[1].splitlines()
+    assert (lines[0], lines[3:]) == (f"{title}, raft", footer)
+    error = run(capsys, monkeypatch, seen, "--keyspace", "cart")[2]
+    assert error.endswith("available keyspaces: carts, default, orders\n")
+
+
 def test_json_output_is_keyed_by_address(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
