@@ -241,6 +241,23 @@ def test_only_commands_that_comity_itself_sends_are_internal(
     assert {name.encode() for name in hidden} == {*_TOOL_COMMANDS, b"COMITY.ROUTES", *INTERNAL}
 
 
+def event_texts(
+    cluster: Cluster, browser: webdriver.Chrome, marker: dict[str, Any], scopes: list[dict[str, Any]]
+) -> Any:
+    """Return for each scope the events that it shows if node 1 has logged `marker`."""
+    samples = "new Map([[1, new Map([[0, { markers: [{ at_ms: 0, count: 1, ...data.marker }] }]])]])"
+    events = f"module.eventsIn({{ events: {{}} }}, {samples}, scope, [0, 1])"
+    expression = f"data.scopes.map((scope) => {events}.map((event) => event.text))"
+    return evaluate(cluster, browser, "samples.js", expression, {"marker": marker, "scopes": scopes})
+
+
+def test_gray_failure_is_marked_only_on_the_degraded_node(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    marker = {"name": "gray failure", "fields": {"peer": "2"}}
+    assert event_texts(cluster, browser, marker, [{"node": 1}, {"node": 2}]) == [[], ["gray failure: node 2"]]
+
+
 def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browser: webdriver.Chrome) -> None:
     leader = cluster.wait_leader()
     other = next(node for node in cluster.nodes if node is not leader)

@@ -199,3 +199,11 @@ def test_oversized_sample_keeps_its_events_and_busiest_keyspaces() -> None:
 def test_reset_counters_give_no_negative_rate() -> None:
     empty = list(Counts().buckets[1:])
     assert Counts([5, *empty], 1).since(Counts([90, *empty], 7)).traffic(10) == Traffic(0.5, 0.1, 0.03, 0.05)
+
+
+def test_gray_failures_of_different_nodes_have_separate_markers(cluster: SampledCluster) -> None:
+    for degraded in (2, 3):
+        cluster.hosts[1].context.log_event("gray failure", node=degraded, reason="slow disk", detail="")
+    cluster.run_s(16)
+    markers = [marker for sample in cluster.samples(1, 1) for marker in sample.markers]
+    assert [each.fields for each in markers if each.name == "gray failure"] == [{"peer": "2"}, {"peer": "3"}]

@@ -132,4 +132,6 @@ class Sampler:
                     for name in MARKED_FIELDS
                     if name in event.fields
                 }
+                if event.name == "gray failure":
+                    fields["peer"] = str(event.fields["node"])
                 yield Marker(event.at // MILLISECOND_NS, event.name, fields)

@@ -72,7 +72,9 @@ function describe(name, { peer, keyspace, leader, lost, alert }, message, node) 
 /** Returns the events of a range that concern a scope, oldest first, each with the `nodes` that logged it. */
 export function eventsIn(history, samples, scope, [from, to]) {
   const logged = [...samples].flatMap(([node, timeline]) => [...timeline.values()].flatMap(({ markers }) => markers.map((marker) => ({ node, ...marker }))));
-  const concernsScope = ({ node, fields, count: repeats }) => {
+  const concernsScope = ({ node, name, fields, count: repeats }) => {
+    // The node that detects a gray failure is not affected by it.
+    if (scope.node && name === "gray failure") return Number(fields.peer) === scope.node;
     if (scope.node) return [node, fields.peer, fields.leader, fields.lost].some((each) => Number(each) === scope.node);
     // A repeated event names only the first of its keyspaces.
     return !scope.keyspace || !fields.keyspace || repeats > 1 || fields.keyspace.replace(/(?<=.):\d+$/, "") === scope.keyspace;
