@@ -258,6 +258,13 @@ def test_gray_failure_is_marked_only_on_the_degraded_node(
     assert event_texts(cluster, browser, marker, [{"node": 1}, {"node": 2}]) == [[], ["gray failure: node 2"]]
 
 
+def test_repeated_event_is_marked_only_on_its_keyspaces(cluster: Cluster, browser: webdriver.Chrome) -> None:
+    marker = {"name": "moved", "fields": {"keyspace": "a:2"}, "count": 2, "keyspaces": ["a", "b"]}
+    shown = event_texts(cluster, browser, marker, [{"keyspace": name} for name in "abc"])
+    assert shown == [["moved: keyspace a (shard 2)"], ["moved: keyspace b"], []]
+    assert event_texts(cluster, browser, marker | {"keyspaces": []}, [{"keyspace": "c"}]) != [[]]
+
+
 def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browser: webdriver.Chrome) -> None:
     leader = cluster.wait_leader()
     other = next(node for node in cluster.nodes if node is not leader)

@@ -23,6 +23,8 @@ class Marker(msgspec.Struct, frozen=True, array_like=True):
     name: str
     fields: dict[str, str]
     count: Whole = 1
+    keyspaces: tuple[str, ...] = ()
+    """The keyspaces of repeated events. It is empty if they are too many, or if an event has none."""
 
 
 class Traffic(msgspec.Struct, frozen=True, array_like=True):

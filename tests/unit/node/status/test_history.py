@@ -207,3 +207,22 @@ def test_gray_failures_of_different_nodes_have_separate_markers(cluster: Sampled
     cluster.run_s(16)
     markers = [marker for sample in cluster.samples(1, 1) for marker in sample.markers]
     assert [each.fields for each in markers if each.name == "gray failure"] == [{"peer": "2"}, {"peer": "3"}]
+
+
+def leaderless(*groups: str) -> list[Marker]:
+    return [Marker(1, "keyspace has no leader", {"keyspace": group}) for group in groups]
+
+
+def test_merged_marker_lists_all_its_keyspaces_or_none() -> None:
+    (few,) = timeline.merge_markers(leaderless("orders:2", "orders:3", ":db1:4"))
+    assert (few.count, few.keyspaces) == (3, ("orders", ":db1"))
+    (more,) = timeline.merge_markers([*leaderless("carts"), few])
+    assert more.keyspaces == ("carts", "orders", ":db1")
+    (many,) = timeline.merge_markers(leaderless(*"abcdefghijkl"))
+    assert (many.count, many.keyspaces) == (12, ())
+
+
+def test_oversized_sample_drops_the_keyspaces_of_a_marker_before_the_marker() -> None:
+    markers = timeline.merge_markers(leaderless(*(100 * letter for letter in "abcdefgh")))
+    (kept,) = timeline.decode(timeline.encode(Sample(0, FINE_S, markers=markers))).markers
+    assert (kept.count, kept.keyspaces) == (8, ())

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.node.runtime.history_messages import Marker, Sample, Traffic
 
 FINE_S, COARSE_S = 10, 120
@@ -25,6 +26,7 @@ MAX_SAMPLES = (RETENTION_S - FINE_RETENTION_S) // COARSE_S + (
 MAX_SAMPLE_BYTES = 768
 MAX_ENTRIES = 32
 """More markers, keyspaces or followers than this never fit in a sample."""
+MAX_MARKER_KEYSPACES = 8
 
 _decode = msgspec.json.Decoder(Sample).decode
 
@@ -81,8 +83,8 @@ def decode(data: bytes) -> Sample:
 
 
 def encode(sample: Sample) -> bytes:
-    """Encode a sample. To make it fit, drop the least busy keyspaces, then the least lags, then the latest
-    markers.
+    """Encode a sample. To make it fit, drop the markers' lists of keyspaces, then the least busy keyspaces,
+    then the least lags, then the latest markers.
     """
     keyspaces = sorted(sample.keyspaces.items(), key=lambda item: -item[1].ops)[:MAX_ENTRIES]
     lag = sorted(sample.lag.items(), key=lambda item: -item[1])[:MAX_ENTRIES]
@@ -92,7 +94,10 @@ def encode(sample: Sample) -> bytes:
         data = msgspec.json.encode(fitted)
         if len(data) <= MAX_SAMPLE_BYTES:
             return bytes(memoryview(data))  # The encoder's result may hold on to a larger buffer.
-        (keyspaces or lag or markers).pop()
+        if any(marker.keyspaces for marker in markers):
+            markers = [replace(marker, keyspaces=()) for marker in markers]
+        else:
+            (keyspaces or lag or markers).pop()
 
 
 def merge(at_s: int, samples: Sequence[Sample]) -> Sample:
@@ -125,8 +130,23 @@ def merge_markers(markers: Iterable[Marker]) -> tuple[Marker, ...]:
     for marker in markers:
         key = (marker.name, marker.fields.get("peer"), marker.fields.get("alert"))
         first = merged.get(key)
-        merged[key] = replace(first, count=min(first.count + marker.count, 1 << 52)) if first else marker
+        merged[key] = _combine(first, marker) if first else marker
     return tuple(merged.values())
+
+
+def _combine(first: Marker, second: Marker) -> Marker:
+    parts = _keyspaces_of(first), _keyspaces_of(second)
+    names = tuple(dict.fromkeys(parts[0] + parts[1]))
+    is_complete = all(parts) and len(names) <= MAX_MARKER_KEYSPACES
+    return replace(
+        first, count=min(first.count + second.count, 1 << 52), keyspaces=names if is_complete else ()
+    )
+
+
+def _keyspaces_of(marker: Marker) -> tuple[str, ...]:
+    if marker.count == 1 and "keyspace" in marker.fields:
+        return (keyspace_of_group(marker.fields["keyspace"]),)
+    return marker.keyspaces
 
 
 def _merge_traffic(parts: Sequence[Traffic]) -> Traffic:

@@ -57,6 +57,8 @@ export function slotTimes({ fine_since_s: fineSince, fine_s: fine, coarse_s: coa
   return times;
 }
 
+const keyspaceOf = (group) => group?.replace(/(?<=.):\d+$/, "");
+
 function describe(name, { peer, keyspace, leader, lost, alert }, message, node) {
   const subject = [
     name === "host started" && `node ${node}`,
@@ -72,19 +74,22 @@ function describe(name, { peer, keyspace, leader, lost, alert }, message, node) 
 /** Returns the events of a range that concern a scope, oldest first, each with the `nodes` that logged it. */
 export function eventsIn(history, samples, scope, [from, to]) {
   const logged = [...samples].flatMap(([node, timeline]) => [...timeline.values()].flatMap(({ markers }) => markers.map((marker) => ({ node, ...marker }))));
-  const concernsScope = ({ node, name, fields, count: repeats }) => {
+  const concernsScope = ({ node, name, fields, count: repeats, keyspaces }) => {
     // The node that detects a gray failure is not affected by it.
     if (scope.node && name === "gray failure") return Number(fields.peer) === scope.node;
     if (scope.node) return [node, fields.peer, fields.leader, fields.lost].some((each) => Number(each) === scope.node);
-    // A repeated event names only the first of its keyspaces.
-    return !scope.keyspace || !fields.keyspace || repeats > 1 || fields.keyspace.replace(/(?<=.):\d+$/, "") === scope.keyspace;
+    if (!scope.keyspace || !fields.keyspace) return true;
+    // A repeated event without a list of keyspaces may concern any of them.
+    return repeats > 1 ? !keyspaces?.length || keyspaces.includes(scope.keyspace) : keyspaceOf(fields.keyspace) === scope.keyspace;
   };
   const [events, latestByText] = [[], new Map()];
   for (const marker of logged.filter(concernsScope).sort((a, b) => a.at_ms - b.at_ms)) {
     const { node, at_ms: atMs, name, fields, count: repeats } = marker;
     if (atMs < 1000 * from || atMs > 1000 * to) continue;
     const { message, level } = history.events[name] ?? { message: name, level: "info" };
-    const text = describe(name, fields, message, node);
+    // The fields are those of the first event, which may be of another keyspace.
+    const isOfOther = scope.keyspace && marker.keyspaces?.length && keyspaceOf(fields.keyspace) !== scope.keyspace;
+    const text = describe(name, isOfOther ? { keyspace: scope.keyspace, alert: fields.alert } : fields, message, node);
     if (!(atMs - latestByText.get(text)?.atMs < SAME_EVENT_MS)) {
       events.push({ atMs, text, level, repeats, nodes: new Set() });
       latestByText.set(text, events.at(-1));
