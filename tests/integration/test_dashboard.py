@@ -265,6 +265,24 @@ def test_repeated_event_is_marked_only_on_its_keyspaces(cluster: Cluster, browse
     assert event_texts(cluster, browser, marker | {"keyspaces": []}, [{"keyspace": "c"}]) != [[]]
 
 
+def test_rejected_trace_request_is_shown_and_not_repeated(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    def requests(path: str) -> int:
+        names = browser.execute_script(
+            "return performance.getEntriesByType('resource').map((each) => each.name)"
+        )
+        return sum(path in name for name in names)
+
+    browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#traces/nonsense")
+    browser.refresh()
+    wait_for_text(browser, "Cannot load the trace: ?id= must be a trace ID")
+    polls = requests("/cluster?")
+    WebDriverWait(browser, 10.0).until(lambda _: requests("/cluster?") >= polls + 2)
+    assert requests("/trace?") == 1
+    browser.get_log("browser")  # type: ignore[no-untyped-call]  # Discard the logged status 400.
+
+
 def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browser: webdriver.Chrome) -> None:
     leader = cluster.wait_leader()
     other = next(node for node in cluster.nodes if node is not leader)

@@ -91,11 +91,22 @@ function diagram(spans) {
 
 let loadedTrace = null;
 
-/** Fetches the spans of the selected trace. */
+/** Fetches the spans of the selected trace. A request that the node rejected is not repeated while it stays selected. */
 export async function load({ argument: name }) {
-  if (!name) return;
+  if (loadedTrace?.name !== name) loadedTrace = null;
+  if (!name || loadedTrace?.isRejected) return;
   const response = await fetch(`${location.origin}/trace?id=${encodeURIComponent(name)}`);
   if (response.ok) loadedTrace = { name, spans: await response.json() };
+  else {
+    const { error = `HTTP status ${response.status}` } = await response.json().catch(() => ({}));
+    loadedTrace = { name, error, isRejected: response.status < 500 };
+  }
+}
+
+function traceBody({ spans, error }) {
+  if (!spans) return element("p", { class: "bad", role: "alert" }, `Cannot load the trace: ${error}`);
+  if (!spans.length) return element("p", { class: "faint" }, "Trace not found. Each node keeps only its last 4,096 spans.");
+  return [diagram(spans), waterfall(spans)];
 }
 
 export function render({ redraw, cluster, argument }) {
@@ -107,9 +118,7 @@ export function render({ redraw, cluster, argument }) {
   const link = (span) => element("a", { href: `#traces/${span.trace}` }, element("code", {}, commandOf(span)));
   const selected = trace && [
     element("h2", {}, "Trace ", element("code", {}, trace.name)),
-    trace.spans.length
-      ? [diagram(trace.spans), waterfall(trace.spans)]
-      : element("p", { class: "faint" }, "Trace not found. Each node keeps only its last 4,096 spans."),
+    traceBody(trace),
   ];
   return [
     element("div", {}, selected),
