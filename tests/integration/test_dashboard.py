@@ -283,6 +283,26 @@ def test_rejected_trace_request_is_shown_and_not_repeated(
     browser.get_log("browser")  # type: ignore[no-untyped-call]  # Discard the logged status 400.
 
 
+def test_lag_chart_has_a_value_only_if_a_leader_measured_it(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    follower = {"leaders": 0, "lag": {}}
+    samples_of_nodes_1_and_2 = [
+        [{"leaders": 1, "lag": {}}, follower],
+        [{"leaders": 1, "lag": {"2": 70}}, None],
+        [{"leaders": 1, "lag": {}}, None],
+        [None, follower],
+    ]
+    metric = "module.metricsFor({}).find(({ title }) => title === 'Replication lag')"
+    expression = f"data.map((all) => module.valueOf({metric}, all[1], 2, all))"
+    assert evaluate(cluster, browser, "samples.js", expression, samples_of_nodes_1_and_2) == [
+        0,
+        70,
+        None,
+        None,
+    ]
+
+
 def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browser: webdriver.Chrome) -> None:
     leader = cluster.wait_leader()
     other = next(node for node in cluster.nodes if node is not leader)

@@ -2,7 +2,7 @@
 
 import { Chart } from "./charts.js";
 import { element, formatCount, formatDateTime, patchChildren, styledText, table, zoneName } from "./page.js";
-import { eventsIn, metricsFor, parseSamples, slotTimes } from "./samples.js";
+import { eventsIn, metricsFor, parseSamples, slotTimes, valueOf } from "./samples.js";
 
 const RANGES = [[600, "10 min"], [3600, "1 hour"], [21600, "6 hours"], [86400, "24 hours"]];
 const DEFAULT_RANGE = { last: 3600 };
@@ -92,11 +92,7 @@ export class HistorySection {
     const everyNode = times.map((time) => [...this.#samples.values()].map((timeline) => timeline.get(time)));
     const events = eventsIn(this.#history, this.#samples, this.#scope, range);
     for (const chart of this.#charts) {
-      const seriesOf = (node) =>
-        times.map((time, index) => {
-          const sample = this.#samples.get(node)?.get(time);
-          return (sample && chart.metric.value(sample, node, everyNode[index])) ?? null;
-        });
+      const seriesOf = (node) => times.map((time, index) => valueOf(chart.metric, this.#samples.get(node)?.get(time), node, everyNode[index]));
       chart.show({ range, times, nodes, values: nodes.map(seriesOf), events });
     }
     this.#drawEvents(events);

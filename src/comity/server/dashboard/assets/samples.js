@@ -18,14 +18,22 @@ const trafficMetrics = (trafficOf) => [
   { title: "Error replies", unit: "per second", format: formatNumber, value: (sample) => trafficOf(sample)?.errors ?? 0 },
 ];
 
+/** Returns a node's largest lag. Only leaders know it, and they report it even while the node is down. */
+function lagOf(sample, node, all) {
+  const lags = all.flatMap((each) => each?.lag[node] ?? []);
+  if (lags.length) return Math.max(...lags);
+  return sample && all.some((each) => each?.leaders) ? 0 : null;
+}
+
 /** Returns the charts for a scope: `{}` for the cluster, `{node}` or `{keyspace}`. A metric's `value` gets a node's
- * sample, the node's ID, and the samples of all nodes at that time. */
+ * sample, the node's ID, and the samples of all nodes at that time. The sample may be missing only if the metric
+ * `isMeasuredByLeaders`. */
 export function metricsFor({ keyspace }) {
   if (keyspace) return trafficMetrics((sample) => sample.keyspaces.get(keyspace));
   return [
     ...trafficMetrics((sample) => sample.traffic),
     { title: "Shards led", ...count, isStepped: true, value: (sample) => sample.leaders },
-    { title: "Replication lag", unit: "entries", ...count, value: (_, node, all) => Math.max(...all.map((each) => each?.lag[node] ?? 0)) },
+    { title: "Replication lag", unit: "entries", ...count, isMeasuredByLeaders: true, value: lagOf },
     { title: "WAL fsync p99", ...latency, value: (sample) => sample.fsync_p99_ms },
     { title: "CPU", unit: "of one core", format: (value) => `${Math.round(value)} %`, minimumTop: 10, value: (sample) => sample.cpu_percent },
     { title: "Memory", ...bytes, value: (sample) => sample.memory_bytes },
@@ -35,6 +43,9 @@ export function metricsFor({ keyspace }) {
     { title: "Disk free", ...bytes, value: (sample) => sample.disk_free_bytes },
   ];
 }
+
+/** Returns a node's value of a metric, or null for a gap in its line. */
+export const valueOf = (metric, sample, node, all) => (sample || metric.isMeasuredByLeaders ? (metric.value(sample, node, all) ?? null) : null);
 
 /** Returns a map from each node to a map from time to sample. */
 export function parseSamples({ columns, nodes }) {
