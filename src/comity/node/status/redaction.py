@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from comity.security.names import SUBCOMMANDS
 from comity.security.rights import Permissions
 from comity.store.command_table import TABLE
 
@@ -25,12 +26,18 @@ def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, A
     for node in status["nodes"]:
         sight = node.get("sight", {})
         for slow in () if reads_slow_log else sight.get("slow", ()):
-            name, _, arguments = slow["words"].partition(" ")
-            slow["words"] = f"{name} {HIDDEN}" if arguments else name
+            slow["words"] = _without_arguments(slow["words"])
         for hot in sight.get("keys", ()):
             if rights is None or not _may_list(rights, hot["key"]):
                 hot["key"] = HIDDEN
     return status
+
+
+def _without_arguments(command: str) -> str:
+    """Hide all but a command's name and its subcommand. An unknown subcommand could be data."""
+    words = command.split(" ")
+    kept = 2 if "|".join(words[:2]).lower() in SUBCOMMANDS.get(words[0].lower(), ()) else 1
+    return " ".join([*words[:kept], HIDDEN]) if words[kept:] else command
 
 
 def _may_list(rights: Permissions, key: str) -> bool:

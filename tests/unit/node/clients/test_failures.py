@@ -118,11 +118,11 @@ def test_handshakes_and_tools_are_labelled_and_not_traced(cluster: Cluster) -> N
 def test_cluster_status_hides_data_that_the_user_cannot_read(
     cluster: Cluster, rules: tuple[str, ...], sees_arguments: bool, sees_key: bool
 ) -> None:
-    assert run(cluster, ("ACL", "SETUSER", "viewer", "on", ">pw", "+comity.cluster", *rules)) == ["OK"]
+    login = viewer(cluster, *rules)
     run(cluster, ("CONFIG", "SET", "slowlog-log-slower-than", "0"), ("SET", "k", SECRET))
     host = cluster.hosts[1]
     host.clients.sampler.hot_keys.large_keys[b"large:1"] = 1 << 20, host.context.now_ns
-    sight = status(cluster, ("AUTH", "viewer", "pw"))
+    sight = status(cluster, login)
     assert (f"SET k {SECRET}" if sees_arguments else "SET (hidden)") in [
         slow["words"] for slow in sight["slow"]
     ]
@@ -133,6 +133,20 @@ def test_slow_commands_show_subcommands_and_escape_control_characters(cluster: C
     threshold = ("CONFIG", "SET", "slowlog-log-slower-than", "0")
     run(cluster, threshold, ("SET", "k", "a\0\n"), ("CONFIG", "SET", "maxclients", "500"))
     assert {"SET k a\\x00\\x0a", "CONFIG SET"} <= {slow["words"] for slow in status(cluster)["slow"]}
+
+
+def viewer(cluster: Cluster, *rules: str) -> tuple[str, ...]:
+    """Create a user who may read the cluster status, and return the command that logs in."""
+    assert run(cluster, ("ACL", "SETUSER", "viewer", "on", ">pw", "+comity.cluster", *rules)) == ["OK"]
+    return "AUTH", "viewer", "pw"
+
+
+def test_hidden_slow_command_keeps_only_a_known_subcommand(cluster: Cluster) -> None:
+    login, threshold = viewer(cluster), ("CONFIG", "SET", "slowlog-log-slower-than", "0")
+    run(cluster, threshold, ("CLIENT", "KILL", SECRET), ("CLIENT", "ID"), ("CLIENT", SECRET), ("GET", "kill"))
+    shown = {slow["words"] for slow in status(cluster, login)["slow"]}
+    assert {"CLIENT KILL (hidden)", "CLIENT ID", "GET (hidden)"} <= shown
+    assert SECRET not in str(shown)
 
 
 def test_each_known_error_is_described_by_its_own_text() -> None:
