@@ -303,6 +303,22 @@ def test_lag_chart_has_a_value_only_if_a_leader_measured_it(
     ]
 
 
+def test_slow_commands_of_tools_are_shown_only_on_request(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    with cluster.node(1).client(5.0) as client:
+        client.config_set("slowlog-log-slower-than", 0)
+        client.pipeline(transaction=False).client_setinfo("LIB-NAME", "comity-tools").get("browsed").execute()
+        client.config_set("slowlog-log-slower-than", -1)
+    browser.get(f"http://{cluster.node(1).endpoint.admin_address}/#commands")
+    browser.refresh()
+    wait_for_text(browser, "3 of 3 nodes healthy")
+    assert "GET browsed" not in browser.find_element(By.ID, "view").text
+    browser.find_element(By.CSS_SELECTOR, ".filters button").click()
+    wait_for_text(browser, "GET browsed")
+    browser.refresh()  # Reset the filters.
+
+
 def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browser: webdriver.Chrome) -> None:
     leader = cluster.wait_leader()
     other = next(node for node in cluster.nodes if node is not leader)

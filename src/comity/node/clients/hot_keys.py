@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from heapq import nlargest
 
 from comity.node.clients.connection import ClientRequest
+from comity.node.clients.own_traffic import sender_of
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import HotKey
@@ -52,7 +53,7 @@ class HotKeys:
         if not request.info.first_key or not request.commands:
             return
         keys = keys_of(request.info.command, request.commands[0])
-        if not keys or is_probe_key(keys[0]):
+        if not keys or is_probe_key(keys[0]) or sender_of(request.connection, request.commands[0]):
             return
         key = keys[0]
         self._rotate_window()

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.own_traffic import TOOL, sender_of
 from comity.node.clients.probe_traffic import is_probe_greeting
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.latency import COMMAND_EVENT, NEVER_NS
@@ -43,6 +44,8 @@ class SlowLogEntry(NamedTuple):
     address: str
     name: bytes
     """The client's name, from CLIENT SETNAME."""
+    sender: str = ""
+    """Who sent the command, for the dashboard. See `sender_of`."""
 
 
 class Monitor:
@@ -111,8 +114,16 @@ class Monitor:
             if more:
                 shown.append(b"... (%d more commands)" % more)
             connection, wall_s = request.connection, self.context.wall_ms // 1000
+            # Only the client's node knows who sent a proxied command, and it has its own entry for it.
+            sender = TOOL if connection.number < 0 else sender_of(connection, words)
             slow = SlowLogEntry(
-                self._next_slowlog_id, wall_s, took_ns // 1000, shown, connection.address, connection.name
+                self._next_slowlog_id,
+                wall_s,
+                took_ns // 1000,
+                shown,
+                connection.address,
+                connection.name,
+                sender,
             )
             self.slow_log.appendleft(slow)
             self._next_slowlog_id += 1

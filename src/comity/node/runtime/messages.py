@@ -445,12 +445,13 @@ class GroupStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class SlowCommand(msgspec.Struct, frozen=True):
-    """A SLOWLOG entry, with the command's arguments joined into one string."""
+    """A SLOWLOG entry, with the command's arguments joined into one string. `sender` is as in `Failure`."""
 
     at_s: int = msgspec.field(name="at_s")
     took_us: int = msgspec.field(name="took_us")
     words: str = msgspec.field(name="words")
     client: str = msgspec.field(name="client")
+    sender: Word = msgspec.field(name="sender", default="")
 
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -10,6 +10,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -151,9 +152,13 @@ class ClusterStatus:
         return tuple(_group_status(group, *self._key_counts[number]) for number, group in replicas.items())
 
     def _slow_commands(self) -> Iterable[SlowCommand]:
-        for slow in list(self.clients.monitor.slow_log)[:MAX_SLOW_COMMANDS]:
+        # Separate limits keep comity's own commands from displacing those of applications.
+        slow_log = self.clients.monitor.slow_log
+        own = islice((slow for slow in slow_log if slow.sender), MAX_SLOW_COMMANDS)
+        others = islice((slow for slow in slow_log if not slow.sender), MAX_SLOW_COMMANDS)
+        for slow in sorted((*own, *others), key=lambda slow: -slow.number):
             words = b" ".join(slow.words).decode("utf-8", "backslashreplace").translate(_CONTROL_ESCAPES)
-            yield SlowCommand(slow.wall_s, slow.took_us, words[:MAX_COMMAND_CHARS], slow.address)
+            yield SlowCommand(slow.wall_s, slow.took_us, words[:MAX_COMMAND_CHARS], slow.address, slow.sender)
 
     def ineffective_settings(self) -> dict[str, list[str]]:
         """Return for each keyspace one sentence per setting that has no effect on it."""

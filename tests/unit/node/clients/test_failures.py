@@ -149,6 +149,43 @@ def test_hidden_slow_command_keeps_only_a_known_subcommand(cluster: Cluster) -> 
     assert SECRET not in str(shown)
 
 
+@pytest.fixture
+def samples_every_key(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comity.node.clients.trace_sampler.KEY_SAMPLE_INTERVAL", 1)
+    monkeypatch.setattr("comity.node.clients.hot_keys.LARGE_KEY_BYTES", 1)
+    run(cluster, ("CONFIG", "SET", "comity-trace-one-in", "1"))
+
+
+@pytest.mark.usefixtures("samples_every_key")
+def test_tools_make_no_hot_keys_and_displace_no_slow_commands(cluster: Cluster) -> None:
+    run(cluster, ("CONFIG", "SET", "slowlog-log-slower-than", "0"), ("SET", "app", "v"), ("GET", "app"))
+    run(
+        cluster,
+        ("CLIENT", "SETINFO", "LIB-NAME", "comity-tools"),
+        ("SET", "tool", "v"),
+        *[("GET", "tool")] * 20,
+    )
+    sight = status(cluster)
+    assert [hot["key"] for hot in sight["keys"]] == ["app"]
+    senders = {slow["words"]: slow["sender"] for slow in sight["slow"]}
+    assert (senders["GET app"], senders["GET tool"]) == ("", "comity")
+
+
+def test_proxied_slow_command_is_an_applications_only_on_the_clients_node() -> None:
+    cluster = Cluster(3)
+    leader = cluster.elect()
+    follower = leader % 3 + 1
+    cluster.call(leader, ("CONFIG", "SET", "slowlog-log-slower-than", "0"))
+    cluster.run(200)
+    cluster.call(follower, ("SET", "k", "v"))
+    assert [
+        node
+        for node, host in cluster.hosts.items()
+        for slow in host.cluster_status.local_status().slow
+        if slow.words == "SET k v" and not slow.sender
+    ] == [follower]
+
+
 def test_each_known_error_is_described_by_its_own_text() -> None:
     for text in ERROR_TEXTS:
         described = describe_error(b"-%b\r\n" % text.replace("…", SECRET).encode())

@@ -85,7 +85,7 @@ export function render({ cluster, clusterRates, redraw }) {
         ["Command", ({ words: command }) => element("code", {}, commandName(command))],
         ["Client", ({ client }) => client],
       ],
-      slow.filter(({ words, client }) => isShown(commandName(words), client)).slice(0, 40),
+      slow.filter(({ words, client, sender }) => (own || !sender) && isShown(commandName(words), client)).slice(0, 40),
     ),
   ];
 }
