@@ -30,6 +30,9 @@ MAX_REPORTED_KEYS = 10
 MAX_KEY_CHARACTERS = 200
 """The length to which reported keys are truncated."""
 
+DatabaseKey = tuple[int, bytes]
+"""The number of a database, and a key in it."""
+
 
 class HotKeys:
     """The hot and large keys among the commands of one node's clients."""
@@ -38,14 +41,14 @@ class HotKeys:
         self.key_size = key_size
         """Returns the approximate size of a key in bytes, or 0 if this node does not store the key."""
         self.context = context
-        self.large_keys: dict[bytes, tuple[int, int]] = {}
+        self.large_keys: dict[DatabaseKey, tuple[int, int]] = {}
         """The (size, time of the sample) of the largest keys."""
-        self._counts: dict[bytes, int] = {}
+        self._counts: dict[DatabaseKey, int] = {}
         """The estimated number of sampled accesses to each key in the current window."""
         self._samples = 0
         """The number of commands sampled in the current window."""
         self._window_start_ns = 0
-        self._previous_window: tuple[dict[bytes, int], int] = ({}, 0)
+        self._previous_window: tuple[dict[DatabaseKey, int], int] = ({}, 0)
         """The counts by key and the total number of samples in the previous window."""
 
     def sample(self, request: ClientRequest) -> None:
@@ -55,7 +58,7 @@ class HotKeys:
         keys = keys_of(request.info.command, request.commands[0])
         if not keys or is_probe_key(keys[0]) or sender_of(request.connection, request.commands[0]):
             return
-        key = keys[0]
+        key = request.connection.database, keys[0]
         self._rotate_window()
         self._samples += 1
         counts = self._counts
@@ -66,7 +69,7 @@ class HotKeys:
             # the new key inherits the lowest count, so a frequent key is never missed.
             rarest = min(counts, key=counts.__getitem__)
             counts[key] = counts.pop(rarest) + 1
-        size = self.key_size(request.connection.database, key)
+        size = self.key_size(*key)
         if size >= LARGE_KEY_BYTES:
             self.large_keys[key] = size, self.context.now_ns
             if len(self.large_keys) > MAX_REPORTED_KEYS:
@@ -96,8 +99,9 @@ class HotKeys:
         return [
             HotKey(
                 key[:MAX_KEY_CHARACTERS].decode("utf-8", "backslashreplace")[:MAX_KEY_CHARACTERS],
-                round(hot.get(key, 0.0), 3),
-                self.large_keys.get(key, (0, 0))[0],
+                round(hot.get((database, key), 0.0), 3),
+                self.large_keys.get((database, key), (0, 0))[0],
+                database,
             )
-            for key in chosen
+            for database, key in chosen
         ]

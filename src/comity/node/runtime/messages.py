@@ -516,11 +516,15 @@ class SpansResponse(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HotKey(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A frequently accessed or large key. `share` is its fraction of the node's commands."""
+    """A frequently accessed or large key. `share` is its fraction of the node's commands.
+
+    `database` is None in the status of a node of an earlier release.
+    """
 
     key: Word = msgspec.field(name="key")
     share: float = msgspec.field(name="share", default=0.0)
     bytes: int = msgspec.field(name="bytes", default=0)
+    database: Natural | None = msgspec.field(name="database", default=None)
 
 
 class Failure(msgspec.Struct, frozen=True):

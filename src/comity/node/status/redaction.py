@@ -11,7 +11,7 @@ from comity.store.command_table import TABLE
 
 HIDDEN = "(hidden)"
 ANY_DATABASE = 1 << 31
-"""A database that only an ACL without database rules allows. Hot keys do not record their database."""
+"""A database that only an ACL without database rules allows, for the hot keys of an earlier release."""
 _NOT_LITERAL = re.compile(r"[\\*?\[]")
 
 
@@ -28,7 +28,7 @@ def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, A
         for slow in () if reads_slow_log else sight.get("slow", ()):
             slow["words"] = _without_arguments(slow["words"])
         for hot in sight.get("keys", ()):
-            if rights is None or not _may_list(rights, hot["key"]):
+            if rights is None or not _may_list(rights, hot["key"], hot.get("database", ANY_DATABASE)):
                 hot["key"] = HIDDEN
     return status
 
@@ -40,7 +40,7 @@ def _without_arguments(command: str) -> str:
     return " ".join([*words[:kept], HIDDEN]) if words[kept:] else command
 
 
-def _may_list(rights: Permissions, key: str) -> bool:
+def _may_list(rights: Permissions, key: str, database: int) -> bool:
     """Return whether a user may list every key that begins like `key`, which may be escaped and truncated."""
     pattern = _NOT_LITERAL.split(key, maxsplit=1)[0].encode() + b"*"
-    return rights.denial(TABLE[b"SCAN"], [b"SCAN", b"0", b"MATCH", pattern], ANY_DATABASE) is None
+    return rights.denial(TABLE[b"SCAN"], [b"SCAN", b"0", b"MATCH", pattern], database) is None

@@ -121,7 +121,7 @@ def test_cluster_status_hides_data_that_the_user_cannot_read(
     login = viewer(cluster, *rules)
     run(cluster, ("CONFIG", "SET", "slowlog-log-slower-than", "0"), ("SET", "k", SECRET))
     host = cluster.hosts[1]
-    host.clients.sampler.hot_keys.large_keys[b"large:1"] = 1 << 20, host.context.now_ns
+    host.clients.sampler.hot_keys.large_keys[0, b"large:1"] = 1 << 20, host.context.now_ns
     sight = status(cluster, login)
     assert (f"SET k {SECRET}" if sees_arguments else "SET (hidden)") in [
         slow["words"] for slow in sight["slow"]
@@ -184,6 +184,16 @@ def test_proxied_slow_command_is_an_applications_only_on_the_clients_node() -> N
         for slow in host.cluster_status.local_status().slow
         if slow.words == "SET k v" and not slow.sender
     ] == [follower]
+
+
+@pytest.mark.usefixtures("samples_every_key")
+def test_hot_keys_are_reported_and_hidden_by_database(cluster: Cluster) -> None:
+    for database in ("0", "1"):
+        cluster.call(1, ("SELECT", database), ("SET", "k", "v"), within_ms=4000)
+        run(cluster, ("SELECT", database), ("GET", "k"))
+    assert [(hot["database"], hot["key"]) for hot in status(cluster)["keys"]] == [(0, "k"), (1, "k")]
+    sight = status(cluster, viewer(cluster, "+scan", "~*", "db=1"))
+    assert [(hot["database"], hot["key"]) for hot in sight["keys"]] == [(0, "(hidden)"), (1, "k")]
 
 
 def test_each_known_error_is_described_by_its_own_text() -> None:

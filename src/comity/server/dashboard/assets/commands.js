@@ -63,6 +63,7 @@ export function render({ cluster, clusterRates, redraw }) {
     table(
       [
         ["Key", ({ key }) => element("code", {}, key)],
+        ["Database", ({ database }) => `${database ?? "–"}`, true],
         ["% of traffic", ({ node, share }) => (share ? `${Math.round(100 * share)} % on node ${node}` : "–"), true],
         ["Size", ({ bytes: size }) => formatBytes(size), true],
       ],
