@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from comity.formats.escaping import escape, unescape, unescape_pattern
 from comity.server.http import Request
-from comity.server.key_browser.escaping import escape, unescape, unescape_pattern
 from comity.server.key_browser.exposure import Exposure
 from comity.store.glob import matcher
 

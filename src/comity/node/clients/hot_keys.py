@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from heapq import nlargest
 
+from comity.formats.escaping import escape_truncated
 from comity.node.clients.connection import ClientRequest
 from comity.node.clients.own_traffic import sender_of
 from comity.node.runtime.config import SECOND_NS
@@ -98,7 +99,7 @@ class HotKeys:
         chosen = dict.fromkeys((*nlargest(MAX_REPORTED_KEYS, hot, key=hot.__getitem__), *self.large_keys))
         return [
             HotKey(
-                key[:MAX_KEY_CHARACTERS].decode("utf-8", "backslashreplace")[:MAX_KEY_CHARACTERS],
+                escape_truncated(key, MAX_KEY_CHARACTERS),
                 round(hot.get((database, key), 0.0), 3),
                 self.large_keys.get((database, key), (0, 0))[0],
                 database,

@@ -518,7 +518,8 @@ class SpansResponse(msgspec.Struct, frozen=True, array_like=True):
 class HotKey(msgspec.Struct, frozen=True, omit_defaults=True):
     """A frequently accessed or large key. `share` is its fraction of the node's commands.
 
-    `database` is None in the status of a node of an earlier release.
+    `key` is in the form of `escape_truncated`. A node of an earlier release reports no `database`, and a
+    `key` whose escapes are ambiguous.
     """
 
     key: Word = msgspec.field(name="key")

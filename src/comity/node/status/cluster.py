@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from comity.formats.escaping import escape, escape_truncated
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import databases, migrations
 from comity.keyspaces.catalogue import Catalogue
@@ -52,7 +53,6 @@ SAMPLED_KEYS = 256
 KEY_COUNT_TTL_NS = 10_000 * MILLISECOND_NS
 ALERT_REMEDIES = {rule.name: re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", rule.remedy) for rule in RULES}
 """The remedy for each alert rule, as plain text without Markdown links."""
-_CONTROL_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), 127)}
 HISTOGRAM_LENGTH = len(BUCKETS_NS) + 2
 """The length of an encoded histogram: the sum, the buckets, and the overflow bucket."""
 
@@ -157,8 +157,8 @@ class ClusterStatus:
         own = islice((slow for slow in slow_log if slow.sender), MAX_SLOW_COMMANDS)
         others = islice((slow for slow in slow_log if not slow.sender), MAX_SLOW_COMMANDS)
         for slow in sorted((*own, *others), key=lambda slow: -slow.number):
-            words = b" ".join(slow.words).decode("utf-8", "backslashreplace").translate(_CONTROL_ESCAPES)
-            yield SlowCommand(slow.wall_s, slow.took_us, words[:MAX_COMMAND_CHARS], slow.address, slow.sender)
+            words = escape_truncated(b" ".join(slow.words), MAX_COMMAND_CHARS)
+            yield SlowCommand(slow.wall_s, slow.took_us, words, slow.address, slow.sender)
 
     def ineffective_settings(self) -> dict[str, list[str]]:
         """Return for each keyspace one sentence per setting that has no effect on it."""
@@ -301,7 +301,10 @@ class ClusterStatus:
                 "trouble": catalogue.errors.get(name, ""),
                 "partition": shards.partition,
                 "shards": [
-                    {"number": number, "start": shard_start(shards, start)}
+                    {
+                        "number": number,
+                        "start": shard_start(shards, start) if shards.partition == HASH else escape(start),
+                    }
                     | _placement_json(groups.get(number), default.core.members.voters)
                     for start, number in zip(shards.starts, shards.groups, strict=True)
                 ],

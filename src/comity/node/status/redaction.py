@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from comity.formats.escaping import TRUNCATION_MARK, unescape
 from comity.security.names import SUBCOMMANDS
 from comity.security.rights import Permissions
 from comity.store.command_table import TABLE
@@ -12,7 +13,7 @@ from comity.store.command_table import TABLE
 HIDDEN = "(hidden)"
 ANY_DATABASE = 1 << 31
 """A database that only an ACL without database rules allows, for the hot keys of an earlier release."""
-_NOT_LITERAL = re.compile(r"[\\*?\[]")
+_NOT_LITERAL = re.compile(rb"[\\*?\[]")
 
 
 def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, Any]:
@@ -28,7 +29,9 @@ def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, A
         for slow in () if reads_slow_log else sight.get("slow", ()):
             slow["words"] = _without_arguments(slow["words"])
         for hot in sight.get("keys", ()):
-            if rights is None or not _may_list(rights, hot["key"], hot.get("database", ANY_DATABASE)):
+            # In a key without a database, a backslash may be an escape or part of the key.
+            text = hot["key"] if "database" in hot else hot["key"].partition("\\")[0]
+            if not _may_list(rights, text, hot.get("database", ANY_DATABASE)):
                 hot["key"] = HIDDEN
     return status
 
@@ -40,7 +43,13 @@ def _without_arguments(command: str) -> str:
     return " ".join([*words[:kept], HIDDEN]) if words[kept:] else command
 
 
-def _may_list(rights: Permissions, key: str, database: int) -> bool:
-    """Return whether a user may list every key that begins like `key`, which may be escaped and truncated."""
-    pattern = _NOT_LITERAL.split(key, maxsplit=1)[0].encode() + b"*"
+def _may_list(rights: Permissions | None, text: str, database: int) -> bool:
+    """Return whether a user may list every key that begins like `text`, an escaped or truncated key."""
+    if rights is None:
+        return False
+    try:
+        key = unescape(text.removesuffix(TRUNCATION_MARK).encode())
+    except ValueError:
+        return False
+    pattern = _NOT_LITERAL.split(key, maxsplit=1)[0] + b"*"
     return rights.denial(TABLE[b"SCAN"], [b"SCAN", b"0", b"MATCH", pattern], database) is None

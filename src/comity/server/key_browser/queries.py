@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from comity.server.key_browser.escaping import escape
+from comity.formats.escaping import escape
 from comity.server.key_browser.session import CommandFailed, Session
 
 PAGE_KEYS = 50

@@ -10,11 +10,11 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from comity.formats.escaping import unescape, unescape_pattern
 from comity.node.clients.audit import DENIED
 from comity.security.rights import Permissions
 from comity.server.http import Request, Response, error_response, json_response
 from comity.server.key_browser import queries
-from comity.server.key_browser.escaping import unescape, unescape_pattern
 from comity.server.key_browser.exposure import Exposure
 from comity.server.key_browser.session import CommandFailed, Session
 

@@ -13,6 +13,7 @@ from tools.error_texts import error_texts
 from comity.node.clients.descriptions import describe_error
 from comity.node.clients.error_texts import ERROR_TEXTS
 from comity.node.clients.failures import MAX_KINDS
+from comity.node.status.redaction import hide_data
 from comity.store.command_table import TABLE
 
 SECRET = "hunter2"
@@ -132,7 +133,7 @@ def test_cluster_status_hides_data_that_the_user_cannot_read(
 def test_slow_commands_show_subcommands_and_escape_control_characters(cluster: Cluster) -> None:
     threshold = ("CONFIG", "SET", "slowlog-log-slower-than", "0")
     run(cluster, threshold, ("SET", "k", "a\0\n"), ("CONFIG", "SET", "maxclients", "500"))
-    assert {"SET k a\\x00\\x0a", "CONFIG SET"} <= {slow["words"] for slow in status(cluster)["slow"]}
+    assert {"SET k a\\x00\\n", "CONFIG SET"} <= {slow["words"] for slow in status(cluster)["slow"]}
 
 
 def viewer(cluster: Cluster, *rules: str) -> tuple[str, ...]:
@@ -194,6 +195,65 @@ def test_hot_keys_are_reported_and_hidden_by_database(cluster: Cluster) -> None:
     assert [(hot["database"], hot["key"]) for hot in status(cluster)["keys"]] == [(0, "k"), (1, "k")]
     sight = status(cluster, viewer(cluster, "+scan", "~*", "db=1"))
     assert [(hot["database"], hot["key"]) for hot in sight["keys"]] == [(0, "(hidden)"), (1, "k")]
+
+
+@pytest.mark.parametrize(
+    ("key", "shown"),
+    [
+        ("a\u202e\n".encode(), r"a\xe2\x80\xae\n"),
+        (b"\xff", r"\xff"),
+        (rb"\xff", r"\\xff"),
+        (b"a" + b"\xff" * 60, "a" + r"\xff" * 49 + "…"),
+    ],
+)
+def test_hot_keys_and_slow_commands_are_escaped_as_in_the_key_browser(
+    cluster: Cluster, key: bytes, shown: str
+) -> None:
+    run(cluster, ("CONFIG", "SET", "slowlog-log-slower-than", "0"))
+    cluster.call(1, ("GET", key))
+    cluster.hosts[1].clients.sampler.hot_keys.large_keys[0, key] = 1 << 20, cluster.now_ns
+    sight = status(cluster)
+    assert [hot["key"] for hot in sight["keys"]] == [shown]
+    # The command's name takes the room of one escape.
+    assert "GET " + shown.replace(r"\xff…", "…") in [slow["words"] for slow in sight["slow"]]
+
+
+@pytest.mark.parametrize(
+    ("hot", "pattern", "is_shown"),
+    [
+        ({"key": r"a\x01b", "database": 0}, "a\x01*", True),
+        ({"key": r"a\\x01b", "database": 0}, "a\x01*", False),
+        ({"key": r"a\x01b"}, "a\x01*", False),
+        ({"key": r"a\x01b"}, "a*", True),
+        ({"key": "a…", "database": 0}, "a…*", False),
+        ({"key": r"a\q", "database": 0}, "a*", False),
+    ],
+)
+def test_acl_is_checked_against_the_unescaped_hot_key(
+    cluster: Cluster, hot: dict[str, Any], pattern: str, is_shown: bool
+) -> None:
+    viewer(cluster, "+scan", f"~{pattern}")
+    rights = cluster.hosts[1].access.users[b"viewer"]
+    found = hide_data({"nodes": [{"sight": {"keys": [dict(hot)]}}], "keyspaces": []}, rights)
+    assert found["nodes"][0]["sight"]["keys"][0]["key"] == (hot["key"] if is_shown else "(hidden)")
+
+
+def shard_starts(cluster: Cluster, *before: tuple[str, ...]) -> dict[str, list[int | str]]:
+    """Create a keyspace with two range shards and one with two hash shards, and return their lower bounds."""
+    for command in (
+        ("KEYSPACE", "CREATE", "hashed", "SHARDS", "2"),
+        ("KEYSPACE", "CREATE", "o", "PARTITION", "range"),
+        *[("SET", f"o:\n{number}", "v") for number in range(4)],
+        ("KEYSPACE", "ALTER", "o", "SHARDS", "2"),
+    ):
+        assert cluster.call(1, command, within_ms=4000) == b"+OK\r\n"
+        cluster.run(500)
+    keyspaces = json.loads(run(cluster, *before, ("COMITY.CLUSTER",))[-1])["keyspaces"]
+    return {each["name"]: [shard["start"] for shard in each["shards"]] for each in keyspaces}
+
+
+def test_shard_boundaries_are_escaped(cluster: Cluster) -> None:
+    assert shard_starts(cluster)["o"] == ["", r"o:\n2"]
 
 
 def test_each_known_error_is_described_by_its_own_text() -> None:

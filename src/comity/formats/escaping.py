@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 
+TRUNCATION_MARK = "…"
 _SHORT_ESCAPES = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 _BYTE_BY_ESCAPE = {escape.encode(): character.encode() for character, escape in _SHORT_ESCAPES.items()}
 _ESCAPE = re.compile(rb"\\(?:x[0-9a-fA-F]{2}|.|\Z)", re.DOTALL)
@@ -18,6 +19,18 @@ def escape(data: bytes) -> str:
     """Return the text form of `data`."""
     text = data.decode("utf-8", "surrogateescape")
     return text.translate({ord(character): _escape_character(character) for character in set(text)})
+
+
+def escape_truncated(data: bytes, max_characters: int) -> str:
+    """Return the text form of `data`. If it is too long, cut it between escapes and add `TRUNCATION_MARK`."""
+    text = ""
+    # A character has at most four bytes.
+    for character in data[: 4 * (max_characters + 1)].decode("utf-8", "surrogateescape"):
+        escaped = _escape_character(character)
+        if len(text) + len(escaped) > max_characters:
+            return text + TRUNCATION_MARK
+        text += escaped
+    return text
 
 
 def _escape_character(character: str) -> str:
