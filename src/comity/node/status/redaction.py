@@ -19,7 +19,8 @@ _NOT_LITERAL = re.compile(rb"[\\*?\[]")
 def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, Any]:
     """Redact the result of `ClusterStatus.to_json` in place, and return it. None stands for no access.
 
-    The arguments of slow commands require SLOWLOG GET. The name of a hot key requires a SCAN that lists it.
+    The arguments of slow commands require SLOWLOG GET. A hot key, and the key at which a range shard begins,
+    require a SCAN that lists them.
     """
     if rights is not None and rights.unrestricted:
         return status
@@ -33,6 +34,11 @@ def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, A
             text = hot["key"] if "database" in hot else hot["key"].partition("\\")[0]
             if not _may_list(rights, text, hot.get("database", ANY_DATABASE)):
                 hot["key"] = HIDDEN
+    for keyspace in status["keyspaces"]:
+        for shard in keyspace["shards"]:
+            start = shard["start"]  # A hash shard begins at a slot number.
+            if start and isinstance(start, str) and not _may_list(rights, start, keyspace["database"]):
+                shard["start"] = HIDDEN
     return status
 
 

@@ -256,6 +256,24 @@ def test_shard_boundaries_are_escaped(cluster: Cluster) -> None:
     assert shard_starts(cluster)["o"] == ["", r"o:\n2"]
 
 
+@pytest.mark.parametrize(
+    ("rules", "start"),
+    [
+        ((), "(hidden)"),
+        (("+scan", "~o:*"), r"o:\n2"),
+        (("+scan", "~other:*"), "(hidden)"),
+        (("+scan", "~*", "db=1"), "(hidden)"),
+    ],
+)
+def test_range_shard_boundary_requires_permission_to_list_it(
+    cluster: Cluster, rules: tuple[str, ...], start: str
+) -> None:
+    starts = shard_starts(cluster, viewer(cluster, *rules))
+    assert (starts["o"], starts["hashed"]) == (["", start], [0, 8192])
+    without_access = hide_data(cluster.hosts[1].cluster_status.to_json(), None)
+    assert without_access["keyspaces"][-1]["shards"][1]["start"] == "(hidden)"
+
+
 def test_each_known_error_is_described_by_its_own_text() -> None:
     for text in ERROR_TEXTS:
         described = describe_error(b"-%b\r\n" % text.replace("…", SECRET).encode())
