@@ -86,7 +86,8 @@ class Interleaved(Cluster):
         for node, host in self.hosts.items():
 
             def fire(host=host):
+                host.fast_path.on_timer()
                 host.on_timer()
 
             if host.deadline_ns <= self.now_ns:
-                self.handle(node, fire, fire)
+                self.handle(node, host.on_timer, fire)

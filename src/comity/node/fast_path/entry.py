@@ -22,7 +22,7 @@ from comity.node.fast_path.output import StepOutput
 from comity.node.fast_path.replica import StableReplica
 from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.config import MILLISECOND_NS
-from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
+from comity.node.runtime.messages import KIND_FORWARD
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore, fast_path
 from comity.protocols.raft.messages import CODEC
@@ -69,7 +69,7 @@ class FastPath:
             replica := (context.on_fast_path and self.replicas.get(number)) or self._find(number)
         ):
             is_handled = False
-        elif kind != KIND_CORE:
+        elif kind:  # KIND_CORE is 0.
             is_handled = (
                 kind == KIND_FORWARD and peer not in self._rejected and replica.on_forward(peer, body)
             )
@@ -121,6 +121,12 @@ class FastPath:
         else:
             context.on_fast_path = False
             self._on_any_wal_write(sequence)
+
+    def on_timer(self) -> None:
+        """Do the work that is due and needs no turn. The driver must call `Host.on_timer` afterwards."""
+        if self.context.on_fast_path and not self.context.dirty_groups:
+            for replica in self.replicas.values():
+                replica.on_timer()
 
     def check(self) -> None:
         """Assert that the steps have kept the node and its replicas stable, and have set their timers."""

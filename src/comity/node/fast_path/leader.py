@@ -55,8 +55,7 @@ class Leader(StableReplica):
         if writes.linger.until_ns != NEVER:
             writes.linger.tick(self.context.now_ns, writes.waiting_commands)
             if writes.linger.until_ns != NEVER and self._only_lingers():
-                self.context.dirty_groups.clear()
-                self.schedule()
+                self.context.dirty_groups.clear()  # The end of the wait was scheduled when it began.
                 return
         if replica.reads.awaiting_round and not replica.reads.held:
             if not (writes.waiting_commands and not writes.held) and not writes.has_unsent_batches:
@@ -181,6 +180,15 @@ class Leader(StableReplica):
         self.scheduler.set_tentative(replica, min(rounds.commit_deadline_ns, self.writes.linger.until_ns))
         self.update_deadline()
         self.send_replies()
+
+    def on_timer(self) -> None:
+        """Send the commit notice if it is due, and no batch or heartbeat is about to carry it."""
+        now_ns, rounds, until_ns = self.context.now_ns, self.rounds, self.writes.linger.until_ns
+        if rounds.commit_deadline_ns <= now_ns < min(until_ns, rounds.deadline_ns):
+            rounds.announce_commit(now_ns, self.core.options.eager_commit)
+            self.send(self.take_messages())
+            self.scheduler.set_tentative(self.replica, until_ns)
+            self.update_deadline()
 
     def _start_read_round(self) -> None:
         reads = self.replica.reads

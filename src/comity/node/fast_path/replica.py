@@ -90,6 +90,9 @@ class StableReplica:
         """Handle a batch that a peer has forwarded. Return what `receive` does."""
         return False
 
+    def on_timer(self) -> None:
+        """Do the work of a due timer that needs no turn."""
+
     def start_write(self, frame: bytes, released: list[tuple[int, Envelope]]) -> None:
         """Start a write that the driver reports later. The general path would then send `released`."""
         self.log.await_last()

@@ -568,6 +568,11 @@ class Process:
         if self.paused:
             self._events_while_paused.append((self._wake, ()))
             return
+        generation = self.generation
+        if self.host.context.on_fast_path:
+            self._step(self.host.fast_path.on_timer)
+        if generation != self.generation:
+            return
         self.host.set_time(*self.clock.read(self.world.now_ns), fast=True)
         try:
             due = self.host.on_timer()

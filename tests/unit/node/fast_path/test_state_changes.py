@@ -70,3 +70,16 @@ def test_writes_are_ordinary_again_after_a_conflict_with_a_transaction():
         assert cluster.ask("SET k 3", 50) == b"+OK\r\n"
     assert host.default.writes.lock_rejections
     assert sum(map(bool, calls_during_ten_writes(cluster, StateMachine, "apply_ordinary"))) >= 8
+
+
+def test_commit_notice_is_sent_on_time_and_without_a_turn():
+    cluster = SteppedCluster()
+    logs = [host.default.core.log for host in cluster.hosts.values()]
+    host, stayed_on_fast_path = cluster.hosts[cluster.leader], 0
+    for _ in range(10):
+        assert cluster.ask("SET k v", 1) == b"+OK\r\n"
+        assert len({log.commit for log in logs}) == 2
+        cluster.advance(2)
+        assert len({log.commit for log in logs}) == 1
+        stayed_on_fast_path += host.context.on_fast_path
+    assert stayed_on_fast_path >= 8
