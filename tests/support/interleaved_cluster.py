@@ -14,6 +14,9 @@ from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
 class Interleaved(Cluster):
     """A cluster whose frames and WAL writes stay pending until a seeded schedule picks them."""
 
+    joins_frames = False
+    """Whether a node may receive several pending messages of a peer in one frame."""
+
     def __init__(self, count, keyspaces, options, is_fast, writes_at_once=False):
         self.options, self.is_fast, self.writes_at_once = options, is_fast, writes_at_once
         self.pending = defaultdict(deque)
@@ -67,7 +70,10 @@ class Interleaved(Cluster):
             node, source = rng.choice(waiting)
             host, event = self.hosts[node], self.pending[node, source].popleft()
             if source:
-                self.handle(node, host.peer_input.on_frame, host.fast_path.on_frame, source, [event])
+                frame, later = [event], self.pending[node, source]
+                while later and self.joins_frames and rng.random() < 0.8:
+                    frame.append(later.popleft())
+                self.handle(node, host.peer_input.on_frame, host.fast_path.on_frame, source, frame)
             else:
                 self.handle(node, host.on_wal_written, host.fast_path.on_wal_written, event)
 

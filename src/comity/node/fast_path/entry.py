@@ -12,6 +12,7 @@ a call, it proceeds as after any other input event, by asking `Host.has_work`.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import msgspec
 
@@ -22,11 +23,13 @@ from comity.node.fast_path.output import StepOutput
 from comity.node.fast_path.replica import StableReplica
 from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.config import MILLISECOND_NS
-from comity.node.runtime.messages import KIND_FORWARD
+from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore, fast_path
-from comity.protocols.raft.messages import CODEC
+from comity.protocols.raft.messages import CODEC, Append
 from comity.replica import NodeId
+
+MAX_APPENDS_PER_STEP = 16
 
 _decode = CODEC.decode
 
@@ -63,7 +66,7 @@ class FastPath:
         try:
             ((number, kind, body),) = envelopes
         except ValueError:
-            self._decline(peer, envelopes)
+            self._on_several_messages(peer, envelopes)
             return
         if context.dirty_groups or not (
             replica := (context.on_fast_path and self.replicas.get(number)) or self._find(number)
@@ -85,6 +88,24 @@ class FastPath:
             self._metrics.peer_frames += 1
         else:
             self._decline(peer, envelopes)
+
+    def _on_several_messages(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
+        """Handle a frame that does not have exactly one message. Only Appends of one group need no turn."""
+        context, number = self.context, envelopes[0][0] if envelopes else 0
+        appends: list[Append] = []
+        if (
+            not context.dirty_groups
+            and len(envelopes) <= MAX_APPENDS_PER_STEP
+            and all(group == number and kind == KIND_CORE for group, kind, _ in envelopes)
+            and (replica := (context.on_fast_path and self.replicas.get(number)) or self._find(number))
+        ):
+            with suppress(msgspec.DecodeError):
+                appends = [each for _, _, body in envelopes if type(each := _decode(body)) is Append]
+            if 0 < len(appends) == len(envelopes) and replica.receive_appends(peer, appends):
+                self._last_contact_ns[peer] = context.now_ns
+                self._metrics.peer_frames += 1
+                return
+        self._decline(peer, envelopes)
 
     def _decline(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
         self.context.on_fast_path = False

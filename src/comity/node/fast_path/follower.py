@@ -9,6 +9,8 @@ from comity.node.runtime.turn import Envelope
 from comity.protocols.raft.fast_path import StableFollower
 from comity.protocols.raft.messages import Append, AppendReply, Heartbeat, Message, ReadIndexReply
 from comity.replica import NEVER, NodeId
+from comity.replica.logged import COMMAND
+from comity.store.batches import INTERNAL_COMMAND_PREFIX
 
 
 class Follower(StableReplica):
@@ -92,6 +94,45 @@ class Follower(StableReplica):
                 if replica.lazy.deadline_ns < replica.scheduled_ns:
                     self.schedule()
         return True
+
+    def receive_appends(self, peer: NodeId, messages: list[Append]) -> bool:
+        """Store the entries that the leader has delayed with one write, and acknowledge them together."""
+        now_ns, log, wal = self.context.now_ns, self.log, self.wal
+        if not (
+            wal.bytes_written < self.wal_limit_bytes
+            and wal.inflight is None
+            and (records := self.rules.on_appends(now_ns, peer, messages))
+        ):
+            return False
+        frame = wal.write_consecutive(self.number, log.last, records)
+        self.acknowledgement = (self.number, KIND_CORE, encode(AppendReply(self.rules.term, log.last)))
+        if (took_ns := self.write_now(wal.last_sequence, frame)) is None:
+            self.start_write(frame, [(peer, self.acknowledgement)])
+        else:
+            self.on_wal_written()
+            if took_ns < SLOW_WRITE_NS:
+                self.record_fsync((now_ns, took_ns))
+            else:
+                self.on_slow_write(took_ns)
+        self._commit_to(max(message.commit for message in messages))
+        return True
+
+    def _commit_to(self, index: int) -> None:
+        """Commit the entries up to `index`, and apply or postpone them."""
+        replica = self.replica
+        entries = [self.log.commit_next() for _ in range(index - self.log.commit)]
+        if not entries:
+            return
+        replica.commit(entries)
+        if any(entry.kind != COMMAND or INTERNAL_COMMAND_PREFIX in entry.payload for entry in entries):
+            self.leave()
+        elif self.may_postpone and replica.lazy.postpone(
+            self.context.now_ns, entries[-1], replica.committed_bytes
+        ):
+            self.context.groups_with_postponed_entries[self.number] = None
+            self.schedule()
+        else:
+            self._apply()
 
     def on_wal_written(self) -> None:
         self.log.all_persisted()

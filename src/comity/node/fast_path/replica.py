@@ -12,7 +12,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore
-from comity.protocols.raft.messages import CODEC, Message
+from comity.protocols.raft.messages import CODEC, Append, Message
 from comity.replica import Committed, NodeId
 from comity.replica.logged import COMMAND
 from comity.store.batches import INTERNAL_COMMAND_PREFIX
@@ -85,6 +85,10 @@ class StableReplica:
     @abc.abstractmethod
     def on_wal_written(self) -> None:
         """Handle the completion of the last WAL write."""
+
+    def receive_appends(self, peer: NodeId, messages: list[Append]) -> bool:
+        """Handle several Appends that have arrived in one frame. Return what `receive` does."""
+        return False
 
     def on_forward(self, peer: NodeId, body: bytes | memoryview) -> bool:
         """Handle a batch that a peer has forwarded. Return what `receive` does."""

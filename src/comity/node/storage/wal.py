@@ -331,6 +331,19 @@ class WriteAheadLog:
         self.bytes_written += size
         return frame
 
+    def write_consecutive(self, group: int, last: int, records: Sequence[bytes]) -> bytes:
+        """Do what `write_one` does for the records of consecutive entries, which end at the index `last`."""
+        segment = self._segments[-1]
+        self._record_count_by_group[group] += len(records)
+        self.last_sequence += 1
+        segment.highest_index_by_group[group] = max(last, segment.highest_index_by_group.get(group, 0))
+        indexed = [(group, index, record) for index, record in enumerate(records, last - len(records) + 1)]
+        encrypt = None if self.cipher is None else self.cipher.encrypt
+        frame = wal.encode_frame(self.last_sequence, indexed, encrypt)
+        segment.size += len(frame)
+        self.bytes_written += len(frame)
+        return frame
+
     def await_one(self, group: int, frame: bytes, released: list[tuple[int, Envelope]]) -> WalWrite:
         """Return the write of the frame from `write_one`, which is now in flight. `released` waits for it."""
         self.inflight = Batch([], {group: self._record_count_by_group[group]}, released)

@@ -196,6 +196,24 @@ class StableFollower:
         log.matched += 1
         return log.write_one(entry)
 
+    def on_appends(self, now_ns: int, sender: NodeId, messages: list[Append]) -> list[bytes]:
+        """Do what `on_append` does for all of these consecutive messages, or for none. The caller must then
+        commit up to their highest commit index.
+        """
+        log, term = self.log, self.term
+        for previous, message in enumerate(messages, log.last):
+            if not (
+                len(message.entries) == 1
+                and message.term == message.previous_term == message.entries[0].term == term
+                and message.entries[0].kind == COMMAND
+                and sender == self.leader
+                and message.commit <= message.previous_index == previous
+            ):
+                return []
+        self.elections.on_leader_contact(now_ns)
+        log.matched += len(messages)
+        return [log.write_one(message.entries[0]) for message in messages]
+
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> HeartbeatReply | None:
         """Reset the election timer, and return the reply, which round 0 does not need."""
         log = self.log

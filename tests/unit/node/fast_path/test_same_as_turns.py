@@ -150,3 +150,41 @@ def test_close_writes_go_first_to_the_faster_follower_and_a_late_acknowledgement
     assert cluster.received(leader, client) == b"+OK\r\n"
     submit()
     assert [peer for peer, _, _ in delayed] == [slow]
+
+
+def observe_delayed_follower(seed, writes_at_once, is_fast):
+    """Send single writes, of which one follower receives several at a time. Return its output and state."""
+    rng = random.Random(seed)
+    cluster = Interleaved(3, ("default", "other"), {"eager_commit": False}, is_fast, writes_at_once)
+    leader = cluster.elect()
+    cluster.run(200)
+    spare, client = leader % 3 + 1, cluster.connect(leader)
+    cluster.joins_frames = True
+    for _ in range(60):
+        delayed = cluster.pending.pop((spare, leader), [])
+        for _ in range(rng.randrange(1, 5)):
+            command = rng.choice((*COMMANDS, "MSET {} 1 other:k 2")).format("k")
+            cluster.submit(leader, {client: encode(command.split())})
+            while any(cluster.pending.values()):
+                delayed += cluster.pending.pop((spare, leader), ())
+                cluster.deliver_one(rng)
+        cluster.pending[spare, leader] += delayed
+        while any(cluster.pending.values()):
+            cluster.deliver_one(rng)
+        cluster.tick()
+    host = cluster.hosts[spare]
+    host.router.apply_postponed()
+    states = [(group.status(), group.digest()) for group in host.router.replicas.values()]
+    return cluster.replies, cluster.sent[spare, 0], cluster.sent[spare, leader], states
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("writes_at_once", [False, True])
+def test_several_appends_in_one_frame_look_the_same_on_both_paths(monkeypatch, seed, writes_at_once):
+    expected = observe_delayed_follower(seed, writes_at_once, is_fast=False)
+    accepted, original = [], Follower.receive_appends
+    monkeypatch.setattr(
+        Follower, "receive_appends", lambda *args: accepted.append(original(*args)) or accepted[-1]
+    )
+    assert observe_delayed_follower(seed, writes_at_once, is_fast=True) == expected
+    assert sum(accepted) >= 5
