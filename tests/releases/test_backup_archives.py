@@ -48,7 +48,7 @@ def test_version_2_backup_restores_from_bundles_and_idle_periods(kind, tmp_path)
 
 @pytest.mark.parametrize("kind", KEYS)
 @pytest.mark.parametrize("new_object", ["bundle", "idle period"])
-def test_label_gets_version_2_with_the_first_object_of_that_version(kind, new_object):
+def test_label_gets_version_2_with_the_first_bundle_or_idle_period(kind, new_object):
     target = MemoryTarget()
     archive = Archive(target, KEYS[kind])
     archive.claim_for_cluster("cluster")

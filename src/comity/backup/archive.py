@@ -107,6 +107,7 @@ class Archive:
         self._cluster: str | None = None
         """The cluster ID that this process has written into the label."""
         self._has_version_2_label = False
+        self._label_lock = threading.Lock()
 
     def encode(self, name: str, value: object, headers: tuple[bytes, bytes] = (PLAIN, ENCRYPTED)) -> bytes:
         """Serialize, compress, encrypt and checksum `value` as the object `name`."""
@@ -146,24 +147,27 @@ class Archive:
 
     def claim_for_cluster(self, cluster: str) -> None:
         """Label the target as this cluster's backup. Fails if it belongs to another cluster."""
-        if self._read_label() not in (None, cluster):
+        label = self.target.get(LABEL_OBJECT_NAME)
+        if label is None:
+            label = self.encode(LABEL_OBJECT_NAME, cluster)
+        elif self._decode(LABEL_OBJECT_NAME, label, str, f"{self.url}/{LABEL_OBJECT_NAME}") != cluster:
             raise BackupError(
                 f"{self.url} holds the backup of another cluster (a restored cluster counts as a new "
                 "one); choose a different target"
             )
         # Writing an existing label back keeps its version, and shows that the target is writable.
-        label = self.target.get(LABEL_OBJECT_NAME) or self.encode(LABEL_OBJECT_NAME, cluster)
         self.target.put(LABEL_OBJECT_NAME, label)
         self._cluster = cluster
 
     def _upgrade_label(self) -> None:
-        """Give the label version 2, before the first object of that version is stored."""
-        if not self._has_version_2_label and (cluster := self._cluster or self._read_label()):
-            label = self.encode(LABEL_OBJECT_NAME, cluster, (PLAIN_LABEL, ENCRYPTED_LABEL))
-            self.target.put(LABEL_OBJECT_NAME, label)
-            self._cluster = cluster
-            self._read_label()  # Raises if the target has corrupted it, so that the next attempt rewrites it.
-            self._has_version_2_label = True
+        """Give the label version 2, before the first bundle or idle period is stored."""
+        with self._label_lock:  # The upload and the compaction run on different threads.
+            if not self._has_version_2_label and (cluster := self._cluster or self._read_label()):
+                label = self.encode(LABEL_OBJECT_NAME, cluster, (PLAIN_LABEL, ENCRYPTED_LABEL))
+                self.target.put(LABEL_OBJECT_NAME, label)
+                self._cluster = cluster
+                self._read_label()  # Raises if the target has corrupted it. The next call then rewrites it.
+                self._has_version_2_label = True
 
     def write_pack(self, name: PackName, data: bytes) -> None:
         """Store an encoded backup segment (pack) as an object of its own."""

@@ -208,7 +208,7 @@ class Packer:
         """The highest cluster format version that a node has reported."""
 
     @property
-    def uses_version_2(self) -> bool:
+    def allows_bundles_and_idle_periods(self) -> bool:
         """Whether the backup may have bundles and idle periods. Until the upgrade is finalized it has
         neither, so that the previous release can read and continue it after a rollback.
         """

@@ -123,7 +123,7 @@ class IdleAwarePacker(Packer):
     def end_with_recovery_point(self, moment: RestorePoint, first: int, idle_until_ms: int = 0) -> None:
         """Finish the current segment with a recovery point, unless the last stored one serves as well."""
         stored = self._stored
-        may_skip = self.uses_version_2 and not self._changed
+        may_skip = self.allows_bundles_and_idle_periods and not self._changed
         if stored and may_skip and _without_positions(stored) == _without_positions(moment):
             self._skipped = _SkippedPoint(moment, first, self._pack_number, len(self.pieces))
             if 0 <= moment.at_ms - stored.at_ms < IDLE_POINT_INTERVAL_MS:

@@ -172,7 +172,7 @@ class Service:
         housekeeper = Housekeeper(self.spool.archive, self.packer.run, self.plan.keep_s, self.report)
         while True:
             time.sleep(housekeeper.interval_s)
-            housekeeper.run_once(self.nodes.wall_ms(), compact=self.packer.uses_version_2)
+            housekeeper.run_once(self.nodes.wall_ms(), compact=self.packer.allows_bundles_and_idle_periods)
 
     def _verify(self) -> None:
         """Periodically run a test restore. After a failure, request new snapshots."""

@@ -123,7 +123,7 @@ def test_running_backup_keeps_the_old_format_and_stores_idle_points_until_finali
     assert len(set(names)) == 6
     assert not any(name.idle_until_ms for name in names)
     assert backup.archive.read_pack(names[-1]).format == WITH_ENTRY_FORMATS
-    assert not backup.taker.packer.uses_version_2
+    assert not backup.taker.packer.allows_bundles_and_idle_periods
 
     cluster.finalize()
     names = [backup.moment() for _ in range(6)]
