@@ -1,11 +1,12 @@
 """Removes passwords from URLs before they appear in a message."""
 
 import re
+from collections import Counter, defaultdict
 from urllib.parse import urlsplit
 
 _SCHEME = re.compile(r"\s*[A-Za-z][\w+.-]*:/+")
 _QUERY_SECRET = re.compile(
-    r"([?&][\w-]{0,32}(?:password|secret|token|key|sig|signature|auth|code))=[^&]*", re.IGNORECASE
+    r"([?&][^?&=\s]*(?:password|secret|token|key|sig|signature|auth|code)\]?)=[^&]*", re.IGNORECASE
 )
 _MAX_INSPECTED_BYTES = 1024
 
@@ -37,17 +38,16 @@ def redact_url_list(text: str) -> str:
 
 
 def restore_url_list(text: str, stored: str) -> str:
-    """Undo `redact_url_list` for each URL of `text` that is the redacted form of a URL in `stored`."""
-    unused = [url for url in stored.split() if is_valid_url(url)]
+    """Undo `redact_url_list` for each URL of `text` that is the redacted form of a URL in `stored`.
 
-    def restore(word: re.Match[str]) -> str:
-        for url in unused:
-            if _redact_valid_url(url) == word.group():
-                unused.remove(url)
-                return url
-        return word.group()
-
-    return re.sub(r"\S+", restore, text)
+    If several stored URLs have the same redacted form, it stays redacted unless `text` repeats it as often.
+    """
+    originals: dict[str, list[str]] = defaultdict(list)
+    for url in filter(is_valid_url, stored.split()):
+        originals[_redact_valid_url(url)].append(url)
+    counts = Counter(text.split())
+    unused = {shown: iter(urls) for shown, urls in originals.items() if counts[shown] == len(urls)}
+    return re.sub(r"\S+", lambda word: next(unused[word[0]]) if word[0] in unused else word[0], text)
 
 
 def may_hold_url_credentials(word: bytes) -> bool:

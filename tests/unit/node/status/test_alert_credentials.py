@@ -93,7 +93,7 @@ def test_undo_restores_the_credentials(cluster: Cluster) -> None:
         (NAME, "https://hunter2:@a.example/"),
         *(
             (NAME, f"https://a.example/?v=1&{each}=hunter2")
-            for each in ("apiKey", "access_token", "sig", "code")
+            for each in ("apiKey", "access_token", "sig", "code", "api.key", "auth[token]")
         ),
         ("comity-traces-to", "https://a.example/v1/traces?token=hunter2"),
     ],
@@ -104,3 +104,11 @@ def test_other_forms_of_credentials_are_hidden_and_can_be_written_back(cluster, 
     assert "hunter2" not in shown + config(cluster, "HISTORY")
     assert config(cluster, "SET", name, shown) == "+OK\r\n"
     assert cluster.hosts[1].context.settings.text(name) == url
+
+
+def test_one_of_two_urls_that_look_the_same_cannot_be_written_back(cluster):
+    urls, shown = "https://a.example/?key=1 https://a.example/?key=2", "https://a.example/?key=***"
+    assert config(cluster, "SET", NAME, urls) == "+OK\r\n"
+    assert "give them in full" in config(cluster, "SET", NAME, shown)
+    assert config(cluster, "SET", NAME, f"{shown} {shown}") == "+OK\r\n"
+    assert stored(cluster) == urls
