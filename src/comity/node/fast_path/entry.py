@@ -90,7 +90,7 @@ class FastPath:
             self._decline(peer, envelopes)
 
     def _on_several_messages(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
-        """Handle a frame that does not have exactly one message. Only Appends of one group need no turn."""
+        """Handle a frame with several messages. It takes a turn unless all are Appends of one group."""
         context, number = self.context, envelopes[0][0] if envelopes else 0
         appends: list[Append] = []
         if (

@@ -96,7 +96,7 @@ class Follower(StableReplica):
         return True
 
     def receive_appends(self, peer: NodeId, messages: list[Append]) -> bool:
-        """Store the entries that the leader has delayed with one write, and acknowledge them together."""
+        """Store several delayed entries in one WAL write, and acknowledge them together."""
         now_ns, log, wal = self.context.now_ns, self.log, self.wal
         if not (
             wal.bytes_written < self.wal_limit_bytes

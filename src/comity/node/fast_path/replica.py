@@ -184,7 +184,8 @@ class StableReplica:
             callback = replica.core_callbacks.pop(reply.request, None)
             if callback is not None:
                 callback(reply.outcome)
-        if replica.reads.awaiting_apply or self.context.reconcile_due:  # The ACL lease is renewed by a read.
+        # A read that renews the ACL lease sets `reconcile_due`.
+        if replica.reads.awaiting_apply or self.context.reconcile_due:
             self.leave()
 
     def send_replies(self) -> None:

@@ -368,8 +368,9 @@ class Process:
         if host.peers.last_contradiction:
             raise ViolationFound("invariant", host.peers.last_contradiction, self.number)
         for group, log, commit in commits:
-            if log.commit > commit and not log.disk.effects.apply:  # The oracle sees effects in a turn.
-                self.environment.oracle.check_entry(self.number, group, log.commit, log.entry(log.commit))
+            if not log.disk.effects.apply:  # The oracle sees effects in a turn.
+                for index in range(max(commit, log.base) + 1, log.commit + 1):
+                    self.environment.oracle.check_entry(self.number, group, index, log.entry(index))
         self._perform_effects(self._step_output.take())
         if generation != self.generation or self._turn_due:
             return
