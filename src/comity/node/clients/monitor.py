@@ -45,7 +45,7 @@ class SlowLogEntry(NamedTuple):
     name: bytes
     """The client's name, from CLIENT SETNAME."""
     sender: str = ""
-    """Who sent the command, for the dashboard. See `sender_of`."""
+    """The result of `sender_of`, with which the dashboard filters comity's own commands."""
 
 
 class Monitor:
