@@ -17,8 +17,6 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from comity.system.calls import file_calls
-
 INITIAL_NODES = (1, 2, 3)
 REBUILD_ID_STEP = 1000
 """`comity rebuild` adds this to a node's ID. Nodes 3 and 1003 run in the same pod or container."""
@@ -124,11 +122,11 @@ def write_private(path: Path, data: bytes) -> None:
     with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
         file.write(data)
         file.flush()
-        file_calls.fsync(file.fileno())
+        os.fsync(file.fileno())
     draft.replace(path)
     directory = os.open(path.parent, os.O_RDONLY)
     try:
-        file_calls.fsync(directory)
+        os.fsync(directory)
     finally:
         os.close(directory)
 

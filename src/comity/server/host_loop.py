@@ -179,7 +179,8 @@ class HostLoop(ABC):
         host = self.host
         host.set_time(elapsed_ns(), time_ns() // 1_000_000, True)
         try:
-            host.fast_path.on_timer()
+            if self._context.on_fast_path:
+                host.fast_path.on_timer()
             has_work = host.on_timer()
         except Exception as error:  # noqa: BLE001  # After any exception, the node's state is unknown.
             self._fail_after(error)
