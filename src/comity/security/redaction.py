@@ -16,7 +16,18 @@ def redact_url(url: str) -> str:
 
     An unescaped password may contain any character, so everything up to the last `@` counts as credentials.
     """
-    url = _QUERY_SECRET.sub(r"\1=***", url)
+    redacted = _redact_query(url)
+    if redacted.count("@") == url.count("@") or (is_valid_url(url) and "@" not in urlsplit(url).netloc):
+        return _redact_login(redacted)
+    # An `@` either ends a password or lies within a secret of the query, so hide the text on both sides.
+    return _redact_query(_redact_login(url).rpartition("@")[0])
+
+
+def _redact_query(url: str) -> str:
+    return _QUERY_SECRET.sub(r"\1=***", url)
+
+
+def _redact_login(url: str) -> str:
     credentials, at, location = url.rpartition("@")
     if not at:
         return url
@@ -72,5 +83,5 @@ def is_valid_url(url: str) -> bool:
 def _redact_valid_url(url: str) -> str:
     authority = urlsplit(url).netloc
     if "@" in authority:
-        url = url.replace(f"//{authority}", redact_url(f"x://{authority}").removeprefix("x:"), 1)
-    return _QUERY_SECRET.sub(r"\1=***", url)
+        url = url.replace(f"//{authority}", _redact_login(f"x://{authority}").removeprefix("x:"), 1)
+    return _redact_query(url)

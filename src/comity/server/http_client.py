@@ -6,9 +6,10 @@ sends the `Authorization` header to the new host.
 
 import base64
 import ssl
+import string
 import urllib.request
 from typing import Any
-from urllib.parse import unquote_to_bytes, urlsplit
+from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from comity.values.addresses import is_loopback
 
@@ -46,5 +47,7 @@ def post_json(url: str, body: bytes, timeout_s: float) -> None:
     if parts.username is not None:
         credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
         headers["Authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
-        url = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+    # urllib rejects spaces and control characters with an error that repeats the query and its secrets.
+    path, query = quote(parts.path, string.punctuation), quote(parts.query, string.punctuation)
+    url = parts._replace(netloc=parts.netloc.rpartition("@")[2], path=path, query=query).geturl()
     open_url(url, body, headers, timeout_s).close()

@@ -58,3 +58,11 @@ def test_error_about_backup_url_hides_the_password():
 
 def test_url_without_password_is_unchanged():
     assert redact_url("redis://host:1,other:2/0") == "redis://host:1,other:2/0"
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["redis://me:left?key=right@host", "redis://me:left&key=1@host", "redis://me:left@host?key=a@right"],
+)
+def test_at_sign_after_a_query_secret_hides_the_text_on_both_sides(url):
+    assert redact_url(url) == "redis://me:***"

@@ -10,6 +10,7 @@ from tests.support.notifications import send_alert, serving
 
 from comity.ops import admin_http
 from comity.server import certificates, notifier, tracing
+from comity.server.http_client import post_json
 
 
 @pytest.fixture(autouse=True)
@@ -106,3 +107,10 @@ def test_collector_url_keeps_its_query(path):
     with serving(path_recorder(paths)) as port:
         tracing.post(f"http://127.0.0.1:{port}{path}?token=a/", b"{}")
     assert paths == ["/v1/traces?token=a/"]
+
+
+def test_spaces_and_control_characters_in_a_url_are_percent_encoded():
+    paths = []
+    with serving(path_recorder(paths)) as port:
+        post_json(f"http://127.0.0.1:{port}/a b/é?auth=Bearer x\x01&encoded=%2F+", b"{}", 10)
+    assert paths == ["/a%20b/%C3%A9?auth=Bearer%20x%01&encoded=%2F+"]

@@ -15,7 +15,13 @@ from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_SETTINGS_HISTORY
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import KeyspaceError, Revision
-from comity.keyspaces.config_history import ALL_NODES, differing_settings, find_revision, with_revision
+from comity.keyspaces.config_history import (
+    ALL_NODES,
+    differing_settings,
+    effective_settings,
+    find_revision,
+    with_revision,
+)
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
@@ -122,7 +128,7 @@ class ConfigCommands(Commands):
                     "value": stored.get(name, setting.default),
                     "default": setting.default,
                     "exceptions": {
-                        node: values[name]
+                        node: _redacted(values)[name]
                         for node, values in catalogue.node_overrides.items()
                         if name in values
                     },
@@ -190,8 +196,9 @@ class ConfigCommands(Commands):
                 text = None if value is None else value.decode()
                 name = word.decode().lower()
                 if text and len(text) <= 2 * MAX_VALUE_LENGTH and name in URL_SETTINGS:
-                    # A client may write back what CONFIG GET has shown it.
-                    text = restore_url_list(text, self.context.settings.text(name))
+                    # A client may write back the redacted form of the value that it is replacing.
+                    current = effective_settings(self.updates.control.catalogue, node)
+                    text = restore_url_list(text, current.get(name, ""))
                 name, text = parse_setting(word.decode(), text)
                 if name in wanted:
                     raise SettingError("duplicate parameter")

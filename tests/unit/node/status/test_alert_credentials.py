@@ -19,6 +19,7 @@ MALFORMED = [
     "https://me:hunter2[@a.example/",
     "https://me:hunter2\u2100@a.example/",
     "smtp://me:hunter2@mail.example",
+    "smtp://me:hunter2&key=1@mail.example",
     "ftp://a.example/?token=hunter2",
 ]
 
@@ -91,6 +92,7 @@ def test_undo_restores_the_credentials(cluster: Cluster) -> None:
     ("name", "url"),
     [
         (NAME, "https://hunter2:@a.example/"),
+        (NAME, "https://me:hunter2&key=1@a.example/"),
         *(
             (NAME, f"https://a.example/?v=1&{each}=hunter2")
             for each in ("apiKey", "access_token", "sig", "code", "api.key", "auth[token]")
@@ -112,3 +114,16 @@ def test_one_of_two_urls_that_look_the_same_cannot_be_written_back(cluster):
     assert "give them in full" in config(cluster, "SET", NAME, shown)
     assert config(cluster, "SET", NAME, f"{shown} {shown}") == "+OK\r\n"
     assert stored(cluster) == urls
+
+
+def test_override_of_one_node_is_hidden_and_keeps_its_own_credentials_when_written_back():
+    cluster, name, url = Cluster(3), "comity-traces-to", "http://localhost:1/?key="
+    cluster.elect()
+    scopes = {("SET",): "hunter-all", ("SETON", "1"): "hunter-one", ("SETON", "2"): "hunter-two"}
+    for scope, secret in scopes.items():
+        assert config(cluster, *scope, name, url + secret) == "+OK\r\n"
+    assert "hunter" not in config(cluster, "DESCRIBE") + config(cluster, "HISTORY")
+    before = config(cluster, "HISTORY")
+    for scope in scopes:
+        assert config(cluster, *scope, name, url + "***") == "+OK\r\n"
+    assert config(cluster, "HISTORY") == before
