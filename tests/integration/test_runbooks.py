@@ -124,6 +124,7 @@ def test_replacement_runbook_replaces_a_node_of_a_secure_cluster(site: Site) -> 
     for machine, line in commands("replacing-a-node.md", "Procedure"):
         output = site.run(machine, line)
         if line.startswith("comity member add"):
+            assert "--encryption-key" in output
             assert "--join-token" in site.run(4, SERVE, fails=True)
             assert "is not connected" in site.run(machine, "comity member promote 4", fails=True)
             assert "--new-token" in site.run(machine, line, fails=True)

@@ -140,6 +140,7 @@ def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: 
             cluster.check_nodes,
             cluster.check_links,
             cluster.check_versions,
+            cluster.check_encryption,
             cluster.check_clocks_and_alerts,
         )
         checks += [("nodes", check(seen)) for check in cluster_checks]

@@ -146,8 +146,10 @@ def _start_hint(leader: NodeStatus, node: int, peer: str, redis: str, token: str
     """Return the commands that start a new member, with and without a settings file, and promote it."""
     others = sorted((each, at["peer"]) for each, at in leader.addresses.items() if each != node)
     members = ",".join(f"{each}={address}" for each, address in others)
-    listen = f"--peer {peer}" + (f" --redis {redis}" if redis else "")
+    listen = f"--peer {peer}" + (f" --redis {redis}" if redis else "") + " --admin HOST:PORT"
     join, secrets = (f"--join-token {token}", " --secrets DIR") if token else ("--joining", "")
+    if leader.status and leader.status.get("encrypted"):
+        secrets += " --encryption-key file:KEY_FILE"
     return (
         f"next, start node {node} on its machine, with an empty data directory:\n"
         f"  comity serve --config FILE {join}\n"
@@ -251,7 +253,11 @@ def remove(node: NodeNumber, url: Url = "", keyspace: Keyspace = "default") -> N
     if keyspace == "default":
         if current().secure:
             typer.echo(f"next, revoke its certificate: comity certs revoke 'node {node}'", err=True)
-        typer.echo("to replace it, add a node with a new ID: comity member add ID PEER REDIS", err=True)
+            typer.echo(
+                "to replace it, issue a certificate for a new ID: comity certs issue ID=HOST", err=True
+            )
+        else:
+            typer.echo("to replace it, add a node with a new ID: comity member add ID PEER REDIS", err=True)
 
 
 @app.command()

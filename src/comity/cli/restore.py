@@ -143,11 +143,12 @@ def _next_steps(node: ServerConfig, config: str) -> str:
     adds = [f"  comity member add {each.node} {each.peer} {each.redis}" for each in other_members(node)]
     address = own_member(node).redis or node.redis
     url = f"rediss://admin:PASSWORD@{address}" if node.secrets else f"redis://{address}"
+    authority = " and COMITY_CA=PATH/ca.crt" if node.secrets else ""
     return "\n".join(
         [
             "next, start this node, and no other:",
             f"  comity serve --config {shlex.quote(config)}",
-            f"then add the other nodes, one at a time, with COMITY_URL={url}:",
+            f"then add the other nodes, one at a time, with COMITY_URL={url}{authority}:",
             *(adds or ["  comity member add ID PEER_ADDRESS REDIS_ADDRESS"]),
         ]
     )

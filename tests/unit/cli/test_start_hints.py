@@ -33,3 +33,10 @@ def test_certs_issue_says_that_the_node_also_needs_the_encryption_key(
     (tmp_path / "encryption.key").touch()
     certs.issue("5=h5", tmp_path)
     assert f"also copy {tmp_path}/encryption.key" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("token", ["", "T"])
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_member_add_hint_has_an_encryption_key_if_the_leader_has_one(encrypted, token):
+    leader = NodeStatus(1, "h1:1", {"addresses": {}, "encrypted": encrypted})
+    assert ("--encryption-key" in member._start_hint(leader, 4, "h4:2", "h4:1", token)) == encrypted

@@ -72,3 +72,17 @@ def test_node_with_an_empty_directory_is_advised_to_rebuild_and_not_to_open_port
 def test_local_launcher_is_advised_only_for_its_own_addresses() -> None:
     assert "comity up" in unreachable_message(list(DEFAULT_NODES))
     assert "comity up" not in unreachable_message(["10.0.0.1:7001", "10.0.0.2:7001"])
+
+
+@pytest.mark.parametrize(
+    ("statuses", "levels"),
+    [
+        ([{"encrypted": False}, {"encrypted": False}], []),
+        ([{"encrypted": True}, {"encrypted": False}], ["warning"]),
+        ([{"encrypted": True}, {"encrypted": True}], ["ok"]),
+        pytest.param([{"encrypted": True}, {}, None], ["ok"], id="earlier-release-and-unreachable"),
+    ],
+)
+def test_unencrypted_node_is_reported_only_among_encrypted_ones(statuses, levels):
+    seen = [NodeStatus(node, "", status) for node, status in enumerate(statuses, 1)]
+    assert [each.level for each in cluster.check_encryption(seen)] == levels

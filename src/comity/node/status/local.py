@@ -97,6 +97,7 @@ class LocalStatus:
             "health": text,
             "lacking": sorted(set(self.router.unsupported.values())),
             "insecure": self.is_insecure,
+            "encrypted": wal.cipher is not None,
             "stopping": context.stopping,
             "links": {peer: peer in self.peers.up for peer in sorted(self.peers.links)},
             "addresses": self.peers.addresses(),

@@ -81,6 +81,21 @@ def check_versions(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     yield check_result(len(running) > 1, WARNING, "versions", text, "finish the upgrade, one node at a time")
 
 
+def check_encryption(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
+    """Check that if one node encrypts its data at rest, all do. Earlier releases do not report this."""
+    reported = {each.node: each.status.get("encrypted") for each in seen if each.status is not None}
+    encrypted = ", ".join(str(node) for node, is_encrypted in reported.items() if is_encrypted)
+    if not encrypted:
+        return
+    unencrypted = [node for node, is_encrypted in reported.items() if is_encrypted is False]
+    for node in unencrypted:
+        text = f"node {node} does not encrypt its data at rest, but these nodes do: {encrypted}"
+        remedy = "replace it with a node that starts with --encryption-key"
+        yield Finding(WARNING, "encryption", text, remedy)
+    if not unencrypted:
+        yield Finding(FINE, "encryption", f"these nodes encrypt their data at rest: {encrypted}")
+
+
 def check_clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Check the clock of each node and the time by which each keyspace expires keys, and report active alerts
     and settings that have no effect.
