@@ -34,6 +34,7 @@ def keys(cluster: PostgreSQL) -> set[str]:
 
 
 @needs_postgresql
+@pytest.mark.soak
 def test_synchronous_failover_keeps_only_writes_confirmed_by_a_standby() -> None:
     with PostgreSQL(3, replication="synchronous") as cluster:
         _, behind, ahead = cluster.nodes

@@ -12,7 +12,7 @@ import pytest
 from tests.support import browsers
 from tests.support.waiting import until
 
-pytestmark = list(browsers.REQUIRES_BROWSER)
+pytestmark = [*browsers.REQUIRES_BROWSER, pytest.mark.soak]
 
 ROOT = Path(__file__).parents[2]
 FIRST_RESULTS = {

@@ -37,7 +37,7 @@ def test_bytecodes_per_command_are_within_budget():
     assert not under, f"{under} is far below {budgets}: lower benchmarks/cost/budgets.toml"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_count_is_the_same_in_every_process():
     assert first_count() == count_bytecodes()
 

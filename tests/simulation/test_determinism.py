@@ -25,12 +25,11 @@ for protocol, seed, nodes in json.loads(sys.argv[1]):
     ]
 print(json.dumps(found))
 """
-CASES = [(protocol, seed, nodes) for protocol in sorted(load()) for seed, nodes in ((3, 3), (11, 5))]
 
 
-def run_with(hash_seed: str) -> dict[str, list[object]]:
+def run_with(hash_seed: str, cases: list[tuple[str, int, int]]) -> dict[str, list[object]]:
     output = subprocess.run(
-        [sys.executable, "-c", SCRIPT, json.dumps(CASES)],
+        [sys.executable, "-c", SCRIPT, json.dumps(cases)],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         capture_output=True,
         text=True,
@@ -41,9 +40,11 @@ def run_with(hash_seed: str) -> dict[str, list[object]]:
 
 
 @pytest.mark.slow
-def test_trace_is_independent_of_process_and_hash_seed() -> None:
-    first, second = run_with("1"), run_with("4242")
-    assert len(first) == len(CASES)
+@pytest.mark.parametrize(("seed", "nodes"), [(3, 3), pytest.param(11, 5, marks=pytest.mark.soak)])
+def test_trace_is_independent_of_process_and_hash_seed(seed: int, nodes: int) -> None:
+    cases = [(protocol, seed, nodes) for protocol in sorted(load())]
+    first, second = run_with("1", cases), run_with("4242", cases)
+    assert len(first) == len(cases)
     assert first == second
 
 

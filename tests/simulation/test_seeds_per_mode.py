@@ -7,8 +7,6 @@ import pytest
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.sim_profiles import TRIALS
 
-SEEDS = 3
-
 REGRESSION_SEEDS = [
     # A node evicted for a slow disk wrote nothing new, so its disk was considered slow forever.
     ("chain", 308),
@@ -21,7 +19,9 @@ REGRESSION_SEEDS = [
 ]
 
 
-@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.smoke), *range(1, SEEDS)])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(0, marks=pytest.mark.smoke), 1, pytest.param(2, marks=pytest.mark.soak)]
+)
 @pytest.mark.parametrize("kind", [*TRIALS, "engine"])
 def test_first_seeds_of_each_mode_find_no_violation(kind: str, seed: int) -> None:
     result = run_case(case_of(seed, protocol=kind, duration_ms=5000))

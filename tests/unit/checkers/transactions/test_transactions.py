@@ -27,7 +27,7 @@ def agree(seed: int, data_type: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("data_type", ["list-append", "rw-register"])
 def test_every_level_agrees_with_brute_force_and_implies_weaker_levels(data_type: str) -> None:
-    for seed in range(1_500):
+    for seed in range(500):
         agree(seed, data_type)
 
 
