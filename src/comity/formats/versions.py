@@ -13,6 +13,7 @@ format what is new in it
 8      each log entry names its format, so that a command can change and older entries replay as before;
        digests for CLIENT ONCE, directory names in the catalogue, clock checks, edits of large collections
 9      numbered databases, short SCAN cursors, larger transactions and values, new data commands
+10     a transaction or script runs whole, whatever shares its log entry
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -44,6 +45,7 @@ WITH_SETTINGS_HISTORY = 6
 WITH_ENGINES = 7
 WITH_ENTRY_FORMATS = 8
 WITH_DATABASES = 9
+WITH_WHOLE_REQUESTS = 10
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""
@@ -71,7 +73,7 @@ class Formats(NamedTuple):
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 
-SUPPORTED = Formats(FIRST, 9)
+SUPPORTED = Formats(FIRST, 10)
 """The formats that this version of comity can read."""
 
 UNANNOUNCED_FORMATS = Formats(FIRST, FIRST)
