@@ -41,9 +41,9 @@ from comity.formats.handshake import (
     prove,
 )
 from comity.node import Envelope
+from comity.node.fast_path import DelayedMessages
 from comity.observe.log import error_text
 from comity.server.cluster_key import ClusterKeyFile
-from comity.server.delayed_messages import DelayedMessages
 from comity.server.host_loop import HostLoop
 from comity.server.listener import MAX_HANDSHAKES, Listener, PendingConnections, bind, split_address
 from comity.server.peer_auth import PeerAuthenticator, not_added_reason
@@ -281,7 +281,7 @@ class PeerPort:
         self.auth = PeerAuthenticator(driver, secret, advertised, tls, addresses or {})
         if tls is not None:
             tls.on_reload.append(self._close_revoked)
-        self.delayed = DelayedMessages(driver.loop, self.send)
+        self.delayed = DelayedMessages(driver.loop.call_later, self.send)
         self.links: dict[int, PeerLink] = {}
         """The outgoing connection to each peer, by node ID."""
         self.inbound: set[Inbound] = set()

@@ -12,7 +12,6 @@ from comity.formats import resp
 from comity.formats.errors import CorruptLog
 from comity.formats.versions import SUPPORTED, Formats
 from comity.node import DriverHooks, Host, HostConfig, KeyspaceConfig, NodeLimits, WalWrite, WriteAheadLog
-from comity.node.fast_path import CollectedOutput
 from comity.node.runtime.turn import Envelope, Job, Turn
 from comity.placement import UNLABELLED, Machine
 from comity.protocols.byzantine.charter import write_charters
@@ -24,6 +23,7 @@ from comity.simulator.errors import ViolationFound
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, check_readable
 from comity.simulator.runtime.clock import NodeClock
 from comity.simulator.runtime.cpu import Processor
+from comity.simulator.runtime.delaying_output import DelayingOutput
 from comity.simulator.runtime.disk import RESERVE_BYTES, Disk
 from comity.simulator.runtime.environment import Environment
 from comity.simulator.runtime.volume import Volume
@@ -33,9 +33,9 @@ from comity.store.engines.memory import MemoryEngine
 MICROSECOND_NS = 1_000
 MILLISECOND_NS = 1_000_000
 DISK_RETRY_NS = 1_000 * MILLISECOND_NS
+"""Time until a WAL write that found the disk full is retried, and until a freed disk regains its reserve."""
 IMMEDIATE_WRITE_SHARE = 0.25
 """The share of the fast path's WAL writes that complete within their step."""
-"""Time until a WAL write that found the disk full is retried, and until a freed disk regains its reserve."""
 NO_SPACE = "No space left on device"
 CHECK_EVERY_TURNS = 4
 """A broken invariant stays broken, so checking every few turns finds it at a lower cost."""
@@ -210,7 +210,7 @@ class Process:
             environment.limits,
             hooks,
         )
-        self._step_output = CollectedOutput(self._write_now)
+        self._step_output = DelayingOutput(self._write_now, self._call_later)
         host.fast_path.connect(self._step_output.functions)
         environment.inject_suspicions(host)
         if self.number in case.liars:
@@ -391,6 +391,18 @@ class Process:
         disk.complete()
         return 0
 
+    def _call_later(self, delay_ns: int, action: Callable[[], None]) -> None:
+        self.world.after(delay_ns, self._on_output_timer, self.generation, action)
+
+    def _on_output_timer(self, generation: int, action: Callable[[], None]) -> None:
+        if generation != self.generation:
+            return
+        if self.paused:
+            self._events_while_paused.append((self._on_output_timer, (generation, action)))
+            return
+        action()
+        self._perform_effects(self._step_output.take())
+
     def link_made(self, generation: int, peer: int) -> None:
         if self.host is not None:
             self.deliver(generation, self.host.peers.link_up, peer, self.environment.formats[peer])
@@ -453,6 +465,7 @@ class Process:
             )
         if self.processor is not None:
             self.processor.charge_turn(self.world.now_ns, self.host.router)
+        self._step_output.release_before(turn)
         self._perform_effects(turn)
         if generation != self.generation:
             return

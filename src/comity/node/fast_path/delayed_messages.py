@@ -2,32 +2,40 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from typing import Protocol
 
-from comity.node import Envelope
+from comity.node.fast_path.output import Frames
+from comity.node.runtime.turn import Envelope
 
 MAX_MESSAGES = 16
 """The messages are sent at once when they reach this number."""
 
 
+class Timer(Protocol):
+    """A callback that an I/O driver has scheduled."""
+
+    def cancel(self) -> None:
+        """Prevent the call."""
+
+
 class DelayedMessages:
     """The waiting messages of one group to one peer. The owner must call `release` before it sends
     that peer any other message.
+
+    `call_later` is the I/O driver's, and takes a delay in seconds.
     """
 
     def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        send: Callable[[Sequence[tuple[int, Sequence[Envelope]]]], None],
+        self, call_later: Callable[[float, Callable[[], None]], Timer], send: Callable[[Frames], None]
     ) -> None:
-        self._loop, self._send = loop, send
+        self._call_later, self._send = call_later, send
         self.envelopes: list[Envelope] = []
         self.peer = 0
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: Timer | None = None
 
     def add(self, peer: int, envelope: Envelope, delay_ns: int) -> None:
-        """Send a message within `delay_ns`, rounded up to the loop's millisecond resolution. Of two
+        """Send a message within `delay_ns`, rounded up to an event loop's millisecond resolution. Of two
         messages of one group, the later must not be due earlier.
         """
         if peer != self.peer or (self.envelopes and envelope[0] != self.envelopes[0][0]):
@@ -37,7 +45,7 @@ class DelayedMessages:
         if len(self.envelopes) >= MAX_MESSAGES:
             self.release()
         elif self._timer is None:
-            self._timer = self._loop.call_later((delay_ns // 1_000_000 + 1) / 1000, self.release)
+            self._timer = self._call_later((delay_ns // 1_000_000 + 1) / 1000, self.release)
 
     def release(self) -> None:
         """Send the waiting messages, if there are any."""
