@@ -103,6 +103,8 @@ class Connection(msgspec.Struct, eq=False):
     """The ID of the replication group that all outstanding commands belong to."""
     outstanding: int = 0
     """The number of commands that were dispatched and are not yet answered. Never negative."""
+    runs_alone: bool = False
+    """Whether the last request went to an executor other than a group. See `Dispatcher.can_pipeline`."""
     output: list[bytes] = []
     """The replies and pushes to send at the end of this turn. The reply to a plain connection (see
     `is_plain`) may bypass this list.
@@ -285,7 +287,7 @@ class Connection(msgspec.Struct, eq=False):
 
     def become_plain(self) -> bool:
         """Recompute and return `is_plain`. No command may be outstanding."""
-        self.is_plain = self.uses_no_features()
+        self.is_plain, self.runs_alone = self.uses_no_features(), False
         return self.is_plain
 
     def add_outstanding(self, mode: int, group_id: int, count: int = 1) -> None:

@@ -135,8 +135,7 @@ class BlockedClients:
 
     def submit(self, request: ClientRequest) -> None:
         """Make the first attempt of a blocking command."""
-        connection, args = request.connection, request.commands[0]
-        connection.original_command = args  # Nothing may be pipelined behind a blocking command.
+        args = request.commands[0]
         waiter = Waiter(request, args, wait_class=_wait_class(request.info, args))
         if request.info.kind == READ and (ends := _last_ids_command(args)):
             self._submit(waiter, ends, partial(self._on_last_ids, waiter))

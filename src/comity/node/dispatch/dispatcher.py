@@ -131,11 +131,9 @@ class Dispatcher:
                     if request is not None:
                         return request
                 group = table.sole_owner or self.owning_group(connection, info, args)
-                if connection.outstanding and (
-                    group.number != connection.group_id
-                    or connection.original_command is not None
-                    or not group.can_pipeline(connection, info.kind)
-                ):
+                if not connection.outstanding:
+                    connection.runs_alone = False
+                elif not self.can_pipeline(connection, group, info):
                     return None  # Wait for the outstanding commands, so that replies stay in request order.
                 if (
                     group is self.router.multi_group_placeholder
@@ -194,6 +192,20 @@ class Dispatcher:
                 self._reject_queued_as_moved(connection)
         return None
 
+    def can_pipeline(self, connection: Connection, group: GroupHandle, info: CommandInfo) -> bool:
+        """Return whether a command for `group` may start while the connection has commands outstanding.
+
+        Those must have gone straight to the same group. Any other executor may retry its request, or change
+        the connection's state when it ends. A retried EXEC, for example, reopens its transaction, which would
+        then swallow the commands that are retried with it.
+        """
+        return (
+            not connection.runs_alone
+            and connection.original_command is None
+            and group.number == connection.group_id
+            and group.can_pipeline(connection, info.kind)
+        )
+
     def _reject_queued_as_moved(self, connection: Connection) -> None:
         """After a proxied command was rejected as misrouted, reject all commands queued behind it too, so
         that the proxying node retries them in order.
@@ -210,6 +222,7 @@ class Dispatcher:
         if connection.outstanding:
             return None
         info.calls += 1
+        connection.runs_alone = True
         args = connection.queue.popleft()
         return ClientRequest(connection, executor, info, LOG, "", [args], self.context.now_ns)
 
